@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeVar
@@ -171,7 +172,7 @@ def _delete_prefix(remote: Remote, prefix: str) -> dict[str, Any]:
     from storage.kv.messages.etcd_protocol import LEVEL_TOO_LOW, DeleteRangeRequest, EtcdError
 
     start, end = prefix_span(key_bytes(prefix))
-    start, deleted = start or b"\0", 0
+    start, deleted, began = start or b"\0", 0, time.monotonic()
     with remote.client() as client:
         while start:
             try:
@@ -186,6 +187,7 @@ def _delete_prefix(remote: Remote, prefix: str) -> dict[str, Any]:
                 raise OutcomeUnknown(
                     "the delete has begun, but the cluster did not confirm that it finished. Run the command again"
                 ) from error
+            time.sleep(step.pause_s(start, time.monotonic() - began))
             start, deleted = step.next, deleted + step.response.deleted
     return {"prefix": prefix, "deleted": deleted, "revision": step.response.header.revision}
 

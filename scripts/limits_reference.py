@@ -240,10 +240,10 @@ SECTIONS: Final = {
         ),
         Limit("longest TTL of a lease, in seconds", _count, "storage.kv.messages.etcd_protocol TTL_MAX_S", "refused"),
         Limit(
-            "large deletes that the cluster finishes by itself at a time",
+            "large deletes in progress",
             _count,
             "storage.kv.etcd.etcd_commands SWEEPS_MAX",
-            "the server that you asked carries out a further delete, which stays half done if that server dies",
+            "a further large delete waits, and removes nothing until it can begin",
         ),
         Limit("keys that `timetolive` lists", _count, "storage.kv.etcd.etcd_commands LISTED_LEASE_KEYS_MAX", "refused"),
     ),

@@ -36,6 +36,9 @@ HOW_TO_RAISE: Final = "upgrade every server, and lift --max-level (QUORATE_MAX_L
 PIECES_LEVEL: Final = 8
 """From this level on, snapshots hold all of the state in pieces, and the memory budget counts all of it."""
 
+SCHEDULER_LEVEL: Final = 8
+"""From this level on, background work has entries of its own, large operations take turns, and none is forgotten."""
+
 NEW_AT: Final = {
     2: ("etcd's API", "65,536 sessions", "large leases that end in steps"),
     3: (
@@ -82,6 +85,7 @@ NEW_AT: Final = {
     8: (
         "a memory budget that counts leased keys and sessions",
         "snapshots that hold leases and sessions in pieces",
+        "large operations that take turns and leave most of the time to clients",
     ),
 }
 """What users gain with each level, as `status` says it."""

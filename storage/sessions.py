@@ -31,7 +31,7 @@ from storage.envelope import EXPIRED, MALFORMED, MANY, OPEN, OWNER_BYTES, RAW, S
 from storage.errors import BadSnapshotError
 from storage.kv.messages.protocol import asks_much, is_long
 from storage.kv.store import PUT_RESULT_BYTES, KeyValueStore
-from storage.levels import PIECES_LEVEL
+from storage.levels import PIECES_LEVEL, SCHEDULER_LEVEL
 from storage.state_machine import (
     SNAPSHOT_CHUNK_BYTES_MAX,
     Levelled,
@@ -287,6 +287,8 @@ class SessionMachine(StateMachine):
         self._sessions_max = limits.sessions_max if level >= 2 else min(limits.sessions_max, FIRST_SESSIONS_MAX)
         if isinstance(self._inner, Levelled):
             self._inner.at_cluster_level(level)
+        if self.any_store is not None:
+            self.any_store.has_scheduler = level >= SCHEDULER_LEVEL
 
     def seed_lease_ids(self, seed: str) -> None:
         """Give a key-value store lease ids of this cluster's own."""

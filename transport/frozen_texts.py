@@ -137,6 +137,11 @@ QUEUE_RESERVED: Final = "a command has reserved the queue for a moment"
 
 WRITE_ITEMS_LIMIT: Final = "write or delete rows with at most {} items in indexed lists"
 
+# --- since 0.8.0: results of commands ---------------------------------------------------------------------------------
+
+LOAD_DURING_DELETE: Final = "quorate: a large delete is in progress, and would remove loaded keys: try again after it"
+TOO_MANY_DELETES: Final = "quorate: too many large deletes are in progress, so nothing was changed: try again later"
+
 # --- since 0.2.0: etcd's errors, which its clients and Quorate recognize by their texts -------------------------------
 
 OWN_PREFIX: Final = "quorate: "

@@ -253,10 +253,13 @@ class EtcdStore:
 
     async def _delete(self, request: etcd.DeleteRangeRequest) -> etcd.DeleteRangeResponse:
         step: etcd.DeleteStep = await self._command(request)
+        now = asyncio.get_running_loop().time
+        began = now()
         while step.next:
-            earlier = step.response
+            await asyncio.sleep(step.pause_s(request.key, now() - began))
+            earlier, request = step.response, replace(request, key=step.next)
             try:
-                step = await self._command(replace(request, key=step.next))
+                step = await self._command(request)
             except EtcdError as error:
                 # Most errors promise that nothing was done.  This one leaves it open.
                 raise EtcdError(*_TIMED_OUT) from error

@@ -2,6 +2,8 @@
 
 - actor.py: the actor; turn.py: what it does after each batch of messages
 - wall_clock.py: real time in the log, by which keys expire
+- scheduler.py: the leader's own entries, for deadlines and background work
+- large_deletes.py: limiting the large deletes of a cluster below level 8
 - proposals.py: what clients propose; local_reads.py: the reads that come by the local socket
 - disk.py: the log's way to the disk
 - snapshot_tasks.py: making, restoring and sending snapshots beside the turns

@@ -85,8 +85,9 @@ from actors.raft.memory.budget import MemoryReport
 from actors.raft.memory.guard import MemoryGuard
 from actors.raft.memory.headroom import Headroom
 from actors.raft.memory.intake import must_pause
-from actors.raft.proposals import Proposals, Repeats
+from actors.raft.proposals import Proposals
 from actors.raft.restoring import NOT_RESTORED, Restoring
+from actors.raft.scheduler import Scheduler
 from actors.raft.snapshot_tasks import FREED_BYTES_MIN, ChunkSender, Packer, Preloader, SnapshotMaker, SnapshotRestorer
 from actors.raft.status import RaftStatus, raft_status, raft_view, with_comparison, with_store
 from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local, expect_forwarded
@@ -152,7 +153,7 @@ class RaftActor(Actor):
     _turn: Turn
     _comparison: Comparison
     _wall_clock: WallClock
-    _log_clock: LogClock
+    _scheduler: Scheduler
     _guard: MemoryGuard
     _headroom: Headroom
     _proposals: Proposals
@@ -276,8 +277,8 @@ class RaftActor(Actor):
             restoring=self._restoring,
             restorer=self._restorer,
         )
-        self._log_clock = LogClock(self._core, self._applier, self._wall_clock)
-        repeats = Repeats(self._core, self._applier)
+        log_clock = LogClock(self._core, self._applier, self._wall_clock)
+        self._scheduler = Scheduler(self._core, self._applier, log_clock, self._wall_clock)
         self._guard = MemoryGuard(
             self._core,
             self._config,
@@ -287,7 +288,9 @@ class RaftActor(Actor):
             machine=lambda: self._applier.machine,
             meter=self._identity.memory,
         )
-        self._proposals = Proposals(self._core, self._applier, self._log_clock, repeats, self.context.now, self._guard)
+        self._proposals = Proposals(
+            self._core, self._applier, log_clock, self._scheduler, self.context.now, self._guard
+        )
         self._turn = Turn(
             core=self._core,
             propose=self._proposals.propose,
@@ -335,10 +338,8 @@ class RaftActor(Actor):
             self._identity.is_sealed = bool(state.configuration.seal)
             self._link_voters()
         deadline = core.next_deadline()
-        if self._applier.next_end_ms is not None:
-            deadline = min(deadline, self._log_clock.next_deadline(self.context.now()))
-        if self._applier.has_deadlines:
-            deadline = min(deadline, self._log_clock.next_expiry(self.context.now()))
+        if self._applier.next_end_ms is not None or self._applier.has_deadlines:
+            deadline = min(deadline, self._scheduler.next_deadline(self.context.now()))
         if deadline < self._armed_for:
             self._arm(deadline)
 

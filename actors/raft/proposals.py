@@ -14,9 +14,12 @@ from msgspec import Struct
 from actors.raft.apply.applier import Applier, numbers_in
 from actors.raft.core.core import RaftCore
 from actors.raft.core.entries import ForeignEntryError, batches, decode_commands, wrapped_bytes_max
+from actors.raft.large_deletes import excess_deletes
 from actors.raft.memory.budget import SMALL_WRITE_BYTES
 from actors.raft.memory.guard import MemoryGuard
+from actors.raft.scheduler import Scheduler
 from actors.raft.turn import LogClock
+from storage.levels import SCHEDULER_LEVEL
 from transport.protocol import Numbers
 
 Proposal = tuple[int, bytes]
@@ -93,7 +96,7 @@ class Repeats:
             if numbers is None:
                 fresh.append(proposal)
             elif (index := self._index_of(numbers)) is not None:
-                self._applier.recall_at(index, key, numbers)
+                self._applier.recall_at(index, key, numbers, command)
             elif numbers.session in seen and any(
                 numbers.first < one.end and one.first < numbers.end for one in seen[numbers.session]
             ):
@@ -159,9 +162,7 @@ class Repeats:
 class Proposals:
     """Packs commands into entries and has them appended, or refuses them.
 
-    A leader proposes an entry of its own, without commands, when something in the state machine ends by time: that
-    entry advances the log's time (turn.py) and the wall time (wall_clock.py). ``now`` tells the time, in seconds of the
-    core's clock.
+    The scheduler adds the leader's own entries. ``now`` tells the time, in seconds of the core's clock.
     """
 
     def __init__(
@@ -169,7 +170,7 @@ class Proposals:
         core: RaftCore,
         applier: Applier,
         log_clock: LogClock,
-        repeats: Repeats,
+        scheduler: Scheduler,
         now: Callable[[], float],
         guard: MemoryGuard | None = None,
     ) -> None:
@@ -182,16 +183,15 @@ class Proposals:
         self._core = core
         self._applier = applier
         self._log_clock = log_clock
-        self._repeats = repeats
+        self._scheduler = scheduler
+        self._repeats = Repeats(core, applier)
         self._now = now
         self._guard = guard
 
     def propose(self) -> None:
         """Append what waits, or refuse it. Each command is answered by its key once its outcome is known."""
-        if self._applier.next_end_ms is not None and self._log_clock.tick(self._now()):
-            self._core.propose(self._now(), self._log_clock.entry(self._now(), []))
-        if self._applier.has_deadlines and self._log_clock.next_expiry(now := self._now()) <= now:
-            self._core.propose(now, self._log_clock.entry(now, []))
+        if self._applier.next_end_ms is not None or self._applier.has_deadlines:
+            self._scheduler.tick(self._now(), self.waiting)
         if not self.waiting or self._core.changes.awaits_first_level:
             return
         state = self._core.state
@@ -249,7 +249,11 @@ class Proposals:
         if not self._log_clock.is_known:
             self._applier.refuse([key for key, _ in proposals], "overloaded")
             return
-        bytes_max = wrapped_bytes_max(self._core.state.configuration.level)
+        level = self._core.state.configurations.latest.level
+        if level < SCHEDULER_LEVEL and (excess := excess_deletes(proposals, self._core.state.journal, self._applier)):
+            self._applier.refuse(excess, "overloaded")
+            proposals = [item for item in proposals if item[0] not in excess]
+        bytes_max = wrapped_bytes_max(level)
         too_large = [key for key, command in proposals if len(command) > bytes_max]
         if too_large:
             self._applier.refuse(too_large, "too_large")

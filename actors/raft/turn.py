@@ -112,11 +112,6 @@ class Sleeps:
         return sum([slept_s for woke_at, slept_s in self._sleeps if fresh_at < woke_at + self._doubt_s])
 
 
-END_RETRY_S = 0.1
-"""An entry for something that ends is proposed again after this long, if it has not been applied by then."""
-STEP_S = 0.01
-"""The pause between the steps in which a large lease ends, while its revoke waits for them, and between those of
-a large delete or of an index's build."""
 STAMP_S: Final = 1.0
 """While something is to end, the leader writes the time into the log at least so often: a restart forgets the rest."""
 STALLED_S: Final = 0.25
@@ -156,8 +151,6 @@ class LogClock:
         """When the time stops unless something is committed; infinity while no entry waits."""
         self._turn_due_at = inf
         """When it stops unless the leader has a turn; infinity while nothing is to end: turns do not look then."""
-        self._end_entry_at = -inf
-        self._is_end_entry_pending = False
         self._stamped_at = -inf
         self._tail = 0, 0
         """The index and term of a follower's last entry."""
@@ -183,42 +176,16 @@ class LogClock:
             self._stalls_at = now + STALLED_S
         return encode_commands(commands, now_ms, 0 if self._wall_clock is None else self._wall_clock.stamp(now))
 
-    def next_expiry(self, now: float) -> float:
-        """When an entry is due for keys with a deadline in real time; infinity for never."""
-        return inf if self._wall_clock is None or not self.is_known else self._wall_clock.next_entry_at(now)
+    def next_deadline(self, now: float, end_ms: float, not_before: float) -> float:
+        """When a leader has to write the time into the log; infinity while the time stands still.
 
-    def tick(self, now: float) -> bool:
-        """Call this each turn while something is to expire.  Returns whether an entry must advance the log's time."""
-        if not self._core.state.engine.is_leader:
-            self._follow(now)
-            return False
-        if self.next_deadline(now) > now:
-            return False
-        if self._end_at(now) <= now:
-            self._end_entry_at, self._is_end_entry_pending = now, True
-        return True
-
-    def next_deadline(self, now: float) -> float:
-        """When the next such entry is due; infinity where nothing ends, another server leads, or the time stands."""
-        if self._applier.next_end_ms is None or not self._core.state.engine.is_leader or not self.is_known:
-            return inf
-        end_at = self._end_at(now)
+        Call this in each turn while something is to end. end_ms: when that ends. not_before: the earliest entry for it.
+        """
+        end_at = max(now + (end_ms - self._now_ms(now)) / 1000, not_before)
         return inf if now >= self._stalls_at else min(end_at, max(now, self._stamped_at + STAMP_S))
 
-    def _end_at(self, now: float) -> float:
-        end_ms = self._applier.next_end_ms
-        assert end_ms is not None, "something is to end"
-        store = self._applier.store
-        has_steps = store is not None and bool(store.keyspace.indexes.building or store.keyspace.sweeps)
-        is_applied = self._applier.applied == self._core.state.journal.last_index
-        if has_steps and is_applied and self._is_end_entry_pending:
-            # The pause begins after the step. Else slow steps leave none, and a request waits for one at each actor.
-            self._end_entry_at, self._is_end_entry_pending = now, False
-        is_awaited = is_applied and (has_steps or self._applier.revokes.held)
-        pause_s = STEP_S if is_awaited else END_RETRY_S
-        return max(now + (end_ms - self._now_ms(now)) / 1000, self._end_entry_at + pause_s)
-
-    def _follow(self, now: float) -> None:
+    def follow(self, now: float) -> None:
+        """Count for how long a follower has heard its leader. Call this in each turn while something is to end."""
         state = self._core.state
         tail = state.journal.last_index, state.journal.last_term
         if tail != self._tail:

@@ -2,8 +2,7 @@
 
 1. From level 4 on, each entry of commands carries the cluster's time (core/clocks.py). While the leader is in doubt
    about that, commands wait, and so do the reads of a store with deadlines.
-2. The leader makes an entry of its own when a deadline is due, and one after another while overdue keys are left. A
-   deadline that is far away needs none.
+2. The leader makes an entry of its own when a deadline is due (scheduler.py). A deadline that is far away needs none.
 3. The leader gives a linearizable read an index only if the state there shows no key that was due when the read came.
    It knows the deadlines of what it has applied. So the read waits for that, and then for the entry of rule 2.
 4. A sealed cluster takes no wall time: its state stays that of its final backup.
@@ -21,8 +20,6 @@ from actors.raft.core.entries import wall_of
 WALL_FROM_LEVEL: Final = 4
 PAUSE_S: Final = 0.01
 """The least time from one entry to the leader's own next one, unless a read waits for it: near deadlines share one."""
-STEP_PAUSE_S: Final = 0.002
-"""The same while overdue keys are left."""
 SKEW_MAX_S: Final = 5.0
 """A clock that differs from the cluster's time by more causes a warning."""
 _ADVICE: Final = "keep all clocks synchronized with NTP"
@@ -47,6 +44,8 @@ class WallClock:
         self._lead_s, self._lead_since = 0.0, inf
         """How far this clock was ahead of that time, and since when it has been about that."""
         self._skew_s = 0.0
+        self.read_count = 0
+        """How often this server has given an index to linearizable reads, including the reads of its followers."""
         core.reads.clock = self
 
     def is_sure(self) -> bool:
@@ -74,24 +73,27 @@ class WallClock:
         self._stamped_ms, self._stamped_at = self._clocks.time_ms(), now
         return self._stamped_ms
 
+    def expiry_time_ms(self) -> int:
+        """The cluster's time, if this server may propose an entry that expires keys; otherwise 0."""
+        core, configuration = self._core, self._core.state.configurations.latest
+        leads = core.takes_proposals and core.leader.is_established
+        return self._sure_ms() if leads and configuration.level >= WALL_FROM_LEVEL and not configuration.seal else 0
+
     def next_entry_at(self, now: float) -> float:
-        """When the leader has to make an entry of its own; infinity for never, or not before more is applied."""
-        core, state, store = self._core, self._core.state, self._applier.store
-        if store is None or not (core.takes_proposals and core.leader.is_established) or state.configuration.seal:
+        """When the next deadline needs an entry; infinity for never, or not before more is applied."""
+        core, store = self._core, self._applier.store
+        if store is None or not (time_ms := self.expiry_time_ms()):
             return inf
-        if state.configuration.level < WALL_FROM_LEVEL or not (time_ms := self._sure_ms()):
+        is_idle, due_ms = self._applier.applied == core.state.journal.last_index, store.next_deadline_ms
+        if due_ms is None or not (is_idle or self._stamped_ms < due_ms):
             return inf
-        is_idle, due_ms = self._applier.applied == state.journal.last_index, store.next_deadline_ms
-        at = self._stamped_at + STEP_PAUSE_S if is_idle and store.has_overdue else inf
-        if due_ms is not None and (is_idle or self._stamped_ms < due_ms):
-            earliest = -inf if core.reads.is_held else self._stamped_at + PAUSE_S
-            at = min(at, max(earliest, now + (due_ms - time_ms) / 1000))
-        return max(now, at)
+        earliest = -inf if core.reads.is_held else self._stamped_at + PAUSE_S
+        return max(now, earliest, now + (due_ms - time_ms) / 1000)
 
     def read_index(self, commit: int, came_at: float) -> int | None:
         """The index for reads that came at this monotonic time and commit index; None while they must wait (rule 3)."""
         applier = self._applier
-        if applier.store is None or self._core.state.configuration.level < WALL_FROM_LEVEL:
+        if applier.store is None or self._core.state.configurations.latest.level < WALL_FROM_LEVEL:
             return commit
         if applier.applied < commit:
             return None
@@ -100,6 +102,7 @@ class WallClock:
             waited_ms, time_ms = int((self._clocks.now() - came_at) * 1000), self._sure_ms()
             if not time_ms or due_ms <= time_ms - waited_ms:
                 return None
+        self.read_count += 1
         return max(commit, applier.timed_index)
 
     def look(self, now: float) -> None:

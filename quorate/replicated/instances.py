@@ -6,6 +6,7 @@ An instance is nothing but the keys with its prefix: it begins with its first ro
 from __future__ import annotations
 
 import asyncio
+import time
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -80,7 +81,8 @@ class _DeleteInstance:
             )
         while deletion.start:
             with deletion:
-                deletion.note(deletion.client.propose(deletion.command()))
+                if pause_s := deletion.note(deletion.client.propose(deletion.command())):
+                    time.sleep(pause_s)
 
     async def aio(self, instance: Replicated) -> None:
         """The same from asyncio."""
@@ -90,7 +92,8 @@ class _DeleteInstance:
             return
         while deletion.start:
             with deletion:
-                deletion.note(await deletion.client.propose(deletion.command()))
+                if pause_s := deletion.note(await deletion.client.propose(deletion.command())):
+                    await asyncio.sleep(pause_s)
 
 
 list_instances: Final = _ListInstances()
@@ -152,14 +155,18 @@ class _Deletion:
         """The ranges that follow, the next one last. Only keys that were put by hand sort before the counters."""
         self._definitions = prefix_span(key_bytes(backend.prefix + _DEFINITIONS))
         self._has_begun = False
+        self._called_at = time.monotonic()
 
     def command(self) -> bytes:
         return ForStore(encode(etcd.DeleteRangeRequest(self.start, self._end)))
 
-    def note(self, answer: bytes) -> None:
+    def note(self, answer: bytes) -> float:
+        """Take the answer to `command`; returns how many seconds to wait before the next command."""
         step = _decode_step(answer)
         if not isinstance(step, etcd.DeleteStep):
             raise Refused(f"cannot delete the instance: {step.message}")
+        if step.next == self.start:
+            return step.pause_s(self.start, time.monotonic() - self._called_at)
         if not self._has_begun and step.next == self._end:
             # The servers delete the rest in steps, and calls wait for that. So the indexes can go first, which
             # spares the servers the removal of every single entry.
@@ -170,6 +177,7 @@ class _Deletion:
         else:
             self.start, self._end = self._later.pop()
         self._has_begun = True
+        return 0.0
 
     def __enter__(self) -> None:
         pass

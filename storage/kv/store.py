@@ -6,6 +6,7 @@ the same ones on every server. Those of etcd's API are passed on to etcd/etcd_co
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from enum import IntEnum
 from itertools import islice
 from operator import eq, gt, lt, ne
 from sys import maxsize
@@ -19,6 +20,7 @@ from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.catalog_protocol import Browse
 from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.commit_protocol import (
+    ROWS_WRITTEN_MAX,
     CloseView,
     Commit,
     CountedCommit,
@@ -97,6 +99,7 @@ from storage.kv.tables.catalog import browse
 from storage.kv.tables.commits import apply_commit, fetch
 from storage.kv.tables.lookups import first_duplicates
 from storage.kv.tables.reservations import may_take_at, reserved_ms
+from storage.levels import SCHEDULER_LEVEL
 from storage.state_machine import StateMachine, frozen_view
 from transport import frozen_texts
 from transport.util.decoding import UNDECODABLE, tag_of
@@ -104,10 +107,20 @@ from transport.util.decoding import UNDECODABLE, tag_of
 PUT_RESULT_BYTES: Final = len(encode(Changed(NUMBER_MAX)))
 
 _FEW_KEYS: Final = 32
+_LEASES_COMPARED: Final = 1_024
 _KEYS_PER_ENTRY: Final = ENDED_KEYS_MAX // STEP_ENTRIES_MAX
 """When a lease ends, an entry of an index counts as this many keys."""
 _decode_put = msgspec.msgpack.Decoder(Put | PutMany).decode
 _TESTS: Final[dict[str, Callable[[Any, Any], bool]]] = {"==": eq, "!=": ne, "<": lt, ">": gt}
+
+
+class Work(IntEnum):
+    """The kinds of background work. The numbers are stored in the log."""
+
+    LEASES = 1
+    EXPIRY = 2
+    DELETE = 3
+    BUILD = 4
 
 
 class KeyValueStore(StateMachine):
@@ -117,6 +130,11 @@ class KeyValueStore(StateMachine):
         self._keys = Keyspace()
         self._etcd = EtcdKv(self._keys, self._end_now)
         self.time_ms = 0
+        self.has_scheduler = False
+        """Whether steps have their own entries in the log. Otherwise, `advance` takes a step of all work.
+
+        A server sets this from level 8 on. It cannot do so for a store inside a program's own state machine.
+        """
         self.at_cluster_level(1)
         self._handlers: dict[type, Callable[[Any], KvResult | KeyChanges | etcd.Result]] = {
             Put: self._put,
@@ -173,7 +191,17 @@ class KeyValueStore(StateMachine):
             return _undecodable(_why_undecodable(command, self._commands, error))
         if self._keys.overdue_ms:
             self._keys.settle(_written_keys(decoded))
+            if self.has_scheduler:
+                self._keep_up_with(decoded)
         return encode((self._handlers.get(type(decoded)) or self._etcd.apply)(decoded))
+
+    def _keep_up_with(self, command: object) -> None:
+        """Remove an overdue key for each deadline that a command sets, so that no load can outrun the expiry."""
+        request = command.request if isinstance(command, Limited) else command
+        owed = sum(map(bool, request.expiries.values())) if isinstance(request, TimedCommit) else 0
+        owed = min(owed, ROWS_WRITTEN_MAX)  # The command has not been checked yet.
+        while owed > 0 and self._keys.overdue_ms:
+            owed -= self._keys.expire_due(owed)
 
     def apply_puts(self, commands: Sequence[bytes]) -> list[bytes] | None:
         """Apply a batch of puts; twice as fast as `apply`. Each result has at most PUT_RESULT_BYTES.
@@ -216,22 +244,51 @@ class KeyValueStore(StateMachine):
         self._answer_bytes_max = TXN_ANSWER_BYTES_MAX if level >= 2 else maxsize
 
     def advance(self, time_ms: int) -> None:
-        """Set the log's time, and remove the keys of ended leases and of large deletes."""
-        if self._keys.indexes.building:
-            self._keys.indexes.step(self._keys.records, time_ms - self._keys.time_ms)
-        self.time_ms = self._keys.time_ms = time_ms
-        if time_ms // SPARED_MS + 1 != self._keys.history.period:  # saves a call for nearly every entry
-            self._keys.history.advance(time_ms)
-        if self._keys.sweeps:
+        """Set the log's time, and end the leases that are due."""
+        keys, before_ms = self._keys, self._keys.time_ms
+        if keys.indexes.building and not self.has_scheduler:
+            keys.indexes.step(keys.records, time_ms - before_ms)
+        self.time_ms = keys.time_ms = time_ms
+        if time_ms // SPARED_MS + 1 != keys.history.period:  # saves a call for nearly every entry
+            keys.history.advance(time_ms)
+        if keys.sweeps and not self.has_scheduler:
             self._etcd.sweep(SWEPT_KEYS_MAX if self._level >= 4 else maxsize)
-        left = self._ended_keys_max
-        # If too many keys are left, the next entry removes more: other commands wait for this one.
-        while left > 0 and (lease := self._keys.leases.next) is not None and lease.ends_ms <= time_ms:
-            left -= self._end(lease, left)
+        if (lease := keys.leases.next) is not None and lease.ends_ms <= time_ms:
+            is_left_to_steps = self.has_scheduler and lease.ends_ms <= before_ms
+            if not is_left_to_steps:
+                self._end_leases()
 
     def advance_wall(self, wall_ms: int) -> None:
         """Set the wall time, in milliseconds since 1970, and end some of the keys that are due (state/timers.py)."""
-        self._keys.advance_wall(wall_ms)
+        if self._keys.overdue_ms and self.has_scheduler:
+            # One removal makes the new revision at which further keys may become overdue (state/overdue.py).
+            self._keys.advance_wall(wall_ms, most=1)
+        else:
+            self._keys.advance_wall(wall_ms)
+
+    def background_work(self) -> list[Work]:
+        """The kinds of work that have steps left. A delete waits for due items, which may lie in its range."""
+        keys = self._keys
+        has_steps = {
+            Work.LEASES: keys.leases.next is not None and keys.leases.next.ends_ms <= keys.time_ms,
+            Work.EXPIRY: keys.overdue_ms,
+            Work.DELETE: keys.sweeps and not keys.has_items_due,
+            Work.BUILD: keys.indexes.building,
+        }
+        return [work for work in Work if has_steps[work]]
+
+    def take_background_step(self, work: int) -> None:
+        """Take one step of a kind of work, if any of it is left (actors/raft/scheduler.py)."""
+        keys = self._keys
+        match work:
+            case Work.LEASES:
+                self._end_leases()
+            case Work.EXPIRY if keys.overdue_ms:
+                keys.expire_due()
+            case Work.DELETE if keys.sweeps:
+                self._etcd.sweep(SWEPT_KEYS_MAX)
+            case Work.BUILD:
+                keys.indexes.step(keys.records, passed_ms=maxsize)
 
     @property
     def wall_ms(self) -> int:
@@ -257,6 +314,13 @@ class KeyValueStore(StateMachine):
         if self._keys.records.timers.claim_count and self._keys.has_log_time_claims:
             return min(self._keys.records.timers.next_claim_end(), maxsize if lease is None else lease.ends_ms)
         return None if lease is None else lease.ends_ms
+
+    @property
+    def next_timer_ms(self) -> int:
+        """As `next_end_ms`, but without the background work; `maxsize` if nothing else ends."""
+        lease, timers = self._keys.leases.next, self._keys.records.timers
+        lease_ms = lease.ends_ms if lease is not None and lease.ends_ms > self.time_ms else maxsize
+        return min(lease_ms, timers.next_claim_end()) if timers.claim_count else lease_ms
 
     def read(self, query: bytes) -> bytes:
         """The result of a query, encoded."""
@@ -463,6 +527,17 @@ class KeyValueStore(StateMachine):
             return no_lease(op.lease)
         return None
 
+    def _end_leases(self) -> None:
+        """Remove as many keys of ended leases as fit into a step."""
+        leases, left = self._keys.leases, self._ended_keys_max
+        if self._level >= SCHEDULER_LEVEL:
+            # Small leases go first, so that a lock does not wait for the end of an unrelated large lease.
+            for ended in sorted(leases.ended(self.time_ms, _LEASES_COMPARED), key=_size_class):
+                if left > 0:
+                    left -= self._end(ended, left)
+        while left > 0 and (lease := leases.next) is not None and lease.ends_ms <= self.time_ms:
+            left -= self._end(lease, left)
+
     def _end_now(self, lease: Lease) -> None:
         self._keys.leases.end(lease, self.time_ms)
         self._end(lease, self._ended_keys_max)
@@ -598,6 +673,11 @@ def unlink(store: KeyValueStore) -> None:
 def change_of(one: KeyChange) -> Change:
     """A change as Quorate's own watchers see it."""
     return Change(key_text(one.key), None if one.after is None else value_of(one.after), one.revision)
+
+
+def _size_class(lease: Lease) -> int:
+    """Leases with few keys count as equally large, so they keep the order in which they have ended."""
+    return len(lease.keys) // _FEW_KEYS
 
 
 def _written_keys(command: object) -> list[bytes]:

@@ -388,6 +388,24 @@ def with_indexed_steps(run: Callable[[int, Plain], Plain]) -> None:
         run(1, ["put", "now", b""])
 
 
+def with_rival_operations(run: Callable[[int, Plain], Plain]) -> None:
+    """Two large deletes that take turns, and a small lease that ends while a large lease is ending."""
+    definition, scopes = b'[[0,"each:plain",null]]', ("replicated/h/a/", "replicated/h/b/")
+    row = msgspec.json.encode([[*range(200)]])
+    for scope in scopes:
+        run(0, ["put", f"{scope}~index/t/{sha256(definition).hexdigest()[:16]}", definition])
+        run(0, ["put_many", [f"{scope}t/{number}" for number in range(12)], [row] * 12])
+    for scope in scopes:
+        run(0, ["e.delete", f"{scope}t/".encode(), f"{scope}t0".encode()])
+    for _ in range(100):
+        run(1, ["e.delete", b"replicated/h/a/t0", b"replicated/h/a/t0"])
+    large, small = (run(0, ["grant", ttl_ms])[1] for ttl_ms in (1_000, 1_010))
+    run(0, ["txn", [], [["put", f"{scopes[0]}t/{number}", row, large] for number in range(50)], []])
+    run(0, ["put", "small", b"", small])
+    for passed_ms in (1_000, *[1] * 200):
+        run(passed_ms, ["txn", [], [["get", "small"]], []])
+
+
 SCENARIOS = (
     (4, at_level_4),
     (4, with_deadlines),
@@ -400,6 +418,7 @@ SCENARIOS = (
     (7, with_indexed_steps),
     (7, with_due_queues),
     (7, with_composed_letters),
+    (8, with_rival_operations),
     (4, with_indexes),
 )
 """Each with its first level. `with_indexes` comes last, because it leaves a build unfinished for the snapshot."""
@@ -410,6 +429,8 @@ def advance(machine: SessionMachine, level: int, time_ms: int) -> None:
     machine.advance(time_ms)
     if level > 3:
         machine.advance_wall(WALL_MS + time_ms)
+    if level > 7 and machine.any_store is not None:
+        machine.any_store.take_background_step(time_ms % 7)  # The numbers 1 to 4 are kinds of work.
 
 
 def main(level: int, folder: Path) -> None:

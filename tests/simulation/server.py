@@ -23,7 +23,8 @@ from actors.raft.core.core import RaftCore
 from actors.raft.core.entries import time_of
 from actors.raft.core.lineage import label
 from actors.raft.core.messages import SnapshotChunk
-from actors.raft.proposals import Proposals, Repeats
+from actors.raft.proposals import Proposals
+from actors.raft.scheduler import Scheduler
 from actors.raft.turn import LogClock, Turn
 from actors.raft.wall_clock import WallClock
 from storage.digests import compared_state_of
@@ -101,6 +102,7 @@ class SimServer:
     """What the state machine did since the last look."""
     applier: Applier = field(init=False)
     log_clock: LogClock = field(init=False)
+    scheduler: Scheduler = field(init=False)
     wall_clock: WallClock = field(init=False)
     wall_offset_ms: int = field(init=False, default=1_800_000_000_000)
     """What its wall clock shows when its own clock shows 0. A test makes it jump."""
@@ -226,11 +228,12 @@ class SimServer:
         self.conduct = Conduct(self.running)
         self.wall_clock = WallClock(self.running, self.applier, self.wall_ms, self._event_at)
         self.log_clock = LogClock(self.running, self.applier, self.wall_clock)
+        self.scheduler = Scheduler(self.running, self.applier, self.log_clock, self.wall_clock)
         self.proposing = Proposals(
             self.running,
             self.applier,
             self.log_clock,
-            Repeats(self.running, self.applier),
+            self.scheduler,
             lambda: self._proposes_at,
         )
         if self.founds is not None and loaded.snapshot is None and not loaded.entries:
@@ -316,7 +319,7 @@ class SimServer:
     def next_deadline(self, now: float) -> float:
         """When it has to have a turn at the latest, by its own clock."""
         own = self.clock(now)
-        return min(self.core.next_deadline(), self.log_clock.next_deadline(own), self.log_clock.next_expiry(own))
+        return min(self.core.next_deadline(), self.scheduler.next_deadline(own))
 
     def turn(self, now: float, entries_max: int) -> list[tuple[str, object]]:
         """Draw the consequences of the events so far; returns the messages that leave."""

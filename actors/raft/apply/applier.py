@@ -34,13 +34,14 @@ from actors.raft.core.entries import (
     decode_commands,
     time_of,
     wall_of,
+    work_of,
 )
 from actors.raft.core.messages import APPLIED_HERE, Expect
 from storage.digests import ResultChecksums, compared_result
 from storage.disk.log_table import Entry
 from storage.envelope import SESSION, is_long_read
 from storage.kv.messages.protocol import asks_much
-from storage.kv.store import KeyValueStore
+from storage.kv.store import KeyValueStore, Work
 from storage.sessions import CommandError, SessionMachine
 from storage.state_machine import Levelled, Remembering, StateMachine, Timed, Weighing, machine_error_text
 from transport.protocol import Numbers, numbers_of
@@ -113,8 +114,8 @@ class Applier:
         self._failing = failing
         self.holds_reads = False
         """Whether queries wait for `replace`, since there is no state to read while a snapshot is restored."""
-        self._copies: list[tuple[int, int, Numbers]] = []
-        """Second copies: (the index that they wait for, the gateway's key, which commands)."""
+        self._copies: list[tuple[int, int, Numbers, bytes]] = []
+        """Second copies: (the index that they wait for, the gateway's key, which commands, their envelope)."""
         self._pending: deque[tuple[int, int, Sequence[int]]] = deque()
         """Proposals: (index, term, the gateway's keys), by index."""
         self._forwarded: dict[Numbers, int] = {}
@@ -170,6 +171,7 @@ class Applier:
         self._use(machine)
         self.holds_reads = False
         self.enter(level)
+        self._look_at_store(index)  # An index may have waited for that level.
         while self._pending and self._pending[0][0] <= index:
             self._resolve(self._pending.popleft()[2], UNKNOWN)
         self.next_end_ms = None if self._timed is None else self._timed.next_end_ms
@@ -224,9 +226,9 @@ class Applier:
         """Whether a session's command was applied before."""
         return self._remembering is not None and self._remembering.recall(session, sequence, sequence + 1) is not None
 
-    def recall_at(self, index: int, key: int, numbers: Numbers) -> None:
+    def recall_at(self, index: int, key: int, numbers: Numbers, envelope: bytes) -> None:
         """Answer with the results that a session's commands had, as soon as ``index`` is applied."""
-        self._copies.append((index, key, numbers))
+        self._copies.append((index, key, numbers, envelope))
         if index <= self.applied:
             self._answer_copies()
 
@@ -290,13 +292,20 @@ class Applier:
         """Whether a key of the store has a deadline in real time."""
         self.timed_index = 0
         """The last applied entry before or after which one had."""
+        self.backlog: Sequence[Work] = ()
+        """The kinds of background work that have steps left."""
         self._look_at_store(0)
 
     def _look_at_store(self, index: int) -> None:
         # A restore may have put another store in its place.
         self.store: KeyValueStore | None = None if self._sessions is None else self._sessions.any_store
-        records = None if self.store is None else self.store.keyspace.records
-        has_deadlines = records is not None and records.timed_count > records.timers.claim_count
+        if self.store is None:
+            return
+        keys = self.store.keyspace
+        is_lease_ending = keys.leases.next is not None and keys.leases.next.ends_ms <= keys.time_ms
+        if is_lease_ending or keys.overdue_ms or keys.sweeps or keys.indexes.building or self.backlog:
+            self.backlog = self.store.background_work()
+        has_deadlines = keys.records.timed_count > keys.records.timers.claim_count
         if has_deadlines or self.has_deadlines:
             self.has_deadlines, self.timed_index = has_deadlines, index
 
@@ -344,10 +353,13 @@ class Applier:
         if data.startswith(CONFIGURATION):
             self._configure(decode_beginning(configuration_of(data)))
         try:
-            return decode_commands(data)
+            commands = decode_commands(data)
         except ForeignEntryError as error:
             _log.error("entry %d is skipped on every server: %s", index, error)
             return []
+        if not commands and self.store is not None and (work := work_of(data)):
+            self.store.take_background_step(work)
+        return commands
 
     def _configure(self, entry: Beginning) -> None:
         keys = None if self.store is None else self.store.keyspace
@@ -387,7 +399,7 @@ class Applier:
     def _answer_copies(self) -> None:
         copies, self._copies = self._copies, []
         for copy in copies:
-            index, key, numbers = copy
+            index, key, numbers, envelope = copy
             if index > self.applied:
                 self._copies.append(copy)
                 continue
@@ -395,7 +407,7 @@ class Applier:
             result = None if machine is None else machine.recall(numbers.session, numbers.first, numbers.end)
             if result is None:
                 self.answers.append((key, NOT_APPLIED, b""))
-            elif not self.revokes.hold((key, "ok", result)):
+            elif not self.revokes.hold((key, "ok", result), envelope):
                 self.answers.append((key, "ok", result))
 
     def _answer_reads(self) -> None:

@@ -363,6 +363,8 @@ class RaftCore:
 
     def took(self, now: float, index: int, took_s: float) -> None:
         """The entry at ``index`` has just been applied, which took this long."""
+        if index == self.leader.step.index:
+            self.leader.step.applied_at, self.leader.step.took_s = now, took_s
         # A quicker entry fits into an election timeout on a slower server too.
         if SLOWER * took_s >= self.state.timing.election_min_s:
             self.state.now = now

@@ -33,6 +33,8 @@ _STAMPED: Final = b"\x20"
 _TIME_BYTES: Final = 8
 _COMMANDS_FROM: Final = 1 + _TIME_BYTES
 _STAMPED_FROM: Final = _COMMANDS_FROM + _TIME_BYTES
+_SMALL_NUMBERS: Final = range(0x80)
+"""msgpack writes each of these as that one byte."""
 _decode_batch = decoder(list[bytes])
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -63,6 +65,17 @@ def encode_commands(commands: Sequence[bytes], time_ms: int = 0, wall_ms: int = 
     return _COMMANDS + time_ms.to_bytes(_TIME_BYTES, "big") + _encode(commands)
 
 
+def as_step(empty: bytes, work: int) -> bytes:
+    """Turn an entry without commands into a step of background work. A number takes the place of the empty list."""
+    return empty[:-1] + _encode(work)
+
+
+def work_of(data: bytes) -> int:
+    """The kind of work of a step (storage/kv/store.py); 0 for another entry. There are steps from level 8 on."""
+    has_one_byte = (data[:1], len(data) - 1) in ((_STAMPED, _STAMPED_FROM), (_COMMANDS, _COMMANDS_FROM))
+    return data[-1] if has_one_byte and data[-1] in _SMALL_NUMBERS else 0
+
+
 def time_of(data: bytes) -> int | None:
     """The log's time in an entry of commands, None in another one."""
     return int.from_bytes(data[1:_COMMANDS_FROM], "big") if data[:1] in (_STAMPED, _COMMANDS) else None
@@ -89,12 +102,14 @@ def configuration_of(data: bytes) -> bytes:
 
 
 def decode_commands(data: bytes) -> list[bytes]:
-    """The commands of an entry, in order; none for a no-op or a configuration. Raises ForeignEntryError."""
+    """The commands of an entry, in order; none for a no-op, a step or a configuration. Raises ForeignEntryError."""
     kind = data[:1]
     if kind in (_STAMPED, _COMMANDS):
         try:
             return _decode_batch(memoryview(data)[_STAMPED_FROM if kind == _STAMPED else _COMMANDS_FROM :])
         except ValueError as error:
+            if work_of(data):
+                return []
             raise ForeignEntryError(f"cannot decode the commands of an entry: {error}") from None
     if kind in (NO_OP, CONFIGURATION):
         return []

@@ -163,6 +163,15 @@ class Progress:
         self.in_flight_bytes = 0
 
 
+@define
+class Step:
+    """The last entry for the store's background work (actors/raft/scheduler.py), and when this server applied it."""
+
+    index: int = 0
+    applied_at: float = -inf
+    took_s: float = 0.0
+
+
 class Leader:
     """Replication to every peer, for as long as this server leads. Rules:
 
@@ -188,6 +197,7 @@ class Leader:
         client's next command would otherwise read there what its last one has replaced, and lose. It is also told of
         the leader's syncs, so that it can commit by itself (follower_commit.py).
     11. Every peer is sent a large entry, and is told of its commit, before the leader applies it (long_entries.py).
+        The same holds for a step of background work, so that a request does not wait for it at each server in turn.
     """
 
     is_established = False
@@ -199,6 +209,7 @@ class Leader:
         self.is_replication_due = False
         """Whether some peer may have to be sent something."""
         self.spread = Spread(state)
+        self.step = Step()
         self.progress: dict[str, Progress] = {}
         self.told_commits: dict[str, int] = {}
         """The peers that serve local reads, each with the commit index that it was sent last."""
@@ -232,15 +243,18 @@ class Leader:
         self.spread.observe()
         if self.told_commits:
             self.is_replication_due = True
+        if before < self.step.index <= state.engine.commit:
+            self.prompt(self.progress, wants_reply=True)
+            return
         for data, _, _ in state.journal.entries(before + 1, state.engine.commit):
             if len(data) >= LARGE_BYTES:
-                self._tell_everybody()
+                self.prompt(self.progress, wants_reply=False)
                 break
 
-    def _tell_everybody(self) -> None:
-        """Have all peers apply what is committed while this server does (rule 11)."""
-        beat = self._beat(wants_reply=False)
-        for peer in self.progress:
+    def prompt(self, peers: Iterable[str], *, wants_reply: bool) -> None:
+        """Have these peers apply what is committed now (rule 11). A reply says how far a peer had applied the log."""
+        beat = self._beat(wants_reply=wants_reply)
+        for peer in peers:
             self.hurry(peer)
             self._state.outbox.send(peer, beat)
 

@@ -152,6 +152,8 @@ class Batch:
             if error.revision != BEING_DELETED:
                 raise
             self._snapshot.forget_runs()
+            for call in self._calls:
+                call.met_deletion_at = monotonic()
             await self._link.sleep(_DELETION_POLL_S)
         except CountsRefused:
             self._cache.hot.clear()

@@ -21,12 +21,15 @@ from storage.kv.state.indexes import ENTRY_STEPS_LEVEL
 from storage.kv.state.keyspace import Keyspace, Sweep
 from storage.kv.state.leases import LEASES_MAX, Lease
 from storage.kv.state.records import REVISION_MAX
+from storage.levels import SCHEDULER_LEVEL
 from transport import frozen_texts
 
-SWEEPS_MAX = 1_024
-"""How many large deletes the store continues by itself.  Beyond that, the caller drives the steps."""
+SWEEPS_MAX = 2_048
+"""How many large deletes may be in progress, because each call is compared with all of them. A further delete waits."""
+_EARLIER_SWEEPS_MAX = 1_024
+"""Below level 8, a further delete begins all the same, and only its caller continues it."""
 SWEPT_KEYS_MAX: Final = 2_048
-"""The keys in each of those steps, from level 4 on.  Every entry of the log takes one, and its commands wait for it."""
+"""The keys in each later step of a large delete, from level 4 on."""
 STEP_VALUE_BYTES_MAX: Final = 8 << 20
 """From level 7 on, a step of a delete ends with the key at which its values reach this size. Each is unpacked, and the
 history keeps it that way. Values of _SHARED_BYTES or more do not count, because the store does not compress them."""
@@ -38,6 +41,11 @@ STEP_KEYS_MIN: Final = min(
 LISTED_LEASE_KEYS_MAX = 131_072
 _CHOSEN_IDS_FROM: Final = 1 << 52
 """Where generated lease ids start: far above those that users choose, yet exact in JavaScript."""
+
+
+def sweeps_max(level: int) -> int:
+    """How many large deletes a store remembers at a level."""
+    return SWEEPS_MAX if level >= SCHEDULER_LEVEL else _EARLIER_SWEEPS_MAX
 
 
 class EtcdKv:
@@ -110,26 +118,33 @@ class EtcdKv:
         if following and request.prev_kv:
             # Before the first step: the answers of all steps together would have no bound.
             raise EtcdError(etcd.INVALID_ARGUMENT, frozen_texts.PREV_KV_TOO_LARGE)
+        has_room = len(keys.sweeps) < sweeps_max(keys.level)
+        if not has_room and keys.level >= SCHEDULER_LEVEL and (following or keys.may_have_items_due(span)):
+            # Nothing is removed. Clients of every release continue with `next`, and so they ask again.
+            return etcd.DeleteStep(etcd.DeleteRangeResponse(self._header()), start)
         before = [keys.key_value(*pair) for pair in doomed.items()] if request.prev_kv else []
         keys.remove_records(keys.revision + 1, doomed)
         deleted = len(doomed)
-        if keys.may_have_items_due(span) and len(keys.sweeps) < SWEEPS_MAX:
+        if keys.may_have_items_due(span) and has_room:
             following = start
-        if following and keys.finishes_steps and len(keys.sweeps) < SWEEPS_MAX:
+        if following and keys.finishes_steps and has_room:
             # The caller goes on with the empty range at the end, which has a next step until the sweep is over.
             keys.sweeps.append(Sweep(following, end, keys.revision))
             deleted, following = deleted + keys.count((following, end)), end
         return etcd.DeleteStep(etcd.DeleteRangeResponse(self._header(), deleted, before), following)
 
     def sweep(self, most: int) -> None:
-        """Take the next step of the oldest large delete. Keys that were written after its first step stay."""
+        """Take the next step of a large delete. Keys that were written after its first step stay."""
         keys, sweep = self.keys, self.keys.sweeps[0]
         if keys.has_items_due:
             return
         visited, following = self._step(sweep[:2], keys.indexes.step_limit(), with_values=False, most=most)
         keys.remove_records(keys.revision + 1, {key: old for key, old in visited.items() if sweep.takes(key, old)})
         keys.note_step(sweep._replace(end=following or sweep.end))
-        keys.sweeps[:1] = [sweep._replace(start=following)] if following else []
+        del keys.sweeps[0]
+        if following:
+            takes_turns = keys.level >= SCHEDULER_LEVEL
+            keys.sweeps.insert(len(keys.sweeps) if takes_turns else 0, sweep._replace(start=following))
 
     def _step(
         self, span: Span, room: int, *, with_values: bool, most: int = maxsize
@@ -153,7 +168,7 @@ class EtcdKv:
         return visited, b""
 
     def _txn(self, request: etcd.TxnRequest) -> etcd.Result:
-        return Transaction(self.keys, SWEEPS_MAX).run(request)
+        return Transaction(self.keys, sweeps_max).run(request)
 
     def _compact(self, request: etcd.CompactionRequest) -> etcd.Result:
         if request.revision <= self.keys.compacted:
@@ -175,9 +190,12 @@ class EtcdKv:
             rules.check_load(request, self.keys.value_bytes_max)
             for kv in request.kvs:
                 check_lease(self.keys, kv.lease)
-            if self.keys.sweeps:
+            # Large deletes would take the loaded keys for old keys.
+            if self.keys.sweeps and self.keys.level < SCHEDULER_LEVEL:
                 self.keys.history.end()
-                self.keys.sweeps.clear()  # they would take loaded keys for old ones
+                self.keys.sweeps.clear()
+            elif self.keys.sweeps and request.kvs:
+                raise EtcdError(etcd.INVALID_ARGUMENT, frozen_texts.LOAD_DURING_DELETE)
             self.keys.load(request.revision, request.kvs)
         return etcd.LoadResponse(self._header())
 

@@ -9,7 +9,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -20,6 +20,7 @@ from storage.kv.messages.keys import span_of
 from storage.kv.messages.protocol import TXN_ANSWER_BYTES_MAX
 from storage.kv.state.keyspace import Keyspace, Sweep
 from storage.kv.state.records import next_record
+from storage.levels import SCHEDULER_LEVEL
 from transport import frozen_texts
 
 _RANGE_VISITS: Final = 32
@@ -59,7 +60,7 @@ def value_and_lease(put: etcd.PutRequest, before: KeyValue | None) -> tuple[byte
 class Transaction:
     """A transaction in progress.  It changes records at once; revision, history and leases follow at its commit."""
 
-    def __init__(self, keys: Keyspace, sweeps_max: int) -> None:
+    def __init__(self, keys: Keyspace, sweeps_max: Callable[[int], int]) -> None:
         self._keys, self._sweeps_max = keys, sweeps_max
         self._sweeps: list[Sweep] = []
         self._changes: list[tuple[bytes, bytes | None, bytes | None, int]] = []
@@ -154,7 +155,10 @@ class Transaction:
         self._spend(0, (DELETED_KEY_WEIGHT - 1) * sum(len(kv.key) for kv in kvs))
         self._changes += [(kv.key, self._keys.records.delete(kv.key), None, 0) for kv in kvs]
         if self._keys.may_have_items_due(span := span_of(request.key, request.range_end)):
-            self._sweeps.append(Sweep(*span, self._keys.revision))
+            if len(self._keys.sweeps) + len(self._sweeps) < self._sweeps_max(self._keys.level):
+                self._sweeps.append(Sweep(*span, self._keys.revision))
+            elif self._keys.level >= SCHEDULER_LEVEL:
+                raise EtcdError(etcd.RESOURCE_EXHAUSTED, frozen_texts.TOO_MANY_DELETES)
         return etcd.DeleteRangeResponse(self._header(), len(kvs), kvs if request.prev_kv else [])
 
     def _read(
@@ -191,7 +195,7 @@ class Transaction:
         keys = self._keys
         keys.revision += bool(self._changes)
         if self._sweeps:
-            keys.sweeps += self._sweeps[: max(0, self._sweeps_max - len(keys.sweeps))]
+            keys.sweeps += self._sweeps
         for key, before, after, lease in self._changes:
             keys.history.add(keys.revision, key, before, after)
             keys.leases.attach(key, lease)

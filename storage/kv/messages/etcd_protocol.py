@@ -23,6 +23,7 @@ LOAD_KEYS_MAX = 1_024
 TTL_MIN_S = 2
 """A shorter lease is made this long, as by etcd with its default election timeout."""
 TTL_MAX_S = 9_000_000_000
+_LONGEST_POLL_S: Final = 0.5
 
 
 class _Message(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -326,10 +327,20 @@ class RangePage(_Message, tag="e.page"):
 
 
 class DeleteStep(_Message, tag="e.step"):
-    """What one command removed of a range. next: the first key that is left, empty if none is."""
+    """What one command removed of a range. next: where the caller continues, empty if no key is left.
+
+    That is the end of the range while the servers remove the rest, and its start if the delete could not begin yet.
+    """
 
     response: DeleteRangeResponse
     next: bytes
+
+    def pause_s(self, start: bytes, waited_s: float) -> float:
+        """How long the caller of a delete from `start` waits before it continues, after it has waited so long in all.
+
+        Each question is a write on every server. With these pauses, the caller learns of the end at most 5 % late.
+        """
+        return min(waited_s / 20, _LONGEST_POLL_S) if self.next == start else 0.0
 
 
 class RangeWatch(_Message, tag="e.watch"):

@@ -1,6 +1,6 @@
 """The indexes of tables, kept in step with every write of a row (storage/kv/messages/index_entries.py).
 
-Entries follow from the records alone. When an index becomes ready is replicated: the log's time moves a cursor through
+Entries follow from the records alone. When an index becomes ready is replicated: steps in the log move a cursor through
 its table. The work is each server's own, and no command depends on it. It runs ahead of the cursor: a server reads all
 rows into a sorter (sorter.py), and has merged them into the entries when the cursor reaches the end.
 """
@@ -38,7 +38,7 @@ INDEXES_MAX: Final = 16
 AT_ONCE_ROWS: Final = 128
 """The index of a table with so many small rows is ready as soon as it is defined."""
 ROWS_PER_MS: Final = 64
-"""The pace of builds, by the log's time. It leaves most of a server's time to its clients."""
+"""The pace of builds by the log's time, where no scheduler sets the pace (storage/kv/store.py)."""
 STEP_ROWS_MAX: Final = 2_048
 COMMAND_ITEMS_MAX: Final = 20_000
 """Of the indexed lists in the rows that one commit writes or deletes. Other commands wait while it is applied."""

@@ -8,6 +8,7 @@ from contextlib import nullcontext
 from heapq import merge
 from itertools import chain, groupby, islice
 from operator import itemgetter
+from sys import maxsize
 from typing import Final, NamedTuple
 
 from attrs import define, field
@@ -95,7 +96,7 @@ class Keyspace:
     value_bytes_max: int = OLD_VALUE_BYTES_MAX
     """The size limit of a value at the cluster's level."""
     sweeps: list[Sweep] = field(factory=list)
-    """The large deletes in progress, the oldest first."""
+    """The large deletes in progress. The first takes the next step."""
     swept: deque[tuple[Sweep, int]] = field(factory=deque, eq=False)
     """The latest steps of large deletes, each with the revision after it. Only this server's reads depend on them."""
     has_spelled_keys: bool = False
@@ -257,14 +258,12 @@ class Keyspace:
             self.indexes.note(self.records, key, before, None)
         return True
 
-    def advance_wall(self, wall_ms: int) -> None:
-        """Set the wall time, and take a step in removing the overdue keys."""
+    def advance_wall(self, wall_ms: int, most: int = maxsize) -> None:
+        """Set the wall time, and remove at most so many overdue keys."""
         self.wall_ms = wall_ms = max(wall_ms, self.overdue_ms)
         first = self.records.timers.next_deadline() if self.records.timed_count else None
         if first is not None and first <= wall_ms:
-            due = self.records.timers.due(wall_ms, EXPIRED_KEYS_MAX, self.level)
-            self._expire_all(self.indexes.first_to_remove(self.records, due))
-            self._note_overdue()
+            self.expire_due(most)
         # Here, and not where the log's time is set: a sealed cluster takes no wall time, and must end no claim.
         if (
             self.records.timers.claim_count
@@ -272,6 +271,14 @@ class Keyspace:
             and self.records.timers.next_claim_end() <= self.time_ms
         ):
             self._expire_all(self.records.timers.ended_claims(self.time_ms, EXPIRED_KEYS_MAX))
+
+    def expire_due(self, most: int = maxsize) -> int:
+        """Take a step in removing the keys that are due; returns how many it removed."""
+        due = self.records.timers.due(self.wall_ms, min(most, EXPIRED_KEYS_MAX), self.level)
+        if removed := self.indexes.first_to_remove(self.records, due):
+            self._expire_all(removed)
+        self._note_overdue()
+        return len(removed)
 
     def claim_deadline(self, ttl_ms: int) -> int:
         """The deadline of a claim that is to last so long from now."""

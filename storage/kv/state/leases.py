@@ -162,6 +162,17 @@ class Leases:
         heapq.heappush(self._ends, (now_ms, lease.id))
         self._find_next()
 
+    def ended(self, now_ms: int, most: int) -> list[Lease]:
+        """The first leases that have ended and are not removed yet, in the order of their ends."""
+        found: dict[int, Lease] = {}
+        while self._ends and self._ends[0][0] <= now_ms and len(found) < most:
+            ends_ms, lease_id = heapq.heappop(self._ends)
+            if (lease := self._leases.get(lease_id)) is not None and lease.ends_ms == ends_ms:
+                found[lease_id] = lease
+        for lease in found.values():
+            heapq.heappush(self._ends, (lease.ends_ms, lease.id))
+        return [*found.values()]
+
     def take_keys(self, lease: Lease, most: int, *, locks_last: bool = False) -> list[bytes]:
         """Take some keys from a lease that has ended. It is removed with its last key."""
         keys = list(islice(keys_with_locks_last(lease) if locks_last else lease.keys, most))

@@ -1,7 +1,7 @@
 """How reads skip *overdue* keys: those whose deadline has passed, and which are not removed yet.
 
 1. Only the store's wall time decides, which comes with the entries of the log.
-2. An entry removes EXPIRED_KEYS_MAX overdue keys at most. While some remain, the wall time is the *cutoff*, and every
+2. A step removes EXPIRED_KEYS_MAX overdue keys at most. While some remain, the wall time is the *cutoff*, and every
    read goes through `Unexpired`. Otherwise the cutoff is 0.
 3. More keys become overdue only with a new revision, so a revision always shows the same keys (`Cutoffs`).
 4. The wall time follows the clocks back, but not while overdue keys remain: none of them may come back.
@@ -20,7 +20,7 @@ from storage.kv.state.records import deadline_of
 from storage.kv.state.sorted_map import SortedMap
 
 EXPIRED_KEYS_MAX = 256
-"""How many overdue keys one entry of the log removes: the commands of that entry wait for it."""
+"""How many overdue keys one step removes."""
 
 
 def unless_overdue(record: bytes | None, cutoff_ms: int) -> bytes | None:

@@ -135,10 +135,10 @@ def a_blocked_leader_counts_the_time() -> Patch:
 @MUTATIONS.row(22, scenario="stalling", seed=2)
 def a_successor_counts_the_stall() -> Patch:
     """a follower adds all the time in which it heard a leader, although that one could not commit"""
-    original = LogClock._follow
+    original = LogClock.follow
 
     def follow(self: LogClock, now: float) -> None:
         with patch.multiple(turn, STAMP_S=inf, STALLED_S=inf):
             original(self, now)
 
-    return patch.object(LogClock, "_follow", follow)
+    return patch.object(LogClock, "follow", follow)

@@ -6,11 +6,8 @@ import pytest
 
 from actors.raft.apply.applier import Applier
 from actors.raft.core.entries import time_of
-from actors.raft.turn import END_RETRY_S, STALLED_S, STAMP_S, STEP_S, LogClock
-from storage.kv.messages.index_entries import Definition, IndexPart
-from storage.kv.messages.protocol import grant, put
+from actors.raft.turn import STALLED_S, LogClock
 from storage.kv.store import KeyValueStore
-from storage.sessions import SessionMachine
 from tests.unit.actors.raft.core_harness import Stage
 
 
@@ -65,53 +62,6 @@ def test_a_new_leader_goes_on_from_the_log() -> None:
     assert append(stage, "s1", successor) == 7_000
     stage.now += 1.0
     assert append(stage, "s1", successor) == 8_000
-
-
-def test_the_end_of_a_lease_asks_for_an_entry() -> None:
-    """Once, when it is due, on the leader alone; and again after a while if that one came to nothing."""
-    stage = Stage()
-    stage.elect("s0")
-    store = KeyValueStore()
-    store.apply(grant(5_000))
-    applier = Applier(store)
-    clock = LogClock(stage["s0"].core, applier)
-    follower = LogClock(stage["s1"].core, applier)
-    began = stage.now
-    append(stage, "s0", clock)
-    assert clock.next_deadline(began) == began + STAMP_S
-    for tenth in range(1, 46):
-        stage.now = began + tenth / 10
-        append(stage, "s0", clock)
-    assert clock.next_deadline(began + 4.5) == pytest.approx(began + 5.0, abs=0.002)
-    assert follower.next_deadline(began) == float("inf")
-    assert not clock.tick(began + 4.7)
-    assert not clock.tick(began + 4.9)
-    assert clock.tick(began + 5.01)
-    assert not clock.tick(began + 5.01)
-    assert clock.tick(began + 5.01 + END_RETRY_S)
-    applier.apply([(clock.entry(began + 5.2, []), 3, 1)])
-    assert clock.next_deadline(began + 6.0) == float("inf")
-
-
-def test_a_slow_step_of_an_index_build_is_followed_by_a_whole_pause() -> None:
-    stage = Stage()
-    stage.elect("s0")
-    store, table, index = KeyValueStore(), "replicated/site/main/users/", Definition([IndexPart("plan")])
-    store.at_cluster_level(4)
-    for number in range(500):
-        store.apply(put(f"{table}{number}", b'{"plan":"free"}'))
-    store.apply(put(index.key(table), index.value))
-    core, applier = stage["s0"].core, Applier(SessionMachine(store))
-    clock = LogClock(core, applier)
-    assert clock.tick(stage.now)
-    append(stage, "s0", clock)
-    assert not clock.tick(stage.now + 2 * STEP_S)
-
-    applier.applied, ended = core.state.journal.last_index, stage.now + 3 * STEP_S
-
-    assert clock.next_deadline(ended) == pytest.approx(ended + STEP_S)
-    assert not clock.tick(ended + STEP_S / 2)
-    assert clock.tick(ended + STEP_S)
 
 
 def test_the_time_is_not_known_before_the_snapshot_is_restored() -> None:

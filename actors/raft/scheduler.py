@@ -1,0 +1,194 @@
+"""Decides when a leader proposes entries of its own: for deadlines, and for the steps of the store's background work.
+
+1. A deadline gets its entry at once, whatever work is under way. So a lock ends on time during an index build.
+2. Only one step is in flight, and the kinds of work take turns.
+3. The next step also waits for the followers, because their clients would otherwise wait behind a pile of steps.
+4. Each request of a client lengthens the pause after a step. Without clients there is no pause.
+5. Both waits are limited, so the work finishes under any load.
+
+The store knows what is left to do, and a leader's log loses no entry during its term. So a lost step needs no retry:
+the next leader applies the log that it has inherited, and continues from there.
+
+Below level 8, every entry takes a step of all work. The last entry of the log then counts as the step in flight.
+"""
+
+from collections.abc import Sequence
+from math import inf
+from typing import Final
+
+from actors.raft.apply.applier import Applier
+from actors.raft.core.core import RaftCore
+from actors.raft.core.entries import as_step, time_of
+from actors.raft.core.leader import Step
+from actors.raft.large_deletes import DELETE_TAG
+from actors.raft.turn import LogClock
+from actors.raft.wall_clock import WallClock
+from storage.kv.state.indexes import STEP_ROWS_MAX
+from storage.kv.store import Work
+from storage.levels import SCHEDULER_LEVEL
+
+END_PAUSE_S: Final = 0.1
+"""The least time between two entries for the ends of leases and claims, so that near ends share an entry."""
+
+COMMAND_PAUSE: Final = 1.0
+READ_PAUSE: Final = 0.25
+"""What a request adds to the pause, as a multiple of the time that the step took. A read adds less, because the
+client that waits for the work keeps reading its progress."""
+LONGEST_PAUSE: Final = 2.0
+"""This multiple leaves two thirds of a busy server's time to its clients."""
+FOLLOWER_PATIENCE: Final = 20
+"""A follower may take this many times as long for a step as the leader did."""
+LONGEST_WAIT_S: Final = 2.0
+"""The limit of a pause, and of the wait for followers. A step seems very long if the process was frozen during it."""
+BUSY_S: Final = 5.0
+"""For how long after their last requests clients are expected to send more."""
+_SHORTEST_WAIT_S: Final = 0.002
+
+
+class Scheduler:
+    """One server's scheduler. Call both public methods in every turn while the state has something that will end."""
+
+    def __init__(self, core: RaftCore, applier: Applier, log_clock: LogClock, wall_clock: WallClock) -> None:
+        self._core = core
+        self._applier = applier
+        self._log_clock = log_clock
+        self._wall_clock = wall_clock
+        self._end_entry_at = -inf
+        self._deadline_entry = 0, 0
+        """The index and the term of the last entry for a deadline."""
+
+        self._term = -1
+        self._work = max(Work)
+        """The kind of the last step."""
+        self._previous_index = 0
+        """The index of the step before the last."""
+        self._lagged_at = -inf
+        """When a follower was last seen to lag behind the steps."""
+        self._ask_at = -inf
+        self._busy_until = -inf
+        self._commands = 0
+        """The requests with commands since the last step was proposed."""
+        self._reads_before = self._keys_before = 0
+
+    def tick(self, now: float, waiting: Sequence[tuple[int, bytes]]) -> None:
+        """Propose what is due. waiting: the clients' proposals that are not in the log yet."""
+        if not self._core.state.engine.is_leader:
+            if self._applier.next_end_ms is not None:
+                self._log_clock.follow(now)
+            return
+        backlog = self._applier.backlog
+        if backlog:
+            # A client asks whether its large delete has ended by sending further deletes.
+            self._commands += sum(DELETE_TAG not in command for _, command in waiting)
+            if self._step_at(now) <= now:
+                self._ask_or_step(now)
+        if self._deadline_at(now) <= now:
+            self._propose_for_deadline(now)
+
+    def next_deadline(self, now: float) -> float:
+        """When `tick` has something to do; infinity if that depends on a message."""
+        if not self._core.state.engine.is_leader:
+            return inf
+        at = self._deadline_at(now)
+        return min(at, self._step_at(now)) if self._applier.backlog else at
+
+    # --- deadlines ----------------------------------------------------------------------------------------------------
+
+    def _deadline_at(self, now: float) -> float:
+        applier, (index, term) = self._applier, self._deadline_entry
+        if not self._log_clock.is_known:
+            return inf
+        is_in_flight = applier.applied < index and term == self._core.state.engine.term
+        at = inf
+        if applier.next_end_ms is not None:
+            not_before = inf if is_in_flight else self._end_entry_at + END_PAUSE_S
+            at = self._log_clock.next_deadline(now, self._next_end_ms(), not_before)
+        # During a mass expiry, the next step brings the wall time soon enough for everything but a read.
+        if applier.has_deadlines and (self._core.reads.is_held or not (is_in_flight or Work.EXPIRY in applier.backlog)):
+            at = min(at, self._wall_clock.next_entry_at(now))
+        return at
+
+    def _next_end_ms(self) -> float:
+        """When something ends by the log's time, apart from the work that steps do."""
+        end_ms, store = self._applier.next_end_ms, self._applier.store
+        if end_ms is None:
+            return inf
+        return (
+            store.next_timer_ms if self._applier.backlog and store is not None and end_ms <= store.time_ms else end_ms
+        )
+
+    def _propose_for_deadline(self, now: float) -> None:
+        entry = self._log_clock.entry(now, [])
+        if self._next_end_ms() <= (time_of(entry) or 0):
+            self._end_entry_at = now
+        self._deadline_entry = self._core.propose(now, entry) or self._deadline_entry
+
+    # --- steps --------------------------------------------------------------------------------------------------------
+
+    def _step_at(self, now: float) -> float:
+        """When to propose the next step, or to ask the followers again whether they have applied the last step."""
+        state, leader = self._core.state, self._core.leader
+        every_entry_steps = state.configuration.level < SCHEDULER_LEVEL
+        if self._term != state.engine.term or (every_entry_steps and leader.step.index < state.journal.last_index):
+            self._note_step(now)
+        step, pause = leader.step, self._pause()
+        if pause >= COMMAND_PAUSE:
+            self._busy_until = now + BUSY_S
+        if self._applier.applied < step.index or not self._core.takes_proposals or not self._next_work():
+            return inf
+        if self._lagging(now):
+            self._lagged_at = now
+            return self._ask_at
+        began_at, ended_at = step.applied_at - step.took_s, max(step.applied_at, self._lagged_at)
+        pause_s = min(pause * (ended_at - began_at), LONGEST_WAIT_S)
+        return max(ended_at + pause_s, began_at + _SHORTEST_WAIT_S)
+
+    def _pause(self) -> float:
+        """The pause that clients have earned since the last step was proposed, as a multiple of that step's time."""
+        if Work.BUILD in self._applier.backlog and self._key_count() - self._keys_before > STEP_ROWS_MAX // 2:
+            return 0.0  # A build would never reach the end of a table that grows faster than the build advances.
+        reads = self._wall_clock.read_count - self._reads_before
+        return min(COMMAND_PAUSE * self._commands + READ_PAUSE * reads, LONGEST_PAUSE)
+
+    def _key_count(self) -> int:
+        return 0 if self._applier.store is None else len(self._applier.store.keyspace.records)
+
+    def _lagging(self, now: float) -> list[str]:
+        """The followers for which the next step waits.
+
+        In a quiet cluster, only a follower with readers counts. It may be one step behind, which saves a round trip.
+        """
+        leader, is_busy = self._core.leader, now < self._busy_until
+        if now >= leader.step.applied_at + min(FOLLOWER_PATIENCE * leader.step.took_s, LONGEST_WAIT_S):
+            return []
+        index = leader.step.index if is_busy else self._previous_index
+        lagging = []
+        for peer in leader.working_peers():
+            progress = leader.progress[peer]
+            serves = not (progress.is_loading or progress.has_snapshot_pending or progress.is_in_quarantine)
+            if progress.applied < index and serves and (is_busy or progress.wants_news):
+                lagging.append(peer)
+        return lagging
+
+    def _next_work(self) -> Work | None:
+        possible = [work for work in self._applier.backlog if work != Work.EXPIRY or self._wall_clock.expiry_time_ms()]
+        return min(possible, key=lambda work: (work <= self._work, work), default=None)
+
+    def _ask_or_step(self, now: float) -> None:
+        leader = self._core.leader
+        if lagging := self._lagging(now):
+            leader.prompt(lagging, wants_reply=True)
+            waited_s = leader.step.took_s + now - leader.step.applied_at
+            self._ask_at = now + max(waited_s / 4, _SHORTEST_WAIT_S)
+        elif work := self._next_work():
+            entry = self._log_clock.entry(now, [])
+            names_work = self._core.state.configuration.level >= SCHEDULER_LEVEL
+            self._core.propose(now, as_step(entry, work) if names_work else entry)
+            self._note_step(now)
+            self._work, self._commands, self._reads_before = work, 0, self._wall_clock.read_count
+
+    def _note_step(self, now: float) -> None:
+        """Make the last entry of the log the step in flight."""
+        state, leader = self._core.state, self._core.leader
+        self._previous_index, leader.step = leader.step.index, Step(state.journal.last_index, now)
+        self._term, self._ask_at, self._keys_before = state.engine.term, now, self._key_count()

@@ -1,0 +1,209 @@
+"""Background work goes one step at a time, leaves time to clients, takes turns, and always finishes."""
+
+from itertools import count
+
+import pytest
+from attrs import evolve
+
+from actors.config import RaftTiming
+from actors.raft.core.entries import decode_commands, time_of, work_of
+from actors.raft.core.messages import Propose
+from actors.raft.core.state import RaftState
+from storage.envelope import RAW
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages.commit_protocol import TimedCommit
+from storage.kv.messages.index_entries import Definition, IndexPart
+from storage.kv.messages.protocol import encode
+from storage.kv.store import Work
+from tests.simulation.agreement import why_not_agreed, why_not_the_same
+from tests.simulation.ledger import Ledger
+from tests.simulation.timed_cluster import HOUR_MS, running
+from tests.simulation.weather import CALM
+
+TABLE = "replicated/site/main/users/"
+STEP_S = 0.03
+NUMBERS = count()
+
+
+@pytest.fixture
+def cluster(request, monkeypatch):
+    """Each step handles one key. The parameter is the level."""
+    level = getattr(request, "param", 8)
+    monkeypatch.setattr("tests.simulation.founding.LEVEL", level)
+    monkeypatch.setattr(RaftState, "offered_level", level)
+    monkeypatch.setattr("tests.simulation.timed_cluster.CALM", evolve(CALM, timing=RaftTiming(), turn_s=0.001))
+    for name in ("_note_of_etcd", "_note_of_holder"):  # The ledger only knows the simulated clients' commands.
+        monkeypatch.setattr(Ledger, name, lambda *_: None)
+    for name in ("indexes.STEP_ROWS_MAX", "indexes.AT_ONCE_ROWS", "keyspace.EXPIRED_KEYS_MAX"):
+        monkeypatch.setattr(f"storage.kv.state.{name}", 1)
+    monkeypatch.setattr(etcd, "VISITS_MAX", 1)
+    with running(1) as cluster:
+        cluster.until(lambda: keys_of(cluster).level == level)
+        yield cluster
+        cluster.until(lambda: not why_not_agreed(cluster.simulation.servers))
+        assert why_not_the_same(cluster.simulation.servers) == ""
+
+
+def keys_of(cluster):
+    return cluster.leader.server.applier.store.keyspace
+
+
+def backlog(cluster):
+    return cluster.leader.server.applier.backlog
+
+
+def fill(cluster, prefix, rows):
+    cluster.write(TimedCommit(writes={f"{prefix}{number}": b'{"plan":"free"}' for number in range(rows)}))
+
+
+def begin_build(cluster, rows):
+    index = Definition([IndexPart("plan")])
+    fill(cluster, TABLE, rows)
+    cluster.write(TimedCommit(writes={index.key(TABLE): index.value}))
+
+
+def delete(name):
+    return etcd.DeleteRangeRequest(name + b"/", name + b"0")
+
+
+def slow_down(process, seconds):
+    """Its steps take this long."""
+    process.server.apply_s = lambda entry: seconds if work_of(entry[0]) else 0.0
+
+
+def unapplied_steps(cluster, process):
+    journal = cluster.leader.server.core.state.journal
+    entries = journal.entries(process.server.applied + 1, journal.last_index)
+    return sum(time_of(data) is not None and not decode_commands(data) for data, _, _ in entries)
+
+
+def write(cluster):
+    cluster.write(TimedCommit(writes={"visits": b"%d" % next(NUMBERS)}))
+
+
+def read(cluster):
+    cluster.shows(cluster.leader, "visits")
+
+
+def rest(cluster):
+    cluster.run(0.005)
+
+
+def seconds_to_finish(cluster, load):
+    began = cluster.simulation.clock.now
+    while backlog(cluster):
+        assert cluster.simulation.clock.now < began + 20
+        load(cluster)
+    return cluster.simulation.clock.now - began
+
+
+@pytest.mark.parametrize("cluster", [7, 8], indirect=True)
+def test_one_step_is_in_flight_however_long_a_commit_takes(cluster):
+    begin_build(cluster, 20)
+    followers = [one for one in cluster.all if one is not cluster.leader]
+    for one in followers:
+        one.pause()
+    cluster.run(0.24)
+    assert unapplied_steps(cluster, cluster.leader) == 1
+
+    for one in followers:
+        one.resume()
+    seconds_to_finish(cluster, rest)
+
+
+@pytest.mark.parametrize(("load", "least", "most"), [(rest, 0.7, 1.0), (write, 0.2, 0.4), (read, 0.2, 0.5)])
+def test_the_share_of_the_steps_depends_on_the_clients(cluster, load, least, most):
+    for one in cluster.all:
+        slow_down(one, STEP_S)
+    begin_build(cluster, 13)
+    assert least < 12 * STEP_S / seconds_to_finish(cluster, load) <= most
+
+
+def test_steps_do_not_pile_up_at_a_slow_follower(cluster):
+    slow, piles = cluster.follower, []
+    for one in cluster.all:
+        slow_down(one, 0.08 if one is slow else 0.01)
+    begin_build(cluster, 8)
+    seconds_to_finish(cluster, lambda _: (write(cluster), rest(cluster), piles.append(unapplied_steps(cluster, slow))))
+    assert max(piles) == 1
+
+
+def test_a_follower_that_applies_nothing_does_not_stop_the_work(cluster, monkeypatch):
+    slow_down(cluster.leader, 0.005)
+    with monkeypatch.context() as patch:
+        patch.setattr(cluster.follower.server.core, "committed", lambda _: [])
+        begin_build(cluster, 4)
+        seconds_to_finish(cluster, lambda _: (write(cluster), cluster.run(0.05)))
+
+
+@pytest.mark.parametrize("cluster", [7, 8], indirect=True)
+def test_the_next_leader_finishes_the_work_after_a_lost_step(cluster):
+    fill(cluster, "old/", 20)
+    begin_build(cluster, 20)
+    cluster.write(delete(b"old"))
+    cluster.until(lambda: unapplied_steps(cluster, cluster.leader))
+    assert backlog(cluster) == [Work.DELETE, Work.BUILD]
+
+    for one in cluster.all:
+        one.crash(0, is_torn=False)
+    for one in cluster.all:
+        one.start()
+    read(cluster)
+    seconds_to_finish(cluster, rest)
+
+    assert not keys_of(cluster).count((b"old/", b"old0"))
+    assert keys_of(cluster).indexes.size
+
+
+def test_small_operations_end_while_large_ones_continue(cluster):
+    fill(cluster, "large/", 30)
+    fill(cluster, "small/", 3)
+    cluster.set(HOUR_MS, *"abcd")
+    begin_build(cluster, 40)
+    cluster.write(delete(b"large"))
+    cluster.write(delete(b"small"))
+    cluster.set_clocks(HOUR_MS)
+
+    cluster.until(lambda: not any(cluster.holds(cluster.leader, key) for key in ("small/2", "d")))
+
+    assert backlog(cluster) == [Work.DELETE, Work.BUILD]
+
+
+@pytest.mark.parametrize("is_building", [False, True])
+def test_a_lease_ends_on_time(cluster, is_building):
+    """During the build, it ends in the pause after a step."""
+    clock = cluster.simulation.clock
+    cluster.write(etcd.LeaseGrantRequest(2, 77))
+    ends_at = clock.now + 2 / cluster.leader.server.rate
+    cluster.run(ends_at - clock.now - 0.15)
+    if is_building:
+        slow_down(cluster.leader, 0.09)
+        begin_build(cluster, 4)
+        for _ in range(3):
+            write(cluster)
+
+    cluster.until(lambda: keys_of(cluster).leases.get(77) is None)
+
+    assert clock.now == pytest.approx(ends_at, abs=0.03)
+    assert bool(backlog(cluster)) == is_building
+
+
+@pytest.mark.parametrize("cluster", [7, 8], indirect=True)
+def test_a_delete_beyond_the_limit_removes_nothing(cluster, monkeypatch):
+    for name in ("SWEEPS_MAX", "_EARLIER_SWEEPS_MAX"):
+        monkeypatch.setattr(f"storage.kv.etcd.etcd_commands.{name}", 2)
+    names = b"a", b"b", b"c", b"d"
+    for name in names:
+        fill(cluster, f"{name.decode()}/", 10)
+
+    def sizes():
+        seconds_to_finish(cluster, rest)
+        return [keys_of(cluster).count((name + b"/", name + b"0")) for name in names]
+
+    cluster.leader.from_gateway(Propose([((1 << 50) + name[0], RAW + encode(delete(name))) for name in names[:3]]))
+    cluster.write(delete(b"d"))
+    cluster.until(lambda: backlog(cluster))
+    assert sizes() == [0, 0, 10, 10]
+
+    cluster.write(delete(b"d"))
+    assert sizes() == [0, 0, 10, 0]

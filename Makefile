@@ -110,7 +110,7 @@ bench: NAME = puts
 bench:          ## Run one: make bench NAME=calls, or make bench-calls
 	@$(MAKE) $(or $(filter $(NAME) bench-$(NAME),$(BENCHMARKS)),$(call unknown,benchmark,$(NAME),list))
 
-figures:        ## Measure the published figures again (90 minutes, idle machine)
+figures:        ## Measure the published figures again (2 hours, idle machine)
 	@failed=; for one in $(FIGURES) $(if $(CGROUP),bench-capacity); do \
 		echo "$$(date +%T) make $$one"; $(MAKE) $$one || failed="$$failed $$one"; \
 	done; \
@@ -263,8 +263,8 @@ kernel: $(READY) ## A full store on a real kernel with cgroups v2; LIMITS="memor
 
 ##@ Benchmarks, which rewrite their figures in docs/; with ROWS they only print those rows
 FIGURES := bench-calls bench-work bench-million bench-replicated bench-puts bench-etcd failover bench-backups \
-	bench-exports growth bench-large bench-stalls bench-bucket bench-serf
-BENCHMARKS := $(FIGURES) bench-capacity bench-before
+	bench-exports growth bench-large bench-turns bench-waits bench-bucket bench-serf
+BENCHMARKS := $(FIGURES) bench-stalls bench-capacity bench-before bench-durations
 PUBLISH := --out docs/results
 .PHONY: $(BENCHMARKS)
 
@@ -302,7 +302,12 @@ growth: $(READY) ## Memory and disk over millions of puts (2 minutes)
 bench-large: $(READY) $(WEED) ## The steps of make large-store, with a million orders (3 minutes; micromamba)
 	@$(RUN) -m tests.buckets.large_store --rows 1000000 $(PUBLISH)
 
-bench-stalls: $(READY) ## The longest turn of the event loop in each large operation; ROWS="verify --rows 100000" (an hour)
+bench-stalls: bench-waits bench-turns ## Both of the next two; ROWS="import backup"
+
+bench-waits: $(READY) ## The longest wait of a small command on slow servers in each large operation; ROWS="import backup" (15 minutes)
+	@$(RUN) -m bench.waits $(or $(ROWS),$(PUBLISH))
+
+bench-turns: $(READY) ## The longest turn of the event loop in each large operation; ROWS="verify --rows 100000" (an hour)
 	@$(RUN) -m bench.stalls $(or $(ROWS),$(PUBLISH))
 
 bench-capacity: $(READY) ## How many rows fit into 1 GiB; CGROUP is the folder of an empty cgroup with that limit (root)
@@ -315,9 +320,12 @@ bench-bucket: $(READY) $(WEED) ## What shipping a store of MEGABYTES=200 to a bu
 bench-serf: $(READY) ## Membership of ten servers beside Serf's (4 minutes; Debian: serf)
 	@$(RUN) -m bench.serf --sizes 10 --repeats 3 --idle-seconds 20 $(PUBLISH)
 
-##@ Benchmarks that fail above 1.05 times the instructions of the release before
-bench-before: $(BENCH_READY) ## Calls, jobs and packed rows; ROWS="aio gRPC", or ROWS="--before COMMIT" (10 minutes; Debian: valgrind, gcc)
+##@ Benchmarks that fail if the release before was faster
+bench-before: $(BENCH_READY) ## Calls, jobs and packed rows take at most 1.05 times the instructions; ROWS="aio gRPC", or ROWS="--before COMMIT" (10 minutes; Debian: valgrind, gcc)
 	@$(RUN) -m bench.before $(ROWS)
+
+bench-durations: $(READY) ## Bulk operations on idle servers take at most 1.15 times as long; ROWS="import backup" (5 minutes, idle machine)
+	@$(RUN) -m bench.durations $(ROWS)
 
 # What the targets install.
 

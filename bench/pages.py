@@ -50,6 +50,7 @@ BACKUPS = "backups.json"
 EXPORTS = "exports.json"
 BUCKET = "bucket.json"
 STALLS = "stalls.json"
+WAITS = "waits.json"
 HEADLINE_CALLS: Sequence[tuple[str, float]] = (
     ("a booking", 2),
     ("a Flask application on all three hosts, 8 visitors, 90 % reads", 2),
@@ -208,7 +209,8 @@ RESULTS: Mapping[str, tuple[str, Callable[[Path], str]]] = {
     "make bench-serf": (MEMBERSHIP, lambda path: of_membership(read(path, SerfResult))),
     "make growth": (GROWTH, _of_figures),
     "make bench-large": (LARGE, _of_figures),
-    "make bench-stalls": (STALLS, _of_figures),
+    "make bench-turns": (STALLS, _of_figures),
+    "make bench-waits": (WAITS, _of_figures),
     "make bench-backups": (BACKUPS, _of_figures),
     "make bench-exports": (EXPORTS, _of_figures),
     "make bench-bucket": (BUCKET, _of_figures),

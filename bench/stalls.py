@@ -58,10 +58,10 @@ def measure(store: FilledStore, names: Collection[str]) -> Iterator[tuple[str, S
             operation(store)
             if name in names:
                 yield name, longest()
-        store.keep()
+        store.keep("filled")
     for name, operation in OPERATIONS.items():
         if name in names:
-            with store.running(ships=name == "ship"):
+            with store.running("filled", ships=name == "ship"):
                 operation(store)
             yield name, longest()
 

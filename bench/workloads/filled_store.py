@@ -1,4 +1,4 @@
-"""A large store for bench/stalls.py, which is filled once and then copied for each operation."""
+"""A large store for large_operations.py, which is filled once and then copied for each operation."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from storage.kv.messages.protocol import TXN_OPS_MAX, decode_result, encode
 from storage.kv.state.history import ROOM_PER_CHANGE
 from storage.levels import LEVEL
 from tests.support.command import PROGRAM
-from tests.support.process import wait_for
+from tests.support.process import start_all, wait_for
 
 T = TypeVar("T")
 
@@ -69,17 +69,20 @@ def batches(items: Iterable[T], size: int = TXN_OPS_MAX) -> Iterator[list[T]]:
 class FilledStore:
     """So many rows, spread evenly over so many instances of `Site`, and the servers that hold them.
 
-    It begins empty. `keep` saves the first server's data, and each later `running` starts from a copy of that data.
+    It begins empty. `keep` saves the voters' data under a name, and `running` starts from a copy of that data.
     """
 
     client: SyncClient
     cluster: WatchedCluster
+    voters = 1
+    """With one voter, no stall causes an election that would make the operation fail before it is measured."""
+    look_s = 0.1
+    """How often `until` checks its condition."""
 
     def __init__(self, folder: Path, rows: int, instances: int, *options: str) -> None:
         self.folder = folder / "running"
         self._kept = folder / "kept"
-        # With one voter, no stall causes an election that would make the operation fail before it is measured.
-        self._options = ("--max-voters=1", *options)
+        self._options = (f"--max-voters={self.voters}", *options)
         history_bytes = SMALL_HISTORY_BYTES if "--small-budgets" in options else HISTORY_SIZE_DEFAULT
         self.history_changes = history_bytes // ROOM_PER_CHANGE
         """How many changes a server's history keeps."""
@@ -88,8 +91,9 @@ class FilledStore:
         self.keys = self.new_keys(rows)
         self.stalls: list[Stall] = []
         """Those of the last `measured` block, on all servers."""
-        self.cluster = WatchedCluster(self.folder, count=1)
+        self.cluster = WatchedCluster(self.folder, count=self.voters)
         self.server = self.cluster.servers[0]
+        """The server that led when `running` began."""
 
     def new_keys(self, count: int) -> list[str]:
         """The sorted keys of so many rows that do not exist yet."""
@@ -102,29 +106,41 @@ class FilledStore:
         return json.encode(User(f"{bits(48):x}@example.org", bits(12), f"{bits(128):032x}", bits(30)))
 
     @contextmanager
-    def running(self, *, ships: bool = False) -> Iterator[None]:
-        """Run one server with the data that was kept, and discard all changes afterwards."""
+    def running(self, kept: str = "", *, ships: bool = False) -> Iterator[None]:
+        """Run the voters with the data of this name, or with none, and discard all changes afterwards."""
         target = self.folder / "target"
         target.mkdir(parents=True)
-        if self._kept.exists():
-            shutil.copytree(self._kept, self.server.data_dir)
-        self.server.options = (*self._options, f"--backup-to={target}") if ships else self._options
+        servers = self.cluster.servers
+        for server in servers:
+            if kept:
+                shutil.copytree(self._kept / kept / server.name, server.data_dir)
+            peers = [] if server is servers[0] else [f"--peer={servers[0].address}"]
+            server.options = (*self._options, *peers, *([f"--backup-to={target}"] if ships else []))
         try:
-            self.server.start()
-            self.until("the server is ready", lambda: self.server.is_ready() and self.server.status()["level"] == LEVEL)
+            start_all(servers)
+            self.until("all are ready", lambda: all(one.is_ready() for one in servers))
+            self.until("the level has risen", lambda: servers[0].status()["level"] == LEVEL)
+            self.server = self.cluster.leader()
             with SyncClient(self.server.address, timeout_s=PATIENCE_S) as self.client:
                 yield
         finally:
             for server in self.cluster.servers:
                 server.kill()
-            del self.cluster.servers[1:]
+            del self.cluster.servers[self.voters :]
             shutil.rmtree(self.folder)
 
-    def keep(self) -> None:
-        """Stop the server, and save its data."""
-        self.command("raft", "snapshot")
-        self.server.kill()
-        shutil.copytree(self.server.data_dir, self._kept)
+    def keep(self, name: str) -> None:
+        """Stop the servers, and save their data."""
+        for server in self.cluster.servers:
+            server.ask("raft.snapshot", timeout_s=PATIENCE_S)
+        for server in self.cluster.servers:
+            server.kill()
+        for server in self.cluster.servers:
+            shutil.copytree(server.data_dir, self._kept / name / server.name)
+
+    def has_kept(self, name: str) -> bool:
+        """Whether there is data under this name."""
+        return (self._kept / name).exists()
 
     def add_follower(self) -> None:
         """Start another server, and wait until it has the data."""
@@ -150,13 +166,13 @@ class FilledStore:
         def is_quiet() -> bool:
             before = sum(cpu_s(server.pid) for server in self.cluster.servers)
             time.sleep(_QUIET_S)
-            return sum(cpu_s(server.pid) for server in self.cluster.servers) - before < _QUIET_CPU_S
+            return sum(cpu_s(server.pid) for server in self.cluster.servers) - before < _QUIET_CPU_S * self.voters
 
         self.until("the servers are idle", is_quiet)
 
     def until(self, what: str, holds: Callable[[], object]) -> None:
         """Wait for a condition. Raises ProcessError if a server exits meanwhile."""
-        wait_for(self.cluster.servers, what, holds, PATIENCE_S, period_s=0.1)
+        wait_for(self.cluster.servers, what, holds, PATIENCE_S, period_s=self.look_s)
 
     def put(self, pairs: Iterable[tuple[str, bytes]]) -> None:
         """Write ready-made keys, which is much faster than calling commands."""
@@ -168,6 +184,10 @@ class FilledStore:
         answer = decode_result(self.client.read(encode(Fetch([], [], [(prefix, prefix[:-1] + "0")]))))
         assert isinstance(answer, Fetched), answer
         return answer.counts[0]
+
+    def stored_keys(self) -> int:
+        """How many keys the server holds. Unlike `count`, this includes those that are only waiting to be removed."""
+        return int(self.server.status(PATIENCE_S)["store_keys"])
 
     def command(self, *words: str) -> None:
         """Run a command of the command line in the folder of the servers."""

@@ -1,6 +1,6 @@
-"""The operations of bench/stalls.py: all that a server does on its event loop, and whose cost grows with the data.
+"""The operations of the benchmarks of bulk work: all work of a server whose cost grows with the data.
 
-Each function gets a running server with the whole store, prepares what it needs, and has one `measured` block.
+Each function gets running servers with the whole store, prepares what it needs, and has one `measured` block.
 """
 
 from __future__ import annotations
@@ -14,11 +14,12 @@ from http import HTTPStatus
 from http.client import HTTPConnection
 from os.path import commonprefix
 from typing import Final
+from uuid import UUID
 
 from msgspec import json
 
-from bench.workloads.filled_store import CLASS, PATIENCE_S, FilledStore, Site, batches
-from quorate import Client, Put, delete_instance, list_instances
+from bench.workloads.filled_store import CLASS, PATIENCE_S, FilledStore, Site, User, batches
+from quorate import Client, Put, change_rows, delete_instance, list_instances
 from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, TimedCommit, Write
 from storage.kv.messages.protocol import Changed, ChangesIn, decode_result, encode
 from storage.kv.state.claims import state_prefix
@@ -60,6 +61,17 @@ def large_command(store: FilledStore) -> None:
         _commit(store, TimedCommit(writes={key: store.new_row() for key in keys}))
 
 
+def change_some_rows(store: FilledStore) -> None:
+    """Have `change_rows` change all indexed attributes in a part of the first instance's rows."""
+
+    def change(site: Site, key: UUID, _: User) -> None:
+        site.users[key] = json.decode(store.new_row(), type=User)
+
+    site = Site.on(store.client, store.instances[0])
+    with store.measured():
+        change_rows(site, Site.users, change, name="new values", stop=UUID(int=2**128 // _PART))
+
+
 def drop_indexes(store: FilledStore) -> None:
     """Delete the definitions of all indexes."""
     first = store.instances[0]
@@ -87,19 +99,19 @@ def end_lease(store: FilledStore) -> None:
     keys, lease = store.keys[::_PART], store.client.kv.grant(PATIENCE_S)
     for batch in batches(keys):
         store.client.kv.txn([], [Put(key, store.new_row(), lease) for key in batch])
-    left = store.count(CLASS) - len(keys)
+    left = store.stored_keys() - len(keys)
     store.await_quiet()
     with store.measured():
         store.client.kv.revoke(lease)
-        store.until("the keys of the lease are gone", lambda: store.count(CLASS) == left)
+        store.until("the keys of the lease are gone", lambda: store.stored_keys() <= left)
 
 
 def expire(store: FilledStore) -> None:
     """Let a part of the rows expire at the same moment."""
     keys = store.keys[::_PART]
-    left = store.count(CLASS) - len(keys)
+    left = store.stored_keys() - len(keys)
     with store.measured(since=_write_with_one_deadline(store, keys)):
-        store.until("the rows have expired", lambda: store.count(CLASS) == left)
+        store.until("the rows have expired", lambda: store.stored_keys() <= left)
 
 
 def jobs_fall_due(store: FilledStore) -> None:
@@ -124,8 +136,9 @@ def catch_up(store: FilledStore) -> None:
 
 
 def verify(store: FilledStore) -> None:
-    """Compare two replicas."""
-    store.add_follower()
+    """Compare the replicas."""
+    if store.voters == 1:
+        store.add_follower()
     store.await_quiet()
     with store.measured():
         store.command("verify")
@@ -230,11 +243,12 @@ def save_leases(store: FilledStore) -> None:
 
 
 def collect_garbage(store: FilledStore) -> None:
-    """Run a full garbage collection on a server that was sent its data, since a start exempts what it has loaded."""
+    """Run a full garbage collection, also on a server that was sent its data, since a start exempts what it loads."""
     store.add_follower()
     store.await_quiet()
     with store.measured():
-        store.cluster.servers[-1].signal(signal.SIGUSR2)
+        for server in store.cluster.servers:
+            server.signal(signal.SIGUSR2)
 
 
 def _restore(store: FilledStore, how: str) -> None:
@@ -289,6 +303,7 @@ FILLING: Final[dict[str, Operation]] = {"fill": fill, "build-indexes": build_ind
 OPERATIONS: Final[dict[str, Operation]] = {
     "insert": insert,
     "large-command": large_command,
+    "change-rows": change_some_rows,
     "drop-indexes": drop_indexes,
     "delete-prefix": delete_prefix,
     "delete-instance": delete_instances,
@@ -313,3 +328,18 @@ OPERATIONS: Final[dict[str, Operation]] = {
 }
 NOT_IN_STEPS: Final = frozenset({"large-command"})
 """A command is one transaction, so the limit for steps does not apply to it."""
+BULK: Final = (
+    *FILLING,
+    "change-rows",
+    "delete-prefix",
+    "delete-instance",
+    "end-lease",
+    "expire",
+    "jobs-due",
+    "catch-up",
+    "backup",
+    "restore-replace",
+    "export",
+    "import",
+)
+"""The operations whose durations are compared with those of the release before."""

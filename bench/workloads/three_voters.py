@@ -1,0 +1,167 @@
+"""The operations of large_operations.py on three voters, which are either idle, or throttled and in use.
+
+    python -m bench.workloads.three_voters idle|busy FOLDER ROWS [OPTION ...]
+
+The process reads the name of an operation from each line of its input, and answers with an `Outcome` as a line of JSON.
+It is a process of its own so that it can run with the servers, clients and commands of another release.
+"""
+
+from __future__ import annotations
+
+import compileall
+import logging
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from math import inf
+from pathlib import Path
+from typing import Final
+
+from msgspec import Struct, json
+
+from bench.harness.throttle import throttled, used_s
+from bench.needs import MODULES
+from bench.side_by_side import ROOT, checkout_of
+from bench.workloads.filled_store import FilledStore
+from bench.workloads.large_operations import FILLING, OPERATIONS
+from bench.workloads.small_commands import CLIENTS, Guests, SmallCommands
+
+SHARE: Final = 0.1
+_QUIET_S: Final = 0.7
+_TRAFFIC_S: Final = 2.0
+
+
+class Outcome(Struct):
+    """How long an operation took, and what happened to the small commands meanwhile."""
+
+    took_s: float = 0.0
+    waits_s: list[float] = []
+    failures: list[str] = []
+    elections: int = 0
+
+
+class IdleVoters(FilledStore):
+    """Three servers that have nothing to do but the operation."""
+
+    voters = 3
+    look_s = 0.02
+    outcome: Outcome
+
+    def run(self, name: str) -> Outcome:
+        """Carry out one operation. The data that it needs is made the first time, and copied from then on."""
+        stages = [*FILLING]
+        needed = stages[: stages.index(name)] if name in stages else stages
+        if needed and not self.has_kept(needed[-1]):
+            self._prepare(needed[-1])
+        with self.running(needed[-1] if needed else "", ships=name == "ship"):
+            for who in range(CLIENTS):  # Some operations count the keys, so the small commands must not add any.
+                Guests.on(self.client).visit(who)
+            self.await_quiet()
+            self.outcome = Outcome()
+            (FILLING | OPERATIONS)[name](self)
+            if name in stages and not self.has_kept(name):
+                self.keep(name)
+        return self.outcome
+
+    def _prepare(self, stage: str) -> None:
+        self.run(stage)
+
+    @contextmanager
+    def measured(self, since: float = inf) -> Iterator[None]:
+        """Time the block. since: when the work begins, if the block only waits for it."""
+        began = time.monotonic() if since == inf else since
+        yield
+        self.outcome.took_s = time.monotonic() - began
+
+
+class BusyVoters(IdleVoters):
+    """Three servers that are throttled during the operation, and take small commands."""
+
+    look_s = 0.5
+    _is_preparing = False
+    _commands: SmallCommands | None = None
+
+    def _prepare(self, stage: str) -> None:
+        was_preparing, self._is_preparing = self._is_preparing, True
+        self.run(stage)
+        self._is_preparing = was_preparing
+
+    @contextmanager
+    def measured(self, since: float = inf) -> Iterator[None]:
+        """Send small commands during the block, and during the work that the servers do in the background after it."""
+        if self._is_preparing:
+            yield
+            return
+        term = self.server.status()["term"]
+        commands = self._commands = SmallCommands(self.cluster.addresses, self._pids())
+        with commands.running(), throttled(self._pids(), SHARE):
+            with super().measured(since):
+                yield
+            self.await_quiet()
+        self._commands = None
+        elections = self.server.status()["term"] - term
+        self.outcome = Outcome(self.outcome.took_s, commands.waits_s, commands.failures, elections)
+
+    def await_quiet(self) -> None:
+        """The small commands keep the servers busy too, so they pause for each look."""
+        if (commands := self._commands) is None:
+            super().await_quiet()
+            return
+
+        def is_quiet() -> bool:
+            time.sleep(_TRAFFIC_S)
+            commands.is_paused = True
+            before_s = {pid: used_s(pid) for pid in self._pids()}
+            time.sleep(_QUIET_S)
+            commands.is_paused = False
+            return all(used_s(pid) - began_s < SHARE * _QUIET_S / 2 for pid, began_s in before_s.items())
+
+        self.until("the servers are idle", is_quiet)
+
+    def _pids(self) -> list[int]:
+        return [server.pid for server in self.cluster.servers[: self.voters]]
+
+
+@contextmanager
+def voters_of(source: str, kind: str, rows: int, *options: str) -> Iterator[Callable[[str], Outcome]]:
+    """Yield a function that runs an operation with the code of a commit or a folder. kind: "idle" or "busy"."""
+    with tempfile.TemporaryDirectory(prefix="quorate-voters-") as folder:
+        code, checkout = Path(folder, "code"), checkout_of(source, Path(folder))
+        for package in (*(checkout / name for name in MODULES), ROOT / "bench", ROOT / "tests"):
+            shutil.copytree(package, code / package.name)
+        shutil.copy(checkout / "cli.py", code)
+        for name in MODULES:
+            compileall.compile_dir(code / name, quiet=1)
+        line = [sys.executable, "-m", __name__, kind, folder, str(rows), *options]
+        with subprocess.Popen(line, cwd=code, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+
+            def run(name: str) -> Outcome:
+                assert process.stdout is not None
+                print(name, file=process.stdin, flush=True)
+                if not (answer := process.stdout.readline()):
+                    raise SystemExit(f"`{name}` has failed with the code of {source}")
+                return json.decode(answer, type=Outcome)
+
+            yield run
+
+
+def main() -> None:
+    """Run operations until the input ends."""
+    _, kind, folder, rows, *options = sys.argv
+    store = {"idle": IdleVoters, "busy": BusyVoters}[kind](Path(folder), int(rows), 1, *options)
+    for server in store.cluster.servers:
+        server.has_own_session = True  # Otherwise a busy machine gives all three less than their share.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
+    logging.disable(logging.WARNING)  # The clients would warn of slow calls, which are expected here.
+    with closing(store.cluster):
+        for line in sys.stdin:
+            print(json.encode(store.run(line.strip())).decode(), flush=True)
+
+
+if __name__ == "__main__":
+    main()

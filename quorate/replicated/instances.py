@@ -127,9 +127,11 @@ def _names(prefix: str, transaction: Transaction) -> list[str]:
     names: set[str] = set()
     start, end, wanted = prefix, prefix_end(prefix), _PAGE_ROWS
     while True:
-        keys, known = [key for key, _ in islice(transaction.scan(start, end, wanted=wanted), wanted)], len(names)
+        keys = [key for key, _ in islice(transaction.scan(start, end, wanted=wanted), wanted)]
+        segments = set()  # Deleted instances count too, because each may have left its counters.
         for key in keys:
             segment, _, rest = key[len(prefix) :].partition("/")
+            segments.add(segment)
             start = max(start, key + "\0")
             if segment and rest and not rest.startswith(_INTERNAL):
                 start = prefix_end(f"{prefix}{segment}/")
@@ -138,7 +140,7 @@ def _names(prefix: str, transaction: Transaction) -> list[str]:
                     names.add(name)
         if len(keys) < wanted:
             return sorted(names)
-        wanted = min(max(_PAGE_ROWS, 16 * (len(names) - known)), LIST_LIMIT_MAX)
+        wanted = min(max(_PAGE_ROWS, 16 * len(segments)), LIST_LIMIT_MAX)
 
 
 class _Deletion:

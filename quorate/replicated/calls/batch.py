@@ -153,7 +153,7 @@ class Batch:
                 raise
             self._snapshot.forget_runs()
             for call in self._calls:
-                call.met_deletion_at = monotonic()
+                call.met_deletion = True
             await self._link.sleep(_DELETION_POLL_S)
         except CountsRefused:
             self._cache.hot.clear()

@@ -12,7 +12,6 @@ from contextvars import Context, ContextVar, copy_context
 from copy import copy
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from math import inf
 from os import getpid
 from time import monotonic, perf_counter
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
@@ -156,8 +155,8 @@ class MethodCall:
     """How often its method began, how many fetches and commits it waited for, and how often it lost."""
     conflicts: int = 0
     """Those of its losses that were to other writers: not to a wrong guess, a missing index or a compaction."""
-    met_deletion_at: float = -inf
-    """When it last found that its rows are being deleted."""
+    met_deletion: bool = False
+    """Whether it has had to wait because its rows were being deleted."""
     building_s: float = 0.0
     """How long it has waited for the build of an index."""
     new_index: StoredIndex | None = None
@@ -358,8 +357,8 @@ class MethodCall:
             error = OutcomeUnknown(
                 f"{what} while waiting for the response to its commit. The commit may or may not have been applied"
             )
-        elif monotonic() - self.met_deletion_at < self.timeout_s / 2:
-            why = "the servers are still deleting an instance or keys that it reads"
+        elif self.met_deletion and not self.was_turned_back:
+            why = "the servers were still deleting an instance or keys that it reads"
             error = NoLeader(f"{what}, because {why}. Try again, or use a larger timeout_s; nothing was written")
         elif self.was_turned_back:
             why = f"other writers kept changing or reserving {self.contested_rows}, and they may be slow or paused"

@@ -14,6 +14,7 @@ import pytest
 from quorate import (
     Client,
     Counter,
+    NoLeader,
     Queue,
     Replicated,
     SyncClient,
@@ -243,8 +244,8 @@ async def test_items_that_are_just_due_do_not_outlast_a_deletion(monkeypatch: py
 class Stepping(Client):
     """A client of a store in memory, which takes a step of its large deletes before each request."""
 
-    def __init__(self, store: KeyValueStore) -> None:
-        super().__init__()
+    def __init__(self, store: KeyValueStore, **options: Any) -> None:
+        super().__init__(**options)
         self.store, self.wall_ms = store, 1
 
     async def read(self, query: bytes, *, timeout_s: float | None = None) -> bytes:
@@ -292,6 +293,29 @@ async def test_the_middle_of_a_deletion_cannot_be_read_afterwards(large: Steppin
     counts = [Fetch([], [], [("replicated/room/a/", "replicated/room/a0")], at) for at in revisions]
     answers: list[Any] = [kv.decode_result(large.store.read(kv.encode(count))) for count in counts]
     assert [answer.counts for answer in answers if not isinstance(answer, kv.Failed)] == [[121], [0]]
+
+
+async def test_a_deletion_beyond_the_limit_waits_for_its_turn(large: Stepping, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("storage.kv.etcd.etcd_commands.SWEEPS_MAX", 1)
+    for number in range(10):
+        await Room.on(large, "b").post.aio(number, Message("old"))
+    await asyncio.gather(*(delete_instance.aio(Room.on(large, name)) for name in "ab"))
+    assert await list_instances.aio(Room, large) == ["a0"]
+
+
+async def test_a_call_that_times_out_names_the_deletion(large: Stepping) -> None:
+    large.store.has_scheduler = True  # Nobody takes the steps.
+    large.store.apply(kv.encode(etcd.DeleteRangeRequest(b"replicated/room/a/", b"replicated/room/a0")))
+    with pytest.raises(NoLeader, match="still deleting an instance"):
+        await Room.on(Stepping(large.store, timeout_s=0.5), "a").texts.aio()
+
+
+async def test_the_counters_of_deleted_instances_cost_a_list_few_requests(large: Stepping) -> None:
+    for number in range(2_000):
+        large.store.apply(kv.put(f"replicated/room/gone{number}/.keys/messages", b"1"))
+    before_ms = large.store.time_ms  # Each request takes a millisecond.
+    assert await list_instances.aio(Room, large) == ["a", "a0"]
+    assert large.store.time_ms - before_ms < 10
 
 
 # --- on a server ------------------------------------------------------------------------------------------------------

@@ -1,0 +1,123 @@
+"""What the entries of the log do about background work, from level 8 on and before."""
+
+import pytest
+
+from actors.etcd.store_client import etcd_result
+from actors.raft.apply.applier import Applier, numbers_in
+from actors.raft.core.entries import as_step, encode_commands
+from storage.envelope import OPEN, RAW, SESSION
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages import protocol as kv
+from storage.kv.messages.commit_protocol import TimedCommit
+from storage.kv.store import KeyValueStore, Work
+from storage.sessions import SessionMachine
+from transport import protocol
+
+
+@pytest.fixture(autouse=True)
+def small_steps(monkeypatch):
+    monkeypatch.setattr(etcd, "VISITS_MAX", 40)
+    monkeypatch.setattr("storage.kv.store.ENDED_KEYS_MAX", 10)
+    monkeypatch.setattr("storage.kv.state.keyspace.EXPIRED_KEYS_MAX", 10)
+
+
+class Log:
+    """Applies one entry each millisecond."""
+
+    def __init__(self, level=8):
+        self.store = KeyValueStore()
+        self.applier = Applier(SessionMachine(self.store))
+        self.applier.enter(level)
+        self.time_ms = 0
+
+    def apply(self, *envelopes, work=None):
+        """Returns the results that are released, by the index of their entry."""
+        self.time_ms, index = self.time_ms + 1, self.applier.applied + 1
+        entry = encode_commands(envelopes, self.time_ms, self.time_ms)
+        self.applier.expect(index, 1, [index])
+        self.applier.apply([(as_step(entry, work) if work else entry, index, 1)])
+        return {key: result[1:] for key, _, result in self.applier.take_answers()}
+
+    def run(self, command):
+        return self.apply(RAW + kv.encode(command)).get(self.applier.applied)
+
+    def write(self, prefix, count, ttl_ms=0):
+        writes = {f"{prefix}{number}/": b"1" for number in range(count)}
+        self.run(TimedCommit(writes=writes, expiries=dict.fromkeys(writes, ttl_ms)))
+
+    def lease(self, count, ttl_ms=1_000):
+        lease = kv.decode_result(self.run(kv.Grant(ttl_ms))).lease
+        self.run(kv.Txn([], [kv.Put(f"{lease}/{number}", b"", lease) for number in range(count)], []))
+        return lease
+
+
+@pytest.mark.parametrize(("level", "removed"), [(7, 40 + 10 + 10), (8, 1)])
+def test_an_ordinary_entry_takes_no_step_from_level_8_on(level, removed):
+    log = Log(level)
+    log.write("a", 200)
+    log.write("t", 100, ttl_ms=1)
+    log.run(kv.Revoke(log.lease(100)))
+    log.run(etcd.DeleteRangeRequest(b"a", b"b"))
+    before = len(log.store)
+    log.run(kv.Delete("none"))
+    assert before - len(log.store) == removed
+
+
+def test_writers_cannot_outrun_the_expiry_even_without_steps():
+    log = Log()
+    for number in range(20):
+        log.write(f"{number}/", 50, ttl_ms=1)
+    assert len(log.store) == 50
+
+
+def test_a_lock_ends_before_a_large_lease_that_has_ended_earlier():
+    log = Log()
+    large, lock = log.lease(100), log.lease(1, ttl_ms=2_000)
+    for work in (None, Work.LEASES):
+        log.time_ms += 1_000
+        log.apply(work=work)
+    assert [bool(log.store.keyspace.leases.get(one)) for one in (large, lock)] == [True, False]
+
+
+def test_a_revoke_waits_only_for_its_own_lease():
+    log = Log()
+    for lease in (log.lease(100), log.lease(15)):
+        assert log.run(kv.Revoke(lease)) is None
+    smaller = log.applier.applied
+    assert [*log.apply(work=Work.LEASES)] == [smaller]
+
+
+def test_a_repeated_command_does_not_wait_for_the_end_of_a_large_lease():
+    log = Log()
+    session = log.apply(OPEN + bytes(8))[1]
+    commands = protocol.SessionCommands(session=session, first=1, acknowledged=1, commands=[kv.put("key", b"")])
+    envelope = SESSION + protocol.encode_commands(commands)
+    log.run(kv.Revoke(log.lease(100)))
+    log.apply(envelope)
+    log.applier.recall_at(log.applier.applied, 99, numbers_in(envelope), envelope)
+    assert [answer[:2] for answer in log.applier.take_answers()] == [(99, "ok")]
+
+
+def test_loading_keys_does_not_cancel_a_large_delete():
+    log = Log()
+    log.write("a", 50)
+    log.run(etcd.DeleteRangeRequest(b"a", b"b"))
+    revision = log.store.revision
+    key = etcd.KeyValue(key=b"a9", create_revision=1, mod_revision=1, version=1)
+    with pytest.raises(etcd.EtcdError, match="a large delete is in progress"):
+        etcd_result(log.run(etcd.LoadRequest(after=revision, revision=revision + 1, kvs=[key])))
+    etcd_result(log.run(etcd.LoadRequest(after=revision, revision=revision + 1, kvs=[])))
+    log.apply(work=Work.DELETE)
+    assert len(log.store) == 0
+
+
+def test_a_transaction_is_refused_if_the_store_could_not_finish_its_delete(monkeypatch):
+    """Items that are due would return to the queue of the deleted instance."""
+    monkeypatch.setattr("storage.kv.etcd.etcd_commands.SWEEPS_MAX", 0)
+    log = Log()
+    log.write("replicated/c/i/~queue/q/delayed/", 30, ttl_ms=1)
+    monkeypatch.setattr(etcd, "VISITS_MAX", 100)
+    delete = etcd.RequestOp(request_delete_range=etcd.DeleteRangeRequest(b"replicated/c/i/", b"replicated/c/i0"))
+    with pytest.raises(etcd.EtcdError, match="too many large deletes"):
+        etcd_result(log.run(etcd.TxnRequest(success=[delete])))
+    assert len(log.store) == 30

@@ -32,15 +32,16 @@ END_PAUSE_S: Final = 0.1
 
 COMMAND_PAUSE: Final = 1.0
 READ_PAUSE: Final = 0.25
-"""What a request adds to the pause, as a multiple of the time that the step took. A read adds less, because the
-client that waits for the work keeps reading its progress."""
+"""What a request adds to the pause, as a multiple of the time that the step took."""
+POLLS_PER_S: Final = 5
+"""So many reads add nothing, because the client that waits for the work keeps reading its progress."""
 LONGEST_PAUSE: Final = 2.0
 """This multiple leaves two thirds of a busy server's time to its clients."""
 FOLLOWER_PATIENCE: Final = 20
 """A follower may take this many times as long for a step as the leader did."""
 LONGEST_WAIT_S: Final = 2.0
 """The limit of a pause, and of the wait for followers. A step seems very long if the process was frozen during it."""
-BUSY_S: Final = 5.0
+BUSY_S: Final = 1.0
 """For how long after their last requests clients are expected to send more."""
 _SHORTEST_WAIT_S: Final = 0.002
 
@@ -147,28 +148,29 @@ class Scheduler:
         """The pause that clients have earned since the last step was proposed, as a multiple of that step's time."""
         if Work.BUILD in self._applier.backlog and self._key_count() - self._keys_before > STEP_ROWS_MAX // 2:
             return 0.0  # A build would never reach the end of a table that grows faster than the build advances.
-        reads = self._wall_clock.read_count - self._reads_before
+        reads = max(0, self._wall_clock.read_count - self._reads_before - POLLS_PER_S * self._core.leader.step.took_s)
         return min(COMMAND_PAUSE * self._commands + READ_PAUSE * reads, LONGEST_PAUSE)
 
     def _key_count(self) -> int:
         return 0 if self._applier.store is None else len(self._applier.store.keyspace.records)
 
     def _lagging(self, now: float) -> list[str]:
-        """The followers for which the next step waits.
-
-        In a quiet cluster, only a follower with readers counts. It may be one step behind, which saves a round trip.
-        """
-        leader, is_busy = self._core.leader, now < self._busy_until
+        """The followers for which the next step waits. In a quiet cluster they may lag by a step, which saves time."""
+        leader = self._core.leader
         if now >= leader.step.applied_at + min(FOLLOWER_PATIENCE * leader.step.took_s, LONGEST_WAIT_S):
             return []
-        index = leader.step.index if is_busy else self._previous_index
-        lagging = []
+        index = leader.step.index if now < self._busy_until else self._previous_index
+        return [peer for peer in self._followers_with_clients(now) if leader.progress[peer].applied < index]
+
+    def _followers_with_clients(self, now: float) -> list[str]:
+        """A follower reports only its readers, so in a busy cluster any follower may have clients."""
+        leader, found = self._core.leader, []
         for peer in leader.working_peers():
             progress = leader.progress[peer]
             serves = not (progress.is_loading or progress.has_snapshot_pending or progress.is_in_quarantine)
-            if progress.applied < index and serves and (is_busy or progress.wants_news):
-                lagging.append(peer)
-        return lagging
+            if serves and (progress.wants_news or now < self._busy_until):
+                found.append(peer)
+        return found
 
     def _next_work(self) -> Work | None:
         possible = [work for work in self._applier.backlog if work != Work.EXPIRY or self._wall_clock.expiry_time_ms()]
@@ -190,5 +192,6 @@ class Scheduler:
     def _note_step(self, now: float) -> None:
         """Make the last entry of the log the step in flight."""
         state, leader = self._core.state, self._core.leader
-        self._previous_index, leader.step = leader.step.index, Step(state.journal.last_index, now)
+        self._previous_index = leader.step.index
+        leader.step = Step(state.journal.last_index, now)
         self._term, self._ask_at, self._keys_before = state.engine.term, now, self._key_count()

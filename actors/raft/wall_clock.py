@@ -45,7 +45,7 @@ class WallClock:
         """How far this clock was ahead of that time, and since when it has been about that."""
         self._skew_s = 0.0
         self.read_count = 0
-        """How often this server has given an index to linearizable reads, including the reads of its followers."""
+        """How often this leader has given an index to its own or its followers' reads during background work."""
         core.reads.clock = self
 
     def is_sure(self) -> bool:
@@ -102,7 +102,8 @@ class WallClock:
             waited_ms, time_ms = int((self._clocks.now() - came_at) * 1000), self._sure_ms()
             if not time_ms or due_ms <= time_ms - waited_ms:
                 return None
-        self.read_count += 1
+        if applier.backlog:
+            self.read_count += 1
         return max(commit, applier.timed_index)
 
     def look(self, now: float) -> None:

@@ -135,7 +135,7 @@ class Witness:
 
         return {
             f"storage.kv.store.KeyValueStore.{name}": watched(getattr(KeyValueStore, name), lambda one: one.keyspace)
-            for name in ("apply", "apply_puts", "advance", "advance_wall")
+            for name in ("apply", "apply_puts", "advance", "advance_wall", "take_background_step")
         } | {"storage.backup.store_draft.Draft.install": watched(Draft.install, lambda draft: draft._store)}
 
     def _note(self, keys):

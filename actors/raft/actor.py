@@ -627,6 +627,7 @@ class RaftActor(Actor):
             core.state, headroom.allowance_bytes, self._snapshots.in_progress
         )
         core.follower.room_bytes = headroom.intake_bytes
+        self._proposals.held_bytes_max = headroom.waiting_bytes
         self._proposals.holds_large = headroom.margin <= 0 and self._snapshots.in_progress is not None
 
     def _check_disk(self) -> None:

@@ -178,6 +178,8 @@ class Proposals:
         """Whether the guard's window is full, so that proposals need a turn after the next entry is applied."""
         self.holds_large = False
         """Set while a leader without memory finishes a snapshot. Small proposals continue, so that no lease expires."""
+        self.held_bytes_max = inf
+        """When so much has to wait for memory, it is refused, and the clients send it again."""
         self.waiting: list[Proposal] = []
         """What no turn has taken yet."""
         self._core = core
@@ -241,7 +243,7 @@ class Proposals:
 
     def _wait_for_window(self) -> None:
         self.awaits_apply = True
-        if _size(self.waiting) >= _WAITING_BYTES_MAX:
+        if _size(self.waiting) >= min(self.held_bytes_max, _WAITING_BYTES_MAX):
             self._applier.refuse([key for key, _ in self.waiting], "overloaded")
             self.waiting = []
 

@@ -7,7 +7,9 @@ from types import SimpleNamespace
 from unittest import mock
 
 from actors.raft.actor import RaftActor
-from actors.raft.core.messages import Continue, RaftStatusRequest
+from actors.raft.core.messages import Continue, Propose, RaftStatusRequest
+from actors.raft.snapshot_tasks import SnapshotMaker
+from storage.envelope import RAW
 from storage.kv.messages.protocol import Grant, Put, Txn, decode_result, delete, encode, put
 from storage.kv.state.sorted_map import HOT_BUDGET, Budget, SortedMap
 from tests.simulation.life.story import story
@@ -140,3 +142,73 @@ async def test_a_store_is_exempt_if_level_8_is_stricter_only_for_the_followers(w
         for number in range(4):
             await world.write(str(number), os.urandom(1_000_000))
         await check_exemption_at_level_8(world)
+
+
+@story
+async def test_a_leader_without_a_limit_takes_over_the_exemption_of_its_followers(world):
+    with container():
+        await world.found(3, backup_to="", max_level=7)
+        uses = MemoryUse(95 * MIB, LIMIT), MemoryUse(7_000 * MIB, 8_000 * MIB)
+        for server in world.servers:
+            meter, reading = (
+                server.node.identity.memory,
+                MemoryReading(() if server is world.leader else uses, 50 * MIB),
+            )
+            meter.read = meter.newer_than = lambda *_, reading=reading: reading
+        await asyncio.sleep(3)
+        for number in range(4):
+            await world.write(str(number), os.urandom(1_000_000))
+        await check_exemption_at_level_8(world)
+        await asyncio.sleep(12)
+        assert not (await status(world))["store_full"]
+
+
+@story
+async def test_a_peak_during_the_start_drops_no_history(world):
+    with container(256 * MIB) as memory:
+        await world.found(1, backup_to="", history_size=None)
+        for number in range(22):
+            await world.propose(put(f"row {number % 7}", os.urandom(1_000_000)))
+        host, memory.others = world.leader.host, 190
+        host.switch_off()
+        world.servers = [host.start()]
+        for is_dropped in False, True:
+            await asyncio.sleep(8)
+            await world.propose(delete("nothing"))
+            history = world.leader.node.system._cells["raft"]._life.actor._keyspace().history
+            assert (history.floor > 0) == is_dropped
+
+
+async def overwrite_beside_an_application(world, own_mib):
+    """Send 60 large writes at once to a server that has 188 MiB of 2 GiB, and whose snapshots take a minute."""
+    with container(2048 * MIB) as memory:
+        memory.others = 1860
+        await world.found(1, backup_to="")
+        for number in range(128):
+            await world.propose(put(f"row {number}", os.urandom(256 << 10)))
+        next_step = SnapshotMaker._next_step
+
+        async def slow(*arguments):
+            await asyncio.sleep(60)
+            return await next_step(*arguments)
+
+        world.patch(SnapshotMaker, "_next_step", slow)
+        raft = world.leader.node.system._cells["raft"]._life.actor
+        raft._snapshots.make()
+        memory.mib = own_mib
+        await asyncio.sleep(2)
+        before = raft._keyspace().revision
+        writes = [(-1 - number, RAW + put(f"row {number}", os.urandom(256 << 10))) for number in range(60)]
+        raft.context.me.tell(Propose(writes))
+        await asyncio.sleep(3)
+        return {"applied": raft._keyspace().revision - before, "waiting": len(raft._proposals.waiting)}
+
+
+@story
+async def test_a_burst_beside_a_large_application_does_not_wait_while_memory_is_free(world):
+    assert await overwrite_beside_an_application(world, 135) == {"applied": 60, "waiting": 0}
+
+
+@story
+async def test_writes_do_not_pile_up_just_before_the_kill(world):
+    assert await overwrite_beside_an_application(world, 165) == {"applied": 0, "waiting": 0}

@@ -49,6 +49,8 @@ SMALL_WRITE_BYTES: Final = 4 << 10
 TIGHT_SHARE: Final = 1 / 6
 PACE_SHARE_PER_S: Final = 0.01
 """With a margin below the first share of what other processes leave, the log takes the second share a second."""
+_FREE_SHARE_PER_S: Final = 0.5
+"""Beside a large application, the log may take this share of the free memory a second, if that is more."""
 _PACE_SLACK_S: Final = 0.25
 WINDOW_BYTES_MIN: Final = 256 << 10
 _MEMORY_PER_COMMAND_BYTE: Final = 32
@@ -187,9 +189,13 @@ class MemoryBudget:
 
     def pace(self, now: float, size: int) -> None:
         """Count the bytes of a proposal. The next ones wait for `paused_until`."""
-        limit = self.usage.left or self.usage.limit
-        if self.usage.margin < TIGHT_SHARE * limit and self.usage.share >= WARNING_SHARE:
-            self.paused_until = max(self.paused_until, now - _PACE_SLACK_S) + size / (PACE_SHARE_PER_S * limit)
+        usage = self.usage
+        left = usage.left or usage.limit
+        if usage.margin < TIGHT_SHARE * left and usage.share >= WARNING_SHARE:
+            # The reserve of a large limit may be most of what the application leaves, and a burst may use it.
+            free = usage.margin + RESERVE_SHARE * usage.limit
+            rate = min(max(PACE_SHARE_PER_S * left, _FREE_SHARE_PER_S * free), PACE_SHARE_PER_S * usage.limit)
+            self.paused_until = max(self.paused_until, now - _PACE_SLACK_S) + size / rate
 
     def admits(self, growth: Growth) -> bool:
         """Whether a full store takes a command."""

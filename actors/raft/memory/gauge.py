@@ -5,19 +5,25 @@ The budget sets aside only the working memory that suits what the other processe
 memory really has to shrink. It shrinks only as far as the data needs the room, because a history that was dropped does
 not come back.
 
-Sessions count as another process does, and not as data, because no client can delete them to make room.
+Sessions count as another process does, and not as data, because no client can delete them to make room. For
+the same reason they take at most a quarter of the budget: otherwise the sessions of many short-lived clients would fill
+a small container's store for good. The measured margin still covers all of their memory.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from actors.config import MEMORY_PER_LOG, RaftTiming, default_history_bytes
 from actors.raft.memory.budget import EMPTY_SERVER_BYTES, LASTING_S, LEFT_BYTES_MIN, PEAK_FACTOR, Usage, usable_bytes
 from storage.kv.state.sorted_map import hot_budget_bytes
 from transport.system.memory import MemoryReading
+
+_SESSIONS_SHARE_MAX: Final = 0.25
 
 
 class WorkingMemory(NamedTuple):
@@ -55,7 +61,11 @@ class Gauge:
 
     def usage(self, size: int, held: int) -> Usage:
         """The usage under the limit that allows the least data."""
-        return _tightest(self._usages(size, held, self._others()))
+        usages = self._usages(size, held, self._others())
+        pairs = zip(usages, self._usages(size, held, self._others(counts_sessions=False)), strict=True)
+        return _tightest(
+            [replace(one, budget=max(one.budget, (1 - _SESSIONS_SHARE_MAX) * whole.budget)) for one, whole in pairs]
+        )
 
     def usage_at_level_7(self, size: int, held: int) -> Usage:
         """The same, but only the fullest limit has a budget and sessions are not counted, as in 0.7.0."""

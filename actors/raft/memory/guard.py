@@ -13,7 +13,7 @@ from typing import Final
 
 from actors.config import NodeConfig, default_history_bytes
 from actors.raft.core.core import RaftCore
-from actors.raft.memory.budget import SMALL_SHARE, WARNING_SHARE, MemoryBudget, MemoryReport, Usage
+from actors.raft.memory.budget import LASTING_S, SMALL_SHARE, WARNING_SHARE, MemoryBudget, MemoryReport, Usage
 from actors.raft.memory.gauge import Gauge, WorkingMemory
 from actors.raft.memory.index_room import IndexRoom, Room
 from storage.backup.restorable_store import RestorableStore
@@ -45,6 +45,8 @@ _TRIM_S: Final = 0.5
 _TRIM_PAUSE_FACTOR: Final = 50
 _STRICTER_SHARE: Final = 0.01
 """Level 8 makes a cluster exempt only if its rules cost more room than this share of the data."""
+_NAMED_SHARE: Final = 0.1
+"""The alarm names the sessions if they are as large as this share of the budget."""
 _ADVICE: Final = "delete data, or raise the servers' memory limit"
 
 _log = logger("quorate.storage")
@@ -87,6 +89,9 @@ class MemoryGuard:
         self._index_room = IndexRoom(core, now, has_quota=bool(config.quota))
         self._has_earlier_rules = False
         """Whether the cluster has served below level 8, and this guard has yet to change to that level's rules."""
+        self._upgraded_at = -inf
+        self._loaded_history: tuple[float, int] | None = None
+        """The time of the first reading, and the size of the history then."""
         self._logged = False, False
         self._note_level()
 
@@ -126,7 +131,10 @@ class MemoryGuard:
             self.look()
         now = self._now()
         self._look_at = min(self._look_at, now + _LOOK_S)
-        if server == self._core.state.leader:
+        if now < self._upgraded_at + LASTING_S:
+            # A leader with a larger limit, or with none, cannot tell that the new rules are stricter for its followers.
+            self._budget.is_exempt |= report.is_exempt
+        elif server == self._core.state.leader:
             self._budget.is_exempt = report.is_exempt
             self._note_level()
         self._budget.hear(now, server, report.usage)
@@ -144,12 +152,21 @@ class MemoryGuard:
         if not self._reading.uses:
             self._resize(keys, self._wanted)
             return Usage(size_of(keys))
-        machine, held = self._machine(), memory_of(keys)
-        self._gauge.note(now, self._reading, machine.session_memory if isinstance(machine, SessionMachine) else 0)
-        self._resize(keys, self._gauge.working_memory(held))
+        held = memory_of(keys)
+        self._gauge.note(now, self._reading, self._session_bytes())
+        self._resize(keys, self._sparing_loaded_history(now, keys, self._gauge.working_memory(held)))
         if self._core.state.cluster_level < PIECES_LEVEL:
             return self._gauge.usage_at_level_7(size_of(keys), memory_at_level_7(keys))
         return self._gauge.usage(size_of(keys), held)
+
+    def _session_bytes(self) -> int:
+        machine = self._machine()
+        return machine.session_memory if isinstance(machine, SessionMachine) else 0
+
+    def _sparing_loaded_history(self, now: float, keys: Keyspace, sizes: WorkingMemory) -> WorkingMemory:
+        """The first readings may show only a peak of another program, and a dropped history does not come back."""
+        since, size = self._loaded_history = self._loaded_history or (now, min(keys.history.size, self._wanted.history))
+        return sizes._replace(history=max(sizes.history, size)) if now < since + LASTING_S else sizes
 
     def _resize(self, keys: Keyspace, sizes: WorkingMemory) -> None:
         HOT_BUDGET.withhold(self._wanted.hot - sizes.hot)
@@ -162,7 +179,7 @@ class MemoryGuard:
 
     def _upgrade(self, now: float, keys: Keyspace) -> None:
         """Exempt a store that was writable at level 7, if the rules of level 8 are stricter for it."""
-        self._has_earlier_rules = False
+        self._has_earlier_rules, self._upgraded_at = False, now
         if not self._reading.uses:
             return
         state, budget, own = self._core.state, self._budget, self._own
@@ -281,6 +298,8 @@ class MemoryGuard:
     def _alarm(self) -> str:
         usage = self._budget.usage
         taken = f"its data uses {amount(int(usage.held))} of memory, and its budget is {amount(int(usage.allowed))}"
+        if (sessions := self._session_bytes()) >= _NAMED_SHARE * usage.allowed:
+            taken += f" beside {amount(sessions)} for the sessions of clients"
         if self._budget.is_full:
             return f"the store is full and refuses growth, because {taken}: {_ADVICE}"
         return f"it may be impossible to restore the store from a backup, because {taken}: {_ADVICE}"

@@ -3,6 +3,9 @@
 The budget (budget.py) goes by a majority, so it slows nothing for one server. That server has to help itself:
 it makes its snapshots sooner and faster (actors/raft/snapshot_tasks.py). As a follower it pauses (intake.py), and as a
 leader it holds large writes back as a last resort (actors/raft/proposals.py).
+
+These measures delay writes, so they go by what the other processes leave of the limit. For example, under a limit of
+2 GiB with an application of 1,860 MiB, a server acts as if it were alone under a limit of 188 MiB.
 """
 
 from math import inf
@@ -10,13 +13,14 @@ from sys import maxsize
 from typing import Final
 
 from actors.config import MEMORY_PER_LOG
-from actors.raft.memory.budget import LEFT_BYTES_MIN, usable_bytes
+from actors.raft.memory.budget import LEFT_BYTES_MIN, RESERVE_BYTES, RESERVE_SHARE
 from transport.system.memory import MemoryMeter, MemoryReading, trim_heap
 
 SHORT_SHARE: Final = 1 / 32
 """A server is short of memory with a margin below this share of its limit. It stays short up to twice that margin,
 because its use dips for a moment after each trim, and a follower that continued then would get a whole window."""
 _ALLOWANCE_SHARE: Final = 1 / 128
+_WAITING_SHARE: Final = 1 / 16
 _MARGIN_PER_STEP: Final = 16
 """A write of a snapshot is copied about four times on its way to the disk, and may take a quarter of the margin."""
 _MEMORY_PER_APPLIED_BYTE: Final = 2
@@ -38,11 +42,11 @@ class Headroom:
         self.log_bytes_max = maxsize
         """The log's part of the working memory, while other processes make that shrink (gauge.py)."""
         self.margin = inf
-        """What is left of the limit above the reserve, as in `Usage.margin`, less what is about to be taken."""
+        """What is left of the limit above the reserve, less what is about to be taken."""
         self.is_short = False
         self.look_at = -inf if meter else inf
-        self._limit = self._left = 0
-        """The limit, and what the other processes leave of it."""
+        self._left = 0
+        """What the other processes leave of the limit."""
         self._trim_at = -inf
 
     def look(self, now: float, loading_bytes: int, unapplied_bytes: int) -> None:
@@ -61,14 +65,13 @@ class Headroom:
             self.margin = inf
         else:
             use = min(uses, key=lambda one: one.limit - one.used)
-            self._limit = use.limit
             self._left = min(use.limit, max(use.limit - use.used + own, LEFT_BYTES_MIN))
-            self.margin = usable_bytes(use.limit) - use.used - promised
-        self.is_short = self._spare_bytes < (SHORT_SHARE * self._limit if self.is_short else 0)
+            self.margin = use.limit - use.used - RESERVE_BYTES - RESERVE_SHARE * self._left - promised
+        self.is_short = self._spare_bytes < (SHORT_SHARE * self._left if self.is_short else 0)
 
     @property
     def _spare_bytes(self) -> float:
-        return self.margin - SHORT_SHARE * self._limit
+        return self.margin - SHORT_SHARE * self._left
 
     @property
     def intake_bytes(self) -> float:
@@ -81,11 +84,16 @@ class Headroom:
         return int(_ALLOWANCE_SHARE * self._left)
 
     @property
+    def waiting_bytes(self) -> float:
+        """How many bytes of writes a leader may hold back. They stay in memory even if their callers have given up."""
+        return _WAITING_SHARE * self._left if self.margin <= 0 else inf
+
+    @property
     def log_bytes(self) -> int:
         """How much of the log is worth a snapshot to a server that is short of memory."""
-        return min(self._limit // MEMORY_PER_LOG, self.log_bytes_max)
+        return min(self._left // MEMORY_PER_LOG, self.log_bytes_max)
 
     @property
     def step_bytes(self) -> float:
         """The most that one write of a snapshot may hold."""
-        return max(self.allowance_bytes, self.margin / _MARGIN_PER_STEP) if self._limit else inf
+        return max(self.allowance_bytes, self.margin / _MARGIN_PER_STEP) if self._left else inf

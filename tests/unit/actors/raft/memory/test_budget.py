@@ -147,7 +147,8 @@ def test_new_leases_and_locks_are_refused_only_if_they_would_cause_the_kill(stor
     assert budget.admits(Growth(0, 0))
 
 
-def test_the_pace_of_writes_follows_what_the_application_leaves():
-    budget = judged(server(40, app=1336, limit=1536, spike=30))
+@pytest.mark.parametrize(("spike", "seconds"), [(40, 1.3), (80, 5), (90, 10)])
+def test_the_pace_of_writes_falls_with_the_memory_that_the_application_leaves(spike, seconds):
+    budget = judged(server(40, app=1336, limit=1536, spike=spike))
     budget.pace(0, 20 * MIB)
-    assert budget.paused_until == pytest.approx(10, abs=0.5)
+    assert budget.paused_until == pytest.approx(seconds, abs=0.5)

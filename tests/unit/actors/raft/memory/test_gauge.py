@@ -24,7 +24,11 @@ def budget(gauge):
 
 
 def test_the_budget_sets_aside_only_what_suits_the_memory_that_is_left():
-    assert budget(gauged((512, 330))) == budget(gauged((512, 300), sessions=30)) == pytest.approx(35 * MIB, rel=0.02)
+    assert budget(gauged((512, 330))) == budget(gauged((512, 310), sessions=20)) == pytest.approx(35 * MIB, rel=0.02)
+
+
+def test_sessions_leave_a_small_container_most_of_its_budget():
+    assert budget(gauged((128, 0), sessions=30)) == 0.75 * budget(gauged((128, 0)))
 
 
 @pytest.mark.parametrize(("limit", "others"), [(256, 0), (512, 330), (1024, 500), (8192, 7500)])

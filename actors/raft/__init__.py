@@ -7,6 +7,7 @@
 - proposals.py: what clients propose; local_reads.py: the reads that come by the local socket
 - disk.py: the log's way to the disk
 - snapshot_tasks.py: making, restoring and sending snapshots beside the turns
+- replay_cost.py: when a snapshot is due because a restart would repeat much work
 - recovery.py: when a majority is lost for good
 - backup_source.py: what backups read of the applied state
 - bootstrap.py: a new cluster's id and first configuration

@@ -728,8 +728,9 @@ class RaftActor(Actor):
         if self._proposals.awaits_apply or (core.applied_index < core.state.engine.commit and not self._is_pausing):
             self._proposals.awaits_apply = False
             self._go_on()
+        self._snapshots.replay_cost.spent_s += now - began
         self._snapshots.make_if_due()
-        self._packer.begin_if_due(self._applier.store)
+        self._packer.begin_if_due(self._applier.store, self._snapshots.replay_cost)
 
     def _begin_restore(self) -> None:
         if self._snapshots.in_progress is not None:
@@ -774,7 +775,7 @@ class RaftActor(Actor):
         self._core.restored(index)
         self._comparison.restored()
         self._set_retention()
-        self._snapshots.restored()
+        self._snapshots.restored(self._restorer.took_s)
         self._check_quota()
         self._go_on()
 

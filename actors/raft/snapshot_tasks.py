@@ -2,8 +2,10 @@
 
 import asyncio
 import gc
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from functools import partial
 from math import inf
 from sys import maxsize
 from typing import NamedTuple
@@ -22,6 +24,7 @@ from actors.raft.core.messages import (
 )
 from actors.raft.memory.headroom import Headroom
 from actors.raft.memory.snapshot_fit import SnapshotTooLargeError, while_they_fit
+from actors.raft.replay_cost import ReplayCost
 from actors.runtime.actor import AskError, Context, Sender
 from storage.backup.restorable_machine import RestorableMachine, StagingMachine
 from storage.backup.restorable_store import RestorableStore
@@ -65,6 +68,10 @@ PAUSE_AFTER_FAILURE_S = 30.0
 LOOK_PERIOD_S = 30.0
 """How often a server looks whether a snapshot would free much of its disk."""
 FREED_BYTES_MIN = 8 * 1024 * 1024
+_START_S = max(0.1, time.process_time() / 2)
+"""A low estimate of a start on this machine, from the processor time that this process has needed to get here."""
+_LOAD_SHARE = 0.25
+"""Only this share of a load's duration counts as work, because a load also waits for the disk and the event loop."""
 _STAGED_BYTES_MAX = 1 << 30
 """So much of a restore may stay in the log. Under a memory limit it is an eighth of that limit at most."""
 _UNCONFIRMED = (
@@ -108,6 +115,8 @@ class SnapshotRestorer:
         self._has_ended = False
         self._dropped: list[object] = []
         self.is_under_way = False
+        self.took_s = 0.0
+        """How long the last restore took."""
         self.bytes_left = 0
         """How much of the snapshot has yet to be read."""
 
@@ -143,8 +152,8 @@ class SnapshotRestorer:
             # The thread outlives a task that is cancelled, and must not go on to the end of a large snapshot.
             self._has_ended = True
             raise
-        self.is_under_way = False
-        _log.info("restored the snapshot at index %d in %.2f s", snapshot.index, self._context.now() - began)
+        self.is_under_way, self.took_s = False, self._context.now() - began
+        _log.info("restored the snapshot at index %d in %.2f s", snapshot.index, self.took_s)
         self._done(machine, snapshot.index)
 
     def _load(self, machine: StateMachine, snapshot: SnapshotSave, loop: asyncio.AbstractEventLoop) -> None:
@@ -205,16 +214,18 @@ class Packer:
         self._context = context
         self._is_under_way = False
 
-    def begin_if_due(self, store: KeyValueStore | None) -> None:
-        """Call this after entries were applied."""
+    def begin_if_due(self, store: KeyValueStore | None, cost: ReplayCost) -> None:
+        """Call this after entries were applied. A replay would repeat the work, so it is added to the cost."""
         if store is not None and (keys := store.keyspace).has_postponed_work and not self._is_under_way:
             self._is_under_way = True
-            self._context.spawn(self._pack(keys), name="pack")
+            self._context.spawn(self._pack(keys, cost), name="pack")
 
-    async def _pack(self, keys: Keyspace) -> None:
+    async def _pack(self, keys: Keyspace, cost: ReplayCost) -> None:
         await asyncio.sleep(PACKING_DELAY_S)
         while keys.has_postponed_work:
+            began = self._context.now()
             keys.do_postponed_work()
+            cost.spent_s += self._context.now() - began
             await asyncio.sleep(PACKING_PAUSE_S)
         self._is_under_way = False
 
@@ -261,6 +272,9 @@ class SnapshotMaker:
         self.waits_for: int | None = None
         """The write that holds the snapshot."""
         self._is_failing = False
+        self.replay_cost = ReplayCost(context.now(), _START_S)
+        self._chunking_s = 0.0
+        """How long it took to make the chunks of the latest snapshot. Loading them takes longer."""
 
     def warnings(self) -> list[str]:
         """A line for `health` from a failed snapshot until one succeeds. Anybody may read it, so it quotes no error."""
@@ -322,7 +336,7 @@ class SnapshotMaker:
         return isinstance(machine, StagingMachine) and machine.staged_bytes > log_bytes // 2
 
     def tick(self) -> None:
-        """Begin a snapshot that is old, frees much room or follows a large restore, also while nothing is applied."""
+        """Begin a snapshot that is old, frees much room or follows much work, also while nothing is applied."""
         now, machine = self._context.now(), self._applier.machine
         if type(machine) is RestorableStore and machine.leftovers:
             leftovers, machine.leftovers = machine.leftovers, []
@@ -332,9 +346,14 @@ class SnapshotMaker:
             self._look_at = now + LOOK_PERIOD_S
             if not self._is_replaying() and (now >= self._old_at or self._would_free_much()):
                 self.make()
+        if now >= self.replay_cost.look_at and (keys := self._keyspace()):
+            is_due = self.replay_cost.look(now, keys.charged_bytes, is_building=bool(keys.indexes.building))
+            if is_due and not self._is_replaying() and not self._is_mostly_staged(self._applier.bytes_since_snapshot):
+                self.make()
 
-    def restored(self) -> None:
-        """The state was set to the last snapshot."""
+    def restored(self, took_s: float = 0.0) -> None:
+        """The state was set to the last snapshot, which took this long."""
+        self._cost_settler()(_LOAD_SHARE * took_s)
         self._saved_bytes = self._store_bytes()
         self._serve()
 
@@ -365,6 +384,12 @@ class SnapshotMaker:
     def _store_bytes(self) -> int:
         keys = self._keyspace()
         return 0 if keys is None else keys.snapshot_bytes
+
+    def _cost_settler(self) -> Callable[[float], None]:
+        """A function that takes the time of a load, and records that a snapshot of the present state is in force."""
+        keys, cost = self._keyspace(), self.replay_cost
+        size, is_building = (keys.charged_bytes, bool(keys.indexes.building)) if keys else (0, False)
+        return partial(cost.saved, cost.spent_s, size, is_building=is_building)
 
     def _would_free_much(self) -> bool:
         """Whether half of the last snapshot and the log after it is data that the next one would not have."""
@@ -404,9 +429,13 @@ class SnapshotMaker:
         state, index = self._core.state, self._applier.applied
         self.in_progress = index
         configuration = label(state.configurations.at(index), state.lineage)
-        self._context.spawn(self._make(index, configuration, view, self._store_bytes()), name="snapshot")
+        making = self._make(index, configuration, view, self._store_bytes(), self._cost_settler())
+        self._context.spawn(making, name="snapshot")
 
-    async def _make(self, index: int, configuration: bytes, view: Iterator[bytes], store_bytes: int) -> None:
+    async def _make(
+        self, index: int, configuration: bytes, view: Iterator[bytes], store_bytes: int, settle: Callable[[float], None]
+    ) -> None:
+        self._chunking_s = 0.0
         covered, self._applier.bytes_since_snapshot = self._applier.bytes_since_snapshot, 0
         term = self._core.state.journal.term_at(index)
         persistence = self._context.ref("persistence")
@@ -432,6 +461,7 @@ class SnapshotMaker:
             self._context.me.tell(Tick())  # A leader's snapshot may wait to be loaded.
             return
         self._saved_bytes = store_bytes
+        settle(self._chunking_s)
         self._save(SnapshotSave(index, term, configuration, [], 0, 0, discard_log=False, staged=count, size=size))
 
     def _is_overtaken(self, index: int) -> bool:
@@ -444,7 +474,9 @@ class SnapshotMaker:
         pause_at = self._context.now() + CHUNKING_S
         full_at = size + self._headroom.step_bytes
         while True:
+            began = self._context.now()
             chunk, error = _next_chunk(view)
+            self._chunking_s += self._context.now() - began
             if chunk is None:
                 return chunks, error
             chunks.append(chunk)

@@ -6,6 +6,8 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 from unittest import mock
 
+import pytest
+
 from actors.raft.actor import RaftActor
 from actors.raft.core.messages import Continue, Propose, RaftStatusRequest
 from actors.raft.snapshot_tasks import SnapshotMaker
@@ -163,6 +165,7 @@ async def test_a_leader_without_a_limit_takes_over_the_exemption_of_its_follower
         assert not (await status(world))["store_full"]
 
 
+@pytest.mark.slow
 @story
 async def test_a_peak_during_the_start_drops_no_history(world):
     with container(256 * MIB) as memory:
@@ -204,11 +207,13 @@ async def overwrite_beside_an_application(world, own_mib):
         return {"applied": raft._keyspace().revision - before, "waiting": len(raft._proposals.waiting)}
 
 
+@pytest.mark.slow
 @story
 async def test_a_burst_beside_a_large_application_does_not_wait_while_memory_is_free(world):
     assert await overwrite_beside_an_application(world, 135) == {"applied": 60, "waiting": 0}
 
 
+@pytest.mark.slow
 @story
 async def test_writes_do_not_pile_up_just_before_the_kill(world):
     assert await overwrite_beside_an_application(world, 165) == {"applied": 0, "waiting": 0}

@@ -73,6 +73,10 @@ def bench(snapshot_size: int, keys=None) -> tuple[SnapshotMaker, FakeContext, Ap
     return SnapshotMaker(made, core, applier, timing, lambda: keys), context, applier
 
 
+def keys_of(size: int):
+    return SimpleNamespace(snapshot_bytes=size, charged_bytes=size, indexes=SimpleNamespace(building={}))
+
+
 def upload(applier: Applier, size: int) -> RestorableStore:
     """A store that has all of a restore but its commit."""
     applier.replace(machine := RestorableStore(KeyValueStore()), 2, 6)
@@ -237,7 +241,7 @@ def test_a_request_is_not_answered_with_a_snapshot_that_began_before(applied: in
 )
 def test_an_idle_store_that_has_shrunk_is_written_anew(snapshot, saved, logged, left, is_due) -> None:
     """Sizes are in MiB."""
-    keys = SimpleNamespace(snapshot_bytes=saved << 20)
+    keys = keys_of(saved << 20)
     maker, context, applier = bench(snapshot << 20, keys)
     maker.restored()
     applier.applied, applier.bytes_since_snapshot, keys.snapshot_bytes = 2, logged << 20, left << 20
@@ -248,7 +252,7 @@ def test_an_idle_store_that_has_shrunk_is_written_anew(snapshot, saved, logged, 
 
 def test_the_log_of_a_large_store_ends_at_a_quarter_of_its_snapshot() -> None:
     """However well its values compress."""
-    maker, context, applier = bench(1_000_000, SimpleNamespace(snapshot_bytes=100_000_000))
+    maker, context, applier = bench(1_000_000, keys_of(100_000_000))
     maker.restored()
     for logged, spawned in (240_000, 0), (250_000, 1):
         applier.applied, applier.bytes_since_snapshot = 2, logged

@@ -1,0 +1,61 @@
+"""Decides when a snapshot is due because a restart would repeat too much work. This is a pure core.
+
+The size of the log says little about that work: a few tiny entries can build an index or delete a million rows. So a
+server measures how long it takes to apply the entries, whatever they do. Rules:
+
+1. A snapshot is worth making once the work since the last one is more than a start from a fresh snapshot would be.
+   That start is estimated low, because a spare snapshot does less harm than a slow restart.
+2. The snapshot waits until the rate of work has dropped. So it does not slow a bulk operation down, and steady traffic
+   causes no snapshots beyond those that the size of the log causes.
+3. Loading data that has since been removed counts as work, because dropping an index takes almost no time.
+4. A snapshot does not hold an unfinished index, and a start builds that index again. So no snapshot is due during a
+   build, and a snapshot that was made during a build is replaced afterwards.
+
+Only this server's snapshots depend on the measurements. In a simulation, applying takes no time.
+"""
+
+from typing import Final
+
+PERIOD_S: Final = 3.0
+"""The rate of work is measured over this time, which has to span the pauses between the steps of an operation."""
+_BUSY_SHARE: Final = 0.01
+"""A server that works for less than this share of the time is not busy, so the gaps in light traffic end nothing."""
+_DROP_FACTOR: Final = 4
+
+
+class ReplayCost:
+    """One server's account. start_s: how long a start takes at least, without any data."""
+
+    def __init__(self, now: float, start_s: float) -> None:
+        self.spent_s = 0.0
+        """The time of all work so far. Whoever applies entries adds to it."""
+        self.look_at = now + PERIOD_S
+        self._start_s = start_s
+        self._covered_s = self._seen_s = 0.0
+        """`spent_s` at the last snapshot, and at the last look."""
+        self._load_s, self._size = 0.0, 0
+        """How long it takes to load what remains of the last snapshot's data, and the size of that data."""
+        self._peak_share = 0.0
+        self._lacks_index = False
+
+    def saved(self, covered_s: float, size: int, load_s: float, *, is_building: bool) -> None:
+        """A snapshot is in force. The arguments describe the moment at which it began."""
+        self._covered_s, self._size, self._load_s, self._lacks_index = covered_s, size, load_s, is_building
+        if not self._is_costly:
+            self._peak_share, self._seen_s = 0.0, max(self._seen_s, covered_s)
+
+    def look(self, now: float, size: int, *, is_building: bool) -> bool:
+        """Whether a snapshot is due. Call this from `look_at` on, with the size of the store and its indexes."""
+        if size < self._size:
+            load_s = self._load_s * size / self._size
+            self.spent_s += self._load_s - load_s
+            self._load_s, self._size = load_s, size
+        share = (self.spent_s - self._seen_s) / (now - self.look_at + PERIOD_S)
+        self._seen_s, self.look_at = self.spent_s, now + PERIOD_S
+        self._peak_share = max(self._peak_share, share)
+        has_ended = self._peak_share >= max(_BUSY_SHARE, _DROP_FACTOR * share)
+        return not is_building and (self._lacks_index or (has_ended and self._is_costly))
+
+    @property
+    def _is_costly(self) -> bool:
+        return self.spent_s - self._covered_s > self._start_s + self._load_s

@@ -83,9 +83,6 @@ class FilledStore:
         self.folder = folder / "running"
         self._kept = folder / "kept"
         self._options = (f"--max-voters={self.voters}", *options)
-        history_bytes = SMALL_HISTORY_BYTES if "--small-budgets" in options else HISTORY_SIZE_DEFAULT
-        self.history_changes = history_bytes // ROOM_PER_CHANGE
-        """How many changes a server's history keeps."""
         self.random = random.Random(1)
         self.instances = [f"i{number:07}" for number in range(instances)]
         self.keys = self.new_keys(rows)
@@ -94,6 +91,12 @@ class FilledStore:
         self.cluster = WatchedCluster(self.folder, count=self.voters)
         self.server = self.cluster.servers[0]
         """The server that led when `running` began."""
+
+    @property
+    def history_changes(self) -> int:
+        """How many changes a server's history keeps."""
+        history_bytes = SMALL_HISTORY_BYTES if "--small-budgets" in self.server.options else HISTORY_SIZE_DEFAULT
+        return history_bytes // ROOM_PER_CHANGE
 
     def new_keys(self, count: int) -> list[str]:
         """The sorted keys of so many rows that do not exist yet."""
@@ -106,7 +109,7 @@ class FilledStore:
         return json.encode(User(f"{bits(48):x}@example.org", bits(12), f"{bits(128):032x}", bits(30)))
 
     @contextmanager
-    def running(self, kept: str = "", *, ships: bool = False) -> Iterator[None]:
+    def running(self, kept: str = "", *options: str, ships: bool = False) -> Iterator[None]:
         """Run the voters with the data of this name, or with none, and discard all changes afterwards."""
         target = self.folder / "target"
         target.mkdir(parents=True)
@@ -115,7 +118,7 @@ class FilledStore:
             if kept:
                 shutil.copytree(self._kept / kept / server.name, server.data_dir)
             peers = [] if server is servers[0] else [f"--peer={servers[0].address}"]
-            server.options = (*self._options, *peers, *([f"--backup-to={target}"] if ships else []))
+            server.options = (*self._options, *options, *peers, *([f"--backup-to={target}"] if ships else []))
         try:
             start_all(servers)
             self.until("all are ready", lambda: all(one.is_ready() for one in servers))

@@ -179,6 +179,7 @@ def export(store: FilledStore) -> None:
     """Export all rows."""
     with store.measured():
         store.command("export", "all.jsonl")
+    (store.folder / "all.jsonl").unlink()
 
 
 def import_rows(store: FilledStore) -> None:

@@ -17,7 +17,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from math import inf
 from pathlib import Path
 from typing import Final
@@ -50,7 +50,16 @@ class IdleVoters(FilledStore):
 
     voters = 3
     look_s = 0.02
-    outcome: Outcome
+    shares_servers: tuple[str, ...] = ()
+    """These operations leave the table as it is, so the next operation can use the same servers."""
+
+    def __init__(self, folder: Path, rows: int, *options: str) -> None:
+        super().__init__(folder, rows, 1, *options)
+        for server in self.cluster.servers:
+            server.has_own_session = True  # Otherwise a busy machine gives all three less than their share.
+        self.outcome = Outcome()
+        self._running = ExitStack()
+        self._reusable: tuple[str, list[str], bool] | None = None
 
     def run(self, name: str) -> Outcome:
         """Carry out one operation. The data that it needs is made the first time, and copied from then on."""
@@ -58,15 +67,28 @@ class IdleVoters(FilledStore):
         needed = stages[: stages.index(name)] if name in stages else stages
         if needed and not self.has_kept(needed[-1]):
             self._prepare(needed[-1])
-        with self.running(needed[-1] if needed else "", ships=name == "ship"):
+        kept, ships = needed[-1] if needed else "", name == "ship"
+        # This operation has to overflow the history first, which would take longer than all else that it does.
+        options = ["--small-budgets"] if name == "old-watch" else []
+        setup = kept, options, ships
+        if setup != self._reusable:
+            self.close()
+            self._running.enter_context(self.running(kept, *options, ships=ships))
             for who in range(CLIENTS):  # Some operations count the keys, so the small commands must not add any.
                 Guests.on(self.client).visit(who)
-            self.await_quiet()
-            self.outcome = Outcome()
-            (FILLING | OPERATIONS)[name](self)
-            if name in stages and not self.has_kept(name):
-                self.keep(name)
+        self.await_quiet()
+        self.outcome, self._reusable = Outcome(), setup
+        (FILLING | OPERATIONS)[name](self)
+        if name in stages and not self.has_kept(name):
+            self.keep(name)
+        if name not in self.shares_servers:
+            self.close()
         return self.outcome
+
+    def close(self) -> None:
+        """Stop the servers."""
+        self._reusable = None
+        self._running.close()
 
     def _prepare(self, stage: str) -> None:
         self.run(stage)
@@ -83,6 +105,7 @@ class BusyVoters(IdleVoters):
     """Three servers that are throttled during the operation, and take small commands."""
 
     look_s = 0.5
+    shares_servers = "snapshot", "verify", "export", "list-instances", "browse"
     _is_preparing = False
     _commands: SmallCommands | None = None
 
@@ -153,12 +176,10 @@ def voters_of(source: str, kind: str, rows: int, *options: str) -> Iterator[Call
 def main() -> None:
     """Run operations until the input ends."""
     _, kind, folder, rows, *options = sys.argv
-    store = {"idle": IdleVoters, "busy": BusyVoters}[kind](Path(folder), int(rows), 1, *options)
-    for server in store.cluster.servers:
-        server.has_own_session = True  # Otherwise a busy machine gives all three less than their share.
+    store = {"idle": IdleVoters, "busy": BusyVoters}[kind](Path(folder), int(rows), *options)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     logging.disable(logging.WARNING)  # The clients would warn of slow calls, which are expected here.
-    with closing(store.cluster):
+    with closing(store.cluster), closing(store):
         for line in sys.stdin:
             print(json.encode(store.run(line.strip())).decode(), flush=True)
 

@@ -12,6 +12,7 @@
 - origin.py: what a cluster's id and term tell of its recoveries
 - verdict.py: whether the backup target lets a server serve
 - exposure.py: who can use a server without a key
+- progress.py: how far a long wait has come
 - leaving.py: leaving a cluster for good
 - node_status.py: a former module name, kept for pickles
 """

@@ -19,9 +19,11 @@ Survivors may be late, and so may a whole majority. If a successor already has e
 
 from __future__ import annotations
 
+from math import ceil
 from typing import TYPE_CHECKING, Final
 
 from actors.app import STORE
+from actors.progress import Progress
 from actors.raft.recovery import Evidence, Standing, why_in_doubt, why_majority_runs
 from transport.util.text import counted, escaped
 
@@ -62,6 +64,20 @@ def why_stay(prospect: Prospect, evidence: Evidence, restart_s: float) -> str:
         or _why_too_early(prospect, evidence, restart_s)
         or _why_not_next(evidence)
     )
+
+
+def time_left(prospect: Prospect, evidence: Evidence, restart_s: float) -> Progress | None:
+    """How long a survivor still has to wait, if it waits only for time to pass."""
+    facts = prospect, evidence, restart_s
+    if _may_be_cut_off(evidence) or why_stay(*facts) != _why_too_early(*facts):
+        return None
+    waited_s, left_s = prospect.silent_s, 0.0 if prospect.is_free else prospect.expires_in_s
+    if _lacking_replacements(evidence):
+        waited_s = min(waited_s, evidence.listed_s_ago)
+        left_s = max(left_s, restart_s - waited_s)
+    if left_s <= 0:
+        return None
+    return Progress("the wait of --auto-recover", int(100 * waited_s / (waited_s + left_s)), ceil(left_s))
 
 
 def way_out(prospect: Prospect, evidence: Evidence, restart_s: float) -> str:

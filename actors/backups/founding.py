@@ -21,7 +21,15 @@ from msgspec import convert
 from msgspec.structs import replace
 
 from actors.app import STORE
-from actors.backups.lease import NAME, Claimant, LeaseRefusedError, MustWaitError, how_to_skip, with_source
+from actors.backups.lease import (
+    NAME,
+    Claimant,
+    LeaseRefusedError,
+    MustWaitError,
+    OwnershipLease,
+    how_to_skip,
+    with_source,
+)
 from actors.backups.lease_messages import LeaseStatus
 from actors.backups.shipping import BACKLOG_BYTES_MAX
 from actors.backups.spool import scratch_in
@@ -32,7 +40,7 @@ from storage.backup.catalog import backups_in
 from storage.backup.chain import moment_text
 from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.overlay import Overlaid
-from storage.backup.replay import BrokenLogError, DamagedBaseError, Found, fetched
+from storage.backup.replay import BrokenLogError, DamagedBaseError, Found, OnProgress, Stage, fetched
 from storage.backup.segments import FOLDER, Frame, Segment, Uncommitted, part_name
 from storage.backup.staging import BUILD_LEVEL, Abort, Build, Commit, Step, StorePlan, UploadPart, UploadProgress
 from storage.backup.target import LostRaceError, TargetError, in_thread, open_target
@@ -89,7 +97,8 @@ class Restorer:
     async def run(self, me: Claimant, time_of_day: Callable[[], float]) -> LeaseStatus | None:
         """Restore and open the store.  Returns None if that has to begin again, after a pause.  Raises AskError."""
         try:
-            return await self._restore(me, time_of_day)
+            with self._report.restoring() as on_progress:
+                return await self._restore(me, time_of_day, on_progress)
         except (LeaseRefusedError, BackupError) as error:
             is_passing = isinstance(error, TargetError | MustWaitError)
             self._report.restore_failed(str(error), needs_person=not is_passing)
@@ -97,7 +106,9 @@ class Restorer:
             await asyncio.sleep(self._core.renew_s if isinstance(error, TargetError) else self._core.stale_s / 2)
             return None
 
-    async def _restore(self, me: Claimant, time_of_day: Callable[[], float]) -> LeaseStatus | None:
+    async def _restore(
+        self, me: Claimant, time_of_day: Callable[[], float], on_progress: OnProgress
+    ) -> LeaseStatus | None:
         lease, backups = await self._lease.claim(me)
         if backups and not self._report.restore_error:
             _log.info("restoring %s from %s", backups[-1].name, self._target)
@@ -107,9 +118,9 @@ class Restorer:
             self._target,
             backups,
             self._folder,
-            has_ended=lease.ended,
-            reaches=lease.shipped,
+            lease=lease,
             time_of_day=time_of_day,
+            on_progress=on_progress,
         )
         restored = evolve(me, restored=backups[-1].name if backups else "")
         await self._lease.claim(restored, lambda lease, _: with_source(lease, done.source, done.uncommitted, done.term))
@@ -149,18 +160,16 @@ async def restore_latest(
     backups: Sequence[Backup],
     folder: Path,
     *,
-    has_ended: bool,
-    reaches: int = 0,
+    lease: OwnershipLease,
     time_of_day: Callable[[], float],
+    on_progress: OnProgress,
 ) -> Restored:
     """Make the latest state at the target this cluster's.  Raises BackupError and AskError.
 
-    folder: where downloads are kept meanwhile.  has_ended: whether the ownership lease says that the target lacks no
-        write.
-    reaches: the last segment that the ownership lease names.
+    folder: where downloads are kept meanwhile.
     """
     try:
-        async with fetched(target, scratch_in(folder), reaches=reaches) as found:
+        async with fetched(target, scratch_in(folder), reaches=lease.shipped, on_progress=on_progress) as found:
             if not (found.base or found.is_replayed):
                 line = f"{target} has no backup, so the cluster starts with an empty store"
                 status = LeaseStatus(
@@ -168,12 +177,13 @@ async def restore_latest(
                 )
                 return Restored(status, _takeover(me, found, 0, time_of_day()), {})
             shown = f"{found.source} at {target}"
-            checked, survey = await in_thread(lambda: _check(found, me.app, shown, backups))
+            checked, survey = await in_thread(lambda: _check(found, me.app, shown, backups, on_progress))
             earlier = await _earlier_upload(raft, me.term)
             store = (await raft.ask(StoreRequest(), timeout_s=STEP_TIMEOUT_S)).value
             level = (await raft.ask(RaftStatusRequest(), timeout_s=STEP_TIMEOUT_S)).level
             done, parts = _upload(found, checked, survey, store, level, earlier)
-            if why := await _send(raft, me.term, done, parts, builds=me.app == STORE and level >= BUILD_LEVEL):
+            builds = me.app == STORE and level >= BUILD_LEVEL
+            if why := await _send(raft, me.term, done, parts, on_progress, builds=builds):
                 raise BackupError(f"{shown} cannot be restored ({why}). Fix the cause, or {how_to_skip(backups)}")
     except DamagedBaseError as error:
         raise BackupError(f"{error}; {how_to_skip(backups)}") from None
@@ -183,7 +193,7 @@ async def restore_latest(
         raise BackupError(f"cannot keep a copy of the backup in {folder}: {error.strerror or error}") from None
     takeover = _takeover(me, found, revision_after(done.begin.plan), time_of_day()) if done.begin.plan else None
     source = {found.head.cluster_id: found.head.revision if takeover else None}
-    status, term = _status(found, checked, shown, has_ended=has_ended), found.walk.terms.get(found.head.cluster_id, 0)
+    status, term = _status(found, checked, shown, has_ended=lease.ended), found.walk.terms.get(found.head.cluster_id, 0)
     return Restored(status, takeover, source, found.walk.uncommitted, term)
 
 
@@ -214,12 +224,18 @@ async def end_restore(raft: Ref, term: int) -> None:
 
 
 def _check(
-    found: Found, app: str, shown: str, backups: Sequence[Backup]
+    found: Found, app: str, shown: str, backups: Sequence[Backup], on_progress: OnProgress
 ) -> tuple[BackupReader | Overlaid, Survey | None]:
     """Verify that founders may restore this state.  Returns its reader, and a survey if it is a backup of keys."""
+
+    def on_block() -> None:
+        if found.file and found.base:
+            on_progress(Stage.CHECK, found.file.tell(), found.base.entry.size)
+
+    on_progress(Stage.CHECK, 0, 0)
     try:
         checked = found.read()
-        survey = None if checked.head.app else Survey(checked)
+        survey = None if checked.head.app else Survey(checked, on_block)
         if survey is None and isinstance(checked, BackupReader):
             checked.check()
     except BackupError as error:
@@ -265,7 +281,9 @@ def _upload(
     return UploadProgress(replace(begin, upload=survey.upload_id(plan))), parts
 
 
-async def _send(raft: Ref, term: int, done: UploadProgress, parts: Iterator[bytes], *, builds: bool) -> str:
+async def _send(
+    raft: Ref, term: int, done: UploadProgress, parts: Iterator[bytes], on_progress: OnProgress, *, builds: bool
+) -> str:
     """Finish an upload and commit it; returns why the state machine refuses it, or "".  builds: also its indexes."""
     begin = done.begin
 
@@ -275,12 +293,14 @@ async def _send(raft: Ref, term: int, done: UploadProgress, parts: Iterator[byte
     if outcome := await outcome_of(begin):
         return "" if outcome.isdigit() else outcome  # A number says that it is committed already.
     for number in range(begin.parts) if done.parts < begin.parts else ():
+        on_progress(Stage.SEND, number, begin.parts)
         data = await in_thread(lambda: next(parts, b""))
         if number >= done.parts and (why := await outcome_of(UploadPart(begin.upload, number, data))):
             return why
     for sent in count(done.builds + 1) if builds else ():
         if not (outcome := await outcome_of(Build(begin.upload))).isdigit():
             return outcome
+        on_progress(Stage.BUILD, sent, int(outcome))
         if sent >= int(outcome):
             break
     outcome = await outcome_of(Commit(begin.upload, replace=True))

@@ -4,6 +4,7 @@ from typing import Final
 
 from msgspec import Struct, field
 
+from actors.progress import Progress
 from actors.verdict import Succession
 from storage.backup.segments import Uncommitted
 from transport.wire import message
@@ -89,6 +90,8 @@ class Prospect(Struct, frozen=True):
     """True if `why_needed` is a fault. False if it is a step that every recovery passes through."""
     silent_s: float = 0.0
     """For how long this server has seen the ownership lease unchanged, also before its restarts."""
+    expires_in_s: float = 0.0
+    """How long the ownership lease still has to stay unchanged until it expires."""
     is_released: bool = False
     """True if the cluster has stopped in order, so that the target has every acknowledged write."""
     restored: int | None = None
@@ -130,6 +133,8 @@ class LeaseStatus(Struct, frozen=True):
     """The value of a `State` of ownership.py. Release 0.5.0 sends none."""
     succession: Succession | None = None
     """The clusters that this one has replaced. Followers learn them here, because only the leader reads the target."""
+    progress: list[Progress] = []
+    """How far the leader has come with the restore, while it restores."""
 
 
 @message("mark.sealed", retry=False)

@@ -4,14 +4,17 @@ The leader knows what is wrong.  It tells the other servers, so that `health` sa
 """
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from math import inf
 
 from msgspec.structs import replace
 
 from actors.backups.lease_messages import LeaseStatus
+from actors.progress import Tracker, Work
 from actors.raft.status import PeerStatus
 from actors.verdict import Succession
+from storage.backup.replay import OnProgress, Stage
 from transport.telemetry.logs import logger
 from transport.util.text import escaped
 
@@ -25,6 +28,8 @@ class LeaseReport:
         self._server_id, self._location, self._stale_s = server_id, location, stale_s
         self.latest = LeaseStatus()
         self.lease_error = self.restore_error = ""
+        self._restore_work: list[Work | None] = [None]
+        self._progress = Tracker(_log.info)
         self._cannot_restore = False
         self._current_until = inf
         self._tells_until = -inf
@@ -32,8 +37,8 @@ class LeaseReport:
         """The servers of the cluster when this one restored.  Later ones get the present data, so they are not told."""
 
     def current(self, now: float) -> LeaseStatus:
-        """The latest status, without an error or a warning that is out of date."""
-        return self.latest if now < self._current_until else replace(self.latest, error="", warning="")
+        """The latest status, without an error, a warning or progress that is out of date."""
+        return self.latest if now < self._current_until else replace(self.latest, error="", warning="", progress=[])
 
     def say(self, why_not: str, *, until: float) -> None:
         """Show why this server founds no cluster.  Gossip logs it."""
@@ -43,6 +48,7 @@ class LeaseReport:
         """Take the leader's lines."""
         restored = escaped(status.restored) or self.latest.restored
         self._note(replace(status, error=escaped(status.error), restored=restored, warning=escaped(status.warning)))
+        self._progress.show(now, next(iter(status.progress), None))
         self._current_until = now + self._stale_s
 
     def leader_has_no_error(self) -> None:
@@ -53,6 +59,22 @@ class LeaseReport:
         """Let the lines run out that this server has made as the leader."""
         if self._current_until == inf:
             self._current_until = until
+
+    @contextmanager
+    def restoring(self) -> Iterator[OnProgress]:
+        """Yield the function by which one attempt to restore says how far it is. Any thread may call it."""
+        # Each attempt has a list of its own, because a thread can outlive an attempt that was cancelled.
+        latest: list[Work | None] = [None]
+
+        def note(stage: Stage, done: int, total: int) -> None:
+            step = f"step {[*Stage].index(stage) + 1} of {len(Stage)}"
+            latest[0] = Work(f"restoring the backup, {step} ({stage.value})", done, total)
+
+        self._restore_work = latest
+        try:
+            yield note
+        finally:
+            self._restore_work = [None]
 
     def restore_failed(self, why: str, *, needs_person: bool) -> None:
         """Note a failure for the next `publish`."""
@@ -78,6 +100,7 @@ class LeaseReport:
                 "changes. Use a service that honours If-Match and If-None-Match, or gs:// for Google Cloud Storage"
             )
         error, cannot_restore = self.lease_error or self.restore_error, self._cannot_restore and self.restore_error
+        self._progress.measure(now, self._restore_work[0])
         self._note(
             replace(
                 restored or before,
@@ -85,10 +108,11 @@ class LeaseReport:
                 warning=warning,
                 cannot_restore=bool(cannot_restore),
                 succession=succession,
+                progress=self._progress.shown,
             )
         )
         self._current_until = inf
-        if self.latest != before or error or warning:
+        if self.latest != before or error or warning or self.latest.progress:
             self._tells_until = now + self._stale_s  # a founder may join late
         return {
             peer.address: self.latest if peer.id in self._founders else replace(self.latest, restored="")

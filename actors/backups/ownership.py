@@ -569,7 +569,8 @@ class Ownership:
         """The answer for --auto-recover.  write: the store's last."""
         if not self.is_lost:
             return Prospect()
-        return self.remainder.prospect(self._raft, write, now.boot, self._watch.silent_s)
+        prospect = self.remainder.prospect(self._raft, write, now.boot, self._watch.silent_s)
+        return replace(prospect, expires_in_s=self._watch.expiry_s - self._watch.unchanged_s)
 
     @property
     def is_lost(self) -> bool:

@@ -9,7 +9,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from transport.util.text import amount, counted, escaped
+from msgspec import convert
+
+from actors.progress import Progress
+from transport.util.text import amount, counted, duration, escaped
 
 if TYPE_CHECKING:
     from actors.backups.messages import BackupStatus
@@ -121,6 +124,7 @@ def status_view(report: Row) -> str:
             ("quorum", _quorum(raft)),
             *([("why", status.why_no_quorum)] if status.why_no_quorum else ()),
             *([("recovery", f"FAILED: {status.recovery_fault}")] if status.recovery_fault else ()),
+            *(("progress", str(one)) for one in raft.progress),
             ("voters", ", ".join(raft.voters)),
             ("standbys", ", ".join(raft.standbys)),
             ("members", ", ".join(f"{count} {state}" for state, count in status.members.items())),
@@ -212,6 +216,7 @@ def health_view(health: Row) -> str:
         head += ", but not ready"
     lines = [f"[{'+' if check['ok'] else '-'}]{check['name']}: {check['detail']}" for check in health["checks"]]
     lines += [f"[i]backups: {_shipping(health['unshipped_s'])}"] if "unshipped_s" in health else []
+    lines += [f"[i]progress: {one}" for one in convert(health.get("progress", ()), list[Progress])]
     lines += [f"[-]replicas: {line}" for line in health.get("differences", ())]
     lines += [f"[-]cluster: {line}" for line in health.get("other_clusters", ())]
     lines += [f"[!]alarm: {alarm}" for alarm in health.get("alarms", ())]
@@ -298,11 +303,4 @@ def _seek(seek: Row) -> str:
 
 
 def _duration(seconds: float | None) -> str:
-    if seconds is None:
-        return _NONE
-    minutes, rest = divmod(int(seconds), 60)
-    hours, minutes = divmod(minutes, 60)
-    days, hours = divmod(hours, 24)
-    parts = [(days, "d"), (hours, "h"), (minutes, "min"), (rest, "s")]
-    shown = [f"{amount} {unit}" for amount, unit in parts if amount]
-    return " ".join(shown[:2]) or "0 s"
+    return _NONE if seconds is None else duration(seconds)

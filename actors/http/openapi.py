@@ -208,6 +208,7 @@ SCHEMAS: Final[Json] = {
             "other_clusters": _list(_STRING),
             "warnings": _list(_STRING),
             "unshipped_s": {"type": "number"},
+            "progress": _list(_object({"what": _STRING, **_all({"type": ["integer", "null"]}, "percent", "left_s")})),
         },
     ),
     "Names": _page(_object({"name": _STRING, "prefix": _STRING, "keys": _COUNT}, is_open=True)),

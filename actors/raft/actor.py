@@ -27,6 +27,7 @@ from actors.config import NodeConfig
 from actors.gateway.admission.calls import ClientCalls
 from actors.gossip.messages import Adopt, FoundCluster, MemberChanged
 from actors.identity import Identity
+from actors.progress import Tracker, Work
 from actors.raft.apply.applier import Applier, Query
 from actors.raft.apply.changes import CutRequest, PreviewRequest
 from actors.raft.apply.comparison import Comparison
@@ -89,7 +90,7 @@ from actors.raft.proposals import Proposals
 from actors.raft.restoring import NOT_RESTORED, Restoring
 from actors.raft.scheduler import Scheduler
 from actors.raft.snapshot_tasks import FREED_BYTES_MIN, ChunkSender, Packer, Preloader, SnapshotMaker, SnapshotRestorer
-from actors.raft.status import RaftStatus, raft_status, raft_view, with_comparison, with_store
+from actors.raft.status import RaftStatus, index_builds, raft_status, raft_view, with_comparison, with_store
 from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local, expect_forwarded
 from actors.raft.wall_clock import WallClock
 from actors.runtime.actor import Actor, Context, Ref, Sender, StartAnew, Timer, handles
@@ -160,6 +161,7 @@ class RaftActor(Actor):
     _loading: Loading | None
     _restoring: Restoring
     _backups: BackupSource
+    _progress: Tracker
 
     _is_on_break = False
     """Whether a turn has used up its time for applying, and the event loop has not served its sockets since."""
@@ -262,6 +264,7 @@ class RaftActor(Actor):
             send=lambda peer, message: self._send([(peer, message)]),
             make_snapshot=self._snapshots.make,
         )
+        self._progress = Tracker(_log.info)
         self._loading = Loading(self._core, self._applier, now)
         self.context.after(self._loading.patience_s + TIMER_SLACK_S, Continue())
         self._restoring = Restoring(self._core, self._applier, self.context.reply, has_target=self._has_target)
@@ -461,6 +464,8 @@ class RaftActor(Actor):
         self._comparison.tick()
         self._drive_comparison()
         self._backups.tick()
+        if self._core.state.now >= self._progress.due_at:
+            self._measure_progress()
 
     @handles(Continue)
     def _on_continue(self, msg: Continue, sender: Sender) -> None:
@@ -521,6 +526,7 @@ class RaftActor(Actor):
 
     @handles(RaftStatusRequest)
     def _on_status(self, msg: RaftStatusRequest, sender: Sender) -> RaftStatus:
+        self._measure_progress()
         evidence = [*filter(os.path.exists, self._evidence)]
         status = replace(
             with_comparison(raft_status(self._core, self._applier, self._disk), self._core, self._comparison),
@@ -535,6 +541,7 @@ class RaftActor(Actor):
                 ),
                 *(() if self._comparison.needs_operator else self._comparison.lines()),
             ],
+            progress=self._progress.shown,
             evidence=evidence,
             restoring=self._core.state.configuration.restoring,
             serves=not self._restoring.refuses_clients(),
@@ -543,6 +550,17 @@ class RaftActor(Actor):
         )
         keys = self._keyspace()
         return status if keys is None else replace(with_store(status, keys, self._quota), **self._guard.status_fields())
+
+    def _measure_progress(self) -> None:
+        state, applied, work = self._core.state, self._applier.applied, None
+        if self._restorer.is_under_way and state.snapshot:
+            work = Work("loading the snapshot", state.snapshot.size - self._restorer.bytes_left, state.snapshot.size)
+        elif (self._loading or state.loads_until) and applied < state.engine.commit:
+            first = min(applied, state.snapshot.index) if state.snapshot else 0
+            work = Work("replaying the log", applied - first, state.engine.commit - first)
+        elif (keys := self._keyspace()) and keys.indexes.building:
+            work = index_builds(keys)
+        self._progress.measure(self.context.now(), work)
 
     @handles(BackupRequest, CutRequest, StoreRequest)
     def _on_backup(self, msg: BackupRequest | CutRequest | StoreRequest, sender: Sender) -> Json:

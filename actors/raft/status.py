@@ -5,12 +5,15 @@ The fields of ``RaftStatus`` and ``PeerStatus`` are keys of JSON that scripts re
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
-from msgspec import Struct
+from msgspec import Struct, to_builtins
 from msgspec.structs import asdict, replace
 
+from actors.progress import Progress, Work
 from actors.raft.core.messages import RaftView, ServerView
+from storage.kv.messages.keys import prefix_span
 from transport.wire import message
 
 if TYPE_CHECKING:
@@ -25,6 +28,7 @@ if TYPE_CHECKING:
 BEHIND_MAX_S: Final = 5.0
 """A server has caught up if it has applied all that was committed this long ago.  Its own commit index cannot tell:
 that ends where its log ends."""
+_SAMPLED_BUILDS: Final = 16
 
 
 class PeerStatus(Struct, frozen=True, kw_only=True):
@@ -88,6 +92,8 @@ class RaftStatus(Struct, frozen=True, kw_only=True):
     store_over_budget: str = ""
 
     warnings: list[str] = []
+    progress: list[Progress] = []
+    """The long waits. For `status`, the gateway adds those that are not Raft's."""
 
     # The comparison of replicas (actors/raft/apply/comparison.py).
     compared_index: int = 0
@@ -109,7 +115,7 @@ class RaftStatus(Struct, frozen=True, kw_only=True):
 
     def to_json(self) -> dict[str, Any]:
         """The fields that `status` shows.  The peers have a report of their own."""
-        fields = asdict(self)
+        fields = asdict(self) | {"progress": to_builtins(self.progress)}
         del fields["peers"], fields["voted_for"]
         if not self.store_over_budget:
             del fields["store_over_budget"]
@@ -180,6 +186,15 @@ def with_store(status: RaftStatus, keys: Keyspace, quota: Quota) -> RaftStatus:
         store_quota_bytes=quota.limit,
         store_full=quota.alarm(keys) if quota.is_full else "",
     )
+
+
+def index_builds(keys: Keyspace) -> Work:
+    """How many rows the builds have passed. If there are many builds, the first ones stand for all."""
+    building = keys.indexes.building
+    sample = [*islice(building.values(), _SAMPLED_BUILDS)]
+    done = sum(keys.records.count(index.table, index.next_row or index.table) for index in sample)
+    total = sum(keys.records.count(*prefix_span(index.table)) for index in sample)
+    return Work("building indexes", done * len(building) // len(sample), total * len(building) // len(sample))
 
 
 def _has_quorum(core: RaftCore) -> bool:

@@ -35,6 +35,7 @@ from actors.backups.auto_recovery import (
     is_quorum_listed,
     latest_term,
     objection,
+    time_left,
     way_out,
     why_never,
     why_stay,
@@ -46,6 +47,7 @@ from actors.backups.reach import GIVEN_UP, MAY_BE_OUTRUN, OUTRUN, WAYS_ON
 from actors.backups.remainder import NOT_ASKED, RETRIAL_S
 from actors.backups.uncommitted import DOES_NOT_FIT
 from actors.gossip.member import Status
+from actors.progress import Tracker
 from actors.raft.core.configuration import Configuration
 from actors.raft.core.entries import configuration_of, is_configuration
 from actors.raft.core.messages import RaftStatusRequest
@@ -122,6 +124,7 @@ class Survivor:
         self.is_auto_blocked = False
         self.warnings: list[str] = []
         """For `health`: why --auto-recover does not act."""
+        self.countdown = Tracker(_log.info)
         self._is_held_back = False
         self._objection = self._log_fault = ""
         self._listed_at = -inf
@@ -250,7 +253,10 @@ class Survivor:
         logged: list[str] = []
         while True:
             with suppress(ClientError, AskError):  # An actor is being restarted.
+                shown = self.countdown.shown
                 before, why = self.warnings, await self._look()
+                if self.countdown.shown is shown:  # The look has ended before it came to the time that is left.
+                    self.countdown.shown = []
                 self.warnings = [f"--auto-recover waits: {why}"] if why else []
                 if why and before == self.warnings != logged:  # A reason that passes at once is no news.
                     _log.info("%s", *(logged := self.warnings))
@@ -331,6 +337,7 @@ class Survivor:
         ours = (one for one in evidence.answers.values() if one.cluster_id in ("", cluster_id))
         self._peers_of_others = {peer for one in ours for peer in one.peer_options}
         facts = await self._prospect(), evidence, RESTART_S[config.timing_profile]
+        self.countdown.show(now, time_left(*facts))
         why, command = why_stay(*facts), way_out(*facts)
         self._is_held_back, self._objection = bool(command), objection(*facts[:2])
         return f"{why}. If you cannot change that, and the missing voters are lost, run `{command}`" if command else why

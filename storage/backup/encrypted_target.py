@@ -152,14 +152,15 @@ class EncryptedTarget(Target):
         await self._prepare_write()
         await super().upload(name, file)
 
-    async def download(self, name: str, file: BinaryIO) -> None:
-        """Write an object's content into an empty file, and rewind that."""
+    async def download(self, name: str, file: BinaryIO, on_piece: Callable[[], None] = lambda: None) -> None:
+        """Write an object's content into an empty file, and rewind that. A thread calls `on_piece` after each write."""
 
         def copy(call: TargetCall) -> None:
             try:
                 for piece in self._download(call, name):
                     call.step()
                     file.write(piece)
+                    on_piece()
             except ForgedError:
                 file.seek(0)
                 file.truncate()

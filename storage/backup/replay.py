@@ -10,6 +10,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, aclosing, asynccontextmanager, contextmanager
+from enum import Enum
 from functools import partial
 from math import inf
 from typing import BinaryIO, Final, TypeAlias
@@ -36,6 +37,20 @@ SAME_MOMENT_S: Final = 0.002
 
 Scratch: TypeAlias = Callable[[], AbstractContextManager[BinaryIO]]
 """Opens an empty temporary file."""
+
+
+class Stage(Enum):
+    """The stages of a restore from a target, in their order. This module carries out the first two."""
+
+    DOWNLOAD = "downloading the base"
+    FOLLOW = "reading the later changes"
+    CHECK = "checking the data"
+    SEND = "loading the data"
+    BUILD = "building indexes"
+
+
+OnProgress: TypeAlias = Callable[[Stage, int, int], None]
+"""Is told a stage, how much of it is done, and its total. It is also called from other threads."""
 
 
 class DamagedBaseError(BackupError):
@@ -109,14 +124,20 @@ async def replayed(target: Target, scratch: Scratch, at: float | None = None, re
 
 
 @asynccontextmanager
-async def fetched(target: Target, scratch: Scratch, at: float | None = None, reaches: int = 0) -> AsyncIterator[Found]:
+async def fetched(
+    target: Target,
+    scratch: Scratch,
+    at: float | None = None,
+    reaches: int = 0,
+    on_progress: OnProgress = lambda *_: None,
+) -> AsyncIterator[Found]:
     """Like `replayed`, for a caller that uses `Found.read`. That saves the time and the room for a second file."""
     log, backups = LogReader(target), await recent_backups(target, at)
     for attempt in range(1, TRIES + 1):
         with ExitStack() as files:
             try:
                 await log.list(tail_number(backups))
-                found = await _Replay(target, log, backups, scratch, at, reaches).find(files)
+                found = await _Replay(target, log, backups, scratch, at, reaches, on_progress=on_progress).find(files)
             except (BrokenLogError, TargetError):
                 before, backups = backups, await recent_backups(target, at)
                 if backups == before or attempt == TRIES:
@@ -211,8 +232,17 @@ class _Replay:
     """One attempt, with one listing of the bases."""
 
     def __init__(
-        self, target: Target, log: LogReader, backups: list[Backup], scratch: Scratch, at: float | None, reaches: int
+        self,
+        target: Target,
+        log: LogReader,
+        backups: list[Backup],
+        scratch: Scratch,
+        at: float | None,
+        reaches: int,
+        *,
+        on_progress: OnProgress,
     ) -> None:
+        self._on_progress = on_progress
         self._target, self._log, self._backups, self._scratch = target, log, backups, scratch
         self._until = inf if at is None else at
         self._last = last_number(log.parts, backups, reaches)
@@ -239,8 +269,12 @@ class _Replay:
             return BackupReader(file, f"{base.name} at {self._target}")
 
         if base and file:
-            async with self._target.transfer_of(base.entry.size):
-                await self._target.download(base.name, file)
+            size = base.entry.size
+            self._on_progress(Stage.DOWNLOAD, 0, size)
+            async with self._target.transfer_of(size):
+                await self._target.download(
+                    base.name, file, lambda: self._on_progress(Stage.DOWNLOAD, file.tell(), size)
+                )
         with _reading_base():
             reader = read_base()
         head = reader.head if reader else NOTHING
@@ -276,9 +310,10 @@ class _Replay:
                             return
                     walk.passed(segment)
                     number += 1
+                    self._on_progress(Stage.FOLLOW, number - start, self._last + 1 - start)
 
         reading: tuple[Part, float] | None = None
-        first = number
+        start = first = number
         try:
             async with aclosing(self._log.read(number, self._last)) as parts:
                 async for part, data in parts:

@@ -159,13 +159,14 @@ class Target(ABC):
         """Store a file from its beginning. The name appears when all of it is stored."""
         await self._run("upload a backup to", lambda call: self._upload(call, name, file), TRANSFER_PATIENCE)
 
-    async def download(self, name: str, file: BinaryIO) -> None:
-        """Write an object into an empty file, and rewind that."""
+    async def download(self, name: str, file: BinaryIO, on_piece: Callable[[], None] = lambda: None) -> None:
+        """Write an object into an empty file, and rewind that. A thread calls `on_piece` after each write."""
 
         def copy(call: TargetCall) -> None:
             for piece in self._download(call, name):
                 call.step()
                 file.write(piece)
+                on_piece()
             file.seek(0)
 
         await self._run(f"download {name} from", copy, TRANSFER_PATIENCE)

@@ -18,7 +18,7 @@ import secrets
 import time
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from hashlib import sha256
 from itertools import accumulate, chain, islice, repeat
 from typing import BinaryIO, Final
@@ -49,7 +49,7 @@ _QUEUE_ITEM: Final = re.compile(r"replicated/[^/]++/[^/]++/[^/]++/[0-9]{24,}")
 class Survey:
     """What must be known of a backup before its first part is sent.  Making it reads and checks the whole file."""
 
-    def __init__(self, backup: BackupReader | Overlaid) -> None:
+    def __init__(self, backup: BackupReader | Overlaid, on_block: Callable[[], None] = lambda: None) -> None:
         self.head = backup.head
         self.parts = 0
         self.large_key = ""
@@ -59,6 +59,7 @@ class Survey:
         # Another release may divide the keys into other parts.
         self._content = sha256(encode((__version__, self.head.cluster_id, self.head.revision)))
         for pairs in backup.pairs():
+            on_block()
             self._content.update(encode((pairs, backup.heads, backup.ttls_ms, backup.deadlines), order="sorted"))
             self.large_key = next((key for key, value in pairs if len(value) > OLD_VALUE_BYTES_MAX), self.large_key)
             likely = [key for key, _ in pairs if key[-24:].isdigit()]  # quicker than the pattern

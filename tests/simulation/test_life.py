@@ -135,9 +135,9 @@ def test_a_lost_download_of_a_small_backup_does_not_hold_founders_for_minutes(mo
     async def the_next_download_is_lost(life):
         download = Target.download
 
-        async def lose(target, name, file):
+        async def lose(target, *arguments):
             monkeypatch.undo()
-            await download(life.bucket.target(lambda: Fate.LOST), name, file)
+            await download(life.bucket.target(lambda: Fate.LOST), *arguments)
 
         monkeypatch.setattr(EncryptedTarget, "download", lose)
 

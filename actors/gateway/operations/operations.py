@@ -83,6 +83,7 @@ if TYPE_CHECKING:
     from actors.gateway.data.requests import GatewayCore
     from actors.gateway.operations.server_interface import Faults, Server
     from actors.gossip.messages import MembersView
+    from actors.progress import Progress
     from actors.runtime.actor import Context
 
 LOOK_TIMEOUT_S: Final = 1.0
@@ -343,11 +344,16 @@ class Operations:
         ownership = await self._lease()
         return replace(
             status,
+            raft=replace(raft, progress=self._progress(raft, ownership)),
             ownership=ownership.state or None,
             mark_error=ownership.error,
             restored=ownership.restored,
             backups=await self._backups(),
         )
+
+    def _progress(self, raft: RaftStatus, ownership: LeaseStatus) -> list[Progress]:
+        restore = [] if raft.serves else ownership.progress  # The leader's last report may outlast the restore.
+        return [*restore, *raft.progress, *self._server.survivor.countdown.shown]
 
     async def _releases(self, _arguments: NoArguments, timeout_s: float) -> Any:
         """Ask every living server for its `status`, which all releases answer."""
@@ -385,6 +391,8 @@ class Operations:
             report = with_backups(report, backups, self._server.config.ship_every)
         if (ownership := await self._lease()).warning:
             report["warnings"].append(ownership.warning)
+        if raft and (progress := self._progress(raft, ownership)):
+            report["progress"] = progress
         return with_lease(report, ownership.error, may_serve=ownership.may_serve)
 
     async def _metrics(self, _arguments: NoArguments, _timeout_s: float) -> Samples:

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from actors.gateway.operations.log_tap import LogTap
     from actors.http.certificates import Certificates
     from actors.identity import Identity
+    from actors.progress import Tracker
 
 
 class Actors(Protocol):
@@ -65,6 +66,7 @@ class Survivor(Protocol):
     auto_fault: str | None
     is_auto_blocked: bool
     warnings: list[str]
+    countdown: Tracker
 
     @property
     def can_auto_recover(self) -> bool:

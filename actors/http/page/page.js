@@ -58,6 +58,7 @@ async function look() {
   if (status) showStatus(status, requests);
   if (status && requests) sample(status, requests);
   showVerdict(health, status);
+  showProgress(health.progress ?? []);
 }
 
 /** An answer, or null if this part of the server does not answer now: the page keeps the last one. */
@@ -97,6 +98,23 @@ function showVerdict(health, status) {
   } else {
     notice("ok", "Healthy", `${status?.leader ?? "A leader"} leads in term ${count(status?.term)}. ${spare(alive - needed)}`);
   }
+}
+
+function showProgress(waits) {
+  reconcile(byId("waits"), waits, {
+    key: (wait) => wait.what,
+    build: () => {
+      const item = make("li");
+      item.append(make("progress"), make("span"));
+      return item;
+    },
+    update: ({ children: [bar, text] }, { what, percent, left_s }) => {
+      set(bar, "aria-label", what);
+      set(bar, "value", percent === null ? null : String(percent / 100));
+      const share = percent === null ? "under way" : `${percent}% done`;
+      say(text, `${what}: ${share}${left_s === null ? "" : `, about ${duration(left_s)} left`}`);
+    },
+  });
 }
 
 const sentence = (checks) => `${checks.map((check) => check.detail).join("; ")}.`;

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from actors.app import STORE
-from actors.backups.auto_recovery import objection, way_out, why_never, why_stay
+from actors.backups.auto_recovery import objection, time_left, way_out, why_never, why_stay
 from actors.backups.lease import Claimant, OwnershipLease
 from actors.backups.lease_messages import Prospect
 from actors.backups.messages import Tail
@@ -159,6 +159,11 @@ def test_voters_that_have_left_the_name_get_time_to_restart(evidence):
     assert "they have 100 s" in why_stay(after(RESTART_S - 1), evidence, RESTART_S)
     assert "they have 100 s" in why_stay(after(1e9), replace(evidence, listed_s_ago=RESTART_S - 1), RESTART_S)
     assert not why_stay(after(RESTART_S), evidence, RESTART_S)
+    assert time_left(after(30), evidence, RESTART_S).left_s == 70
+    assert time_left(after(30), replace(evidence, listed_s_ago=10), RESTART_S).left_s == 90
+    assert time_left(replace(after(30), is_free=False, expires_in_s=80), evidence, RESTART_S).left_s == 80
+    assert not time_left(replace(after(30), why_needed="a fault"), evidence, RESTART_S)
+    assert not time_left(after(RESTART_S), evidence, RESTART_S)
     assert not way_out(after(RESTART_S), evidence, RESTART_S)
     assert not objection(after(0), evidence)
 
@@ -184,6 +189,7 @@ def test_voters_that_have_left_the_name_get_time_to_restart(evidence):
 )
 def test_time_alone_gives_no_voter_up(evidence):
     assert "restarting or cut off" in why_stay(after(1e9), evidence, RESTART_S)
+    assert not time_left(after(30), evidence, RESTART_S)
     assert not way_out(after(RESTART_S - 1), evidence, RESTART_S)
     assert way_out(after(RESTART_S), evidence, RESTART_S) == "recover --address s"
     assert objection(after(0), evidence), "the other survivors run 0.7.0"

@@ -38,6 +38,7 @@ from actors.raft.apply.replays import Replays, StateLostError
 from actors.raft.backup_source import BackupSource
 from actors.raft.bootstrap import adopt_cluster, bootstrap, bootstrap_alone
 from actors.raft.core.core import RaftCore
+from actors.raft.core.journal import FRESH_ANCHOR_INDEX
 from actors.raft.core.messages import (
     Append,
     AppendReply,
@@ -552,7 +553,8 @@ class RaftActor(Actor):
         return status if keys is None else replace(with_store(status, keys, self._quota), **self._guard.status_fields())
 
     def _measure_progress(self) -> None:
-        state, applied, work = self._core.state, self._applier.applied, None
+        state, work = self._core.state, None
+        applied = max(self._applier.applied, FRESH_ANCHOR_INDEX)  # An empty log begins with a committed anchor.
         if self._restorer.is_under_way and state.snapshot:
             work = Work("loading the snapshot", state.snapshot.size - self._restorer.bytes_left, state.snapshot.size)
         elif (self._loading or state.loads_until) and applied < state.engine.commit:

@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 
 from actors.backups import founding
-from actors.raft.core.core import RaftCore
+from actors.raft.actor import RaftActor
 from storage.kv.state.indexes import Indexes
 from tests.simulation.life.service import until
 from tests.simulation.life.steps import AUTO, come_back, copies, lose, serve, start
@@ -76,9 +76,17 @@ async def test_a_starting_server_shows_its_replay(world):
     *others, server = await serve(world)
     await fill(world)
     server.kill()
-    with patch.object(RaftCore, "committed", return_value=[]):
+    with patch.object(RaftActor, "_is_on_break", new=True):  # The new server applies nothing meanwhile.
         server = server.host.start()
         await asyncio.sleep(3)
         assert [one["what"] for one in await progress(server)] == ["replaying the log"]
     await come_back(world, [*others, server])
     assert not await progress(server)
+
+
+@story
+async def test_an_empty_server_has_nothing_to_replay(world):
+    [server] = start(world, 1)
+    for _ in range(10):
+        await asyncio.sleep(0.2)
+        assert not await progress(server)

@@ -299,6 +299,7 @@ class Server:
             copy="",
             auto_fault=None,
             is_auto_blocked=False,
+            countdown=SimpleNamespace(shown=[]),
             warnings=[],
             can_auto_recover=False,
         )

@@ -168,6 +168,7 @@ async def test_a_leader_without_a_limit_takes_over_the_exemption_of_its_follower
 @pytest.mark.slow
 @story
 async def test_a_peak_during_the_start_drops_no_history(world):
+    world.patch(SnapshotMaker, "make", lambda _: None)  # Loading a snapshot needs a real thread.
     with container(256 * MIB) as memory:
         await world.found(1, backup_to="", history_size=None)
         for number in range(22):

@@ -177,8 +177,9 @@ async def test_a_peak_during_the_start_drops_no_history(world):
         host.switch_off()
         world.servers = [host.start()]
         for is_dropped in False, True:
-            await asyncio.sleep(8)
-            await world.propose(delete("nothing"))
+            for _ in range(8):
+                await asyncio.sleep(1)
+                await world.propose(delete("nothing"))
             history = world.leader.node.system._cells["raft"]._life.actor._keyspace().history
             assert (history.floor > 0) == is_dropped
 

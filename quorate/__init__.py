@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from quorate.replicated.many_rows import change_rows
     from quorate.replicated.methods import command, query
     from quorate.replicated.queues import FailedItem, Queue
+    from quorate.replicated.savepoints import savepoint
     from quorate.replicated.workers.consumers import consume
     from quorate.replicated.workers.schedules import schedule
     from quorate.replicated.workers.singletons import singleton
@@ -134,6 +135,7 @@ __all__ = [
     "instance_name",
     "list_instances",
     "query",
+    "savepoint",
     "schedule",
     "singleton",
 ]
@@ -191,6 +193,8 @@ def _home(name: str) -> ModuleType:  # noqa: C901, PLR0915 - a table
             from quorate.replicated import methods as home
         case "FailedItem" | "Queue":
             from quorate.replicated import queues as home
+        case "savepoint":
+            from quorate.replicated import savepoints as home
         case "consume":
             from quorate.replicated.workers import consumers as home
         case "schedule":

@@ -33,7 +33,9 @@ another module may change. `quorate.__version__` tells you which release you hav
 For longer examples, see the guides to [replicated classes](replicated.md), [hosting](hosted.md) and
 [clients](../how-to/programs.md)."""
 SECTIONS: Final = {
-    "Replicated classes": "Replicated command query BoundMethod BoundQuery Table Index Counter change_rows singleton",
+    "Replicated classes": (
+        "Replicated command query savepoint BoundMethod BoundQuery Table Index Counter change_rows singleton"
+    ),
     "Queues": "Queue consume schedule FailedItem",
     "Instances": "instance_name list_instances delete_instance",
     "Hosting": "hosted Hosted",

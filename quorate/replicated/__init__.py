@@ -14,7 +14,8 @@ The files here:
 
 - classes.py: `Replicated`
 - methods.py: `@command` and `@query`
-- nested_query.py: keeps a query read-only when a command calls it
+- nested_calls.py: watches what a method changes when a command has called it
+- savepoints.py: `savepoint`
 - instances.py: lists, deletes and names instances
 - many_rows.py: `change_rows`, which changes a table in batches
 - fields.py: the descriptors of fields

@@ -10,7 +10,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
 from heapq import merge
-from itertools import chain, compress, groupby, islice
+from itertools import chain, compress, filterfalse, groupby, islice
 from operator import is_, is_not, ne
 from types import FrameType
 from typing import Any, Generic, TypeAlias, TypeVar, cast
@@ -37,7 +37,7 @@ V = TypeVar("V")
 _Claim: TypeAlias = tuple[str, Any, Collection[str], bool]
 """A row's key, its value and entries in an index, and whether no other row has had any of those."""
 _Entry: TypeAlias = tuple[str, str, bytes]
-"""A sort key, with the key and the stored value of its row."""
+"""A sort key, with the key and the stored value of its row. The value is empty for one of the run's own rows."""
 _SCANNED_ROWS_MAX = ROWS_READ_MAX // 2
 _FEW_ROWS = 16
 
@@ -162,7 +162,7 @@ class RunIndex:
         own = [row for row in own if row[0] == places[row[1]]]
         run = rows.reader()
         for _, key, raw in merge(listed.once(others), own, reverse=reverse):
-            is_own = rows.is_command and (rows.holds(key) or key in run.writes)
+            is_own = rows.is_command and (not raw or rows.holds(key) or key in run.writes)
             if is_own and not listed.is_on_page(span, self._sort_keys(key, rows.value(key))):
                 continue
             item = self._keys.decode(key, skip), rows.found(key, self._codec, raw)
@@ -193,7 +193,7 @@ class RunIndex:
         for sort_key, key, raw in merge(others, own, reverse=reverse) if own else others:
             if self.layout.has_list:  # The row must still have this very item.
                 span = sort_key, sort_key + "\0"
-            is_own = rows.is_command and (rows.holds(key) or key in run.writes)
+            is_own = rows.is_command and (not raw or rows.holds(key) or key in run.writes)
             if is_own and not self._is_in(span, key, rows.value(key)):
                 continue
             item = self._keys.decode(key, skip), rows.found(key, self._codec, raw)
@@ -381,6 +381,17 @@ class RunIndex:
                 self._settled.add(key)
             else:
                 self._settled.discard(key)
+
+    def roll_back(self, kept: int) -> None:
+        """Follow a savepoint that has undone its block. kept: how many rows the run held when the block began."""
+        for key in [*filterfalse(self._rows.holds, self._values)]:
+            self._own.set(key, ())
+            del self._values[key]
+            self._settled.discard(key)
+        # A loop that is under way keeps the ranks with which it began.
+        self._ranks, self._before, self._changes = {}, None, None
+        self._rows_seen = min(self._rows_seen, kept)
+        self._follow_rows(self._values)
 
     def finish(self) -> None:
         """For a unique index: check the rows that the run has written, which it may have changed in place."""
@@ -737,7 +748,7 @@ class IndexedTable(Table[K, V]):
         self._assign({self._key + self._keys.encode(key): value for key, value in dict(other, **more).items()})
 
     def _assign(self, records: dict[str, Any]) -> None:
-        self._rows.writer(self._codec.label)
+        self._rows.before_write(self._codec.label)
         for layout in self._layouts.values():
             for record in records.values() if layout.has_list else ():
                 layout.check_length(record)

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Coroutine, Iterator, MappingView
 from contextvars import ContextVar
 from functools import lru_cache, partial, update_wrapper
+from types import FrameType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
 from quorate.replicated.backends import Backend, ClusterBackend
@@ -15,7 +16,7 @@ from quorate.replicated.calls.call import Invocation
 from quorate.replicated.containers import Container
 from quorate.replicated.encoding.values import SCALARS, copy_data
 from quorate.replicated.fields import fields_of
-from quorate.replicated.nested_query import NestedQuery
+from quorate.replicated.nested_calls import NestedCommand, NestedQuery, warn_of_half_done
 from quorate.replicated.query_watch import QueryWatch
 from quorate.replicated.rows import Rows
 from quorate.replicated.shared_watch import identity_of
@@ -87,6 +88,8 @@ class Method(Generic[P, R]):
             if rows.refusal:
                 raise rows.refusal
             if rows.finish():
+                if rows.half_done:
+                    warn_of_half_done(rows)
                 return result
         finally:
             rows.is_open = False
@@ -109,6 +112,9 @@ class Method(Generic[P, R]):
             if self.is_query and outer is None:
                 with NestedQuery(rows, (*args, *kwargs.values())):
                     return self.function(state, *args, **kwargs)
+            if not self.is_query and (caller := _catching_method(sys._getframe(2))):
+                with NestedCommand(rows, (*args, *kwargs.values()), (caller, self.label)):
+                    return self.function(state, *args, **kwargs)
             return self.function(state, *args, **kwargs)
         finally:
             rows.query = outer
@@ -117,6 +123,23 @@ class Method(Generic[P, R]):
         if any(map(_is_iterator, map(type, (*args, *kwargs.values())))):
             raise TypeError(f"{self.label} may run more than once, so it cannot take an iterator. Pass a list instead")
         return tuple(map(copy_data, args)), kwargs and copy_data(kwargs)
+
+
+_RUN, _RUN_NESTED = Method.run.__code__, Method.run_nested.__code__
+
+
+def _catching_method(frame: FrameType | None) -> str | None:
+    """The name of the method that makes a call in this frame, if it could catch an exception from that call.
+
+    Most methods have neither a `try` nor a `with`, so their calls of other commands need not be watched.
+    """
+    can_catch = b""
+    while frame:
+        code = frame.f_code
+        if code is _RUN or code is _RUN_NESTED:
+            return frame.f_locals["self"].label if can_catch else None
+        can_catch, frame = can_catch or code.co_exceptiontable, frame.f_back
+    return None
 
 
 def is_method_running() -> bool:
@@ -323,7 +346,10 @@ def command(method: Callable[Concatenate[Any, P], R]) -> Command[P, R]:
     """Mark a method that changes the state.
 
     The method may run more than once, so it must change nothing but `self`. Its changes take effect together and only
-    once, or not at all. If the method raises an exception, nothing is written.
+    once, or not at all. If an exception reaches the program that made the call, nothing is written.
+
+    A command that another command calls is a part of the same transaction. If the outer command catches its exception,
+    the changes that it has already made are kept, unless the call is inside a `savepoint`.
     """
     return Command(method)
 

@@ -51,7 +51,7 @@ class NewKeys:
     def __init__(self, rows: Rows, table: str, keys: KeyCodec, label: str) -> None:
         if not keys.are_ints:
             raise TypeError(f"{label}.add needs a Table[int, ...]. For other types of keys, write `table[key] = row`")
-        self._run: Transaction = rows.writer(label)
+        self._run: Transaction = rows.before_write(label)
         self._rows, self._table, self._keys, self._label = rows, table, keys, label
         instance, _, name = table[:-1].rpartition("/")
         self._counter_key = f"{instance}/{KEY_COUNTERS}{name}"

@@ -116,7 +116,8 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
 
         Raises KeyError if no failed item has this id.
         """
-        self._rows.writer(self._codec.label).append(self._key, self._codec.without_dropped(self._take_failed(item_id)))
+        raw = self._codec.without_dropped(self._take_failed(item_id))
+        self._rows.writer(self._codec.label).append(self._key, raw)
 
     def drop(self, item_id: str) -> None:
         """Delete a failed item.
@@ -130,9 +131,10 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
             raise TypeError(
                 f"a failed item of {self._codec.label} must be identified by its id, not by {item_id!r:.80}"
             )
-        transaction, key = self._rows.writer(self._codec.label), state_prefix(self._key, "failed") + item_id
-        if (raw := transaction.get(key)) is None:
+        key = state_prefix(self._key, "failed") + item_id
+        if (raw := self._rows.before_write(self._codec.label).get(key)) is None:
             raise KeyError(item_id)
+        transaction = self._rows.writer(self._codec.label)
         transaction.delete(key)
         transaction.delete(state_prefix(self._key, "errors") + item_id)
         return raw

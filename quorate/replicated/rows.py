@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice, repeat
+from operator import attrgetter
 from types import CodeType, FrameType, MappingProxyType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from msgspec import Struct
 
 from quorate.replicated.encoding.alignment import has_objects, lacks_fields, parse
+from quorate.replicated.encoding.contents import Contents
 from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.missed_rows import missed_rows
@@ -21,7 +23,7 @@ from quorate.replicated.encoding.unknown_fields import Draft, UnknownFields, Val
 from quorate.replicated.encoding.values import SCALARS, Gaps, ValueCodec, to_json
 from quorate.replicated.transactions.loops import Bounds, Loop
 from quorate.replicated.transactions.prefetch import Habits, Prefetch
-from quorate.replicated.transactions.transaction import Transaction
+from quorate.replicated.transactions.transaction import SavedWrites, Transaction
 from transport.util.interrupts import is_from_signal
 
 if TYPE_CHECKING:
@@ -45,8 +47,8 @@ class _DecodedRow(Struct, eq=False):
     """The records and collections in the value when it was read, if they were listed; None after an assignment."""
     before: ValuePart | None = None
     """What the store has at this key, if that has unknown fields."""
-    displaced: list[Any] | None = None
-    """The values that the run has overwritten at this key."""
+    displaced: tuple[Any, Any] | None = None
+    """The last value that the run has overwritten at this key, and the `displaced` of that value."""
     was_deleted: bool = False
     varies: bool = False
     """Whether each dump of the value differs, as with an encrypted field."""
@@ -55,6 +57,36 @@ class _DecodedRow(Struct, eq=False):
     def means_saved(self, raw: bytes) -> bool:
         """Whether a dump that differs from `saved` stands for the same value."""
         return self.saved is not None and self.codec.reads_alike(raw, self.saved)
+
+    def displaced_values(self) -> list[Any]:
+        """The values that the run has overwritten at this key, earliest first."""
+        values, link = [], self.displaced
+        while link:
+            value, link = link
+            values.append(value)
+        return values[::-1]
+
+
+class _LoadedRow(NamedTuple):
+    """A row as it was decoded. is_own: whether the run had written it as bytes, as `resend` does."""
+
+    key: str
+    row: _DecodedRow
+    contents: Contents
+    is_own: bool
+
+
+class SavedRows(NamedTuple):
+    """The state of `Rows` at the start of a savepoint."""
+
+    writes: SavedWrites
+    rows: dict[str, _DecodedRow]
+    contents: Contents
+    assigned: dict[str, _DecodedRow]
+    unread: set[str]
+    loaded: int
+    changes: int
+    half_done: frozenset[tuple[str, str]]
 
 
 class Rows:
@@ -71,6 +103,14 @@ class Rows:
     """The keys whose objects were replaced or deleted, from the time at which an index has asked for them."""
     has_missed_rows = False
     """Whether the run has read a row that an index misses. Its lookups then check the value of each row."""
+    changes = 0
+    """How often the run has written, not counting changes in place."""
+    half_done: frozenset[tuple[str, str]] = frozenset()
+    """The names of a method and of a command that it has called, if the command has changed something and raised."""
+    large_values: frozenset[int] = frozenset()
+    """The ids of objects that are too large to compare at each call of a command (nested_calls.py)."""
+    _loaded: list[_LoadedRow] | None = None
+    """The rows that the run has decoded since its first savepoint began."""
     _loops: dict[tuple[CodeType, int, str], Loop] | None = None
     _repaired_bytes = 0
 
@@ -81,7 +121,7 @@ class Rows:
         self.query = query
         self.is_open = True
         self.on_read: Callable[[Any], None] | None = None
-        """Gets each value that is handed to a query which a command has called."""
+        """Gets each value that is handed to a method whose changes are watched (nested_calls.py)."""
         self.refusal: TypeError | None = None
         """Why the run must write nothing, even if its method catches the error."""
         self.is_command = query is None
@@ -107,6 +147,13 @@ class Rows:
 
     def writer(self, label: str) -> Transaction:
         """The transaction, to change the field `label` in."""
+        if self.query is not None or not self.is_open:
+            self.before_write(label)
+        self.changes += 1
+        return self._transaction
+
+    def before_write(self, label: str) -> Transaction:
+        """Like `writer`, for a change that may still be refused."""
         transaction = self.reader()
         if self.query is not None:
             raise self.query_error(label)
@@ -274,8 +321,7 @@ class Rows:
         row, old = _DecodedRow(codec, value), self._rows.get(key)
         if old is not None:
             row.before, row.was_deleted = old.before, old.was_deleted or old.value is ABSENT
-            row.displaced = old.displaced or []
-            row.displaced.append(old.value)
+            row.displaced = old.value, old.displaced
             if self.reassigned is not None:
                 self.reassigned.append(key)
         elif type(value) not in SCALARS and not self._transaction.has_found_absent(key):
@@ -303,6 +349,38 @@ class Rows:
         transaction = self.writer(codec.label)
         self._rows[key] = _DecodedRow(codec, value)
         return transaction
+
+    def save(self) -> SavedRows:
+        """Begin a savepoint. The method may hold any of the run's objects in a variable, so all of them are saved."""
+        self._loaded = self._loaded or []
+        return SavedRows(
+            self.reader().save(),
+            self._rows.copy(),
+            Contents([*map(attrgetter("value"), self._rows.values())]),
+            self._assigned.copy(),
+            self._unread.copy(),
+            len(self._loaded),
+            self.changes,
+            self.half_done,
+        )
+
+    def roll_back(self, saved: SavedRows) -> None:
+        """Undo all changes since a savepoint began. The objects that were read since then remain the run's rows."""
+        self._transaction.roll_back(saved.writes)
+        saved.contents.restore()
+        self._rows.clear()  # The prefetch shares this dict.
+        self._rows.update(saved.rows)
+        for key, row, contents, is_own in (self._loaded or [])[saved.loaded :]:
+            contents.restore()
+            if not is_own or key in self._transaction.writes:
+                self._rows[key] = row
+        self._assigned, self._unread = saved.assigned, saved.unread
+        self.changes, self.half_done = saved.changes, saved.half_done
+        if self._prefetch:
+            self._prefetch.rewind(len(saved.rows))
+        for table in self.indexes.values():
+            for index in table.values():
+                index.roll_back(len(saved.rows))
 
     def finish(self) -> bool:
         """Write a command's changes to the transaction, or check that a query has made none.
@@ -363,6 +441,8 @@ class Rows:
                     row.saved = None
                 elif known != raw and self._repairs(codec, raw, known):
                     row.saved = None
+                if self._loaded is not None:
+                    self._loaded.append(_LoadedRow(key, row, Contents([value]), key in self._transaction.writes))
         if known != raw and codec.indexes and (missed := missed_rows(codec)) and missed.report(raw, value, known):
             self.has_missed_rows = True
         return value
@@ -432,7 +512,7 @@ class Rows:
             if is_same and row.objects is not None and has_objects(row.value, row.objects):
                 unchanged.append(row.objects)
             else:
-                displaced = row.displaced or []
+                displaced = row.displaced_values()
                 drafts.append(Draft(key, row.codec, row.value, raw, gaps, row.before, displaced, row.was_deleted))
         for key, raw in self._unknown.merge(drafts, unchanged):
             self._transaction.put(key, self._rows[key].codec.without_dropped(raw))

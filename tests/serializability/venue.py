@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
+from copy import deepcopy
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 from uuid import uuid4
 
-from quorate import Counter, Duplicate, Queue, Replicated, Table, command, query
+from quorate import Counter, Duplicate, Queue, Replicated, Table, command, query, savepoint
 
 CHOICES: Final = 4
 """Both arguments of an operation are below this, so that calls often meet."""
@@ -215,6 +216,16 @@ class Model:
         self.codes, self.users, self.logins = _PlainTable(), _PlainUsers(), _PlainLogins()
         self.tasks = self.mails = _Unseen()
         self.annex = _PlainSafe()
+
+    @contextmanager
+    def savepoint(self) -> Iterator[None]:
+        """Go back to a copy of everything but the logins, which no savepoint changes."""
+        saved = deepcopy({name: one for name, one in vars(self).items() if name != "logins"})
+        try:
+            yield
+        except DeclinedError:
+            vars(self).update(saved)
+            raise
 
 
 State: TypeAlias = Venue | Model
@@ -471,6 +482,25 @@ def audit_gold(state: State, *_: int) -> object:
     return here
 
 
+# --- savepoints -------------------------------------------------------------------------------------------------------
+
+
+def _savepoint(state: State) -> AbstractContextManager[None]:
+    return state.savepoint() if isinstance(state, Model) else savepoint(state)
+
+
+def buy_seat(state: State, seat: int, account: int) -> object:
+    """Pay, try to register, and book. Only reads in undone blocks tell which parts have failed."""
+    done = []
+    with suppress(DeclinedError), _savepoint(state):
+        done += transfer(state, account, seat), push(state, seat, account)
+        with suppress(DeclinedError), _savepoint(state):
+            done += deposit(state, account, seat), register(state, account, seat), pop(state)
+        book(state, seat, account)
+        done.append("booked")
+    return done
+
+
 Operation: TypeAlias = Callable[[Any, int, int], object]
 
 ROWS: Final[list[Operation]] = [
@@ -482,7 +512,7 @@ INDEXES: Final[list[Operation]] = [register, change_plan, find_user, audit_users
 CONSUMERS: Final[list[Operation]] = [add_task, add_mail]
 """Their second argument is unique."""
 INSTANCES: Final[list[Operation]] = [deposit, audit_gold]
-EVERYTHING: Final = ROWS + MADE_UP_KEYS + EXPIRY + INDEXES + CONSUMERS + INSTANCES
+EVERYTHING: Final = ROWS + MADE_UP_KEYS + EXPIRY + INDEXES + CONSUMERS + INSTANCES + [buy_seat]
 READERS: Final = {
     balance,
     audit_money,

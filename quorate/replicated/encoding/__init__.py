@@ -2,6 +2,7 @@
 
 - layout.py: the format of keys
 - values.py: encodes a row as JSON, and decodes it
+- contents.py: remembers what rows hold, for a savepoint
 - index_layout.py: turns an index's attributes into its definition
 - sql_indexes.py: finds the indexes that a SQLModel class declares in vain
 - missed_rows.py: finds the indexes that miss a row which was read

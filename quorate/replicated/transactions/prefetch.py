@@ -147,6 +147,10 @@ class Prefetch:
         self._sorted: set[Hashable] = set()
         """Each `Ahead` and each variable that is in the columns."""
 
+    def rewind(self, kept: int) -> None:
+        """Note that a savepoint has removed or reordered the run's rows, except for the first `kept`."""
+        self._rows_sorted = min(self._rows_sorted, kept)
+
     def before_check(self, key: Any, stored: str, table: Origin, caller: FrameType) -> None:
         """Guess that a key is absent if the method has made it up, or else expect the keys beside it."""
         trust = self._habits.trusts[table.keys, caller.f_code, caller.f_lineno]

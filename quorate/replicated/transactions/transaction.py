@@ -114,6 +114,13 @@ class Scan(NamedTuple):
     key: str = ""
 
 
+class SavedWrites(NamedTuple):
+    """A transaction's writes at the start of a savepoint."""
+
+    writes: dict[str, Write]
+    expiries: dict[str, int]
+
+
 class Pending:
     """The writes of transactions that will be committed together."""
 
@@ -541,6 +548,21 @@ class Transaction:
         """Remove a claimed item, and have the commit claim others."""
         self.writes[key] = None
         self.claim, self._sorted = take_next, None
+
+    def save(self) -> SavedWrites:
+        """Begin a savepoint."""
+        return SavedWrites(self.writes.copy(), {**self.expiries})
+
+    def roll_back(self, saved: SavedWrites) -> None:
+        """Undo the writes since a savepoint began. What it has read or guessed since then still counts."""
+        for key, write in self.writes.items() - saved.writes.items():
+            if key in saved.writes:
+                self.writes[key] = saved.writes[key]
+            else:
+                del self.writes[key]
+            if (write is None) != (self._written(key) is None):
+                self._flip(key)
+        self.expiries, self._sorted, self._cursors = saved.expiries, None, {}
 
     def discard_writes(self) -> None:
         """Let a method begin again. What it has read still counts."""

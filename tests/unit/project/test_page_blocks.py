@@ -304,6 +304,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     },
     "docs/reference/replicated.md": {
         "Replicated classes": [REPLICATED],
+        "Savepoints": ["unit/quorate/replicated/test_savepoints.py::test_the_example_in_the_manual"],
     },
     "docs/how-to/upgrades.md": {"Upgrade a cluster": [OPERATORS]},
 }

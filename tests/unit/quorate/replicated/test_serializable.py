@@ -16,7 +16,7 @@ from quorate.replicated.calls import batch, batchers, links
 from quorate.replicated.calls import call as calls
 from quorate.replicated.calls.fetcher import Fetcher, OwnServerNotes
 from quorate.replicated.transactions.snapshot import Snapshot
-from quorate.replicated.transactions.transaction import Pending
+from quorate.replicated.transactions.transaction import Pending, Transaction
 from storage.kv.messages.commit_protocol import Commit, Retry
 from storage.kv.messages.protocol import Changed, encode
 from storage.kv.state.keyspace import Keyspace
@@ -24,7 +24,17 @@ from storage.kv.tables import commits
 from tests.serializability.callers import Caller
 from tests.serializability.checker import AnomalyError, Call, check
 from tests.serializability.simulated import LAGS, FlakyClient, LoggedStore, Replica, pause
-from tests.serializability.venue import ROWS, DeclinedError, Operation, Venue, book, cancel, invite
+from tests.serializability.venue import (
+    ROWS,
+    DeclinedError,
+    Operation,
+    Venue,
+    audit_money,
+    book,
+    buy_seat,
+    cancel,
+    invite,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -67,6 +77,16 @@ async def test_calls_are_strictly_serializable(seed: int) -> None:
 async def test_calls_are_strictly_serializable_beside_lagging_replicas(seed: int) -> None:
     """Each client reads at a server that is behind, cut off or silent."""
     await run_and_check(*range(seed, seed + 5), lags=LAGS)
+
+
+@pytest.mark.slow
+async def test_savepoints_are_serializable_only_if_undone_reads_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    operations = [buy_seat, book, cancel, audit_money]
+    await run_and_check(0, 1, operations=operations)
+    roll_back = Transaction.roll_back
+    monkeypatch.setattr(Transaction, "roll_back", lambda run, saved: (roll_back(run, saved), run.read.clear()))
+    with pytest.raises(AnomalyError):
+        await run_and_check(*range(20), operations=operations)
 
 
 async def test_no_commit_is_built_on_a_replica_that_lacks_the_last_write() -> None:

@@ -1,0 +1,95 @@
+"""`Contents`: remembers what some records and collections hold, so that changes in place can be undone.
+
+Copies of the rows would not do, because a method's variables still refer to the original objects. A command may enter
+a savepoint for each of many rows, so objects of the same class are handled together, without Python code for each.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from functools import lru_cache
+from itertools import chain, compress, repeat
+from operator import is_, is_not
+from types import MemberDescriptorType
+from typing import Any, Final
+
+from quorate.replicated.encoding.values import SCALARS, field_names
+
+_UNSET: Final = object()
+_OF_PYDANTIC: Final = ("__pydantic_extra__", "__pydantic_fields_set__")
+
+
+class Contents:
+    """The contents of these values at any depth, as of now."""
+
+    __slots__ = ("_collections", "_slots")
+
+    def __init__(self, values: list[Any]) -> None:
+        self._collections: list[tuple[list[Any], list[Any]]] = []
+        """Collections, and a shallow copy of each. A record's `__dict__` counts as a collection."""
+        self._slots: list[tuple[Any, list[Any], list[Any]]] = []
+        """The descriptor of a slot, records that have the slot, and its value in each."""
+        columns, seen = [values], set[int]()
+        while columns:
+            column = columns.pop()
+            kinds = {*map(type, column)}
+            for kind in kinds - SCALARS:
+                group = column if len(kinds) == 1 else [*compress(column, map(is_, map(type, column), repeat(kind)))]
+                if not seen.isdisjoint(map(id, group)):  # A value may contain itself.
+                    group = [one for one in group if id(one) not in seen]
+                seen.update(map(id, group))
+                columns += self._save(kind, group)
+
+    def _save(self, kind: Any, group: list[Any]) -> Iterable[list[Any]]:
+        """Save objects of one class, and return their parts."""
+        if group and (names := field_names(kind)) is not None:
+            if hasattr(group[0], "__dict__"):
+                attributes = [*map(vars, group)]
+                self._collections.append((attributes, [*map(dict, attributes)]))
+            self._slots += [(slot, group, _read(slot, group)) for slot in _slots_of(kind)]
+            names += _OF_PYDANTIC if hasattr(kind, _OF_PYDANTIC[0]) else ()
+            return [[*map(getattr, group, repeat(name), repeat(None))] for name in names]
+        if issubclass(kind, dict):
+            self._collections.append((group, [*map(dict, group)]))
+            return [[*chain.from_iterable(map(dict.values, group))]]
+        if issubclass(kind, list | deque | set | bytearray):
+            self._collections.append((group, [*map(bytes if kind is bytearray else tuple, group)]))
+        return [[*chain.from_iterable(group)]] if issubclass(kind, list | deque | set | tuple | frozenset) else []
+
+    def restore(self) -> None:
+        """Put the contents back. An unchanged collection is left alone, because the method may be looping over it."""
+        for collections, copies in self._collections:
+            for collection, copy in zip(collections, copies, strict=True):
+                _refill(collection, copy)
+        for slot, records, values in self._slots:
+            for record, value in compress(zip(records, values, strict=True), map(is_not, _read(slot, records), values)):
+                if value is _UNSET:
+                    slot.__delete__(record)
+                else:
+                    slot.__set__(record, value)
+
+
+def _refill(collection: Any, copy: Any) -> None:
+    has_same_members = len(collection) == len(copy) and all(map(is_, collection, copy))
+    if not has_same_members:
+        collection.clear()
+    if isinstance(collection, dict):
+        # A Counter's `update` would add the values up, so each one is assigned.
+        if not has_same_members or any(map(is_not, collection.values(), copy.values())):
+            for key, value in copy.items():
+                collection[key] = value
+    elif not has_same_members:
+        (collection.update if isinstance(collection, set) else collection.extend)(copy)
+
+
+def _read(slot: Any, records: list[Any]) -> list[Any]:
+    try:
+        return [*map(slot.__get__, records)]
+    except AttributeError:
+        return [_read(slot, [record])[0] for record in records] if len(records) > 1 else [_UNSET]
+
+
+@lru_cache(maxsize=1024)
+def _slots_of(kind: type) -> list[MemberDescriptorType]:
+    return [one for base in kind.__mro__ for one in vars(base).values() if isinstance(one, MemberDescriptorType)]

@@ -1,0 +1,47 @@
+"""`savepoint`: undoes a part of a command."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING
+
+from quorate.replicated.transactions.transaction import Restart
+
+if TYPE_CHECKING:
+    from quorate.replicated.classes import Replicated
+    from quorate.replicated.rows import Rows, SavedRows
+
+
+def savepoint(state: Replicated, /) -> AbstractContextManager[None, None]:
+    """Undo the changes of a block if the block raises an exception.
+
+        try:
+            with savepoint(self):
+                self.transfer(name, cents)
+        except KeyError:
+            self.unpaid.append(name)
+
+    The exception is passed on, and your command can catch it and continue. Savepoints can be nested, and they cover
+    other instances too. What the block has read still counts for conflicts.
+    """
+    rows: Rows | None = getattr(state, "_quorate_rows", None)
+    if rows is None:
+        raise TypeError(
+            "savepoint needs the `self` of a running method. Write `with savepoint(self):` inside a @command"
+        )
+    return _Savepoint(rows) if rows.is_command else nullcontext()
+
+
+class _Savepoint:
+    def __init__(self, rows: Rows) -> None:
+        self._rows = rows
+        self._saved: list[SavedRows] = []
+
+    def __enter__(self) -> None:
+        self._saved.append(self._rows.save())
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        saved = self._saved.pop()
+        # After a Restart the whole run is discarded. GeneratorExit only means that a loop has ended early.
+        if kind not in (None, Restart, GeneratorExit) and self._rows.is_open:
+            self._rows.roll_back(saved)

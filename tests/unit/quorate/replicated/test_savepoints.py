@@ -1,0 +1,319 @@
+"""Savepoints undo a block, and a caught failure without a savepoint draws a warning."""
+
+import asyncio
+import collections
+from contextlib import contextmanager, suppress
+from copy import deepcopy
+from dataclasses import dataclass, field
+from random import Random
+from types import SimpleNamespace
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+
+from quorate import Counter, Duplicate, Queue, Replicated, Table, command, query, savepoint
+from quorate.replicated import nested_calls
+from quorate.replicated.encoding.contents import Contents
+from tests.serializability.simulated import FlakyClient, LoggedStore
+from tests.support.pages import one_with
+
+
+class UndoError(Exception):
+    pass
+
+
+@dataclass
+class User:
+    email: int
+    plan: int = 0
+    tags: list[int] = field(default_factory=list)
+
+
+class Site(Replicated, name="site"):
+    users: Table[int, User] = Table(unique=["email"], index=["plan", "tags"])
+    cents: Table[int, int]
+    notes: list[int] = []  # noqa: RUF012
+    sold: Counter
+    jobs: Queue[list[int]]
+
+    @command
+    def run(self, function):
+        return function(self)
+
+    @command
+    def fail_after(self, function, *arguments):
+        function(self, *arguments)
+        raise UndoError
+
+    @query
+    def user(self, key):
+        return self.users[key]
+
+
+@contextmanager
+def undone(state):
+    with suppress(UndoError), savepoint(state):
+        yield
+        raise UndoError
+
+
+@pytest.fixture
+def site(monkeypatch):
+    monkeypatch.setattr(nested_calls, "_warned", set())
+    site = Site.in_memory()
+    site.run(lambda it: it.users.update({key: User(key) for key in range(3)}))
+    return site
+
+
+# --- beside a plain model ---
+
+
+class Real:
+    def __init__(self, state):
+        self.sites = [state, Site.on(state, "other").run(lambda other: other)]
+
+    def savepoint(self):
+        return savepoint(self.sites[0])
+
+    def assign(self, it, key, user):
+        with suppress(Duplicate):
+            it.users[key] = user
+
+    def find(self, it, name, value):
+        return [key for key, _ in it.users.by(name).find(value)], it.users.by(name).count(value)
+
+    def sell(self, it, amount):
+        return it.sold.add(amount) if amount else it.sold.value
+
+
+class Model:
+    def __init__(self):
+        self.sites = [SimpleNamespace(users={}, cents={}, notes=[], sold=0, jobs=collections.deque()) for _ in range(2)]
+
+    @contextmanager
+    def savepoint(self):
+        saved = deepcopy(self.sites)
+        try:
+            yield
+        except UndoError:
+            self.sites = saved
+            raise
+
+    def assign(self, it, key, user):
+        if all(other == key or one.email != user.email for other, one in it.users.items()):
+            it.users[key] = user
+
+    def find(self, it, name, value):
+        values = {key: user.tags if name == "tags" else [getattr(user, name)] for key, user in it.users.items()}
+        keys = sorted(key for key in values if value in values[key])
+        return keys, len(keys)
+
+    def sell(self, it, amount):
+        it.sold += amount
+        return None if amount else it.sold
+
+
+def everything(world, it, *_):
+    return sorted(it.users.items()), sorted(it.cents.items()), it.notes, world.sell(it, 0), [*it.jobs]
+
+
+STEPS = [
+    *[lambda world, it, a, b: world.assign(it, a, User(b, b % 2))] * 4,
+    lambda world, it, a, b: it.users.pop(a, None),
+    lambda world, it, a, b: a in it.users and setattr(it.users[a], "plan", b % 3),
+    lambda world, it, a, b: a in it.users and it.users[a].tags.append(b % 3),
+    lambda world, it, a, b: world.find(it, ("email", "plan", "tags")[a % 3], b % 3),
+    lambda world, it, a, b: it.cents.update({a: b}),
+    lambda world, it, a, b: it.cents.pop(a, None),
+    lambda world, it, a, b: it.notes.append(a) if b % 3 else setattr(it, "notes", [a]),
+    lambda world, it, a, b: world.sell(it, a % 3),
+    lambda world, it, a, b: it.jobs.append([a]),
+    lambda world, it, a, b: bool(it.jobs) and (it.jobs.popleft() if b % 2 else next(iter(it.jobs)).append(a)),
+    lambda world, it, a, b: (len(it.users), len(it.cents), len(it.jobs)),
+    everything,
+]
+
+
+def play(world, rng, keys, depth=0):
+    """Take random steps, and return what each has seen."""
+    seen = []
+    for _ in range(rng.randrange(1, 6 if depth else 16)):
+        if depth < 3 and rng.random() < 0.25:
+            with suppress(UndoError), world.savepoint():
+                seen += play(world, rng, keys, depth + 1)
+                if rng.random() < 0.6:
+                    raise UndoError
+        else:
+            it = world.sites[rng.random() < 0.15]
+            seen.append(repr(rng.choice(STEPS)(world, it, rng.randrange(keys), rng.randrange(keys))))
+    return seen
+
+
+@pytest.mark.parametrize("rounds", [5, pytest.param(100, marks=pytest.mark.long)])
+@pytest.mark.parametrize("keys", [4, 40])
+@pytest.mark.parametrize("is_remote", [False, True])
+async def test_nested_savepoints_agree_with_a_plain_model(seed, is_remote, keys, rounds):
+    site, model = Site.on(FlakyClient(LoggedStore(), Random(seed), 0)) if is_remote else Site.in_memory(), Model()
+
+    def call(number):
+        def function(state):
+            state.cents[-1] = turn = state.cents.pop(-1, 0) + 1
+            return turn, number, play(Real(state), Random(seed + number), keys)
+
+        return site.run.aio(function)
+
+    for first in range(0, 3 * rounds, 3):
+        # The three calls share a batch, so the later ones undo their changes to rows that are not committed yet.
+        for turn, number, seen in sorted(await asyncio.gather(*map(call, range(first, first + 3)))):
+            model.sites[0].cents[-1] = turn
+            assert seen == play(model, Random(seed + number), keys)
+        stored = await site.run.aio(lambda state: [everything(Real(state), it) for it in Real(state).sites])
+        assert stored == [everything(model, it) for it in model.sites]
+
+
+# --- objects and loops ---
+
+
+def test_variables_still_refer_to_their_rows(site):
+    def change(it):
+        tags = it.users[0].tags
+        with undone(it):
+            tags.append(1)
+            it.users[0].tags = []
+            read_inside = it.users.pop(1)
+            read_inside.plan = 5
+        tags.append(2)
+        read_inside.plan += 1
+
+    site.run(change)
+    assert (site.user(0), site.user(1)) == (User(0, 0, [2]), User(1, 1))
+
+
+@pytest.mark.parametrize("rows", [lambda users: users.items(), lambda users: users.by("plan").find(0)])
+def test_a_loop_goes_on_after_an_undone_block(site, rows):
+    def loop(it):
+        keys = []
+        for key, _ in rows(it.users):
+            with undone(it):
+                it.users.clear()
+                it.users.add(User(9))
+            keys.append(key)
+        with undone(it):
+            it.users[7] = User(7)
+            next(begun_inside := iter(rows(it.users)))
+        return keys, [key for key, _ in begun_inside]
+
+    assert site.run(loop) == ([0, 1, 2], [1, 2])
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        attrs.make_class("Slotted", ["part"], slots=True),
+        msgspec.defstruct("Struct", ["part"]),
+        pydantic.create_model("Model", part=(object, ...)),
+    ],
+)
+def test_every_kind_of_record_and_collection_is_restored(kind):
+    parts = [1], {1}, {1: 2}, collections.deque([1]), collections.Counter("aab"), bytearray(b"a")
+    ordered = collections.OrderedDict(a=1, b=2)
+    record = kind(part=(*parts, ordered))
+    before, contents = deepcopy(record), Contents([record])
+    for part in parts:
+        part.clear()
+    ordered.move_to_end("a")
+    record.part = None
+    contents.restore()
+    assert record == before
+    assert record.part[0] is parts[0]
+
+
+def test_an_undone_block_leaves_nothing_to_commit(site):
+    def change(it):
+        with undone(it):
+            it.cents.set(1, 1, ttl_s=1)
+            it.jobs.append([1], delay_s=1)
+            it.sold.reset(5)
+            it.users.add(User(8))
+            del it.users[0]
+        run = it._quorate_rows.reader()
+        return run.writes, run.expiries
+
+    assert site.run(change) == ({}, {})
+
+
+async def test_the_fields_of_newer_code_stay_with_their_rows():
+    class Older(Replicated, name="site"):
+        users: Table[int, attrs.make_class("OlderUser", {"email": attrs.field(type=int)})]
+
+        @command
+        def change(self):
+            self.users[0] = attrs.evolve(self.users[0], email=7)
+            with undone(self):
+                self.users[0] = self.users.pop(1)
+                self.users[0] = attrs.evolve(self.users[0])
+            self.users[1].email = 8
+
+    site = Site.on(client := FlakyClient(LoggedStore(), Random(0), 0))
+    await site.run.aio(lambda it: it.users.update({0: User(0, 1), 1: User(1, 2)}))
+    await Older.on(client).change.aio()
+    assert [await site.user.aio(key) for key in (0, 1)] == [User(7, 1), User(8, 2)]
+
+
+def test_the_example_in_the_manual():
+    exec(one_with("docs/reference/replicated.md", "assert Bank"), {"__name__": __name__})
+
+
+def test_a_savepoint_needs_a_running_method(site):
+    for wrong in (site, Site, None):
+        with pytest.raises(TypeError, match="inside a @command"):
+            savepoint(wrong)
+
+
+# --- the warning ---
+
+
+def catching(function):
+    def outer(it):
+        it.users[0].plan += 1
+        with suppress(UndoError, Duplicate, KeyError):
+            it.fail_after(function, it.users[1].tags)
+
+    return outer
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda it, _: it.cents.update({1: 1}),
+        lambda it, _: it.sold.add(),
+        lambda it, _: it.jobs.append([]),
+        lambda it, _: it.users[0].tags.append(1),
+        lambda it, _: it.user(2).tags.append(1),
+        lambda _, tags: tags.append(1),
+        lambda it, _: Site.on(it, "other").fail_after(lambda other: other.notes.append(1)),
+    ],
+)
+def test_a_caught_failure_after_a_change_warns_once(site, caplog, change):
+    site.run(catching(change))
+    site.run(catching(change))
+    (warning,) = caplog.messages
+    assert warning.startswith("Site.run has caught an exception from Site.fail_after")
+    assert "savepoint" in warning
+
+
+def test_there_is_no_warning_if_no_half_is_kept(site, caplog):
+    def with_savepoint(it, *_):
+        with undone(it):
+            it.fail_after(lambda it: (it.users[0].tags.append(1), it.sold.add()))
+
+    site.run(with_savepoint)
+    site.run(catching(with_savepoint))
+    site.run(catching(lambda it, _: it.users[0]))
+    site.run(catching(lambda it, _: it.users.add(User(0))))
+    site.run(catching(lambda it, _: it.jobs.resend("unknown")))
+    with pytest.raises(UndoError):
+        site.fail_after(catching(lambda it, _: it.sold.add()))
+    assert caplog.messages == []

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn, Self
@@ -81,8 +81,10 @@ class MemoryClient(SyncClient):
 
         Use this on an event loop, because `drain` would block the loop that your handlers need.
         """
-        for pause_s in self._memory.drain(_checked_ms(seconds), timeout_s):
-            await asyncio.sleep(pause_s)
+        # A test may have frozen the loop's clock, and its handlers may occupy all of the loop's own threads.
+        with ThreadPoolExecutor(1, "quorate-drain") as thread:
+            for pause_s in self._memory.drain(_checked_ms(seconds), timeout_s):
+                await asyncio.get_running_loop().run_in_executor(thread, time.sleep, pause_s)
 
     def clear(self) -> None:
         """Remove all data, but keep consumers, singletons and watches running."""

@@ -19,6 +19,7 @@ from storage.kv.state.claims import state_prefix
 from storage.kv.state.records import deadline_of, lease_of, revision_of, value_of, with_deadline
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
+from transport.system.clock import real_monotonic
 from transport.system.forks import tell_forks
 from transport.system.greenlets import original
 
@@ -134,7 +135,7 @@ class MemoryStore:
 
     def drain(self, ahead_ms: int, timeout_s: float) -> Iterator[float]:
         """Go from deadline to deadline, whenever consumers have nothing left to do; yields the seconds to sleep."""
-        end_ms = _real_ms() + timeout_s * 1000
+        end = real_monotonic() + timeout_s
         while True:
             with self.access() as store:
                 if not (busy := self._busy_queue()):
@@ -145,7 +146,7 @@ class MemoryStore:
                     ahead_ms -= step_ms
                     self._catch_up(step_ms)
                     continue
-            if _real_ms() >= end_ms:
+            if real_monotonic() >= end:
                 raise TimeoutError(
                     f"{busy} still has work after timeout_s={timeout_s:g}, probably because a handler hangs or keeps "
                     "appending items. If you are on an event loop, write `await client.drain_aio()` instead"

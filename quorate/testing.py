@@ -41,6 +41,7 @@ from quorate.replicated.calls.costs import count_requests as count_requests
 from quorate.replicated.shape_file import check_shape as check_shape
 from storage.state_machine import StateMachine
 from transport.system import require_posix
+from transport.system.clock import real_monotonic
 from transport.system.open_files import raise_open_files
 
 if TYPE_CHECKING:
@@ -51,6 +52,13 @@ READY_S: Final = 60.0
 """The startup timeout, generous enough for a busy machine."""
 _OPEN_FILES: Final = 1024
 """Linux's usual limit.  The 256 of macOS are too few for a cluster and its clients in one process."""
+
+
+class _RealTimeLoop(asyncio.SelectorEventLoop):
+    """The servers' timers must keep running while a test has frozen the clock."""
+
+    def time(self) -> float:
+        return real_monotonic()
 
 
 class Servers:
@@ -98,7 +106,8 @@ class Servers:
             # Not a TemporaryDirectory: a forked child would remove it at its end.
             folder = Path(mkdtemp(prefix="quorate-"))
             try:
-                asyncio.run(self._serve(folder, ready))
+                with asyncio.Runner(loop_factory=_RealTimeLoop) as runner:
+                    runner.run(self._serve(folder, ready))
             finally:
                 rmtree(folder, ignore_errors=True)
         except BaseException as error:

@@ -39,7 +39,7 @@ from actors.runtime.frames import PREFIX_BYTES, FrameHead, Route, origin_of, rea
 from actors.runtime.stalls import HandlerWatch, LoopLag
 from transport.links.sockets import IO_THREADS
 from transport.mailbox import Mailbox
-from transport.system.clock import boot_time
+from transport.system.clock import boot_time, real_monotonic
 from transport.telemetry.logs import describe_error, logger
 from transport.util.decoding import UNDECODABLE, Decode
 from transport.wire import (
@@ -771,7 +771,7 @@ class System:
         server_id: Callable[[], str],
         address: Callable[[], str],
         rng: random.Random,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = real_monotonic,
         boot_clock: Callable[[], float] = boot_time,
         wall_clock: Callable[[], float] = time.time,
         limits: SystemLimits | None = None,

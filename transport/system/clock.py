@@ -14,6 +14,7 @@ The timers of an event loop stand still in sleep. So the next callback that runs
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable
 from functools import partial
@@ -30,3 +31,8 @@ def _boot_clock() -> Callable[[], float]:
 
 boot_time: Final = _boot_clock()
 """Seconds since the machine was started."""
+
+real_monotonic: Final[Callable[[], float]] = partial(
+    getattr(sys.modules.get("freezegun.api"), "real_monotonic", time.monotonic)
+)
+"""`time.monotonic`, even in a test that uses freezegun. The `partial` keeps freezegun from replacing this variable."""

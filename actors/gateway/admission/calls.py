@@ -405,7 +405,7 @@ class ClientCalls:
         self, limits: GatewayLimits, admission: Admission | None = None, store_filter: StoreFilter | None = None
     ) -> None:
         self.limits = limits
-        self.rate = admission and admission.rate
+        self.rate = admission.rate if admission else None
         self._admission = admission
         self._store_filter = store_filter
         self.is_stopping = False

@@ -1,14 +1,14 @@
 """Keeps a cluster below level 8 from beginning more large deletes than its store can remember.
 
 Such a store removes the first keys of a further delete and forgets the rest, and servers of earlier releases must get
-the same result. So the leader answers "overloaded" before the delete gets into the log, and the client tries again.
+the same result. So the leader refuses the delete before it gets into the log, and the delete is sent again.
 """
 
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from actors.raft.apply.applier import Applier
+from actors.raft.apply.applier import NOT_APPLIED, Applier
 from actors.raft.apply.revokes import store_commands_in
 from actors.raft.core.entries import ForeignEntryError, decode_commands
 from actors.raft.core.journal import Journal
@@ -38,6 +38,12 @@ def excess_deletes(proposals: Sequence[tuple[int, bytes]], journal: Journal, app
         else:
             under_way += count
     return refused
+
+
+def refusal_code(applier: Applier) -> str:
+    """The answer to those proposals. Gateways retry NOT_APPLIED themselves, so a burst of small deletes never fails."""
+    keys = None if applier.store is None else applier.store.keyspace
+    return "overloaded" if keys and len(keys.sweeps) >= sweeps_max(keys.level) else NOT_APPLIED
 
 
 def _ranges_in(envelope: bytes) -> int:

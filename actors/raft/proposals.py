@@ -14,7 +14,7 @@ from msgspec import Struct
 from actors.raft.apply.applier import Applier, numbers_in
 from actors.raft.core.core import RaftCore
 from actors.raft.core.entries import ForeignEntryError, batches, decode_commands, wrapped_bytes_max
-from actors.raft.large_deletes import excess_deletes
+from actors.raft.large_deletes import excess_deletes, refusal_code
 from actors.raft.memory.budget import SMALL_WRITE_BYTES
 from actors.raft.memory.guard import MemoryGuard
 from actors.raft.scheduler import Scheduler
@@ -253,7 +253,7 @@ class Proposals:
             return
         level = self._core.state.configurations.latest.level
         if level < SCHEDULER_LEVEL and (excess := excess_deletes(proposals, self._core.state.journal, self._applier)):
-            self._applier.refuse(excess, "overloaded")
+            self._applier.refuse(excess, refusal_code(self._applier))
             proposals = [item for item in proposals if item[0] not in excess]
         bytes_max = wrapped_bytes_max(level)
         too_large = [key for key, command in proposals if len(command) > bytes_max]

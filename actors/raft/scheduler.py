@@ -12,6 +12,7 @@ the next leader applies the log that it has inherited, and continues from there.
 Below level 8, every entry takes a step of all work. The last entry of the log then counts as the step in flight.
 """
 
+from collections import deque
 from collections.abc import Sequence
 from math import inf
 from typing import Final
@@ -44,6 +45,7 @@ LONGEST_WAIT_S: Final = 2.0
 BUSY_S: Final = 1.0
 """For how long after their last requests clients are expected to send more."""
 _SHORTEST_WAIT_S: Final = 0.002
+_STEPS_KEPT: Final = 64
 
 
 class Scheduler:
@@ -61,8 +63,8 @@ class Scheduler:
         self._term = -1
         self._work = max(Work)
         """The kind of the last step."""
-        self._previous_index = 0
-        """The index of the step before the last."""
+        self._step_indexes = deque([0], maxlen=_STEPS_KEPT)
+        """The indexes of the latest steps, the newest first."""
         self._lagged_at = -inf
         """When a follower was last seen to lag behind the steps."""
         self._ask_at = -inf
@@ -155,12 +157,19 @@ class Scheduler:
         return 0 if self._applier.store is None else len(self._applier.store.keyspace.records)
 
     def _lagging(self, now: float) -> list[str]:
-        """The followers for which the next step waits. In a quiet cluster they may lag by a step, which saves time."""
+        """The followers for which the next step waits."""
         leader = self._core.leader
         if now >= leader.step.applied_at + min(FOLLOWER_PATIENCE * leader.step.took_s, LONGEST_WAIT_S):
             return []
-        index = leader.step.index if now < self._busy_until else self._previous_index
-        return [peer for peer in self._followers_with_clients(now) if leader.progress[peer].applied < index]
+        return [peer for peer in self._followers_with_clients(now) if self._lags(peer, now)]
+
+    def _lags(self, peer: str, now: float) -> bool:
+        """A distant follower's reports are old, so it may seem to lag by the steps that fit into a round trip."""
+        progress, step = self._core.leader.progress[peer], self._core.leader.step
+        allowed = round(progress.round_trip_s / max(step.took_s, _SHORTEST_WAIT_S))
+        if now >= self._busy_until:
+            allowed += 1  # This saves time in a quiet cluster.
+        return progress.applied < self._step_indexes[min(allowed, len(self._step_indexes) - 1)]
 
     def _followers_with_clients(self, now: float) -> list[str]:
         """A follower reports only its readers, so in a busy cluster any follower may have clients."""
@@ -192,6 +201,6 @@ class Scheduler:
     def _note_step(self, now: float) -> None:
         """Make the last entry of the log the step in flight."""
         state, leader = self._core.state, self._core.leader
-        self._previous_index = leader.step.index
+        self._step_indexes.appendleft(state.journal.last_index)
         leader.step = Step(state.journal.last_index, now)
         self._term, self._ask_at, self._keys_before = state.engine.term, now, self._key_count()

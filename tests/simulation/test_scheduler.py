@@ -6,6 +6,7 @@ import pytest
 from attrs import evolve
 
 from actors.config import RaftTiming
+from actors.gateway.admission.calls import TRY_ELSEWHERE
 from actors.raft.core.entries import decode_commands, time_of, work_of
 from actors.raft.core.messages import Propose
 from actors.raft.core.state import RaftState
@@ -17,6 +18,7 @@ from storage.kv.messages.protocol import encode
 from storage.kv.store import Work
 from tests.simulation.agreement import why_not_agreed, why_not_the_same
 from tests.simulation.ledger import Ledger
+from tests.simulation.network import Network
 from tests.simulation.timed_cluster import HOUR_MS, running
 from tests.simulation.weather import CALM
 
@@ -128,6 +130,27 @@ def test_steps_do_not_pile_up_at_a_slow_follower(cluster):
     assert max(piles) == 1
 
 
+@pytest.fixture
+def distant_server(monkeypatch):
+    """The first server that is sent a message gets round trips of 70 ms. The result tells its id."""
+    arrivals, distant = Network.arrivals, []
+
+    def delayed(network, now, source, target, message, **options):
+        distant[:] = distant or [target]
+        return arrivals(network, now + 0.035 * (distant[0] in (source, target)), source, target, message, **options)
+
+    monkeypatch.setattr(Network, "arrivals", delayed)
+    return lambda: distant[0]
+
+
+def test_a_distant_follower_does_not_slow_the_work_down(distant_server, cluster):
+    assert cluster.leader.id != distant_server()
+    for one in cluster.all:
+        slow_down(one, STEP_S)
+    begin_build(cluster, 13)
+    assert 12 * STEP_S / seconds_to_finish(cluster, write) > 0.2
+
+
 def test_a_follower_that_applies_nothing_does_not_stop_the_work(cluster, monkeypatch):
     slow_down(cluster.leader, 0.005)
     with monkeypatch.context() as patch:
@@ -207,3 +230,14 @@ def test_a_delete_beyond_the_limit_removes_nothing(cluster, monkeypatch):
 
     cluster.write(delete(b"d"))
     assert sizes() == [0, 0, 10, 0]
+
+
+@pytest.mark.parametrize("cluster", [7], indirect=True)
+def test_the_gateway_retries_a_burst_of_small_deletes(cluster, monkeypatch):
+    """Clients of etcd's API do not retry a write that is refused as overloaded."""
+    monkeypatch.setattr("storage.kv.etcd.etcd_commands._EARLIER_SWEEPS_MAX", 2)
+    codes = set()
+    monkeypatch.setattr(cluster.leader.server.applier, "refuse", lambda _, code: codes.add(code))
+    cluster.leader.from_gateway(Propose([((1 << 50) + key, RAW + encode(delete(b"none"))) for key in range(3)]))
+    cluster.until(lambda: codes)
+    assert codes <= TRY_ELSEWHERE

@@ -126,6 +126,8 @@ class Progress:
     acked_round: int = 0
     applied: int = 0
     """How far it had applied the log when it last answered a heartbeat."""
+    round_trip_s: float = 0.0
+    """The shortest time in which it has answered a heartbeat; 0 until that is known."""
     in_flight: deque[tuple[int, int]] = field(factory=deque)
     in_flight_bytes: int = 0
     has_snapshot_pending: bool = False
@@ -476,6 +478,8 @@ class Leader:
             progress.must_compare = reply.verified < self._state.engine.match_index[peer]
             if reply.clock is not None:
                 self._clocks.on_answer(peer, reply.clock)
+                waited_s = max(0.0, self._clocks.now() - reply.clock.asked_ms / 1000)
+                progress.round_trip_s = min(progress.round_trip_s or inf, waited_s)
             if reply.level != progress.level:
                 self._note_level(peer, progress, reply.level)
 

@@ -260,11 +260,15 @@ class KeyValueStore(StateMachine):
 
     def advance_wall(self, wall_ms: int) -> None:
         """Set the wall time, in milliseconds since 1970, and end some of the keys that are due (state/timers.py)."""
-        if self._keys.overdue_ms and self.has_scheduler:
-            # One removal makes the new revision at which further keys may become overdue (state/overdue.py).
-            self._keys.advance_wall(wall_ms, most=1)
+        keys = self._keys
+        if not (keys.overdue_ms and self.has_scheduler):
+            keys.advance_wall(wall_ms)
+        elif keys.records.timers.has_item_between(keys.overdue_ms, wall_ms):
+            # Items do not wait for a step, because no read shows an overdue item, and large deletes wait for it.
+            keys.advance_wall(wall_ms, most=keys.records.timers.due_item_count(wall_ms))
         else:
-            self._keys.advance_wall(wall_ms)
+            # One removal makes the new revision at which further keys may become overdue (state/overdue.py).
+            keys.advance_wall(wall_ms, most=1)
 
     def background_work(self) -> list[Work]:
         """The kinds of work that have steps left. A delete waits for due items, which may lie in its range."""

@@ -89,6 +89,15 @@ class Timers:
             items = _keys(islice(self._waiting_items.pairs(b"", end), most))
         return items + _keys(islice(self._expiring_keys.pairs(b"", end), most - len(items)))
 
+    def has_item_between(self, after_ms: int, until_ms: int) -> bool:
+        """Whether a waiting item has its deadline in this range."""
+        first = _first_deadline(self._waiting_items, after_ms)
+        return first is not None and first <= until_ms
+
+    def due_item_count(self, wall_ms: int) -> int:
+        """How many waiting items are due."""
+        return self._waiting_items.count(b"", _timer(wall_ms + 1))
+
     def claims_between(self, after_ms: int, until_ms: int) -> list[bytes]:
         """The claims with a deadline in this range that are not in log time yet: those of level 4, or of a backup."""
         timers = self._waiting_items.pairs(_timer(after_ms + 1), _timer(until_ms + 1))

@@ -70,6 +70,27 @@ def test_writers_cannot_outrun_the_expiry_even_without_steps():
     assert len(log.store) == 50
 
 
+@pytest.mark.parametrize("backlog", ["rows/", "replicated/c/i/~queue/other/delayed/"])
+def test_jobs_join_their_queue_on_time_during_a_mass_expiry(backlog):
+    log = Log()
+    log.write("replicated/c/i/~queue/q/delayed/", 4, ttl_ms=3)
+    log.write(backlog, 100, ttl_ms=1)
+    log.apply()
+    log.apply()
+    assert log.store.has_overdue
+    assert log.store.keyspace.count((b"replicated/c/i/q/", b"replicated/c/i/q0")) == 4
+
+
+def test_a_stream_of_jobs_does_not_stop_a_delete_during_a_mass_expiry():
+    log = Log()
+    log.write("a", 50)
+    log.run(etcd.DeleteRangeRequest(b"a", b"b"))
+    log.write("rows/", 100, ttl_ms=1)
+    log.write("replicated/c/i/~queue/q/delayed/", 2, ttl_ms=1)
+    log.apply(work=Work.DELETE)
+    assert not log.store.keyspace.sweeps
+
+
 def test_a_lock_ends_before_a_large_lease_that_has_ended_earlier():
     log = Log()
     large, lock = log.lease(100), log.lease(1, ttl_ms=2_000)

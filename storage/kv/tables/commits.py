@@ -54,6 +54,7 @@ _PAST_COUNTS: Final = 16
 """Counts at an earlier revision in one answer. Each one searches the changes since."""
 _FEW_CHANGES: Final = 256
 """After no more changes than these, an answer has all its counts."""
+_CLASS_END: Final = re.compile("replicated/[^/]+0").fullmatch
 _SWEEP_WAIT_MS: Final = 50
 
 
@@ -62,7 +63,9 @@ def fetch(keys: Keyspace, query: Fetch, view: View | None = None) -> Fetched | U
     if len(query.keys) > ROWS_READ_MAX or len(query.pages) + len(query.counts) > RANGES_MAX:
         return Failed("too_large", f"a fetch may ask for {ROWS_READ_MAX} keys and {RANGES_MAX} ranges: split it")
     revision = keys.revision if query.revision is None else query.revision
-    if (keys.sweeps or (keys.swept and revision < keys.swept[-1][1])) and _meets(query, keys.doomed(revision)):
+    doomed = keys.doomed(revision) if keys.sweeps or (keys.swept and revision < keys.swept[-1][1]) else None
+    skipped = doomed if doomed and _lists_instances(query) else None
+    if doomed and not skipped and _meets(query, doomed):
         return Failed("compacted", "these keys are being deleted; ask again soon", BEING_DELETED)
     lookups = Lookups(keys, revision, view) if isinstance(query, IndexFetch) else None
     if view is None and revision in (keys.revision, 0):
@@ -90,7 +93,7 @@ def fetch(keys: Keyspace, query: Fetch, view: View | None = None) -> Fetched | U
             if isinstance(first, (Unindexed, Failed)):
                 return first
         else:
-            pairs = _stored_pairs(keys, (key_bytes(start), key_bytes(end)), revision, view, reverse=reverse)
+            pairs = _stored_pairs(keys, (key_bytes(start), key_bytes(end)), revision, view, skipped, reverse=reverse)
             first = [*islice(pairs, most)], any(islice(pairs, 1))
         page, size = _page(*first, room)
         answer.pages.append(page)
@@ -119,8 +122,11 @@ def _counts(
 
 
 def _stored_pairs(
-    keys: Keyspace, span: Span, revision: int, view: View | None, *, reverse: bool
+    keys: Keyspace, span: Span, revision: int, view: View | None, skipped: list[Span] | None, *, reverse: bool
 ) -> Iterator[tuple[bytes, bytes]]:
+    if skipped:
+        parts = _without(skipped, *span)
+        return chain.from_iterable(_stored_pairs(keys, part, revision, view, None, reverse=False) for part in parts)
     return keys.pairs(span, revision, reverse=reverse) if view is None else view.pairs(*span, reverse=reverse)
 
 
@@ -131,6 +137,24 @@ def _page(page: list[tuple[bytes, bytes]], has_more: bool, room: int) -> tuple[R
         fit = _fitting((_ROW_BYTES + len(key) + len(record) for key, record in page), room)
         page, has_more = page[:fit], has_more or fit < len(page)
     return (text_rows(page), has_more), size
+
+
+def _lists_instances(query: Fetch) -> bool:
+    """Whether a fetch only has pages that reach to the end of a class, which `list_instances` alone asks for.
+
+    No commit follows such a fetch. So it can skip the keys that are being deleted, instead of waiting for that.
+    """
+    return not (query.keys or query.counts) and all(
+        _CLASS_END(end) and start.startswith(f"{end[:-1]}/") and not reverse for start, end, reverse, _ in query.pages
+    )
+
+
+def _without(doomed: list[Span], start: bytes, end: bytes) -> Iterator[Span]:
+    """The parts of a range that lie outside these spans, in order."""
+    for first, last in [*sorted(doomed), (end, end)]:
+        if start < min(first, end):
+            yield start, min(first, end)
+        start = max(start, last)
 
 
 def _meets(request: Fetch | Commit, doomed: list[Span]) -> bool:

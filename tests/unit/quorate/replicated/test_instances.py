@@ -310,6 +310,17 @@ async def test_a_call_that_times_out_names_the_deletion(large: Stepping) -> None
         await Room.on(Stepping(large.store, timeout_s=0.5), "a").texts.aio()
 
 
+async def test_a_list_does_not_wait_for_deletions(large: Stepping) -> None:
+    for name in "0bc":
+        for number in range(40):
+            await Room.on(large, name).post.aio(number, Message("old"))
+    large.store.has_scheduler = True  # Nobody takes the steps.
+    for stem in (b"replicated/room/b", b"replicated/room/a"):
+        large.store.apply(kv.encode(etcd.DeleteRangeRequest(stem + b"/", stem + b"0")))
+    assert await list_instances.aio(Room, large) == ["0", "a0", "c"]
+    assert len(large.store.keyspace.sweeps) == 2
+
+
 async def test_the_counters_of_deleted_instances_cost_a_list_few_requests(large: Stepping) -> None:
     for number in range(2_000):
         large.store.apply(kv.put(f"replicated/room/gone{number}/.keys/messages", b"1"))

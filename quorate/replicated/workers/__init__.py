@@ -1,12 +1,15 @@
 """Work in the background: the jobs of a queue, and work for one replica.
 
 - consumers.py: `consume`, which takes jobs and works them off
+- job_states.py: the states of a job, and their transitions
 - claims.py: takes items and ends their claims
 - claim_sender.py: sends and retries those requests
 - renewals.py: keeps claims from running out
 - failures.py: whose fault a failure is; retries, and the items that run alone
+- full_store.py: parks the jobs that a full store has refused
 - overdue.py: what waits for a handler that runs on beyond its time limit
 - stops.py: when consumers stop, and how long their jobs may go on
+- shutdown.py: what a stopping consumer does with its jobs
 - late_jobs.py: which jobs a consumer still takes while `run` stops
 - handlers.py: runs a consumer's handler on a thread or a loop
 - django_connections.py: drops Django's dead and old connections around a job

@@ -2,7 +2,7 @@
 
 All requests are made on the client's loop. A *slot* there handles one item after another, and ends its claims in the
 request that takes the next items. For a command, that request is the commit. When the queue is empty its slots end, and
-one watch waits for an item. A *parked* item keeps its claim without a slot, which is a pause that costs no attempt.
+one watch waits for an item. The states of a job are described in job_states.py.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
-from functools import partial
 from itertools import takewhile
 from math import inf
 from time import monotonic
@@ -21,27 +20,28 @@ from typing import Any, Final, TypeVar
 
 from quorate.client import Client
 from quorate.errors import Compacted, StoreFull
-from quorate.internals import HostedClient, loop_of, next_changes, second_client, spawn, timeout_of
+from quorate.internals import loop_of, next_changes, spawn
 from quorate.key_value import check_ttl
 from quorate.memory import AsyncMemoryClient, note_consumer
-from quorate.replicated.calls.client_loop import make_future, submit
+from quorate.replicated.calls.client_loop import submit
 from quorate.replicated.calls.fence import FENCE
 from quorate.replicated.queues import Queue, QueueReference, delay_ms_of
 from quorate.replicated.transactions.transaction import Pending
 from quorate.replicated.workers.background import Background
 from quorate.replicated.workers.claim_sender import RESEND_MAX_S, log
 from quorate.replicated.workers.claims import LOOK_S, Claims
-from quorate.replicated.workers.failures import LOST, RECYCLED, Retries, quarantine, text_of
+from quorate.replicated.workers.failures import LOST, Retries, quarantine, text_of
+from quorate.replicated.workers.full_store import RefusedJobs
 from quorate.replicated.workers.handlers import HELD_S, Handler, Job, Threads, Workers, drop_frames
 from quorate.replicated.workers.late_jobs import LateJobs
 from quorate.replicated.workers.overdue import COPIES_MAX, STILL_HUNG, Overdue, copies_of, may_end
 from quorate.replicated.workers.renewals import Renewer, Watchdog
-from quorate.replicated.workers.stops import Stop, hold_exit, release_sigterm
+from quorate.replicated.workers.shutdown import Shutdown
+from quorate.replicated.workers.stops import Stop, release_sigterm
 from quorate.results import result_of
 from quorate.watch import Watch
 from storage.kv.messages.claim_protocol import CLAIMS_MAX, Ending
 from transport.client.errors import ClientError
-from transport.util.text import counted
 
 T = TypeVar("T")
 V = TypeVar("V")
@@ -53,12 +53,6 @@ _AHEAD_S: Final = 0.01
 _OFFER_EVERY_S: Final = 1.0
 _OFFER_S: Final = 0.1
 """An item that waits for an earlier attempt goes back now and then, and other processes get this head start."""
-_PARKED_MAX: Final = 2_000
-_FULL_FIRST_S: Final = 1.0
-_FULL_MAX_S: Final = 30.0
-"""The pause of items that have met a full store doubles up to this."""
-_CANCEL_S: Final = 0.25
-"""The item of a cancelled coroutine goes back when that has ended, or after so long."""
 
 
 @dataclass(frozen=True)
@@ -197,9 +191,10 @@ class _Consumer:
         self._is_stopping = self._owes_slot = False
         self._handover = threading.Lock()
         """A thread holds it while it goes on to its next job, so that the loop cannot give that item back."""
-        self._refused: list[Job] = []
-        """The parked items that have met a full store."""
-        self._refused_at, self._full_s = -inf, _FULL_FIRST_S
+        self._refused = RefusedJobs(self._claims, self._start_chore)
+        self._shutdown = Shutdown(
+            self.stop, self._claims, self._renewer, self._retries, workers, settings.handler, self._slots, self._chores
+        )
 
     def has_token(self, token: str) -> bool:
         """Whether the claim with this token is its own."""
@@ -230,8 +225,7 @@ class _Consumer:
             await self.stop.until_asked()
             await self._wind_down()
         except asyncio.CancelledError:  # as at the end of `asyncio.run`
-            self._cut(self._claims.jobs())
-            await self._give_back_all_but([])
+            await self._shutdown.abort()
             raise
         finally:
             for task in (renewing, *self._slots, *self._chores):
@@ -244,74 +238,11 @@ class _Consumer:
                 _shared.pop(key).threads.close()
 
     async def _wind_down(self) -> None:
-        stop, claims = self.stop, self._claims
         with self._handover:
-            self._is_stopping = stop.is_waiting = True
+            self._is_stopping = self.stop.is_waiting = True
         for task in self._chores:
             task.cancel()
-        # What no slot has must not wait for the running jobs.
-        idle = [*self._taking, *(job.token for job in claims.jobs() if job.is_parked)]
-        await claims.give_back(idle, self._request_s())
-        while self._slots and (left_s := stop.left_s(has_last_attempt=self._has_last_attempt())) > 0:
-            await asyncio.wait(self._slots, timeout=min(left_s, LOOK_S))
-        stop.is_waiting = False
-
-        # A function cannot be interrupted, so its item would run twice at once. A command's commit is fenced.
-        kept = [] if self._settings.handler.is_command else self._functions()
-        self._cut([job for job in claims.jobs() if job not in kept])
-        if kept and not stop.ends_process():
-            log.warning(
-                "a consumer of %s has stopped, but cannot interrupt its running functions (%d), which keep their items",
-                self._queue,
-                len(kept),
-            )
-            if not stop.is_closing:
-                stop.release()
-        while kept and self._slots and not stop.is_last_call():
-            await asyncio.wait(self._slots, timeout=LOOK_S)
-
-        # The server of `hosted` may end with its client.
-        may_outlive = not (stop.ends_process() or isinstance(self._client, HostedClient | AsyncMemoryClient))
-        kept = self._functions() if kept and may_outlive else []
-        self._cut([job for job in claims.jobs() if job not in kept])
-        await self._give_back_all_but(kept)
-        if kept:
-            hold_exit(ended := make_future())
-            self._workers.start_thread(partial(self._renewer.run_after_close, second_client(self._client), ended))
-        elif not stop.is_hurried:
-            await self._workers.wait_for_tasks(min(claims.ttl_s, stop.cleanup_s()))
-
-    def _has_last_attempt(self) -> bool:
-        return any(map(self._retries.is_last, self._claims.jobs()))
-
-    def _functions(self) -> list[Job]:
-        """The jobs whose functions run, or have just returned, and that still have their items."""
-        return [job for job in self._claims.jobs() if (job.is_on_thread or job.has_returned) and not job.is_over]
-
-    def _cut(self, jobs: list[Job]) -> None:
-        running = [job for job in jobs if job.began_at < inf and not (job.is_over or job.ending)]
-        if self.stop.is_recycled:
-            for job in running:
-                job.ending = self._retries.failure(job, RECYCLED)
-        elif running:
-            text = (
-                "a consumer of %s is giving back %s that did not finish within stop_s or the grace period of `run "
-                "--grace`"
-            )
-            log.warning(text, self._queue, counted(len(running), "job"))
-        for job in jobs:
-            job.cancel()
-
-    async def _give_back_all_but(self, kept: list[Job]) -> None:
-        for task in (*self._slots, *self._chores):
-            task.cancel()
-        if self._client.is_open:
-            await self._workers.wait_for_tasks(min(_CANCEL_S, self.stop.cleanup_s() / 2))
-            tokens = [token for token, job in self._claims.tokens.items() if job not in kept]
-            await self._claims.give_back(tokens, self._request_s())
-
-    def _request_s(self) -> float:
-        return min(timeout_of(self._client), max(_CANCEL_S, self.stop.cleanup_s()))
+        await self._shutdown.run(self._taking)
 
     def _start_chore(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
         self._chores.add(task := spawn(self._client, work))
@@ -342,7 +273,7 @@ class _Consumer:
                 self._taking = []
 
     def _may_take(self) -> bool:
-        is_crowded = len(self._refused) >= _PARKED_MAX or self._overdue.is_full()
+        is_crowded = self._refused.is_full() or self._overdue.is_full()
         return not (self._is_stopping or self._owes_slot or is_crowded or quarantine.is_closed())
 
     def _room(self) -> int:
@@ -415,16 +346,17 @@ class _Consumer:
             with self._handover:
                 if self._is_stopping or not waiting:
                     return None
-                job.ending, job.is_on_thread = Ending(job.claim, "done"), False
+                job.ending = Ending(job.claim, "done")
                 job.end()
                 done.append(job)
                 job = waiting.popleft()
-                job.began_at, job.is_on_thread = monotonic(), True
+                job.began_at = monotonic()
+                job.note("enter_thread")
             return job
 
         def let_go() -> None:
             for job in (passed_on := others()):
-                job.is_parked = True
+                job.note("park")
             giving_back.append(self._start_chore(self._claims.exchange(passed_on)))
 
         # A slow item must not hold up those that were taken with it.
@@ -439,7 +371,7 @@ class _Consumer:
                     job.end_span(error)
                     job.ending = Ending(job.claim, "done") if error is None else self._after_error(job, error)
                     del error
-                if not job.is_parked:
+                if job.state != "parked":
                     job.end()
                     done.append(job)
         finally:
@@ -460,7 +392,7 @@ class _Consumer:
             await self._finish(jobs[1:])  # it may be the one that kills its process
             jobs = [first]
         if self._is_stopping or not await self._open(first):
-            return await self._finish(jobs[first.is_parked :], self._new_tokens())
+            return await self._finish(_unparked(jobs), self._new_tokens())
         group = [first, *takewhile(self._may_follow, jobs[1:])]
         tokens, sent = self._new_tokens(0 if first.item_name.failures else len(group), handler.command_s), monotonic()
         take_next = self._claims.request(tokens) if group == jobs else None
@@ -485,7 +417,7 @@ class _Consumer:
         else:
             drop_frames(result)
         # It goes on with one item. A commit without an answer may have taken items with all of these tokens.
-        return await self._finish(jobs[first.is_parked :], tokens[:1], unused=tokens[1:])
+        return await self._finish(_unparked(jobs), tokens[:1], unused=tokens[1:])
 
     def _new_tokens(self, handled: int = 0, each_s: float = 0) -> list[str]:
         """Tokens for a slot's next items, after it has handled so many in so long a time each."""
@@ -531,7 +463,7 @@ class _Consumer:
         """Decode an item for the handler. If it cannot be handled now, give it its ending or park it instead."""
         if not self._may_run_again(job):
             return False
-        if job.item_name.is_lost and not job.is_alone and not await self._excuse_loss(job):
+        if job.item_name.is_lost and job.state != "alone" and not await self._excuse_loss(job):
             return False
         if not await self._renewer.may_begin(job):
             job.ending = Ending(job.claim, "give_back")
@@ -560,30 +492,9 @@ class _Consumer:
     def _after_error(self, job: Job, error: BaseException) -> Ending:
         if ending := self._retries.after_error(job, error, is_stopping=self._is_stopping):
             return ending
-        # Given back at once, it would come again at once, ahead of the items that could free room.
         if not self._is_stopping:
-            if monotonic() > self._refused_at + 2 * _FULL_MAX_S:
-                self._full_s = _FULL_FIRST_S
-            if not self._refused:
-                log.warning(
-                    "items of %s are waiting because the store is full. This does not count as a failed attempt",
-                    self._queue,
-                )
-                self._start_chore(self._wait_for_room_in_store())
-            job.end()
-            job.unload()
-            job.is_parked, self._refused_at = True, monotonic()
-            self._refused.append(job)
+            self._refused.park(job)
         return Ending(job.claim, "give_back")
-
-    async def _wait_for_room_in_store(self) -> None:
-        """Give the refused items back after a pause in which no more were refused, so that all others had a turn."""
-        latest = monotonic() + 10 * _FULL_MAX_S
-        while (left_s := min(self._refused_at + self._full_s, latest) - monotonic()) > 0:  # noqa: ASYNC110 - it moves
-            await asyncio.sleep(left_s)
-        jobs, self._refused, self._full_s = self._refused, [], min(2 * self._full_s, _FULL_MAX_S)
-        for at in range(0, len(jobs), CLAIMS_MAX):
-            await self._claims.exchange(jobs[at : at + CLAIMS_MAX])
 
     def _may_run_again(self, job: Job) -> bool:
         """Whether the attempts that still run in this process allow another. If not, it fails or is parked."""
@@ -592,7 +503,7 @@ class _Consumer:
         if earlier := next(filter(may_end, copies), None):
             if not self._is_stopping:
                 job.unload()
-                job.is_parked = True
+                job.note("park")
                 self._start_chore(self._wait_for_attempt(earlier, job))
             return False
         if len(copies) >= COPIES_MAX:
@@ -617,7 +528,8 @@ class _Consumer:
         if was_alone or not self._retries.is_suspect(job):
             job.ending = self._retries.failure(job, LOST)
         elif not self._is_stopping:
-            job.is_parked, job.poison_flag = True, ""
+            job.note("park")
+            job.poison_flag = ""
             self._start_chore(self._wait_for_turn(job))
         return False
 
@@ -632,14 +544,15 @@ class _Consumer:
         async with quarantine.turn(suspect):
             self._owes_slot = True
             await self._until_room()
-            self._owes_slot = suspect.is_parked = False
+            self._owes_slot = False
+            suspect.note("resume")
             self._start_slot(self._run_alone(suspect, has_ended := asyncio.Event()))
             await has_ended.wait()
 
     async def _run_alone(self, suspect: Job, has_ended: asyncio.Event) -> None:
         following = []
         if job := await self._retake(suspect):
-            job.is_alone = True
+            job.note("isolate")
             try:
                 if self._retries.is_last(job):
                     await self._claims.set_poison_flag(job)
@@ -647,7 +560,7 @@ class _Consumer:
                 job.ending = self._after_error(job, error)
             else:
                 following = await self._handle([job])
-            if job.is_parked and job.poison_flag:
+            if job.state == "parked" and job.poison_flag:
                 await self._claims.clear_poison_flag(job)
         has_ended.set()
         await self._work(following)
@@ -659,6 +572,10 @@ class _Consumer:
         same = next((job for job in jobs if job.item_name.place == suspect.item_name.place), None)
         await self._finish([job for job in jobs if job is not same])
         return same
+
+
+def _unparked(jobs: list[Job]) -> list[Job]:
+    return [job for job in jobs if job.state != "parked"]
 
 
 def _is_number(value: object) -> bool:

@@ -48,7 +48,7 @@ class Retries:
         """The ending of a job whose handler has raised; None if it has to wait for room in the store."""
         causes = causes_of(error)
         try:
-            if job.is_late and not (job.may_have_committed or self._claims.has_seen_outage()):
+            if job.state == "timed_out" and not (job.may_have_committed or self._claims.has_seen_outage()):
                 limit_s = job.deadline - job.began_at
                 return self.failure(job, f"TimeoutError: it ran for longer than time_limit_s={limit_s:g}")
             if job.is_over or (isinstance(error, LeaseLost) and job.may_have_committed):
@@ -132,7 +132,7 @@ class Quarantine:
     def _has_company(self) -> bool:
         since = monotonic() - ALONE_S
         jobs = (job for claims in self.consumers.copy() for job in claims.tokens.copy().values())
-        return any(job is None or (not job.is_parked and job.began_at > since) for job in jobs)
+        return any(job is None or (job.state != "parked" and job.began_at > since) for job in jobs)
 
 
 quarantine: Final = Quarantine()

@@ -30,6 +30,7 @@ from quorate.replicated.calls.fence import FENCE, ClaimFence
 from quorate.replicated.methods import BoundMethod, BoundQuery, call_of, parts_of
 from quorate.replicated.transactions.transaction import Pending, Transaction
 from quorate.replicated.workers.django_connections import await_as_request, call_as_request
+from quorate.replicated.workers.job_states import NEXT_STATE, Event, State
 from quorate.sync_client import AnyClient, SyncClient
 from quorate.watch import is_transient
 from storage.kv.messages.claim_protocol import Claim, Ending
@@ -120,23 +121,16 @@ class Job(ClaimFence):
 
     client: Client
     ttl_s: float
+    state: State = "claimed"
     began_at = deadline = lost_at = inf
     """When its handler was called, when its time limit passes, and when its claim was found to be lost."""
     logged_s = 0.0
     """How long it had run when the log last said so."""
-    is_on_thread = has_returned = False
-    """Whether its function runs, and whether that has done the whole job."""
-    is_alone = False
-    """Whether it runs as a suspect (failures.py)."""
     poison_flag = ""
-    """The key that says so in the store, if there may be one."""
-    is_late = False
-    """Whether it was ended at its time limit."""
+    """The key which says in the store that the job runs alone, if there may be such a key."""
     hung_at = ""
-    """Where its handler was then."""
+    """Where its handler was when it timed out."""
     thread_id = 0
-    is_parked = False
-    """Whether it waits without a slot: for room in the store, an earlier attempt, its turn alone, or its ending."""
     _span: Span | None = None
 
     def __init__(self, client: Client, prefix: str, claim: str, value: bytes) -> None:
@@ -155,6 +149,10 @@ class Job(ClaimFence):
         self.may_have_committed = False
         """Whether a commit of its command had an unknown outcome."""
         self.task: asyncio.Task[Result] | None = None
+
+    def note(self, event: Event) -> None:
+        """Move to the state that follows an event. Any thread may call this."""
+        self.state = NEXT_STATE[self.state][event]
 
     def new_context(self) -> Context:
         """An empty context with this fence and a new span. The job does not keep it, since that would be a cycle."""
@@ -183,7 +181,7 @@ class Job(ClaimFence):
         """For the log: the calls that its handler is in, innermost first. Empty if unknown, as for a greenlet."""
         awaited: Any = task.get_coro() if (task := self.task) else None
         calls = []
-        if self.is_on_thread or getattr(awaited, "cr_running", False):
+        if self.state == "on_thread" or getattr(awaited, "cr_running", False):
             if frame := sys._current_frames().get(self.thread_id):
                 calls = [*walk_stack(frame)]
         else:
@@ -196,7 +194,8 @@ class Job(ClaimFence):
 
     def time_out(self) -> None:
         """End it at its time limit. Any thread may call this."""
-        self.is_late, self.hung_at = True, self.hung_at or self.whereabouts()
+        self.hung_at = self.hung_at or self.whereabouts()
+        self.note("time_out")
         self.end_span(TimeoutError())
         self.cancel()
 
@@ -410,14 +409,16 @@ class Workers:
                 while True:
                     job.thread_id = threading.get_ident()
                     result = context.run(function), None
-                    job.has_returned = result[0] is None or not inspect.isawaitable(result[0])
+                    if result[0] is not None and inspect.isawaitable(result[0]):
+                        break
+                    job.note("return")
                     # A greenlet must not wait for a lock that the loop's thread holds.
-                    if self._is_green or not job.has_returned or (following := next_call()) is None:
+                    if self._is_green or (following := next_call()) is None:
                         break
                     job, context, function = following
             except BaseException as error:
                 result = None, error
-            job.is_on_thread = False
+            job.note("leave_thread")
             timed_runs.discard(job)
             call_soon(self._loop, partial(end, result))
 
@@ -435,7 +436,7 @@ class Workers:
             return None, error
         if job.deadline < inf:
             timed_runs.add(job)
-        job.is_on_thread = True
+        job.note("enter_thread")
         inbox.put(call) if inbox else self.start_thread(call)
         return await done
 

@@ -149,7 +149,7 @@ class Renewer:
                 for job in jobs:
                     if job.is_over:  # It is lost, or is beyond its limit and runs out as a failure.
                         self._claims.forget(job.token)
-                    elif is_exiting() or not job.is_on_thread:
+                    elif is_exiting() or job.state != "on_thread":
                         self._end_claim(spare, job)
                 if self._unrenewed_for(self.interval_s):
                     self.renew_on_thread(spare)
@@ -161,7 +161,7 @@ class Renewer:
 
     def _end_claim(self, spare: SyncClient, job: Job) -> None:
         job.end()
-        ending = Ending(job.claim, "done" if job.has_returned else "give_back")
+        ending = Ending(job.claim, "done" if job.state == "returned" else "give_back")
         with suppress(ClientError):
             if job.poison_flag:
                 spare.kv.txn([still_claimed(job)], [Delete(job.poison_flag)])

@@ -180,7 +180,7 @@ def test_items_that_were_let_go_are_back_before_the_next_are_taken(client, monke
     exchange = claims.Claims.exchange
 
     async def give_back_slowly(self, jobs, *tokens):
-        if any(job.is_parked for job in jobs):
+        if any(job.state == "parked" for job in jobs):
             letting_go.set()
             await asyncio.sleep(0.2)
         return await exchange(self, jobs, *tokens)

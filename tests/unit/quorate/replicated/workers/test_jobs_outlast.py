@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack, ExitStack
 import pytest
 
 from quorate import Client, LeaseLost, NoLeader, StoreFull, SyncClient, command, consume
-from quorate.replicated.workers import claims, consumers, failures, handlers, renewals, stops
+from quorate.replicated.workers import claims, consumers, failures, full_store, handlers, renewals, stops
 from quorate.testing import MemoryClient
 from tests.support.command import ROOT, environment
 from tests.support.consumer import Tally
@@ -210,7 +210,7 @@ def test_nested_consumers_share_the_time_of_their_stop(memory, monkeypatch):
     with consume(one.jobs, hang), consume(other.jobs, use_up_the_time) as inner:
         one.add(1)
         other.add(2)
-        wait_until("both run", lambda: claimed(memory) and inner._consumer._functions())
+        wait_until("both run", lambda: claimed(memory) and inner._consumer._shutdown._functions())
     assert ready(memory) == ["1"]
 
 
@@ -338,7 +338,7 @@ async def test_an_outage_that_the_consumer_has_seen_costs_no_attempt(memory, mon
 
 
 def test_a_full_store_costs_no_attempt_and_the_job_that_frees_room_gets_its_turn(memory, monkeypatch):
-    monkeypatch.setattr(consumers, "_FULL_FIRST_S", 0.05)
+    monkeypatch.setattr(full_store, "_FULL_FIRST_S", 0.05)
     tally, has_room = Tally.on(memory), threading.Event()
 
     def handle(job):

@@ -1,0 +1,111 @@
+"""What a stopping consumer does with the jobs that it still has. stops.py decides how much time they get."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+from typing import Any, Final
+
+from quorate.internals import HostedClient, second_client, timeout_of
+from quorate.memory import AsyncMemoryClient
+from quorate.replicated.calls.client_loop import make_future
+from quorate.replicated.workers.claim_sender import log
+from quorate.replicated.workers.claims import LOOK_S, Claims
+from quorate.replicated.workers.failures import RECYCLED, Retries
+from quorate.replicated.workers.handlers import Handler, Job, Workers
+from quorate.replicated.workers.renewals import Renewer
+from quorate.replicated.workers.stops import Stop, hold_exit
+from transport.util.text import counted
+
+_CANCEL_S: Final = 0.25
+"""The item of a cancelled coroutine goes back when that has ended, or after so long."""
+
+
+@dataclass
+class Shutdown:
+    """Ends the claims of one consumer, once the consumer takes no more items."""
+
+    _stop: Stop
+    _claims: Claims
+    _renewer: Renewer
+    _retries: Retries
+    _workers: Workers
+    _handler: Handler
+    _slots: set[asyncio.Task[Any]]
+    _chores: set[asyncio.Task[Any]]
+
+    async def abort(self) -> None:
+        """Give all items back without waiting for their jobs."""
+        self._cut(self._claims.jobs())
+        await self._give_back_all_but([])
+
+    async def run(self, taking: list[str]) -> None:
+        """Wait for the running jobs, and give the rest back. taking: the tokens of a request that was cancelled."""
+        stop, claims = self._stop, self._claims
+        # Return the unstarted items now, so that other consumers can take them.
+        idle = [*taking, *(job.token for job in claims.jobs() if job.state == "parked")]
+        await claims.give_back(idle, self._request_s())
+        while self._slots and (left_s := stop.left_s(has_last_attempt=self._has_last_attempt())) > 0:
+            await asyncio.wait(self._slots, timeout=min(left_s, LOOK_S))
+        stop.is_waiting = False
+
+        # A function cannot be interrupted, so its item would run twice at once. A command's commit is fenced.
+        kept = [] if self._handler.is_command else self._functions()
+        self._cut([job for job in claims.jobs() if job not in kept])
+        if kept and not stop.ends_process():
+            log.warning(
+                "a consumer of %s has stopped, but cannot interrupt its running functions (%d), which keep their items",
+                self._claims.queue,
+                len(kept),
+            )
+            if not stop.is_closing:
+                stop.release()
+        while kept and self._slots and not stop.is_last_call():
+            await asyncio.wait(self._slots, timeout=LOOK_S)
+
+        # The server of `hosted` may end with its client.
+        may_outlive = not (stop.ends_process() or isinstance(self._claims.client, HostedClient | AsyncMemoryClient))
+        kept = self._functions() if kept and may_outlive else []
+        self._cut([job for job in claims.jobs() if job not in kept])
+        await self._give_back_all_but(kept)
+        if kept:
+            hold_exit(ended := make_future())
+            self._workers.start_thread(
+                partial(self._renewer.run_after_close, second_client(self._claims.client), ended)
+            )
+        elif not stop.is_hurried:
+            await self._workers.wait_for_tasks(min(claims.ttl_s, stop.cleanup_s()))
+
+    def _has_last_attempt(self) -> bool:
+        return any(map(self._retries.is_last, self._claims.jobs()))
+
+    def _functions(self) -> list[Job]:
+        """The jobs whose functions run, or have just returned, and that still have their items."""
+        return [job for job in self._claims.jobs() if job.state in ("on_thread", "returned") and not job.is_over]
+
+    def _cut(self, jobs: list[Job]) -> None:
+        running = [job for job in jobs if job.began_at < inf and not (job.is_over or job.ending)]
+        if self._stop.is_recycled:
+            for job in running:
+                job.ending = self._retries.failure(job, RECYCLED)
+        elif running:
+            text = (
+                "a consumer of %s is giving back %s that did not finish within stop_s or the grace period of `run "
+                "--grace`"
+            )
+            log.warning(text, self._claims.queue, counted(len(running), "job"))
+        for job in jobs:
+            job.cancel()
+
+    async def _give_back_all_but(self, kept: list[Job]) -> None:
+        for task in (*self._slots, *self._chores):
+            task.cancel()
+        if self._claims.client.is_open:
+            await self._workers.wait_for_tasks(min(_CANCEL_S, self._stop.cleanup_s() / 2))
+            tokens = [token for token, job in self._claims.tokens.items() if job not in kept]
+            await self._claims.give_back(tokens, self._request_s())
+
+    def _request_s(self) -> float:
+        return min(timeout_of(self._claims.client), max(_CANCEL_S, self._stop.cleanup_s()))

@@ -94,9 +94,9 @@ class Testbed:
         context, enter = multiprocessing.get_context("spawn"), self._stack.enter_context
         return enter(context.Manager()), enter(ProcessPoolExecutor(CONSUMERS, context))
 
-    def _new_queue(self) -> QuorateJobs:
+    def _new_queue(self, *, has_keys: bool = False) -> QuorateJobs:
         self._shop.settle()
-        return QuorateJobs(self._shop.door, f"run {self.new_key()}")
+        return QuorateJobs(self._shop.door, f"run {self.new_key()}", has_keys)
 
     def new_key(self) -> int:
         """A number that no row has yet."""
@@ -126,7 +126,7 @@ class Testbed:
 
     def jobs(self, seconds: float, load: Jobs) -> Run:
         """Work off a backlog."""
-        queue = self._postgres if load.system == POSTGRES else self._new_queue()
+        queue = self._postgres if load.system == POSTGRES else self._new_queue(has_keys=load.has_keys)
         rate_max = 2 * load.consumers / load.wait_s if load.wait_s else JOBS_PER_S_MAX
         jobs = range(round(rate_max * (seconds + 2 * CONSUMERS_WARM_UP_S)))
         queue.fill(len(jobs))
@@ -257,6 +257,12 @@ ROWS: Final = {
         _jobs(QUORATE, CONSUMERS, 0.02),
         "one consumer",
         _jobs(QUORATE, 1, 0.02),
+    ),
+    "jobs-keyed": Row(
+        f"jobs with keys of {CONSUMERS} consumers, whose handler does nothing",
+        partial(Testbed.jobs, load=Jobs(QUORATE, CONSUMERS, 0, has_keys=True)),
+        "jobs without keys",
+        _jobs(QUORATE, CONSUMERS, 0),
     ),
     "index": _write("a write with an index", "indexed"),
     "unique": _write("a write with a unique index", "unique"),

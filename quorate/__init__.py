@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from quorate.replicated.instances import delete_instance, instance_name, list_instances
     from quorate.replicated.many_rows import change_rows
     from quorate.replicated.methods import command, query
-    from quorate.replicated.queues import FailedItem, Queue
+    from quorate.replicated.queues import FailedItem, Queue, Retry
     from quorate.replicated.savepoints import savepoint
     from quorate.replicated.workers.consumers import consume
     from quorate.replicated.workers.schedules import schedule
@@ -108,6 +108,7 @@ __all__ = [
     "Refused",
     "Replicated",
     "RequestFailed",
+    "Retry",
     "SessionExpired",
     "Stale",
     "StateMachine",
@@ -191,7 +192,7 @@ def _home(name: str) -> ModuleType:  # noqa: C901, PLR0915 - a table
             from quorate.replicated import many_rows as home
         case "command" | "query":
             from quorate.replicated import methods as home
-        case "FailedItem" | "Queue":
+        case "FailedItem" | "Queue" | "Retry":
             from quorate.replicated import queues as home
         case "savepoint":
             from quorate.replicated import savepoints as home

@@ -13,10 +13,16 @@ from sys import maxsize
 from typing import Final, NamedTuple
 
 from storage.kv.messages.claim_protocol import WAITING_KEY
+from storage.kv.messages.job_keys import (
+    Locator,
+    locator_key_of,
+    queue_of,
+)
 from storage.kv.messages.keys import ALL_KEYS, key_bytes, key_text, prefix_span
 from storage.kv.messages.protocol import delete
 from storage.kv.state.claims import state_prefix
-from storage.kv.state.records import deadline_of, lease_of, revision_of, value_of, with_deadline
+from storage.kv.state.keyed_jobs import blocked_prefix
+from storage.kv.state.records import deadline_of, first_head, lease_of, revision_of, value_of, with_deadline
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from transport.system.clock import real_monotonic
@@ -178,7 +184,7 @@ class MemoryStore:
             records = self._data()
             for key, record in self._held_claims():
                 del records[key]
-                records[_ready_key(key)] = with_deadline(record, 0)
+                _save_as_ready(records, key, record)
             return Savepoint(store.wall_ms, records, leases)
 
     def roll_back(self, saved: Savepoint) -> None:
@@ -200,8 +206,18 @@ class MemoryStore:
         return {key: record for key, record in pairs if lease_of(record) not in self.held_leases}
 
 
-def _ready_key(claimed: bytes) -> bytes:
-    return WAITING_KEY.sub(rb"\1\2", claimed, count=1)
+def _save_as_ready(records: dict[bytes, bytes], claimed: bytes, record: bytes) -> None:
+    """A keyed job gives way to a newer job, which is then no longer blocked."""
+    item, queue = claimed, queue_of(key_text(claimed))
+    locator = key_bytes(locator_key_of(key_text(claimed)))
+    if locator in records and (waiting := Locator.decode(queue, value_of(records[locator])).waiting):
+        if not waiting.startswith(blocked_prefix(queue)):
+            return
+        record = records.pop(item := key_bytes(waiting))
+    ready = WAITING_KEY.sub(rb"\1\2", item, count=1)
+    records[ready] = with_deadline(record, 0)
+    if locator in records:
+        records[locator] = first_head(revision_of(record)) + (Locator(key_text(ready)).encode(queue) or b"")
 
 
 def _content(record: bytes) -> tuple[bytes, int, int]:

@@ -273,6 +273,7 @@ SECTIONS: Final = {
             "storage.kv.messages.index_entries ROW_DEPTH_MAX",
             "the index leaves the row out",
         ),
+        Limit("characters in a job's key", _count, "quorate.replicated.queues KEY_CHARS_MAX", "refused"),
         Limit("a consumer's concurrency", _count, "quorate.replicated.workers.consumers CONCURRENCY_MAX", "refused"),
         Limit(
             "a consumer's functions that hang",

@@ -36,7 +36,7 @@ SECTIONS: Final = {
     "Replicated classes": (
         "Replicated command query savepoint BoundMethod BoundQuery Table Index Counter change_rows singleton"
     ),
-    "Queues": "Queue consume schedule FailedItem",
+    "Queues": "Queue consume schedule Retry FailedItem",
     "Instances": "instance_name list_instances delete_instance",
     "Hosting": "hosted Hosted",
     "Clients": "Client AnyClient KeyValue Watch Lease Lock CallLimits ClusterKey",

@@ -11,13 +11,14 @@ from typing import Final, NamedTuple
 
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
-from storage.kv.messages.commit_protocol import Commit, appended_key
+from storage.kv.messages.commit_protocol import Commit, KeyedCommit, appended_key
 from storage.kv.messages.keys import key_bytes
 from storage.kv.state.deadlines import is_claim
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.leases import LEASE_BYTES
 from storage.kv.state.pages import LARGE_BYTES
 from storage.kv.state.records import is_lock, value_of
+from storage.kv.tables.keyed_commits import jobs_error, plain_writes
 
 KEY_OVERHEAD_BYTES: Final = 100
 LOCK_BYTES_MAX: Final = 1 << 10
@@ -72,6 +73,8 @@ def memory_at_level_7(keys: Keyspace) -> int:
 
 def growth_of(command: object, keys: Keyspace) -> Growth:
     """The growth by a decoded command. Of a transaction, the worse branch counts."""
+    if type(command) is KeyedCommit and not jobs_error(command):  # A job that replaces another adds little or nothing.
+        command = Commit(counts=command.counts, writes=plain_writes(keys, command, {}, 0))
     branches = _branches(command)
     puts = [write for writes in branches for write in writes if write.value is not None]
     if not puts:

@@ -39,6 +39,9 @@ PIECES_LEVEL: Final = 8
 SCHEDULER_LEVEL: Final = 8
 """From this level on, background work has entries of its own, large operations take turns, and none is forgotten."""
 
+JOB_KEYS_LEVEL: Final = 8
+"""From this level on, a job can have a key, and an item can be given back with a delay."""
+
 NEW_AT: Final = {
     2: ("etcd's API", "65,536 sessions", "large leases that end in steps"),
     3: (
@@ -86,6 +89,7 @@ NEW_AT: Final = {
         "a memory budget that counts leased keys and sessions",
         "snapshots that hold leases and sessions in pieces",
         "large operations that take turns and leave most of the time to clients",
+        "jobs with a key, and a Retry that uses up no attempt",
     ),
 }
 """What users gain with each level, as `status` says it."""

@@ -139,6 +139,11 @@ WRITE_ITEMS_LIMIT: Final = "write or delete rows with at most {} items in indexe
 
 # --- since 0.8.0: results of commands ---------------------------------------------------------------------------------
 
+BAD_KEYED_JOB: Final = "each keyed job must be a different item that the commit adds to the queue of its key"
+RESENT_WITHOUT_KEY: Final = (
+    "this failed job has a key, which your release of Quorate would lose, so nothing was written. Resend the job from "
+    "a program that uses Quorate 0.8.0 or later"
+)
 LOAD_DURING_DELETE: Final = "quorate: a large delete is in progress, and would remove loaded keys: try again after it"
 TOO_MANY_DELETES: Final = "quorate: too many large deletes are in progress, so nothing was changed: try again later"
 

@@ -95,6 +95,12 @@ class Service(Replicated, name="service"):
             self.jobs.append(job)
 
     @command
+    def add_keyed_jobs(self, start: int, stop: int) -> None:
+        """The same, with a different key for each job."""
+        for job in range(start, stop):
+            self.jobs.append(job, key=f"job {job}")
+
+    @command
     def finish(self, job: int) -> None:
         """A handler that leaves a row each time it takes effect."""
         self.done[job, monotonic_ns()] = None
@@ -130,6 +136,7 @@ class Jobs(NamedTuple):
     system: str
     consumers: int
     wait_s: float | None
+    has_keys: bool = False
 
 
 class JobQueue(Protocol):
@@ -157,12 +164,13 @@ class QuorateJobs(NamedTuple):
 
     door: ClientDoor
     instance: str
+    has_keys: bool = False
 
     def fill(self, count: int) -> None:
         """Begin with the jobs below count."""
         with self._service() as service:
             for start, stop in steps(count):
-                service.add_jobs(start, stop)
+                (service.add_keyed_jobs if self.has_keys else service.add_jobs)(start, stop)
 
     @contextmanager
     def consuming(self, wait_s: float | None, start: Barrier) -> Iterator[Handled]:

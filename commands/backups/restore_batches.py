@@ -71,7 +71,7 @@ def restore_batches(remote: Remote, file: BinaryIO, survey: Survey, *, force: bo
             f"the value of {shown(survey.large_key)} is larger than {OLD_VALUE_BYTES_MAX >> 10:,} KiB, which needs a "
             f"cluster at level 3: {HOW_TO_RAISE}; nothing was restored"
         )
-    if survey.has_deadlines:
+    if survey.has_deadlines or survey.has_keyed_jobs:
         check_level(survey, remote.ask("status").get("level", 1))
     try:
         with _copy_of_store(remote, cluster_id, owner, force=force) if replace else nullcontext() as present:

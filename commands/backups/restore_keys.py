@@ -28,7 +28,7 @@ from storage.kv.messages.etcd_protocol import (
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import Page, encode, list_keys
 from storage.kv.state.records import is_lock
-from storage.levels import HOW_TO_RAISE
+from storage.levels import HOW_TO_RAISE, JOB_KEYS_LEVEL
 from transport.client.errors import BadRequest, Refused
 from transport.frozen_texts import RESTORE_GIVEN_UP, STORE_FULL
 from transport.util.text import counted
@@ -125,7 +125,12 @@ def holds_only_locks(read: Callable[[bytes], bytes]) -> bool:
 
 
 def check_level(survey: Survey, level: int) -> None:
-    """Raise BackupError if a cluster at this level would make the backup's expiring keys permanent."""
+    """Raise BackupError if a cluster at this level would ignore the backup's deadlines, or the keys of its jobs."""
+    if survey.has_keyed_jobs and level < JOB_KEYS_LEVEL:
+        raise BackupError(
+            f"the backup contains jobs with a key, which need a cluster at level {JOB_KEYS_LEVEL}: {HOW_TO_RAISE}; "
+            "nothing was restored"
+        )
     if survey.has_deadlines and level < DEADLINES_LEVEL:
         raise BackupError(
             "the backup contains rows that expire, or delayed or claimed items, which need a cluster at level "

@@ -17,11 +17,12 @@ from itertools import islice
 from typing import Final
 
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from commands.backups.backup_source import ProgressLine
 from commands.exports.bulk_load import BulkLoad
 from commands.exports.checked_file import CheckedFile
+from commands.exports.keyed_jobs import KeyedJobs
 from commands.exports.lines import LineError
 from commands.exports.row_check import RowCheck, path_in
 from commands.exports.rows import (
@@ -40,8 +41,12 @@ from commands.exports.rows import (
 )
 from commands.exports.store import Store, range_of
 from commands.exports.unique import UniqueValues
-from storage.kv.messages.commit_protocol import TimedCommit, WideTicket
+from storage.kv.messages.commit_protocol import KeyedCommit, TimedCommit, WideTicket
 from storage.kv.messages.index_entries import ROW_ITEMS_MAX, table_of
+from storage.kv.messages.job_keys import (
+    Locator,
+    queue_of,
+)
 from storage.kv.messages.key_counters import counter_value, is_ahead
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import encode, put_error, shown
@@ -92,6 +97,7 @@ class Importer:
         self.counts = Counts()
         self._store, self._file, self._shapes, self._options = store, file, shapes, options
         self._unique = UniqueValues(store, file, shapes, options.not_unique, is_dry=options.dry_run)
+        self._keyed = KeyedJobs(file, shapes)
         self._owner = secrets.randbits(53)
         self._new_table: str | None = None
         """Where the latest batch ended, if all its rows were added."""
@@ -179,6 +185,8 @@ class Importer:
 
     def run(self) -> None:
         """Write the rows. Those that are skipped for a unique value are then `blocked` in the file."""
+        if self._options.jobs and not self._options.dry_run and self._keyed.has_any():
+            self._store.commit(KeyedCommit())  # A cluster below level 8 refuses this before any row is written.
         counts, done, size, loaded = self.counts, 0, 0, list[KeyPath]()
         with closing(ProgressLine("compared" if self._options.dry_run else "imported")) as progress:
             for rows in self._write_all(loaded):
@@ -242,7 +250,9 @@ class Importer:
                     key_path,
                     bool(key_path and key_path.is_row and not self._shapes.may_be_queue(key_path)),
                 )
-            if written := row if is_table else self._as_written(row):
+            if not is_table and self._options.jobs and key_path and self._keyed.is_replaced(key_path):
+                self.counts.kept += 1
+            elif written := row if is_table else self._as_written(row):
                 yield written
             elif key_path and key_path.state != "errors":
                 self.counts.jobs += 1
@@ -260,6 +270,8 @@ class Importer:
 
     def _load(self, rows: list[ExportRow], load: BulkLoad) -> bool:
         """Returns False if the load has ended before this batch."""
+        if self._options.jobs and self._keyed.among(row.key for row in rows):
+            return False
         self._ask_time(rows)
         writes = [row for row in rows if not row.deadline or self._fate(row, None, 0) == "added"]
         if writes and not load.add(self._commit_of(writes, {}, 0)):
@@ -300,6 +312,11 @@ class Importer:
             revision, deadlines = stored.header.revision, stored.deadlines
             before.update(zip(keys, store.values(keys), strict=True))
         fates = {row.key: self._fate(row, before[row.key], at) for row, at in zip(rows, deadlines, strict=True)}
+        jobs = self._keyed.among(keys) if self._options.jobs else {}
+        locators = dict(zip(jobs, store.values([*jobs]), strict=True))
+        for locator, key in jobs.items():
+            if fates[key] == "added" and Locator.decode(queue_of(key), locators[locator]).waiting:
+                fates[key] = "overwritten" if self._options.overwrite else "kept"
         writes = [row for row in rows if fates[row.key] in ("added", "overwritten")]
         verdict = self._unique.judge(writes, before, is_guess=is_guess)
         if is_guess and verdict.blocked:  # No commit would check the guess for those rows.
@@ -315,6 +332,7 @@ class Importer:
                 absent=[row.key for row in writes if before[row.key] is None],
                 lookups=verdict.lookups,
             )
+            commit = _with_jobs(commit, jobs, locators) if jobs else commit
             if len(rows) > 1 and len(encode(commit)) > COMMAND_BYTES_MAX:
                 return False
             if retry := store.commit(commit):
@@ -384,6 +402,14 @@ class Importer:
         keys = [folder + RESERVATIONS_KEY for folder in sorted(folders)]
         keys = [key for key in keys if not self._store.why_not("write", key)]
         return WideTicket(keys[0], self._owner, hold_ms, other_keys=keys[1:]) if keys else None
+
+
+def _with_jobs(commit: TimedCommit, jobs: dict[str, str], locators: dict[str, bytes | None]) -> KeyedCommit:
+    """Have the commit's keyed jobs replace those that are waiting, if the locators still have these values."""
+    keyed = KeyedCommit(**asdict(commit), jobs={locator: key for locator, key in jobs.items() if key in commit.writes})
+    for locator in keyed.jobs:
+        (keyed.absent if locators[locator] is None else keyed.present).append(locator)
+    return keyed
 
 
 def _table_of(key: str) -> str:

@@ -18,6 +18,9 @@ from quorate.replicated.encoding.leeway import Mark
 from quorate.replicated.encoding.shapes import Shape, Type
 from quorate.replicated.stored_shapes import IndexParts, MarkedShape
 from storage.kv.messages.index_entries import EACH_KIND, ROW_ITEMS_MAX, Definition, IndexPart, tree_of
+from storage.kv.messages.job_keys import (
+    TAG_PATTERN,
+)
 from storage.levels import HOW_TO_RAISE
 from transport.errors import QuorateError
 from transport.util.decoding import UNDECODABLE
@@ -25,13 +28,13 @@ from transport.util.decoding import UNDECODABLE
 _INSTANCE: Final = "replicated/([^/]+)/([^/]+)/"
 _FIELD: Final = re.compile(_INSTANCE + r"(?!\.keys/)([^/~][^/]*)(?:/(.*))?", re.DOTALL).fullmatch
 _WAITING: Final = re.compile(_INSTANCE + "~queue/([^/]+)/(delayed|claimed|failed|errors)/(.*)", re.DOTALL).fullmatch
-_PASSING: Final = re.compile(_INSTANCE + r"(~turns\Z|~keys/|~queue/[^/]+/errors/alone-)").match
+_PASSING: Final = re.compile(_INSTANCE + r"(~turns\Z|~keys/|~queue/[^/]+/(errors/alone-|keys/))").match
 _INDEX: Final = re.compile(_INSTANCE + "~index/").match
 _BOOKMARK: Final = re.compile(_INSTANCE + "~changes/").match
 _SCHEDULE: Final = re.compile(_INSTANCE + "~schedule/").match
 _KEY_COUNTER: Final = re.compile(_INSTANCE + r"\.keys/([^/]+)").fullmatch
 _SHAPES: Final = re.compile(r"replicated/(?:~shape\.([^/]+)|([^/]+)/(?:[^/]+/~index/)?~shape)").fullmatch
-_ITEM: Final = re.compile(r"000[0-9]{21}(~failures=[0-9]+)?(~lost)?\Z").search
+_ITEM: Final = re.compile(rf"000[0-9]{{21}}({TAG_PATTERN})?(~failures=[0-9]+)?(~lost)?\Z").search
 
 
 class ExportRow(NamedTuple):
@@ -104,7 +107,7 @@ def key_paths_in(keys: Iterable[str]) -> Iterator[KeyPath]:
 
 
 def is_passing(key: str) -> bool:
-    """Whether a key means something only to running calls and consumers."""
+    """Whether a key means something only to running calls and consumers, or follows from the jobs."""
     return "/~" in key and _PASSING(key) is not None
 
 

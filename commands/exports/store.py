@@ -9,12 +9,22 @@ from typing import TYPE_CHECKING, Any, Final
 from actors.etcd.store_client import etcd_result
 from actors.gateway.admission.permissions import missing_right
 from quorate.errors import Compacted
-from quorate.replicated.calls.links import decoded
-from storage.kv.messages.commit_protocol import RANGES_MAX, Fetched, IndexFetch, Range, Retry, Rows, TimedCommit
+from quorate.replicated.calls.links import NO_JOB_KEYS, decoded, is_unknown_command
+from storage.kv.messages.commit_protocol import (
+    RANGES_MAX,
+    Fetched,
+    IndexFetch,
+    KeyedCommit,
+    Range,
+    Retry,
+    Rows,
+    TimedCommit,
+)
 from storage.kv.messages.etcd_protocol import DeadlinesRequest, DeadlinesResponse
 from storage.kv.messages.keys import all_key_bytes
 from storage.kv.messages.protocol import LIST_LIMIT_MAX, Changed, encode
 from storage.levels import LEVEL
+from transport.client.errors import Refused
 from transport.keys import KeyGrant, Role
 from transport.protocol import ForStore
 from transport.system.clock import boot_time
@@ -86,7 +96,10 @@ class Store:
 
     def commit(self, commit: TimedCommit) -> Retry | None:
         """Returns None if it is made."""
-        answer = decoded(self._client.propose(ForStore(encode(commit))), Changed | Retry)
+        result = self._client.propose(ForStore(encode(commit)))
+        if isinstance(commit, KeyedCommit) and is_unknown_command(result):
+            raise Refused(NO_JOB_KEYS)
+        answer = decoded(result, Changed | Retry)
         if isinstance(answer, Retry):
             return answer
         self.revision = answer.revision

@@ -16,6 +16,7 @@ from quorate.replicated.containers import DURATION_MAX_S, Container, results
 from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.rows import Rows
 from quorate.replicated.transactions.transaction import prefix_end
+from storage.kv.messages.job_keys import locator_key, locator_key_of, tag_for, tag_in
 from storage.kv.state.claims import Failure, state_prefix
 from transport.telemetry.logs import with_log_text
 
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 V = TypeVar("V")
 
+KEY_CHARS_MAX: Final = 1_024
 
 _numbers: Final = count()
 
@@ -45,6 +47,20 @@ class FailedItem(Generic[V]):
     attempts: int
 
 
+class Retry(Exception):  # noqa: N818 - a request, not an error
+    """Raise this in a handler of `consume` to run the job again later, without using up an attempt.
+
+        raise Retry(delay_s=float(response.headers["Retry-After"]))
+
+    delay_s: The job runs again after this many seconds. A negative delay counts as 0.
+    """
+
+    def __init__(self, delay_s: float) -> None:
+        super().__init__(delay_s)
+        is_past = type(delay_s) in (int, float) and delay_s <= 0
+        self.delay_s = 0 if is_past else delay_ms_of(delay_s, "the delay_s of Retry") / 1_000
+
+
 class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
     """A queue that all processes can append to without conflicting with each other.
 
@@ -58,23 +74,62 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
     __slots__ = ()
     _rows: Rows
 
-    def append(self, item: V, *, delay_s: float = 0) -> None:
+    def append(self, item: V, *, delay_s: float = 0, key: str | None = None) -> None:
         """Add an item to the end of the queue, without reading the queue.
 
         delay_s: The item joins the queue this many seconds after the commit, measured in real time. Until then, no
             method can see the item. A negative delay counts as 0, so you can compute the delay from a time that has
             already passed.
+        key: Identifies the job within this queue. If a job with this key is waiting, the new item and its delay replace
+            that job. Jobs with the same key do not run at the same time.
         """
         if type(delay_s) in (int, float) and delay_s <= 0:
             delay_ms = 0
         else:
             delay_ms = delay_ms_of(delay_s, f"the delay_s of {self._codec.label}.append")
-        if not delay_ms:
+        if key is not None:
+            self._append_keyed(item, delay_ms, checked_tag(key, f"the key of {self._codec.label}.append"))
+        elif delay_ms:
+            self._rows.put_new(job := self._new_delayed_key(), self._codec, item).expire(job, delay_ms)
+        else:
             self._rows.append(self._key, self._codec, item)
-            return
+
+    def _new_delayed_key(self) -> str:
         # Items that are due together join the queue in the order of their keys.
-        key = f"{state_prefix(self._key, 'delayed')}{next(_numbers):016x}{secrets.token_hex(8)}/"
-        self._rows.put_new(key, self._codec, item).expire(key, delay_ms)
+        return f"{state_prefix(self._key, 'delayed')}{next(_numbers):016x}{secrets.token_hex(8)}/"
+
+    def _append_keyed(self, item: V, delay_ms: int, tag: str) -> None:
+        """This replaces only a job of the same commit. The store finds a stored job, so nothing has to be read."""
+        rows, locator = self._rows, locator_key(self._key, tag)
+        transaction = rows.before_write(self._codec.label)
+        job = transaction.added_job(locator)
+        is_reusable = job and rows.has(job) and job.startswith(self._key) == (delay_ms == 0)
+        if not is_reusable:
+            if job:
+                rows.delete(job, self._codec)
+            job = self._new_delayed_key() + tag if delay_ms else transaction.append(self._key, b"null", tag)
+        transaction.note_locator(locator)
+        transaction.put(locator, job.encode())
+        rows.put_new(job, self._codec, item)
+        if delay_ms:
+            transaction.expire(job, delay_ms)
+
+    def cancel(self, key: str) -> bool:
+        """Remove the waiting job with this key, and return whether there was one.
+
+        A job that a consumer has already claimed is no longer waiting, so you cannot cancel it.
+        """
+        self._rows.before_write(self._codec.label)
+        tag = checked_tag(key, f"the key of {self._codec.label}.cancel")
+        if job := self._waiting_job(locator_key(self._key, tag)):
+            self._rows.delete(job, self._codec)
+        return bool(job)
+
+    def _waiting_job(self, locator: str) -> str:
+        transaction = self._rows.reader()
+        if job := transaction.added_job(locator):
+            return job if self._rows.has(job) else ""
+        return transaction.stored_job(locator)
 
     def peek(self) -> V | None:
         """Return the oldest item without removing it, or None if the queue is empty."""
@@ -83,7 +138,7 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
     def popleft(self) -> V:
         """Remove and return the oldest item.  Raises IndexError if the queue is empty."""
         for key, item in self._items():
-            self._rows.delete(key, self._codec)
+            self._remove(key)
             return item
         raise IndexError(f"{self._codec.label} is empty")
 
@@ -114,10 +169,16 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
     def resend(self, item_id: str) -> None:
         """Move a failed item to the end of the queue, and reset its attempt count.
 
+        The item keeps its key. If a newer job with that key is waiting, the failed item is only deleted.
+
         Raises KeyError if no failed item has this id.
         """
         raw = self._codec.without_dropped(self._take_failed(item_id))
-        self._rows.writer(self._codec.label).append(self._key, raw)
+        transaction = self._rows.writer(self._codec.label)
+        if not (tag := tag_in(item_id)):
+            transaction.append(self._key, raw)
+        elif not self._waiting_job(locator := locator_key(self._key, tag)):
+            transaction.put(locator, transaction.append(self._key, raw, tag).encode())
 
     def drop(self, item_id: str) -> None:
         """Delete a failed item.
@@ -137,6 +198,8 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         transaction = self._rows.writer(self._codec.label)
         transaction.delete(key)
         transaction.delete(state_prefix(self._key, "errors") + item_id)
+        if locator := locator_key_of(key):
+            transaction.note_locator(locator)  # Otherwise the store could take this for a resend that loses the key.
         return raw
 
     def __delitem__(self, index: int) -> None:
@@ -144,9 +207,9 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         if not isinstance(index, int):
             raise TypeError(f"an index into {self._codec.label} must be an int, not {index!r:.80}")
         place = index + len(self) if index < 0 else index
-        for at, key in enumerate(self._rows.keys(self._key, prefix_end(self._key)) if place >= 0 else ()):
+        for at, key in enumerate(self._places() if place >= 0 else ()):
             if at == place:
-                self._rows.delete(key, self._codec)
+                self._remove(key)
                 return
         raise IndexError(f"{self._codec.label} has no item {index}")
 
@@ -154,7 +217,8 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         return (item for _, item in self._items())
 
     def __len__(self) -> int:
-        return self._rows.count(self._key, prefix_end(self._key))
+        length, transaction = self._rows.count(self._key, prefix_end(self._key)), self._rows.reader()
+        return length - transaction.replaced_jobs(self._key) if transaction.pending.locators else length
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Queue | list | tuple | deque):
@@ -164,19 +228,22 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
 
     def __bool__(self) -> bool:
         # Unlike `len`, this does not conflict with an append to a queue that has items.
-        for key in self._rows.keys(self._key, prefix_end(self._key)):
+        for key in self._places():
             self._note_head(key)
             return True
         return False
 
     def _items(self) -> Iterator[tuple[str, V]]:
-        passed = self._key
+        passed, pending, shown = self._key, self._rows.reader().pending, set[str]()
         self._rows.note_scan(self._key, None, self._codec)
         try:
             for key, item in self._rows.items(self._key, prefix_end(self._key), self._codec):
                 self._note_head(key)
                 passed = key + "\0"
-                yield key, item
+                if not pending.locators or (job := self._shown_at(key, shown)) == key:
+                    yield key, item
+                elif job:
+                    yield key, self._rows.get(job, self._codec)
         except TypeError as error:
             # An error that is not about the item, such as the use of a view after its call, comes again here.
             index = self._rows.count(self._key, passed)
@@ -187,6 +254,28 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
                 TypeError(f"{error}; {remedy}, or remove its key with `quorate kv delete`"),
                 f"{self._codec.label} cannot read its item {index}; {remedy}",
             ) from None
+
+    def _places(self) -> Iterator[str]:
+        keys, shown = self._rows.keys(self._key, prefix_end(self._key)), set[str]()
+        return (key for key in keys if self._shown_at(key, shown)) if self._rows.reader().pending.locators else keys
+
+    def _shown_at(self, key: str, shown: set[str]) -> str:
+        """The key of the item that will be at this place after the commit, which replaces keyed jobs; "" for none.
+
+        shown: the new jobs that the loop has already shown, in the places of the jobs that they replace.
+        """
+        if not (job := self._rows.reader().added_job(locator_key_of(key))):
+            return key
+        if job in shown or not (job.startswith(self._key) and self._rows.has(job)):
+            return ""
+        shown.add(job)
+        return job
+
+    def _remove(self, key: str) -> None:
+        self._rows.delete(key, self._codec)
+        transaction = self._rows.reader()
+        if transaction.pending.locators and (job := transaction.added_job(locator_key_of(key))):
+            self._rows.delete(job, self._codec)
 
     def _note_head(self, key: str) -> None:
         """Keep the first key that the run sees, by which a watch tells equal items apart."""
@@ -219,6 +308,15 @@ class QueueReference(Queue[Any]):
                 f"{self._codec.label} can be used only inside a @command or a @query, through its `self`. Outside a "
                 "method, you can only pass it to `consume` or `schedule`"
             )
+
+
+def checked_tag(key: object, what: str) -> str:
+    """The tag for a job's key.  what: the key's name in an error."""
+    if not isinstance(key, str):
+        raise TypeError(f"{what} must be a str, not {type(key).__name__}. Convert it with str()")
+    if not 0 < len(key) <= KEY_CHARS_MAX:
+        raise ValueError(f"{what} must have 1 to {KEY_CHARS_MAX:,} characters, not {len(key):,}. Use an id as the key")
+    return tag_for(key)
 
 
 def delay_ms_of(seconds: object, what: str) -> int:

@@ -30,6 +30,9 @@ from storage.backup.overlay import Overlaid
 from storage.backup.staging import STAGING_LEVEL, Begin, StorePlan
 from storage.backup.store_draft import PART_KEYS_MAX, Records, encode_part
 from storage.kv.messages.etcd_protocol import KeyValue
+from storage.kv.messages.job_keys import (
+    is_locator,
+)
 from storage.kv.messages.key_counters import is_block
 from storage.kv.messages.keys import all_key_bytes, key_bytes
 from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX
@@ -54,7 +57,7 @@ class Survey:
         self.parts = 0
         self.large_key = ""
         """A key whose value is too large for a cluster below level 3."""
-        self.has_queues = self.has_deadlines = False
+        self.has_queues = self.has_deadlines = self.has_keyed_jobs = False
         renumbered = []
         # Another release may divide the keys into other parts.
         self._content = sha256(encode((__version__, self.head.cluster_id, self.head.revision)))
@@ -65,6 +68,7 @@ class Survey:
             likely = [key for key, _ in pairs if key[-24:].isdigit()]  # quicker than the pattern
             self.has_queues = self.has_queues or any(map(_QUEUE_ITEM.fullmatch, likely))
             self.has_deadlines = self.has_deadlines or bool(backup.deadlines)
+            self.has_keyed_jobs = self.has_keyed_jobs or any(is_locator(key) for key, _ in pairs if "~" in key)
             self.parts += len([*_cuts(pairs)])
             renumbered += [
                 (kv.create_revision, kv.key)

@@ -29,6 +29,7 @@ from storage.kv.messages.commit_protocol import (
     Fetch,
     Fetched,
     IndexFetch,
+    KeyedCommit,
     TimedCommit,
     ViewFetch,
 )
@@ -97,6 +98,7 @@ from storage.kv.state.read_views import LIST_VIEWS_MAX
 from storage.kv.state.records import found, revision_of, value_of
 from storage.kv.tables.catalog import browse
 from storage.kv.tables.commits import apply_commit, fetch
+from storage.kv.tables.keyed_commits import replaced_jobs
 from storage.kv.tables.lookups import first_duplicates
 from storage.kv.tables.reservations import may_take_at, reserved_ms
 from storage.levels import SCHEDULER_LEVEL
@@ -147,6 +149,7 @@ class KeyValueStore(StateMachine):
             Commit: self._commit,
             TimedCommit: self._commit,
             CountedCommit: self._commit,
+            KeyedCommit: self._commit,
             Claim: self._claim,
             Fetch: self._fetch,
             ViewFetch: self._view_fetch,
@@ -191,6 +194,8 @@ class KeyValueStore(StateMachine):
             return _undecodable(_why_undecodable(command, self._commands, error))
         if self._keys.overdue_ms:
             self._keys.settle(_written_keys(decoded))
+            if isinstance(decoded, KeyedCommit):
+                self._keys.settle(replaced_jobs(self._keys, decoded))
             if self.has_scheduler:
                 self._keep_up_with(decoded)
         return encode((self._handlers.get(type(decoded)) or self._etcd.apply)(decoded))

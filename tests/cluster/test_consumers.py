@@ -5,9 +5,10 @@ import threading
 
 import pytest
 
-from quorate import LeaseLost, SyncClient, consume
+from quorate import LeaseLost, Refused, Retry, SyncClient, consume
 from tests.support.command import run
 from tests.support.consumer import Tally, consumer
+from tests.support.keyed_jobs import Pages
 from tests.support.waiting import DEADLINE_S, wait_until
 
 
@@ -79,7 +80,8 @@ def test_a_tenant_consumes_its_own_queue_and_no_other(cluster, tmp_path, caplog)
     cluster.key = key = tmp_path / "cluster.key"
     tenant = str(tmp_path / "tenant.key")
     run("keys", "generate", str(key))
-    run("keys", "generate", tenant, "--client-of", str(key), "--role", "write", "--prefix", "replicated/tally/a/")
+    prefixes = "--prefix", "replicated/tally/a/", "--prefix", "replicated/pages/a/"
+    run("keys", "generate", tenant, "--client-of", str(key), "--role", "write", *prefixes)
     server = cluster.add()
     server.start()
     cluster.agree()
@@ -94,3 +96,16 @@ def test_a_tenant_consumes_its_own_queue_and_no_other(cluster, tmp_path, caplog)
             wait_until("its own are done", lambda: own.counted() == 5)
             wait_until("the other is refused", lambda: "keeps trying" in caplog.text)
         assert (stolen, caplog.text.count("keeps trying")) == ([], 1)
+
+        def put_off(job):
+            seen.append(job)
+            raise Retry(delay_s=600)
+
+        pages, seen = Pages.on(client, "a"), []
+        pages.add("key 1")
+        pages.add("key 2")
+        with consume(pages.jobs, put_off, attempts=1):
+            wait_until("it is put off, and can be cancelled", lambda: seen and pages.cancel("key"))
+        assert seen == ["key 2"]
+        with pytest.raises(Refused):
+            Pages.on(client, "b").add("key")

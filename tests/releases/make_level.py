@@ -406,6 +406,25 @@ def with_rival_operations(run: Callable[[int, Plain], Plain]) -> None:
         run(passed_ms, ["txn", [], [["get", "small"]], []])
 
 
+def with_job_keys(run: Callable[[int, Plain], Plain]) -> None:
+    """Jobs of three keys that are replaced, moved, blocked, ended in each way, and lost."""
+    rng, queue, side = Random(0), "replicated/k/i/q/", "replicated/k/i/~queue/q/"
+    claims: list[str] = []
+    for number in range(300):
+        digest, item = rng.choice("abc") * 32, b"%d" % number
+        timer = f"{side}delayed/{number}/.key={digest}"
+        job = rng.choice((0, 0, timer, None))
+        writes, appends = {timer: item} if job == timer else {}, [[queue, item]] * (job == 0)
+        jobs, expiries = {f"{side}keys/{digest}": job}, dict.fromkeys(writes, 150)
+        run(50, ["commit_keyed", 0, [], [], [], [], writes, appends, None, expiries, [], [], jobs])
+        how, endings = rng.choice(("done", "give_back", "retry", "set_aside", "commit", "", "", "", "")), []
+        if claims and how == "commit":
+            run(0, ["commit_txn", 0, [], [], [], [], {f"{side}claimed/{claims.pop()}": None}])
+        elif claims and how:
+            endings = [[claims.pop(), how, rng.choice((0, 120))]]
+        claims += [claim for claim, _ in run(50, ["claim", queue, 500, [f"t{number}"], endings])[2].values()]
+
+
 SCENARIOS = (
     (4, at_level_4),
     (4, with_deadlines),
@@ -419,6 +438,7 @@ SCENARIOS = (
     (7, with_due_queues),
     (7, with_composed_letters),
     (8, with_rival_operations),
+    (8, with_job_keys),
     (4, with_indexes),
 )
 """Each with its first level. `with_indexes` comes last, because it leaves a build unfinished for the snapshot."""

@@ -28,7 +28,15 @@ from quorate.replicated.calls.contention import Contention
 from quorate.replicated.calls.costs import traced_for
 from quorate.replicated.calls.fetcher import Cache, Fetcher
 from quorate.replicated.calls.index_builds import check_build, prepare_index
-from quorate.replicated.calls.links import NO_DEADLINES, CountsRefused, IndexUnready, Link, decoded, is_unknown_command
+from quorate.replicated.calls.links import (
+    NO_DEADLINES,
+    NO_JOB_KEYS,
+    CountsRefused,
+    IndexUnready,
+    Link,
+    decoded,
+    is_unknown_command,
+)
 from quorate.replicated.transactions.snapshot import Question, is_long_scan
 from quorate.replicated.transactions.transaction import Pending, Restart, encode_commit
 from quorate.sync_client import run_at_once
@@ -338,22 +346,23 @@ class Batch:
             call.commits += 1
         sent = monotonic()
         answer = await self._link.propose(ForStore(command))
-        if (runs[0].pending.expiries or self._contention.is_wide) and is_unknown_command(answer):
-            if any(runs[0].pending.expiries.values()):
-                raise Refused(NO_DEADLINES)
+        pending = runs[0].pending
+        if (pending.expiries or pending.locators or self._contention.is_wide) and is_unknown_command(answer):
+            if pending.locators or any(pending.expiries.values()):
+                raise Refused(NO_JOB_KEYS if pending.locators else NO_DEADLINES)
             # The commit validates each row that was deleted and set again, so none can get a deadline meanwhile.
             self._contention.narrow()
             answer = await self._link.propose(ForStore(commit(self._contention.ticket(runs, took_s), is_old=True)))
         result = decoded(answer, Changed | Claimed | Retry)
         self._contention.note_commit(result, monotonic() - sent)
         if isinstance(result, Claimed):
-            runs[0].pending.claimed = result
+            pending.claimed = result
         if not isinstance(result, Retry):
             for call in calls:
                 call.end(result.revision)
             if not snapshot.is_near:
-                snapshot.committed((key for run in runs for key in run.read), runs[0].pending, result.revision)
-            self._fetcher.committed(runs[0].pending, result.revision)
+                snapshot.committed((key for run in runs for key in run.read), pending, result.revision)
+            self._fetcher.committed(pending, result.revision)
             return
         for call in calls:
             call.is_sent, call.was_turned_back = False, True

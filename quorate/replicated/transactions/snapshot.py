@@ -256,6 +256,8 @@ class Snapshot:
                 self._known.pop(key, None)
             else:
                 self._known[key] = write, 0 if write is None else revision
+        for key in pending.locators:  # Only the store knows their new values.
+            self._known.pop(key, None)
 
     def trim(self) -> None:
         """Keep only the latest single rows, within the limits, and let later batches ask for lacking indexes again."""

@@ -26,6 +26,7 @@ from storage.kv.messages.commit_protocol import (
     ROWS_READ_MAX,
     Commit,
     CountedCommit,
+    KeyedCommit,
     PageRequest,
     Range,
     Rows,
@@ -35,6 +36,10 @@ from storage.kv.messages.commit_protocol import (
     Write,
 )
 from storage.kv.messages.index_entries import is_lookup
+from storage.kv.messages.job_keys import (
+    Locator,
+    queue_of,
+)
 from storage.kv.messages.keys import KEY_BYTES_MAX
 from storage.kv.messages.protocol import LIST_LIMIT_MAX, Failed, encode
 from storage.kv.tables.commits import added, commit_error
@@ -129,6 +134,8 @@ class Pending:
     """The store's answer to `claims`, after the commit."""
     overlays: dict[str, Overlay] = _NO_ITEMS
     """Where they put rows in each index that a later transaction has used, by the index's key."""
+    locators: set[str] = _NO_KEYS
+    """Those of the keyed jobs that they may have added. Such a write is the key of the job, not a value to store."""
 
     def __init__(self) -> None:
         self.writes: dict[str, Write] = {}
@@ -537,12 +544,37 @@ class Transaction:
         write = self._written(key)
         self._set(key, int(_sum(key, None, write + amount)) if isinstance(write, int) else _sum(key, write, amount))
 
-    def append(self, prefix: str, value: bytes) -> str:
+    def append(self, prefix: str, value: bytes, tag: str = "") -> str:
         """Add a row after all others of a prefix, without reading them; returns its provisional key."""
-        key = f"{prefix}{_PROVISIONAL}{len(self.pending.appended):05d}"
+        key = f"{prefix}{_PROVISIONAL}{len(self.pending.appended):05d}{tag}"
         self.put(key, value)
         self.pending.appended[key] = prefix
         return key
+
+    def note_locator(self, locator: str) -> None:
+        """Have the commit go as a `KeyedCommit`, and treat a write of this key as the key of a job."""
+        self.pending.locators = self.pending.locators or set()
+        self.pending.locators.add(locator)
+
+    def added_job(self, locator: str) -> str:
+        """The last job with this locator that it or an earlier transaction has added, even if deleted since; or ""."""
+        return (self.get(locator) or b"").decode() if self._written(locator) else ""
+
+    def stored_job(self, locator: str) -> str:
+        """The source's waiting job with this locator; "" if there is none, or if the job was deleted since."""
+        job = Locator.decode(queue := queue_of(locator), self._read(locator)).waiting
+        self.saw_pending |= job in self.pending.writes
+        # A ready item may have been deleted by hand. A delayed item cannot be checked, because it is hidden once due.
+        exists = self.has(job) if job.startswith(queue) else self._written(job) is not None
+        return job if exists else ""
+
+    def replaced_jobs(self, queue: str) -> int:
+        """How many of the source's ready items the commit will replace."""
+        locators = [one for one in self.pending.locators if queue_of(one) == queue and self.added_job(one)]
+        self._require(locators)
+        jobs = [Locator.decode(queue, self._read(one)).waiting for one in locators]
+        self.require(ready := [job for job in jobs if job.startswith(queue)])
+        return sum(map(self.has, ready))
 
     def end_claim(self, key: str, take_next: Claim | None) -> None:
         """Remove a claimed item, and have the commit claim others."""
@@ -751,7 +783,19 @@ def encode_commit(
             commit = TimedCommit(**asdict(commit), expiries=expiries, lookups=[*lookups])
     commit = _with_claims(commit, pending.claims) if pending.claims or type(ticket) is WideTicket else commit
     commit = _with_index_counts(commit, index_counts) if index_counts else commit
-    return _within_limits(commit)
+    return _within_limits(_with_jobs(commit, pending) if pending.locators else commit)
+
+
+def _with_jobs(commit: Commit, pending: Pending) -> KeyedCommit:
+    keyed = KeyedCommit(**asdict(commit))
+    positions = {
+        key: at for at, key in enumerate(key for key in pending.appended if pending.writes.get(key) is not None)
+    }
+    for locator in sorted(pending.locators):
+        if isinstance(write := keyed.writes.pop(locator, None), bytes):
+            job = write.decode()
+            keyed.jobs[locator] = None if pending.writes.get(job) is None else positions.get(job, job)
+    return keyed
 
 
 def _within_limits(commit: Commit) -> bytes:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from math import inf
 from time import monotonic
-from typing import Final
+from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
@@ -16,12 +17,15 @@ from quorate.replicated.calls.links import is_unknown_command
 from quorate.results import result_of
 from quorate.watch import is_transient
 from storage.kv.messages.claim_protocol import Claim, Claimed
+from storage.kv.messages.commit_protocol import KeyedCommit
 from storage.kv.messages.protocol import encode
 from storage.levels import HOW_TO_RAISE
 from transport import frozen_texts
 from transport.client.errors import ClientError, Refused, Unreachable
 from transport.protocol import ForStore
 from transport.telemetry.logs import logger, with_error_texts
+
+T = TypeVar("T")
 
 RESEND_MAX_S: Final = 1.0
 _RESEND_FIRST_S: Final = 0.02
@@ -41,6 +45,7 @@ class ClaimSender:
         """How requests fail; None since the last answer."""
         self.outage_at = -inf
         """When a request last failed as the one before it did."""
+        self._can_delay: bool | None = None
 
     async def send(self, claim: Claim, timeout_s: float | None = None) -> Claimed:
         """Send a request once. Raises ClientError."""
@@ -71,7 +76,17 @@ class ClaimSender:
                 # An earlier try may have ended the claims, which then only look lost.
                 return replace(claimed, lost=[]) if may_be_applied and claim.endings else claimed
 
-    async def retry(self, call: Callable[[], Awaitable[object]]) -> object:
+    async def can_delay(self) -> bool:
+        """Whether the store can delay an item without counting an attempt. That has the same level as keyed jobs."""
+        if not self._can_delay:
+            answer = await self.retry(partial(self._client.propose, ForStore(encode(KeyedCommit()))))
+            if (is_too_old := is_unknown_command(answer)) and self._can_delay is None:
+                text = "Retry uses up an attempt of an item of %s, because the cluster is below level 8: %s"
+                log.warning(text, self._queue, HOW_TO_RAISE)
+            self._can_delay = not is_too_old
+        return self._can_delay
+
+    async def retry(self, call: Callable[[], Awaitable[T]]) -> T:
         """Repeat a call on plain keys until it succeeds. Raises StoreFull."""
         while True:
             try:

@@ -1,7 +1,7 @@
 """Whose fault a job's failure is, and what it costs the item.
 
-A full store, an outage and a stop cost nothing. The end of a recycled worker costs an attempt, or a job that outlasts
-every worker would begin again without end.
+A full store, an outage, a stop and `Retry` cost nothing. The end of a recycled worker costs an attempt, or a job that
+outlasts every worker would begin again without end.
 
 A claim that ran out does not say which job has killed the process. So the first such loss is a plain failure, and an
 item that is lost again is a *suspect*: it runs alone in its process. A loss dead-letters an item only if a poison flag
@@ -21,6 +21,7 @@ from traceback import format_exception_only
 from typing import Final
 
 from quorate.errors import LeaseLost, StoreFull
+from quorate.replicated.queues import Retry
 from quorate.replicated.workers.claim_sender import log
 from quorate.replicated.workers.claims import LOOK_S, Claims
 from quorate.replicated.workers.handlers import Job, causes_of, drop_frames
@@ -53,6 +54,8 @@ class Retries:
                 return self.failure(job, f"TimeoutError: it ran for longer than time_limit_s={limit_s:g}")
             if job.is_over or (isinstance(error, LeaseLost) and job.may_have_committed):
                 return Ending(job.claim, "give_back")
+            if delay_ms := _requested_delay_ms(error):
+                return Ending(job.claim, "give_back", delay_ms)
             if any(isinstance(cause, StoreFull) for cause in causes):
                 return None
             is_outage = any(map(is_transient, causes)) and self._claims.is_cut_off(job)
@@ -144,6 +147,15 @@ def text_of(error: BaseException) -> str:
     """An error as the store keeps it."""
     text = "".join(format_exception_only(error)).strip()
     return text.encode(errors="backslashreplace").decode()[:ERROR_CHARS_MAX]
+
+
+def _requested_delay_ms(error: BaseException) -> int:
+    """The delay of a `Retry`, or the longest delay if the tasks of a group have raised nothing else; otherwise 0."""
+    if isinstance(error, BaseExceptionGroup):
+        delays_ms = [*map(_requested_delay_ms, error.exceptions)]
+        return max(delays_ms) if all(delays_ms) else 0
+    # Without any delay, the item would be claimed again at once, ahead of all others.
+    return max(1, round(error.delay_s * 1_000)) if isinstance(error, Retry) else 0
 
 
 def _is_from_exit(error: BaseException) -> bool:

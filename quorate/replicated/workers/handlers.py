@@ -34,6 +34,10 @@ from quorate.replicated.workers.job_states import NEXT_STATE, Event, State
 from quorate.sync_client import AnyClient, SyncClient
 from quorate.watch import is_transient
 from storage.kv.messages.claim_protocol import Claim, Ending
+from storage.kv.messages.job_keys import (
+    TAG_START,
+    tag_in,
+)
 from storage.kv.state.claims import Name
 from transport.client.errors import ClientError
 from transport.system.greenlets import hub_of_caller, original, thread_starter
@@ -139,8 +143,8 @@ class Job(ClaimFence):
         self.kept = value
         """The value without the fields that its class has dropped."""
         self.token, self.item_name = claim.partition("/")[0], Name.of_claim(claim)
-        self.item_id = prefix + self.item_name.place
-        """It is the same at each attempt."""
+        self.item_id = prefix + ((TAG_START in claim and tag_in(claim)) or self.item_name.place)
+        """It is the same at each attempt, and for all jobs with one key."""
         self.item: Any = None
         """The value, once it is decoded."""
         self.renewed_at = monotonic()

@@ -8,7 +8,7 @@
     parked      The job keeps its claim without a slot. It waits for room in the store, for an earlier attempt, for its
                 turn to run alone, or for the request that ends its claim.
 
-A job can lose its claim in any state, so its fence records that separately (calls/fence.py).
+A job can lose its claim in any state, so its fence records that separately (quorate/replicated/calls/fence.py).
 """
 
 from __future__ import annotations

@@ -23,15 +23,15 @@ from quorate.internals import loop_of
 from quorate.memory import AsyncMemoryClient, memory_of
 from quorate.memory_store import MemoryStore
 from quorate.replicated.calls.client_loop import submit
-from quorate.replicated.calls.links import decoded, is_unknown_command
-from quorate.replicated.queues import Queue, QueueReference
+from quorate.replicated.calls.links import NO_JOB_KEYS, decoded, is_unknown_command
+from quorate.replicated.queues import Queue, QueueReference, checked_tag
 from quorate.replicated.workers.background import Background, until_stop
 from quorate.replicated.workers.cron import Cron
 from quorate.replicated.workers.timetable import SET_BACK_S, Timetable
 from quorate.results import result_of
 from quorate.watch import is_transient
 from storage.kv.messages import etcd_protocol as etcd
-from storage.kv.messages.commit_protocol import Fetched, Retry, TimedCommit
+from storage.kv.messages.commit_protocol import Fetched, KeyedCommit, Retry, TimedCommit
 from storage.kv.messages.protocol import Changed, Changes, Failed, Watch, encode
 from storage.kv.store import KeyValueStore
 from storage.levels import HOW_TO_RAISE
@@ -69,6 +69,7 @@ class schedule(Background):  # noqa: N801 - it is used like a function, as conte
     tz: The name of the time zone in which `cron` is read.
     max_late_s: If the item would be appended more than this many seconds late, the schedule skips that due time and
         logs a warning. By default there is no limit.
+    key: The key to append each item with, as for `Queue.append`. A slow job then neither overlaps itself nor piles up.
 
     After an outage, the schedule appends a single item for all the times that it missed. When a schedule starts for the
     very first time, it appends nothing for earlier times. A schedule is identified by its queue, item, `cron` and `tz`,
@@ -78,7 +79,14 @@ class schedule(Background):  # noqa: N801 - it is used like a function, as conte
     _NAME = _NOUN = "schedule"
 
     def __init__(
-        self, queue: Queue[V], item: V, *, cron: str, tz: str = "UTC", max_late_s: float | None = None
+        self,
+        queue: Queue[V],
+        item: V,
+        *,
+        cron: str,
+        tz: str = "UTC",
+        max_late_s: float | None = None,
+        key: str | None = None,
     ) -> None:
         if not isinstance(queue, QueueReference):
             raise TypeError(
@@ -87,7 +95,8 @@ class schedule(Background):  # noqa: N801 - it is used like a function, as conte
             )
         super().__init__(queue.backend.client)
         self._queue = queue
-        self._timetable = Timetable(queue.prefix, queue.codec, item, Cron(cron, tz), _checked_limit(max_late_s))
+        tag = "" if key is None else checked_tag(key, "the key of a schedule")
+        self._timetable = Timetable(queue.prefix, queue.codec, item, Cron(cron, tz), _checked_limit(max_late_s), tag)
 
     def stop(self) -> None:
         """Stop appending items from this process.
@@ -226,7 +235,10 @@ class _InCluster:
                 if (commit := timetable.plan(fetched, int(await self._clock.read()))) is None:
                     self._revision = fetched.revision
                     return
-                answer = decoded(await client.propose(ForStore(encode(commit))), Changed | Retry)
+                result = await client.propose(ForStore(encode(commit)))
+                if isinstance(commit, KeyedCommit) and is_unknown_command(result):
+                    raise Refused(NO_JOB_KEYS)
+                answer = decoded(result, Changed | Retry)
                 if isinstance(answer, Retry):
                     await asyncio.sleep(answer.wait_ms / 1000)
                 elif commit.appends:

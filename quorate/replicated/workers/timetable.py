@@ -18,7 +18,10 @@ import msgspec
 from quorate.key_value import check_key
 from quorate.replicated.encoding.values import ValueCodec, to_json
 from quorate.replicated.workers.cron import Cron
-from storage.kv.messages.commit_protocol import Commit, Fetch, Fetched
+from storage.kv.messages.commit_protocol import Commit, Fetch, Fetched, KeyedCommit
+from storage.kv.messages.job_keys import (
+    locator_key,
+)
 
 SET_BACK_S: Final = 60
 """A record further ahead of the cluster's time stems from a wrong clock. Waiting for it could take years."""
@@ -33,11 +36,15 @@ class Timetable:
 
     queue: the prefix of the ready items.
     max_late_s: a due time that is further back is skipped. It is no part of the key, so a deploy may change it.
+    tag: that of the jobs' key, if they have one. A deploy may change it too.
     """
 
-    def __init__(self, queue: str, codec: ValueCodec, item: object, cron: Cron, max_late_s: float = inf) -> None:
+    def __init__(
+        self, queue: str, codec: ValueCodec, item: object, cron: Cron, max_late_s: float = inf, tag: str = ""
+    ) -> None:
         self.queue, self._cron, self._item = queue, cron, codec.encode(item)
         self._max_late_s = max_late_s
+        self._locator = tag and locator_key(queue, tag)
         if len(self._item) > _ITEM_BYTES_MAX:
             raise ValueError(
                 f"a schedule's item may have at most {_ITEM_BYTES_MAX >> 10} KiB. Keep the data in a table, and "
@@ -86,13 +93,16 @@ class Timetable:
                 f"and max_late_s is {self._max_late_s:,}"
             )
         # A skipped time is recorded too, so that no process with a higher limit makes it up later.
-        return Commit(
+        commit = (KeyedCommit if self._locator else Commit)(
             fetched.revision,
             present=[] if record is None else [self.key],
             absent=[self.key] if record is None else [],
             writes={self.key: b"%d" % (due_s or last_s)},
             appends=[(self.queue, self._item)] if due_s and not self.skipped else [],
         )
+        if isinstance(commit, KeyedCommit) and commit.appends:
+            commit.jobs[self._locator] = 0
+        return commit
 
 
 def _identity(codec: ValueCodec, raw: bytes) -> bytes:

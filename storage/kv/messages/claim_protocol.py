@@ -30,7 +30,7 @@ class Ending(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """Its name. "give_back" also takes a token alone, whose answer may never have come."""
     how: Literal["done", "give_back", "retry", "set_aside"]
     delay_ms: int = 0
-    """For "retry"."""
+    """For "retry", and from level 8 on also for "give_back"."""
     error: str = ""
     """For "set_aside"."""
 

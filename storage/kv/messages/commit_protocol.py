@@ -10,8 +10,11 @@ from typing import Final, Literal, TypeAlias
 
 from msgspec import Struct
 
-from storage.kv.messages.claim_protocol import Claim
+from storage.kv.messages.claim_protocol import Claim, side_prefix
 from storage.kv.messages.index_entries import table_of
+from storage.kv.messages.job_keys import (
+    queue_of,
+)
 from storage.kv.messages.keys import KEY_BYTES_MAX, key_bytes, key_text
 
 ROWS_READ_MAX: Final = 10_000
@@ -198,6 +201,19 @@ class CountedCommit(TimedCommit, tag="commit_counted", array_like=True, frozen=T
     def named_spans(self) -> list[Range]:
         """The ranges that it needs a right to."""
         return [guarded(*span) for span in super().named_spans]
+
+
+class KeyedCommit(CountedCommit, tag="commit_keyed", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A commit that replaces the waiting jobs of some keys (job_keys.py), from level 8 on."""
+
+    jobs: dict[str, str | int | None] = {}
+    """The new waiting job for each locator: a key in `writes`, a position in `appends`, or None for no job."""
+
+    @property
+    def named_keys(self) -> list[str]:
+        """The keys and prefixes that a client needs a right to. A replaced job can be anywhere in its queue."""
+        queues = dict.fromkeys(map(queue_of, self.jobs))
+        return [*super().named_keys, *queues, *map(side_prefix, queues), *self.jobs]
 
 
 class Retry(Struct, tag="retry", array_like=True, frozen=True):

@@ -26,6 +26,7 @@ from storage.kv.messages.commit_protocol import (
     Fetch,
     Fetched,
     IndexFetch,
+    KeyedCommit,
     Retry,
     TimedCommit,
     Unindexed,
@@ -180,7 +181,7 @@ class Rights(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unkn
 class Limited(msgspec.Struct, tag="limited", array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
     """Carry out a command that uses leases, if these rights allow it (storage/kv/lease_rights.py)."""
 
-    request: Command | etcd.Command
+    request: Limitable | etcd.Command
     rights: Rights
 
 
@@ -344,7 +345,7 @@ class Failed(msgspec.Struct, tag="failed", array_like=True, frozen=True, gc=Fals
         return self.message.endswith(frozen_texts.AT_TAG)
 
 
-Command: TypeAlias = (
+Limitable: TypeAlias = (
     Put
     | PutMany
     | Delete
@@ -360,6 +361,8 @@ Command: TypeAlias = (
     | Claim
     | CountedCommit
 )
+"""What `Limited` can contain. It is decoded at every level, so a later command there would divide the servers."""
+Command: TypeAlias = Limitable | KeyedCommit
 COMMANDS: Final[dict[int, tuple[type[msgspec.Struct], ...]]] = {
     1: (Put, PutMany, Delete, Cas, PutIf, DeleteIf, Txn, Grant, Renew, Revoke),
     2: get_args(etcd.Command),
@@ -367,6 +370,7 @@ COMMANDS: Final[dict[int, tuple[type[msgspec.Struct], ...]]] = {
     4: (TimedCommit, Claim),
     5: (CountedCommit,),
     6: (),
+    8: (KeyedCommit,),
 }
 """By the level that brought them. A command never changes: a new one has a new tag (storage/levels.py)."""
 Query: TypeAlias = (

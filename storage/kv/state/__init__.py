@@ -9,6 +9,7 @@
 - index_maps.py: holds the entries of ready indexes, and closes small indexes that are not in use
 - sorter.py: puts the entries of a new index in order
 - claims.py: delayed, claimed and failed items of queues
+- keyed_jobs.py: gives each key of a job one waiting item and one claim
 - deadlines.py, timers.py: the kinds of deadline, and which keys are due next
 - queue_timers.py: those timers by queue, so that the queues take turns
 - overdue.py: how reads skip keys that are due and not removed yet

@@ -10,6 +10,7 @@ This is a stored format. An item's value is the same plain JSON in every state, 
 
 NAME is the item's place in the queue, followed by `~failures=N` once it has failed, and by `~lost` if its last claim
 ran out. So nothing is left behind when a program pops a ready item. An item without a place goes to the end.
+The place of a job with a key ends in a tag, and such a job follows further rules (keyed_jobs.py).
 
 From level 5 on, an item that would become ready while a call has reserved its queue is *held back*, or that call would
 lose again. It is a delayed item whose token is `~` and a rising number. It joins the queue after the call's next
@@ -41,10 +42,16 @@ from storage.kv.messages.claim_protocol import (
     side_prefix,
 )
 from storage.kv.messages.commit_protocol import appended_key, stem_after
+from storage.kv.messages.job_keys import (
+    tag_in,
+    without_tag,
+)
 from storage.kv.messages.keys import KEY_BYTES_MAX, key_bytes, key_text, prefix_span
 from storage.kv.messages.protocol import LIST_BYTES_MAX, Failed, shown
 from storage.kv.state.deadlines import EXPIRY_MAX_MS, is_waiting_item
+from storage.kv.state.keyed_jobs import TAG_BYTE, JobsOfKey
 from storage.kv.state.records import deadline_of, value_of
+from storage.levels import JOB_KEYS_LEVEL
 from transport import frozen_texts
 from transport.util.decoding import UNDECODABLE
 
@@ -158,12 +165,14 @@ def make_ready(keys: Keyspace, revision: int, key: bytes, record: bytes) -> None
     assert found is not None
     if any(sweep.takes(key, record) for sweep in keys.sweeps):
         return
-    name = _name_in(key[found.end() :])
+    name = _name_in(keys, key[found.end() :])
     if found[3] == b"claimed":
         name = name._replace(is_lost=True)
     queue = key_text(found[1] + found[2])
     put = _put_ready if key.startswith(_held_back_prefix(queue)) else _arrive
     put(keys, revision, queue, name, value_of(record))
+    if TAG_BYTE in key and found[3] == b"claimed" and (jobs := JobsOfKey.of(keys, queue, key)):
+        jobs.note_removal(revision, key)
 
 
 def queues_holding_back(keys: Keyspace, instance: str) -> Iterator[str]:
@@ -199,7 +208,7 @@ def _arrive(keys: Keyspace, revision: int, queue: str, name: Name, value: bytes)
             number = keys.records.count(*span)
             key = b"%s%019d%05d/%s" % (prefix, revision, number, str(name).encode())
             if number < HELD_BACK_MAX and len(key) <= KEY_BYTES_MAX and not keys.records.get(key):
-                keys.put(revision, key, value, deadline=max(keys.wall_ms + left_ms, deadline_of(last)))
+                _put_waiting(keys, revision, queue, key, value, max(keys.wall_ms + left_ms, deadline_of(last)))
                 return
         let_in(keys, revision, queue)  # it must not overtake them
     _put_ready(keys, revision, queue, name, value)
@@ -231,7 +240,9 @@ def _end_and_renew(keys: Keyspace, claim: Claim) -> list[str]:
         keys.remove(revision, held[0])
         if ending.how != "done":
             token, _, name = held[0][len(prefix.encode()) :].partition(b"/")
-            _keep(keys, revision, claim.queue, ending, (token, _name_in(name), value_of(held[1])))
+            _keep(keys, revision, claim.queue, ending, (token, _name_in(keys, name), value_of(held[1])))
+        if TAG_BYTE in held[0] and (jobs := JobsOfKey.of(keys, claim.queue, held[0])):
+            jobs.note_removal(revision, held[0])
     renewed = {one: _held(keys, prefix, one, may_be_token=True) for one in claim.renewals}
     for key, record in dict(filter(None, renewed.values())).items():
         keys.put(revision, key, value_of(record), deadline=keys.claim_deadline(claim.ttl_ms))
@@ -249,18 +260,21 @@ def _held(keys: Keyspace, prefix: str, claim: str, *, may_be_token: bool) -> tup
 def _keep(keys: Keyspace, revision: int, queue: str, ending: Ending, item: tuple[bytes, Name, bytes]) -> None:
     """Find a place for an item that is not done. item: its token, name and value."""
     token, name, value = item
+    is_delayed = ending.delay_ms and (ending.how == "retry" or keys.level >= JOB_KEYS_LEVEL)
     if ending.how != "give_back":
         name = Name(name.place, min(name.failures + 1, _FAILURES_MAX))
+    elif is_delayed:
+        name = name._replace(is_lost=False)  # Its handler has run since then.
     delayed = b"%s%s/%s" % (state_prefix(queue, "delayed").encode(), token, str(name).encode())
     if ending.how == "set_aside":
         prefix = state_prefix(queue, "failed")
-        key = _last_key(keys, revision, prefix)
+        key = _last_key(keys, revision, prefix, marks=_tag_of(keys, name))
         keys.put(revision, key_bytes(key), value)
         why = key_bytes(state_prefix(queue, "errors") + key[len(prefix) :])
         if keys.records.get(why) == keys.record(why):  # else it is overdue, and cannot be written
             keys.put(revision, why, json.encode(Failure(ending.error, name.failures)))
-    elif ending.how == "retry" and ending.delay_ms and len(delayed) <= KEY_BYTES_MAX and not keys.records.get(delayed):
-        keys.put(revision, delayed, value, deadline=keys.wall_ms + ending.delay_ms)
+    elif is_delayed and len(delayed) <= KEY_BYTES_MAX and not keys.records.get(delayed):
+        _put_waiting(keys, revision, queue, delayed, value, keys.wall_ms + ending.delay_ms)
     else:
         _arrive(keys, revision, queue, name, value)
 
@@ -276,9 +290,8 @@ def _take(keys: Keyspace, claim: Claim, items: dict[str, tuple[str, bytes]], roo
             key, record = held
             if keys.record(key) is None:
                 continue  # its claim has run out, and the item is about to return
-        elif is_free and (ready := _first(keys, claim.queue)):
-            key, record = start + str(_name_in(ready[0][len(claim.queue.encode()) :])).encode(), ready[1]
-            keys.remove(revision, ready[0])
+        elif is_free and (taken := _pop_ready(keys, revision, claim.queue, start)):
+            key, record = taken
         else:
             continue
         value = value_of(record)
@@ -288,22 +301,51 @@ def _take(keys: Keyspace, claim: Claim, items: dict[str, tuple[str, bytes]], roo
     return room
 
 
+def _pop_ready(keys: Keyspace, revision: int, queue: str, start: bytes) -> tuple[bytes, bytes] | None:
+    """Remove the first item that may be claimed; returns the key of its claim, which has this start, and its record."""
+    while ready := next(keys.visible.pairs(*prefix_span(key_bytes(queue))), None):
+        key, record = ready
+        name = str(_name_in(keys, key[len(queue.encode()) :])).encode()
+        keys.remove(revision, key)
+        jobs = JobsOfKey.of(keys, queue, name) if TAG_BYTE in name else None
+        if jobs is None or jobs.claim_or_block(revision, key, start + name, name, value_of(record)):
+            return start + name, record
+    return None
+
+
 def _first(keys: Keyspace, prefix: str) -> tuple[bytes, bytes] | None:
     return next(keys.visible.pairs(*prefix_span(key_bytes(prefix))), None)
 
 
-def _name_in(end_of_key: bytes) -> Name:
+def _name_in(keys: Keyspace, end_of_key: bytes) -> Name:
     """Without a place that would not fit into the keys of claims."""
     name = Name.of(end_of_key.decode(errors="replace"))
     fits = "\ufffd" not in name.place and len(name.place.encode()) <= _PLACE_BYTES_MAX
-    return name if fits else name._replace(place="")
+    return name if fits else name._replace(place=_tag_of(keys, name))
+
+
+def _tag_of(keys: Keyspace, name: Name) -> str:
+    return tag_in(name.place) if keys.level >= JOB_KEYS_LEVEL else ""
+
+
+def untagged(keys: Keyspace, item: bytes) -> bytes:
+    """An item's key up to its tag, so that the tag does not become a part of the places after it."""
+    return key_bytes(without_tag(key_text(item))) if TAG_BYTE in item and keys.level >= JOB_KEYS_LEVEL else item
 
 
 def _put_ready(keys: Keyspace, revision: int, queue: str, name: Name, value: bytes) -> None:
     key = queue + (text := str(name))
-    if not name.place or keys.records.get(key_bytes(key)):
-        key = _last_key(keys, revision, queue, marks=text[len(name.place) :])
-    keys.put(revision, key_bytes(key), value)
+    place = name.place and name.place.removesuffix(_tag_of(keys, name))
+    if not place or keys.records.get(key_bytes(key)):
+        key = _last_key(keys, revision, queue, marks=text[len(place) :])
+    _put_waiting(keys, revision, queue, key_bytes(key), value, None)
+
+
+def _put_waiting(keys: Keyspace, revision: int, queue: str, key: bytes, value: bytes, deadline: int | None) -> None:
+    if TAG_BYTE in key and (jobs := JobsOfKey.of(keys, queue, key)):
+        jobs.put_waiting(revision, key, value, deadline)
+    else:
+        keys.put(revision, key, value, deadline=deadline)
 
 
 def _last_key(keys: Keyspace, revision: int, prefix: str, marks: str = "") -> str:
@@ -312,6 +354,7 @@ def _last_key(keys: Keyspace, revision: int, prefix: str, marks: str = "") -> st
     last = next(keys.records.pairs(first, end, reverse=True), (b"",))[0]
     stem, position = prefix, 0
     if last:
+        last = untagged(keys, last)
         place = Name.of(key_text(last)[len(prefix) :]).place
         if (appended := _APPENDED.fullmatch(place)) and int(appended[2]) == revision:
             stem, position = prefix + appended[1], int(appended[3]) + 1

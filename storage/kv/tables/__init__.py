@@ -2,6 +2,7 @@
 
 - commits.py: fetches rows, and validates and applies a transaction
 - reservations.py: gives a call that has lost a conflict its turn
+- keyed_commits.py: what a commit does to jobs with a key
 - lookups.py: reads an index as a range of keys
 - catalog.py: finds the classes, fields and queues among the keys, for the status page
 """

@@ -15,6 +15,9 @@ from typing import Final
 
 from storage.kv.messages.catalog_protocol import ROOT, WITHIN_MAX, Browse, Catalog, Group, Kind, Row
 from storage.kv.messages.claim_protocol import ERROR_CHARS_MAX, SIDE
+from storage.kv.messages.job_keys import (
+    TAG_PATTERN,
+)
 from storage.kv.messages.keys import Span, key_bytes, key_text, prefix_span
 from storage.kv.messages.protocol import Failed
 from storage.kv.state.claims import Failure
@@ -32,7 +35,7 @@ _WINDOW: Final = 256
 
 _SIDE: Final = SIDE.encode()
 _STATES: Final[dict[bytes, Kind]] = {b"delayed": "delayed", b"claimed": "claimed", b"failed": "failed"}
-_ITEM: Final = re.compile(rb"000[0-9]{21}(~failures=[0-9]+)?(~lost)?\Z")
+_ITEM: Final = re.compile(rb"000[0-9]{21}(%s)?(~failures=[0-9]+)?(~lost)?\Z" % TAG_PATTERN.encode())
 """How the key of a queue's item ends (`appended_key`). No revision has over 16 digits, and an int key has 20 in all."""
 
 

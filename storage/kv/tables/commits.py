@@ -24,6 +24,7 @@ from storage.kv.messages.commit_protocol import (
     Fetch,
     Fetched,
     IndexFetch,
+    KeyedCommit,
     Range,
     Retry,
     Rows,
@@ -34,17 +35,22 @@ from storage.kv.messages.commit_protocol import (
     stem_after,
 )
 from storage.kv.messages.index_entries import is_lookup
+from storage.kv.messages.job_keys import (
+    TAG_START,
+)
 from storage.kv.messages.keys import ALL_KEYS, Span, all_key_bytes, key_bytes, key_text, prefix_span
 from storage.kv.messages.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_error, shown
-from storage.kv.state.claims import apply_claims, claims_error, let_in
+from storage.kv.state.claims import apply_claims, claims_error, let_in, untagged
 from storage.kv.state.deadlines import EXPIRY_MAX_MS
 from storage.kv.state.indexes import COMMAND_ITEMS_MAX, DEFINITION_MARK
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.overdue import View
 from storage.kv.state.records import revision_of, rows_of, text_rows, value_of
 from storage.kv.state.sorted_map import SortedMap
+from storage.kv.tables.keyed_commits import deleted_jobs, jobs_error, note_deleted, plain_writes, resend_error
 from storage.kv.tables.lookups import Lookups, holds, touched
 from storage.kv.tables.reservations import may_take_at, queues_held_for, reservations_of
+from storage.levels import JOB_KEYS_LEVEL
 from transport import frozen_texts
 
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,19}\n?")
@@ -173,7 +179,9 @@ def _fitting(sizes: Iterable[int], room: int) -> int:
 
 def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Claimed | Retry | Failed:
     """Make all writes of a commit, or none, by the rules of the cluster's level."""
-    if error := commit_error(commit) or (_items_error(keys, commit) if keys.indexes.list_count else None):
+    deleted = deleted_jobs(commit) if TAG_START in "".join(commit.writes) and level >= JOB_KEYS_LEVEL else None
+    error = commit_error(commit) or (_items_error(keys, commit) if keys.indexes.list_count else None)
+    if error := error or (resend_error(commit, deleted) if deleted else None):
         return error
     # A large delete would spare a row that is written now, and so leave a part of an instance.
     if keys.sweeps and level >= 4 and _meets(commit, [one[:2] for one in keys.sweeps]):
@@ -182,15 +190,17 @@ def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Cla
     stems = _stems(keys, commit, revision) if level >= 4 and commit.appends else {}
     if isinstance(stems, Failed):
         return stems
-    writes = commit.writes | _appended(commit, stems, revision) if commit.appends else commit.writes
+    writes = (
+        _all_writes(keys, commit, stems, revision) if commit.appends or type(commit) is KeyedCommit else commit.writes
+    )
     reservations = reservations_of(keys, commit.ticket, level) if commit.ticket else None
     lost = _outdated(keys, commit)
     is_contested = reservations and reservations.has_any
     written = [*writes, *touched(keys, writes)] if is_contested else writes
     held_queues = queues_held_for(keys, commit.ticket) if is_contested and commit.ticket and level >= 5 else ()
     if reservations and ((blocker := reservations.blocker(written)) or lost):
-        if level >= 4 and not _can_validate(keys, commit):
-            lost = _changed(keys, commit)  # no writer contests the other reads
+        # If the commit cannot be validated, no writer contests the reads that are unchanged.
+        lost = _changed(keys, commit) if level >= 4 and not _can_validate(keys, commit) else lost
         for queue in held_queues:
             let_in(keys, revision, queue)  # before the call reads again
         return Retry(reservations.book(lost, _reads(commit), blocker), is_blocked=blocker is not None)
@@ -204,13 +214,17 @@ def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Cla
     revision = keys.revision
     for queue in held_queues:
         let_in(keys, revision + 1, queue)
+    if deleted:
+        note_deleted(keys, revision + 1, deleted)
     if isinstance(commit, TimedCommit) and commit.claims:
         return apply_claims(keys, commit.claims, may_take_at(level), revision)
     return Changed(revision)
 
 
-def _appended(commit: Commit, stems: dict[str, str], revision: int) -> dict[str, Write]:
-    return {
+def _all_writes(keys: Keyspace, commit: Commit, stems: dict[str, str], revision: int) -> dict[str, Write]:
+    if type(commit) is KeyedCommit:
+        return plain_writes(keys, commit, stems, revision)
+    return commit.writes | {
         appended_key(stems.get(prefix, prefix), revision, at): value
         for at, (prefix, value) in enumerate(commit.appends)
     }
@@ -230,7 +244,7 @@ def _stems(keys: Keyspace, commit: Commit, revision: int) -> dict[str, str] | Fa
             last = max(last, written[below - 1])
         if last < first:
             continue
-        stem = stem_after(last, prefix, revision)
+        stem = stem_after(untagged(keys, last), prefix, revision)
         if stem is None:
             return Failed("too_large", frozen_texts.NO_KEY_FITS.format(shown(key_text(last))))
         stems[prefix] = stem
@@ -296,6 +310,8 @@ def commit_error(commit: Commit) -> Failed | None:
     if isinstance(commit, TimedCommit) and not all(0 <= in_ms <= EXPIRY_MAX_MS for in_ms in commit.expiries.values()):
         return Failed("bad_request", frozen_texts.BAD_EXPIRY.format(EXPIRY_MAX_MS))
     if isinstance(commit, TimedCommit) and commit.claims and (error := claims_error(commit.claims)):
+        return error
+    if type(commit) is KeyedCommit and (error := jobs_error(commit)):
         return error
     return _ticket_error(commit.ticket.keys, commit) if commit.ticket else None
 
@@ -366,7 +382,7 @@ def _changed(keys: Keyspace, commit: Commit) -> list[Range]:
         outdated = {one for one in sorted(lookups) if not holds(keys, *one, revision)}
         lost += [one[:2] for one in lookups if one in outdated]
     for start, end, count in commit.counts:
-        if type(commit) is CountedCommit and is_lookup(start):
+        if isinstance(commit, CountedCommit) and is_lookup(start):
             if Lookups(keys, keys.revision, None).count(start, end) != count:
                 lost.append((start, end))
         elif records.count(key_bytes(start), key_bytes(end)) != count:

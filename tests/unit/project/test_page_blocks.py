@@ -292,6 +292,9 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Run background jobs": [
             "unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_job_service_retries"
         ],
+        "Run urgent jobs first": [
+            "unit/quorate/replicated/workers/test_keyed_jobs.py::test_the_manuals_urgent_mail_passes_a_backlog"
+        ],
         "Run a job later": [
             "unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_timer_frees_unpaid_seats"
         ],

@@ -505,6 +505,8 @@ def test_the_manuals_timer_frees_unpaid_seats(memory: MemoryClient) -> None:
     holds, consumer = page["Holds"].on(memory), page["start"](memory)
     assert [holds.hold("A1"), holds.hold("A2")] == [True, True]
     holds.pay("A1")
+    memory.drain(300)
+    assert [holds.extend("A1"), holds.extend("A2")] == [False, True]
     memory.drain(599)
     assert not holds.hold("A2")
     memory.drain(1)

@@ -1,0 +1,48 @@
+"""Imports jobs that have a key, so that each key still has at most one waiting job.
+
+An export has no locators (storage/kv/messages/job_keys.py). The store writes them again as it takes the jobs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from commands.exports.checked_file import CheckedFile
+from commands.exports.rows import KeyPath, Shapes, key_path_of
+from commands.exports.store import range_of
+from storage.kv.messages.job_keys import TAG_START, locator_key_of, tag_in
+from storage.kv.state.claims import state_prefix
+
+
+class KeyedJobs:
+    """The keyed jobs in one file."""
+
+    def __init__(self, file: CheckedFile, shapes: Shapes) -> None:
+        self._file, self._shapes = file, shapes
+        self._replaced: dict[str, set[str]] = {}
+        """For each queue, the tags that have both a claimed and a waiting job."""
+
+    def has_any(self) -> bool:
+        """Whether the file has such a job."""
+        return any(self.among([row.key]) for row in self._file.between("") if TAG_START in row.key)
+
+    def among(self, keys: Iterable[str]) -> dict[str, str]:
+        """Those of these keys that are keyed jobs and have not failed, each by the key of its locator."""
+        jobs = {}
+        for key in keys:
+            key_path = key_path_of(key) if TAG_START in key and tag_in(key) else None
+            if key_path and key_path.state not in ("failed", "errors") and self._shapes.is_job(key_path):
+                jobs[locator_key_of(key)] = key
+        return jobs
+
+    def is_replaced(self, job: KeyPath) -> bool:
+        """Whether a job was claimed while a newer job with its key waited. It gives way, as if its claim had ended."""
+        if job.state != "claimed" or not (tag := tag_in(job.row or "")):
+            return False
+        if (queue := job.table) not in self._replaced:
+            claimed = {*self._tags(state_prefix(queue, "claimed"))}
+            self._replaced[queue] = claimed.intersection(self._tags(queue, state_prefix(queue, "delayed")))
+        return tag in self._replaced[queue]
+
+    def _tags(self, *prefixes: str) -> Iterator[str]:
+        return (tag_in(row.key) for prefix in prefixes for row in self._file.between(*range_of(prefix)))

@@ -1,0 +1,98 @@
+"""How the key of a job is stored, from level 8 on. This is a stored format.
+
+The store knows only a digest of the key, because a key is users' text, and consumers log the names of items.
+
+    …/outbox/PLACE.key=DIGEST        a keyed job; the *tag* `.key=DIGEST` follows its place in every state
+    …/~queue/outbox/keys/DIGEST      the key's *locator*, which says where its waiting job and its claimed job are
+
+Earlier releases take the tag for a part of the place, so their consumers pass it on. The tag's dot sorts before all
+digits, so a tag never changes the order of a queue. The rules are in storage/kv/state/keyed_jobs.py.
+"""
+
+from __future__ import annotations
+
+import re
+from hashlib import sha256
+from typing import Final, NamedTuple
+
+from msgspec import json
+
+from storage.kv.messages.claim_protocol import side_prefix
+from transport.util.decoding import UNDECODABLE
+
+TAG_START: Final = ".key="
+TAG_PATTERN: Final = r"\.key=[0-9a-f]{32}"
+_TAGGED: Final = re.compile(rf"({TAG_PATTERN})(?:~failures=[0-9]+)?(?:~lost)?\Z")
+_IN_QUEUE: Final = re.compile("(replicated/[^/]+/[^/]+/)(?:~queue/)?([^/]+/)")
+_LOCATOR: Final = re.compile("replicated/[^/]+/[^/]+/~queue/[^/]+/keys/[0-9a-f]{32}")
+_READY: Final = "ready/"
+_decode_pair: Final = json.Decoder(tuple[str, str]).decode
+
+
+def tag_for(job_key: str) -> str:
+    """The tag of the jobs to which a program has given this key."""
+    return TAG_START + sha256(job_key.encode(errors="surrogatepass")).hexdigest()[:32]
+
+
+def tag_in(item: str) -> str:
+    """The tag in an item's stored key or name; "" if it has none."""
+    return found[1] if (found := _TAGGED.search(item)) else ""
+
+
+def without_tag(item: str) -> str:
+    """An item's stored key or name up to its tag."""
+    return _TAGGED.sub("", item)
+
+
+def queue_of(key: str) -> str:
+    """The prefix of the ready items of the queue to which an item or a locator belongs; "" for most other keys."""
+    return found[1] + found[2] if (found := _IN_QUEUE.match(key)) else ""
+
+
+def locator_key(queue: str, tag: str) -> str:
+    """Where the locator of a tag is stored."""
+    return f"{side_prefix(queue)}keys/{tag[len(TAG_START) :]}"
+
+
+def locator_key_of(item: str) -> str:
+    """The same for an item's stored key; "" if the item has no tag."""
+    return locator_key(queue, tag) if (tag := tag_in(item)) and (queue := queue_of(item)) else ""
+
+
+def is_locator(key: str) -> bool:
+    """Whether a locator is stored at this key."""
+    return _LOCATOR.fullmatch(key) is not None
+
+
+class Locator(NamedTuple):
+    """The stored keys of the two jobs that one key can have; "" for a job that it lacks.
+
+    They are stored without their queue, so that a locator can never lead to the data of another queue or tenant.
+    """
+
+    waiting: str = ""
+    claimed: str = ""
+
+    @classmethod
+    def decode(cls, queue: str, value: bytes | None) -> Locator:
+        """Read a locator, which may be absent or hold anything."""
+        try:
+            waiting, claimed = _decode_pair(value) if value else ("", "")
+        except UNDECODABLE:
+            return cls()
+        return cls(waiting and _absolute(queue, waiting), claimed and _absolute(queue, claimed))
+
+    def encode(self, queue: str) -> bytes | None:
+        """The value to store; None if the key has no jobs left."""
+        waiting, claimed = self
+        if not (waiting or claimed):
+            return None
+        return json.encode((waiting and _relative(queue, waiting), claimed and _relative(queue, claimed)))
+
+
+def _absolute(queue: str, path: str) -> str:
+    return queue + path[len(_READY) :] if path.startswith(_READY) else side_prefix(queue) + path
+
+
+def _relative(queue: str, key: str) -> str:
+    return _READY + key[len(queue) :] if key.startswith(queue) else key[len(side_prefix(queue)) :]

@@ -1,0 +1,87 @@
+"""The rules for jobs with a key (storage/kv/messages/job_keys.py), as their items move between states (claims.py).
+
+1. A key has one waiting job. An append replaces that job (storage/kv/tables/keyed_commits.py), and a job that returns
+   from its claim gives way to it.
+2. A key has one claim. If a consumer gets to a ready job whose key is claimed, the job is *blocked*: it becomes a
+   delayed item with the token `blocked`, and returns to its place when the claim ends.
+
+The store keeps these rules, so they hold for consumers of every release. An operator can delete any item by hand.
+Therefore a job in a locator counts only if its item exists, and a blocked job also returns by itself after a while.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from storage.kv.messages.claim_protocol import side_prefix
+from storage.kv.messages.job_keys import Locator, locator_key, tag_in
+from storage.kv.messages.keys import key_bytes, key_text
+from storage.kv.state.records import value_of
+from storage.levels import JOB_KEYS_LEVEL
+
+if TYPE_CHECKING:
+    from storage.kv.state.keyspace import Keyspace
+
+BLOCKED_MS: Final = 60_000
+TAG_BYTE: Final = ord("=")
+"""Every tag has this byte. Looking for one byte costs the jobs without a key next to nothing."""
+
+
+def blocked_prefix(queue: str) -> str:
+    """The prefix of a queue's blocked jobs."""
+    return side_prefix(queue) + "delayed/blocked/"
+
+
+def read_locator(keys: Keyspace, queue: str, key: bytes) -> Locator:
+    """The locator that is stored at a key."""
+    record = keys.record(key)
+    return Locator.decode(queue, record and value_of(record))
+
+
+class JobsOfKey:
+    """The jobs of one key, for a single change."""
+
+    def __init__(self, keys: Keyspace, queue: str, tag: str) -> None:
+        self._keys, self._queue, self._key = keys, queue, key_bytes(locator_key(queue, tag))
+        self._waiting, self._claimed = read_locator(keys, queue, self._key)
+
+    @classmethod
+    def of(cls, keys: Keyspace, queue: str, item: bytes) -> JobsOfKey | None:
+        """Those that share the key of an item; None if the item has no key."""
+        tag = tag_in(key_text(item)) if keys.level >= JOB_KEYS_LEVEL else ""
+        return cls(keys, queue, tag) if tag else None
+
+    def put_waiting(self, revision: int, item: bytes, value: bytes, deadline: int | None) -> None:
+        """Store a ready or delayed item, unless another job is waiting."""
+        if not self._exists(self._waiting):
+            self._keys.put(revision, item, value, deadline=deadline)
+            self._save(revision, key_text(item), self._claimed)
+
+    def claim_or_block(self, revision: int, ready: bytes, claim: bytes, name: bytes, value: bytes) -> bool:
+        """Whether an item that was just removed from its queue may have this claim. If not, the item is blocked."""
+        if self._exists(self._claimed):
+            blocked = key_bytes(blocked_prefix(self._queue)) + name
+            self.put_waiting(revision, blocked, value, self._keys.wall_ms + BLOCKED_MS)
+            return False
+        self._save(revision, "" if self._waiting == key_text(ready) else self._waiting, key_text(claim))
+        return True
+
+    def note_removal(self, revision: int, item: bytes) -> None:
+        """Forget an item that was removed. The end of a claim lets the blocked job return."""
+        if (removed := key_text(item)) == self._waiting:
+            self._save(revision, "", self._claimed)
+        elif removed == self._claimed:
+            self._save(revision, self._waiting, "")
+            is_blocked = self._waiting and self._waiting.startswith(blocked_prefix(self._queue))
+            # An overdue job is about to return anyway.
+            if is_blocked and self._keys.record(blocked := key_bytes(self._waiting)):
+                self._keys.expire(revision, blocked)
+
+    def _exists(self, item: str) -> bool:
+        return bool(item and self._keys.records.get(key_bytes(item)))
+
+    def _save(self, revision: int, waiting: str, claimed: str) -> None:
+        if value := Locator(waiting, claimed).encode(self._queue):
+            self._keys.put(revision, self._key, value)
+        else:
+            self._keys.remove(revision, self._key)

@@ -1,0 +1,83 @@
+"""What a commit does to jobs with a key (storage/kv/state/keyed_jobs.py).
+
+A `KeyedCommit` does not say which job an append replaces, because appends read nothing and so never conflict. The store
+looks that up, and turns the commit into plain writes. Any commit can also delete a keyed item, as `cancel`, `popleft`
+and a command that is a handler do.
+"""
+
+from __future__ import annotations
+
+from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, Commit, KeyedCommit, Write, appended_key
+from storage.kv.messages.job_keys import TAG_START, Locator, is_locator, locator_key_of, queue_of, without_tag
+from storage.kv.messages.keys import key_bytes
+from storage.kv.messages.protocol import Failed
+from storage.kv.state.claims import state_prefix
+from storage.kv.state.keyed_jobs import JobsOfKey, read_locator
+from storage.kv.state.keyspace import Keyspace
+from transport import frozen_texts
+
+
+def jobs_error(commit: KeyedCommit) -> Failed | None:
+    """Why the store refuses a commit's jobs, whatever its state; None if it does not."""
+    if len(commit.jobs) > ROWS_WRITTEN_MAX:
+        limit = frozen_texts.WRITE_ROWS_LIMIT.format(ROWS_WRITTEN_MAX)
+        return Failed("too_large", frozen_texts.COMMIT_OVER_LIMIT.format(limit))
+    jobs = [job for job in commit.jobs.values() if job is not None]
+    if len({*jobs}) == len(jobs) and all(_is_valid(commit, *pair) for pair in commit.jobs.items()):
+        return None
+    return Failed("bad_request", frozen_texts.BAD_KEYED_JOB)
+
+
+def _is_valid(commit: KeyedCommit, locator: str, job: str | int | None) -> bool:
+    if not is_locator(locator):
+        return False
+    if isinstance(job, int):
+        return 0 <= job < len(commit.appends) and commit.appends[job][0] == queue_of(locator)
+    return job is None or (isinstance(commit.writes.get(job), bytes) and locator_key_of(job) == locator)
+
+
+def replaced_jobs(keys: Keyspace, commit: KeyedCommit) -> list[bytes]:
+    """The items that a commit replaces."""
+    return [key_bytes(read_locator(keys, queue_of(one), key_bytes(one)).waiting) for one in commit.jobs]
+
+
+def plain_writes(keys: Keyspace, commit: KeyedCommit, stems: dict[str, str], revision: int) -> dict[str, Write]:
+    """All writes of a commit that has no error. stems: what the appended keys begin with, if not with their queue."""
+    writes = commit.writes.copy()
+    places = [appended_key(stems.get(queue, queue), revision, at) for at, (queue, _) in enumerate(commit.appends)]
+    for locator, job in sorted(commit.jobs.items()):
+        queue, tag = queue_of(locator), TAG_START + locator.rpartition("/")[2]
+        old = read_locator(keys, queue, key_bytes(locator))
+        is_waiting = tag in old.waiting and writes.get(old.waiting, b"") is not None
+        if isinstance(job, int):
+            # A job that went to the end each time would never run in a backlog, if its key is appended often.
+            keeps_place = is_waiting and old.waiting.startswith(queue) and keys.record(key_bytes(old.waiting))
+            new = places[job] = (without_tag(old.waiting) if keeps_place else places[job]) + tag
+        else:
+            new = job or ""
+        if is_waiting and old.waiting != new:
+            writes[old.waiting] = None
+        writes[locator] = Locator(new, old.claimed).encode(queue)
+    return writes | {place: value for place, (_, value) in zip(places, commit.appends, strict=True)}
+
+
+def deleted_jobs(commit: Commit) -> list[str]:
+    """The keyed items that a commit deletes."""
+    return [key for key, write in commit.writes.items() if write is None and locator_key_of(key)]
+
+
+def resend_error(commit: Commit, deleted: list[str]) -> Failed | None:
+    """Refuse the `resend` of an earlier release, after which a keyed job could overlap with others of its key."""
+    if commit.appends and not isinstance(commit, KeyedCommit):
+        failed = tuple(state_prefix(queue, "failed") for queue in dict(commit.appends))
+        if any(key.startswith(failed) for key in deleted):
+            return Failed("bad_request", frozen_texts.RESENT_WITHOUT_KEY)
+    return None
+
+
+def note_deleted(keys: Keyspace, revision: int, deleted: list[str]) -> None:
+    """Update the locators of items that a commit has deleted."""
+    for key in deleted:
+        item = key_bytes(key)
+        if not keys.records.get(item) and (jobs := JobsOfKey.of(keys, queue_of(key), item)):
+            jobs.note_removal(revision, item)

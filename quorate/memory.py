@@ -7,6 +7,7 @@ loop that needs no socket.
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -81,10 +82,11 @@ class MemoryClient(SyncClient):
 
         Use this on an event loop, because `drain` would block the loop that your handlers need.
         """
-        # A test may have frozen the loop's clock, and its handlers may occupy all of the loop's own threads.
+        # A test may have frozen the loop's clock or mocked `time.sleep`, and its handlers may occupy all of the loop's
+        # own threads.
         with ThreadPoolExecutor(1, "quorate-drain") as thread:
             for pause_s in self._memory.drain(_checked_ms(seconds), timeout_s):
-                await asyncio.get_running_loop().run_in_executor(thread, time.sleep, pause_s)
+                await asyncio.get_running_loop().run_in_executor(thread, threading.Event().wait, pause_s)
 
     def clear(self) -> None:
         """Remove all data, but keep consumers, singletons and watches running."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from unittest.mock import patch
 
 import pytest
 from freezegun import freeze_time
@@ -34,6 +35,16 @@ def test_drain_aio_runs_a_delayed_job():
     with client, freeze_time("2024-01-14"):
         asyncio.run(drain())
     assert sent == ["ann"]
+
+
+async def test_drain_aio_does_not_call_a_mock_of_sleep():
+    shop, may_end = Shop.on(client := MemoryClient()), threading.Event()
+    with client, consume(shop.outbox, lambda _: may_end.wait()):
+        await shop.mail.aio()
+        with patch("time.sleep") as sleep, pytest.raises(TimeoutError):
+            await client.drain_aio(timeout_s=0.05)
+        may_end.set()
+    sleep.assert_not_called()
 
 
 def test_drain_gives_up_on_a_handler_that_hangs():

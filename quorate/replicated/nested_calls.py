@@ -7,18 +7,21 @@ compared, because a command may call a method for each row of a large table.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any, Final
 
+import msgspec
+
 from quorate.replicated.encoding.alignment import is_dump_of, parse
-from quorate.replicated.encoding.values import SCALARS, nested, to_json
+from quorate.replicated.encoding.values import SCALARS, field_names, nested, to_json
 from quorate.replicated.rows import ABSENT, Rows
 from transport.telemetry.logs import logger
 
 _WATCHED_VALUES_MAX: Final = 32
-_WATCHED_BYTES_MAX: Final = 4_096
-"""A warning is not worth encoding a large value again for each of many calls."""
+_WATCHED_BYTES_MAX: Final = 32_768
+"""For one object in a whole run. A warning is not worth encoding a large value again for each of many calls."""
 
 _warned: set[tuple[str, str]] = set()
 
@@ -43,14 +46,8 @@ class _NestedCall:
     def _watch(self, value: Any) -> None:
         self._before[id(value)] = value, _json_of(value)
 
-    def _changed_field(self) -> str | None:
-        """The label of a field that the method has changed in place."""
-        changed = {
-            at
-            for at, (value, before) in self._before.items()
-            if (now := _json_of(value)) != before
-            and not (now and before and is_dump_of(value, parse(before), parse(now)))
-        }
+    def _field_with(self, changed: set[int]) -> str | None:
+        """The label of a field that contains an object with one of these ids."""
         for label, value in self._rows.held() if changed else ():
             if id(value) in changed or not changed.isdisjoint(map(id, _parts(value))):
                 return label
@@ -71,7 +68,13 @@ class NestedQuery(_NestedCall):
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         rows = self._rows
         rows.on_read = self._outer
-        if self._before and (label := self._changed_field()):
+        changed = {
+            at
+            for at, (value, before) in self._before.items()
+            if (now := _json_of(value)) != before
+            and not (now and before and is_dump_of(value, parse(before), parse(now)))
+        }
+        if changed and (label := self._field_with(changed)):
             rows.refusal = rows.query_error(label)
             if kind is None:
                 raise rows.refusal
@@ -83,7 +86,8 @@ class NestedCommand(_NestedCall):
     def __init__(self, rows: Rows, arguments: Iterable[Any], names: tuple[str, str]) -> None:
         _NestedCall.__init__(self, rows)
         self._names, self._changes, self._half_done = names, rows.changes, rows.half_done
-        for argument in arguments:
+        self._watched_bytes = rows.watched_bytes = rows.watched_bytes or {}
+        for argument in arguments if names not in rows.with_own_arguments else ():
             self._note(argument)
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -94,16 +98,23 @@ class NestedCommand(_NestedCall):
         # The exception may come from a deeper call. Only the method that catches the exception is to be named.
         rows.half_done = self._half_done
         is_known = self._names in _warned or self._names in rows.half_done
-        if not is_known and (rows.changes != self._changes or self._changed_field()):
+        if not is_known and (rows.changes != self._changes or self._has_changed_in_place()):
             rows.half_done |= {self._names}
 
+    def _has_changed_in_place(self) -> bool:
+        changed = {at for at, (value, before) in self._before.items() if _fingerprint(value) != before}
+        if changed and not self._field_with(changed):
+            # That search has gone through all of the run's rows, which is too slow to repeat for each failed call.
+            self._rows.with_own_arguments |= {self._names}
+            return False
+        return bool(changed)
+
     def _watch(self, value: Any) -> None:
-        rows = self._rows
-        is_settled = rows.changes != self._changes or self._names in _warned
-        if not is_settled and len(self._before) < _WATCHED_VALUES_MAX and id(value) not in rows.large_values:
-            self._before[id(value)] = value, (dump := _json_of(value))
-            if dump and len(dump) > _WATCHED_BYTES_MAX:
-                rows.large_values |= {id(value)}
+        is_settled = self._rows.changes != self._changes or self._names in _warned
+        spent = self._watched_bytes.get(id(value), 0)
+        if not is_settled and len(self._before) < _WATCHED_VALUES_MAX and spent < _WATCHED_BYTES_MAX:
+            self._before[id(value)] = value, (dump := _fingerprint(value))
+            self._watched_bytes[id(value)] = spent + (len(dump) if dump else _WATCHED_BYTES_MAX)
 
 
 def warn_of_half_done(rows: Rows) -> None:
@@ -125,6 +136,24 @@ def _parts(value: Any) -> list[Any]:
         for part in nested(value):
             parts[id(part)] = part
     return list(parts.values())
+
+
+def _plain_form(value: Any) -> Any:
+    kind: Any = type(value)
+    if (names := field_names(kind)) is not None:
+        return [getattr(value, name, None) for name in (*names, "__pydantic_extra__")]
+    return [*value] if kind is deque else id(value)
+
+
+_encode_plainly = msgspec.json.Encoder(enc_hook=_plain_form).encode
+
+
+def _fingerprint(value: Any) -> bytes | None:
+    """Like `_json_of`, but without a model's serializers, because those may be slow or may use up an iterator."""
+    try:
+        return _encode_plainly(value)
+    except Exception:
+        return None
 
 
 def _json_of(value: Any) -> bytes | None:

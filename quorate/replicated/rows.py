@@ -107,8 +107,10 @@ class Rows:
     """How often the run has written, not counting changes in place."""
     half_done: frozenset[tuple[str, str]] = frozenset()
     """The names of a method and of a command that it has called, if the command has changed something and raised."""
-    large_values: frozenset[int] = frozenset()
-    """The ids of objects that are too large to compare at each call of a command (nested_calls.py)."""
+    with_own_arguments: frozenset[tuple[str, str]] = frozenset()
+    """The same pairs of names, if the failed command has changed only an argument that is no part of the state."""
+    watched_bytes: dict[int, int] | None = None
+    """How many bytes nested_calls.py has encoded to watch each object, by the object's id."""
     _loaded: list[_LoadedRow] | None = None
     """The rows that the run has decoded since its first savepoint began."""
     _loops: dict[tuple[CodeType, int, str], Loop] | None = None

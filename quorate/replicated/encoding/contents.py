@@ -23,11 +23,13 @@ _OF_PYDANTIC: Final = ("__pydantic_extra__", "__pydantic_fields_set__")
 class Contents:
     """The contents of these values at any depth, as of now."""
 
-    __slots__ = ("_collections", "_slots")
+    __slots__ = ("_attributes", "_collections", "_slots")
 
     def __init__(self, values: list[Any]) -> None:
         self._collections: list[tuple[list[Any], list[Any]]] = []
-        """Collections, and a shallow copy of each. A record's `__dict__` counts as a collection."""
+        """Collections, and a shallow copy of each."""
+        self._attributes: list[tuple[list[Any], list[Any]]] = []
+        """Records, and a shallow copy of each record's `__dict__`."""
         self._slots: list[tuple[Any, list[Any], list[Any]]] = []
         """The descriptor of a slot, records that have the slot, and its value in each."""
         columns, seen = [values], set[int]()
@@ -39,26 +41,39 @@ class Contents:
                 if not seen.isdisjoint(map(id, group)):  # A value may contain itself.
                     group = [one for one in group if id(one) not in seen]
                 seen.update(map(id, group))
-                columns += self._save(kind, group)
+                columns += self._save(kind, group) if group else ()
 
     def _save(self, kind: Any, group: list[Any]) -> Iterable[list[Any]]:
         """Save objects of one class, and return their parts."""
-        if group and (names := field_names(kind)) is not None:
-            if hasattr(group[0], "__dict__"):
-                attributes = [*map(vars, group)]
-                self._collections.append((attributes, [*map(dict, attributes)]))
-            self._slots += [(slot, group, _read(slot, group)) for slot in _slots_of(kind)]
-            names += _OF_PYDANTIC if hasattr(kind, _OF_PYDANTIC[0]) else ()
+        if (names := field_names(kind)) is not None:
+            self._save_attributes(kind, group)
+            if hasattr(kind, _OF_PYDANTIC[0]):
+                names += _OF_PYDANTIC
+                private = map(getattr, group, repeat("__pydantic_private__"), repeat(None))
+                self._save(dict, [one for one in private if one is not None])
             return [[*map(getattr, group, repeat(name), repeat(None))] for name in names]
         if issubclass(kind, dict):
             self._collections.append((group, [*map(dict, group)]))
             return [[*chain.from_iterable(map(dict.values, group))]]
         if issubclass(kind, list | deque | set | bytearray):
             self._collections.append((group, [*map(bytes if kind is bytearray else tuple, group)]))
+        elif kind.__hash__ is None:
+            # A Pydantic field can store any class. By Python's convention, an unhashable class holds mutable data.
+            self._save_attributes(kind, group)
+            parts = [part for one in group for part in getattr(one, "__dict__", {}).values()]
+            return [parts, *(_read(slot, group) for slot in _slots_of(kind))]
         return [[*chain.from_iterable(group)]] if issubclass(kind, list | deque | set | tuple | frozenset) else []
+
+    def _save_attributes(self, kind: Any, group: list[Any]) -> None:
+        if hasattr(group[0], "__dict__"):
+            self._attributes.append((group, [*map(dict, map(vars, group))]))
+        self._slots += [(slot, group, _read(slot, group)) for slot in _slots_of(kind)]
 
     def restore(self) -> None:
         """Put the contents back. An unchanged collection is left alone, because the method may be looping over it."""
+        for records, copies in self._attributes:
+            for record, copy in zip(records, copies, strict=True):
+                _refill(vars(record), copy)  # Pydantic's `validate_assignment` may have given it a new `__dict__`.
         for collections, copies in self._collections:
             for collection, copy in zip(collections, copies, strict=True):
                 _refill(collection, copy)
@@ -92,4 +107,6 @@ def _read(slot: Any, records: list[Any]) -> list[Any]:
 
 @lru_cache(maxsize=1024)
 def _slots_of(kind: type) -> list[MemberDescriptorType]:
-    return [one for base in kind.__mro__ for one in vars(base).values() if isinstance(one, MemberDescriptorType)]
+    # The members of a class that is written in C may be read-only.
+    bases = [vars(base) for base in kind.__mro__ if "__slots__" in vars(base)]
+    return [one for members in bases for one in members.values() if isinstance(one, MemberDescriptorType)]

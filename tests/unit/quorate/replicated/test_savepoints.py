@@ -2,11 +2,13 @@
 
 import asyncio
 import collections
+from collections.abc import Iterable
 from contextlib import contextmanager, suppress
 from copy import deepcopy
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from random import Random
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import attrs
 import msgspec
@@ -214,6 +216,11 @@ def test_a_loop_goes_on_after_an_undone_block(site, rows):
         attrs.make_class("Slotted", ["part"], slots=True),
         msgspec.defstruct("Struct", ["part"]),
         pydantic.create_model("Model", part=(object, ...)),
+        pydantic.create_model("Validated", part=(object, ...), __config__={"validate_assignment": True}),
+        pydantic.dataclasses.dataclass(
+            make_dataclass("Checked", [("part", object)]), config={"validate_assignment": True}
+        ),
+        SimpleNamespace,
     ],
 )
 def test_every_kind_of_record_and_collection_is_restored(kind):
@@ -228,6 +235,16 @@ def test_every_kind_of_record_and_collection_is_restored(kind):
     contents.restore()
     assert record == before
     assert record.part[0] is parts[0]
+
+
+def test_the_private_attributes_of_a_model_are_restored():
+    class Account(pydantic.BaseModel):
+        _is_paid: bool = False
+
+    contents = Contents([account := Account()])
+    account._is_paid = True
+    contents.restore()
+    assert not account._is_paid
 
 
 def test_an_undone_block_leaves_nothing_to_commit(site):
@@ -302,6 +319,35 @@ def test_a_caught_failure_after_a_change_warns_once(site, caplog, change):
     (warning,) = caplog.messages
     assert warning.startswith("Site.run has caught an exception from Site.fail_after")
     assert "savepoint" in warning
+
+
+def test_a_model_is_watched_without_using_up_its_iterator(site, caplog):
+    kind = pydantic.create_model("Order", cents=(Iterable[int], ...), total=(int, 0))
+
+    def outer(it):
+        it.notes.append(order := kind(cents=[1, 2]))
+        with suppress(UndoError):
+            it.fail_after(lambda _, order: setattr(order, "total", sum(order.cents)), order)
+        return it.notes.pop().total
+
+    assert site.run(outer) == 3
+    assert len(caplog.messages) == 1
+
+
+def test_many_failed_calls_do_not_repeat_slow_comparisons(site, caplog, monkeypatch):
+    for name in ("_parts", "_fingerprint"):
+        monkeypatch.setattr(nested_calls, name, Mock(wraps=getattr(nested_calls, name)))
+
+    def outer(it):
+        it.notes = [0] * 2_000
+        for _ in range(100):
+            with suppress(UndoError):
+                it.fail_after(lambda it, errors: errors.append(len(it.notes)), [])
+
+    site.run(outer)
+    assert nested_calls._parts.call_count == 2  # In memory, each command runs twice.
+    assert nested_calls._fingerprint.call_count < 60
+    assert caplog.messages == []
 
 
 def test_there_is_no_warning_if_no_half_is_kept(site, caplog):

@@ -438,6 +438,8 @@ class JoinHandshake:
         reason = escaped(refusal.reason[:REASON_CHARS_MAX])
         if refusal.code == OTHER_CLUSTER:
             self._other_clusters.refused_by(now, source, refusal)
+        elif refusal.code == NEIGHBOUR:
+            self._other_clusters.taken_for_neighbour(source, refusal)
         if self._joiner.refused(now, refusal.nonce, refusal.code, f"refused: {reason}"):
             if refusal.code not in (NOT_READY, NEIGHBOUR):
                 self._shared.note_once(WARNING, f"{source.address} refused this server: {reason}")

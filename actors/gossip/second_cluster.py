@@ -209,14 +209,27 @@ class OtherClusters:
         if refusal.knows_neighbours or not is_reused:
             self.met(now, source, refusal)
 
+    def taken_for_neighbour(self, source: Source, refusal: JoinRefused) -> None:
+        """A successor takes a returning cluster for a neighbour while DNS gives the two different addresses.
+
+        Its word still counts if this server's own peers lead to it, unless it may just have got a member's address.
+        """
+        is_member = self._shared.cluster_id not in ("", refusal.cluster_id)
+        is_reused = source.address in self._shared.roster.last_holders()
+        if is_member and not is_reused and self.deployment.leads_to(source.address):
+            self._pass_on_succession(refusal)
+
+    def _pass_on_succession(self, said: Join | JoinRefused) -> None:
+        # A server keeps the succession of an earlier cluster until its present leader has told it another.
+        if said.succession and said.succession.cluster_id == said.cluster_id:
+            self._shared.out.append(MetSuccessor(said.succession))
+
     def met(self, now: float, source: Source, said: Join | JoinRefused) -> None:
         """Record that a server belongs to another cluster."""
         shared, config, cluster_id = self._shared, self._shared.config, said.cluster_id
         if not shared.cluster_id or cluster_id in ("", shared.cluster_id):
             return
-        # A server keeps the succession of an earlier cluster until its present leader has told it another.
-        if said.succession and said.succession.cluster_id == cluster_id:
-            shared.out.append(MetSuccessor(said.succession))
+        self._pass_on_succession(said)
         if said.is_empty and have_one_origin(cluster_id, shared.cluster_id):
             return  # an empty server follows a recovery by itself
         line = (

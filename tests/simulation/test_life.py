@@ -34,6 +34,15 @@ def test_a_life_with_two_faults_holds(seed):
     assert outcome.held, f"{outcome.invariant}: {outcome.message}; replay: {outcome.replay}"
 
 
+@pytest.mark.slow
+def test_a_returning_cluster_believes_a_successor_that_takes_it_for_a_neighbour():
+    life = LifeRun(1620, faults=(faults.hosts_lose_power, faults.the_bucket_is_away), step=27)
+    life.run()
+
+    assert len(life.judge.served_from) == 2
+    assert not life.counts["a replaced cluster that cannot ask the bucket takes a write"]
+
+
 def test_each_fault_meets_each_option_within_2000_seeds():
     runs = [LifeRun(seed) for seed in range(2000)]
     kinds = {

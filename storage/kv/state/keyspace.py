@@ -390,6 +390,10 @@ class Keyspace:
         left = [*self.sweeps, *(step for step, done in self.swept if revision < done)]
         return [(one.start, one.end) for one in left if one.revision <= revision]
 
+    def is_doomed_exact(self, revision: int) -> bool:
+        """False if `doomed` may include joined steps, whose span also covers the live keys between them."""
+        return len(self.swept) < _STEPS_NOTED or revision >= self.swept[0][1]
+
     def lease(self, lease_id: int) -> Lease | None:
         """A lease that has not ended. `leases` also has ended ones whose keys are not all removed yet."""
         lease = self.leases.get(lease_id)

@@ -70,7 +70,7 @@ def fetch(keys: Keyspace, query: Fetch, view: View | None = None) -> Fetched | U
         return Failed("too_large", f"a fetch may ask for {ROWS_READ_MAX} keys and {RANGES_MAX} ranges: split it")
     revision = keys.revision if query.revision is None else query.revision
     doomed = keys.doomed(revision) if keys.sweeps or (keys.swept and revision < keys.swept[-1][1]) else None
-    skipped = doomed if doomed and _lists_instances(query) else None
+    skipped = doomed if doomed and _lists_instances(query) and keys.is_doomed_exact(revision) else None
     if doomed and not skipped and _meets(query, doomed):
         return Failed("compacted", "these keys are being deleted; ask again soon", BEING_DELETED)
     lookups = Lookups(keys, revision, view) if isinstance(query, IndexFetch) else None

@@ -321,6 +321,20 @@ async def test_a_list_does_not_wait_for_deletions(large: Stepping) -> None:
     assert len(large.store.keyspace.sweeps) == 2
 
 
+async def test_a_slow_list_does_not_skip_the_instances_between_two_deletions(
+    large: Stepping, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(keyspace, "_STEPS_NOTED", 2)
+    for number in range(40):
+        await Room.on(large, "b").post.aio(number, Message("old"))
+    await delete_instance.aio(Room.on(large, "a"))
+    revision = large.store.revision
+    await delete_instance.aio(Room.on(large, "b"))
+    page = Fetch([], [("replicated/room/", "replicated/room0", False, 32)], [], revision)
+    answer: Any = kv.decode_result(large.store.read(kv.encode(page)))
+    assert isinstance(answer, kv.Failed) or any("/a0/" in key for key, _ in answer.pages[0][0])
+
+
 async def test_the_counters_of_deleted_instances_cost_a_list_few_requests(large: Stepping) -> None:
     for number in range(2_000):
         large.store.apply(kv.put(f"replicated/room/gone{number}/.keys/messages", b"1"))

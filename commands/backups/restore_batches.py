@@ -35,6 +35,7 @@ from storage.kv.messages.etcd_protocol import (
     LoadRequest,
     RaiseRevision,
 )
+from storage.kv.messages.job_keys import is_locator
 from storage.kv.messages.key_counters import is_ahead, is_block, is_counter
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX, TXN_OPS_MAX, Changed, Compare, Delete, Put, encode, shown
@@ -112,9 +113,9 @@ async def _restore(remote: Remote, wanted: BinaryIO, survey: Survey, present: Bi
         deleted, put = 0, await _way_to_put(client, survey)
         put = partial(_put_but_higher_counters, client, put)
         if present is None:
-            await _send("restored", _to_restore(wanted, leased), partial(put, force=force))
+            await _write(survey, partial(_to_restore, wanted, leased), partial(put, force=force))
         else:
-            deleted = await _replace(client, put, wanted, present, leased)
+            deleted = await _replace(client, put, survey, wanted, present, leased)
         for ttl_ms, some in leased.items():
             await _send("restored", some, partial(_put_leased, client, put, ttl_ms))
     return deleted
@@ -139,7 +140,12 @@ async def _raise_revision(client: Client, head: Head) -> None:
 
 
 async def _replace(
-    client: Client, put: _PutBatch, wanted: BinaryIO, present: BinaryIO, leased: defaultdict[int, list[_RestoredRow]]
+    client: Client,
+    put: _PutBatch,
+    survey: Survey,
+    wanted: BinaryIO,
+    present: BinaryIO,
+    leased: defaultdict[int, list[_RestoredRow]],
 ) -> int:
     """Make the keys without a lease equal those of the backup.  Returns how many were deleted."""
 
@@ -151,11 +157,11 @@ async def _replace(
             "deleted", (_RestoredRow(now.key, b"") for now, then in rows if goes(now, then)), partial(_delete, client)
         )
 
-    async def write() -> None:
-        leased.clear()
+    def changed() -> Iterator[_RestoredRow]:
         rows = _merge_join(_to_restore(wanted, leased), _permanent(present))
-        await _send("restored", (then for then, now in rows if now != then), partial(put, force=True))
+        return (then for then, now in rows if now != then)
 
+    write = partial(_write, survey, changed, partial(put, force=True))
     # First, since it makes room below a quota.
     deleted = await delete(lambda _, then: then is None)
     try:
@@ -167,13 +173,38 @@ async def _replace(
     return deleted
 
 
+async def _write(
+    survey: Survey,
+    read: Callable[[], Iterator[_RestoredRow]],
+    put: Callable[[list[_RestoredRow]], Coroutine[Any, Any, None]],
+) -> None:
+    """Write the rows that each call of `read` yields."""
+    if not survey.has_keyed_jobs:
+        await _send("restored", read(), put)
+        return
+    for turn in range(3):
+        await _send("restored", (row for row in read() if _turn_of(row.key) == turn), put)
+
+
+def _turn_of(key: str) -> int:
+    """Locators go first, because the store updates a locator as soon as a restored job is due.
+
+    Claims go last, because a claim that expires must find the newer job with its key.
+    """
+    if is_locator(key):
+        return 0
+    return 2 if is_claim(key_bytes(key)) else 1
+
+
 def _reader(file: BinaryIO) -> BackupReader:
     file.seek(0)
     return BackupReader(file, "the backup")
 
 
 def _permanent(file: BinaryIO, leased: defaultdict[int, list[_RestoredRow]] | None = None) -> Iterator[_RestoredRow]:
-    """The pairs without a lease.  The others are added to `leased`, by TTL."""
+    """The pairs without a lease.  The others become the content of `leased`, by TTL."""
+    if leased:
+        leased.clear()
     backup = _reader(file)
     for pairs in backup.pairs():
         for key, value in pairs:

@@ -314,9 +314,8 @@ class Importer:
         fates = {row.key: self._fate(row, before[row.key], at) for row, at in zip(rows, deadlines, strict=True)}
         jobs = self._keyed.among(keys) if self._options.jobs else {}
         locators = dict(zip(jobs, store.values([*jobs]), strict=True))
-        for locator, key in jobs.items():
-            if fates[key] == "added" and Locator.decode(queue_of(key), locators[locator]).waiting:
-                fates[key] = "overwritten" if self._options.overwrite else "kept"
+        if jobs:
+            self._keep_one_job_per_key(fates, jobs, locators)
         writes = [row for row in rows if fates[row.key] in ("added", "overwritten")]
         verdict = self._unique.judge(writes, before, is_guess=is_guess)
         if is_guess and verdict.blocked:  # No commit would check the guess for those rows.
@@ -346,6 +345,24 @@ class Importer:
         are_new = {*fates.values()} == {"added"} and not self._options.dry_run
         self._new_table = _table_of(keys[-1]) if are_new else None
         return True
+
+    def _keep_one_job_per_key(
+        self, fates: dict[str, str], jobs: dict[str, str], locators: dict[str, bytes | None]
+    ) -> None:
+        """Correct the fates of the jobs whose key has another job, in the store or later in this batch."""
+        chosen = {*jobs.values()}
+        for key, fate in fates.items():
+            if fate == "added" and key not in chosen and self._keyed.among([key]):
+                fates[key] = "kept"
+        rivals = {
+            key: waiting
+            for locator, key in jobs.items()
+            if fates[key] == "added" and (waiting := Locator.decode(queue_of(key), locators[locator]).waiting)
+        }
+        # A locator outlasts a job that was deleted by hand, and an import is the way to undo that.
+        for key, value in zip(rivals, self._store.values([*rivals.values()]), strict=True):
+            if value is not None:
+                fates[key] = "overwritten" if self._options.overwrite else "kept"
 
     def _ask_time(self, rows: list[ExportRow]) -> None:
         if any(row.deadline for row in rows) and not self._options.dry_run:

@@ -1,0 +1,92 @@
+"""After an import or a restore in batches, each key has one waiting job, which `cancel` finds."""
+
+from contextlib import closing
+from io import BytesIO
+from unittest.mock import AsyncMock, MagicMock
+
+import pytest
+
+from commands.backups import restore_batches
+from commands.exports.checked_file import CheckedFile
+from commands.exports.importer import Importer, Options
+from commands.exports.lines import Line
+from commands.exports.rows import ExportRow, Shapes
+from commands.exports.store import Store
+from quorate.memory import memory_of
+from quorate.testing import MemoryClient
+from storage.backup.file_format import BackupReader, BackupWriter, Head
+from storage.backup.upload import Survey
+from storage.kv.messages.claim_protocol import Claim
+from storage.kv.messages.protocol import encode
+from tests.support.keyed_jobs import Pages, job_keys
+
+
+@pytest.fixture
+def client():
+    with MemoryClient() as client:
+        yield client
+
+
+def rows_of(client):
+    keys = memory_of(client).store.keyspace
+    return [
+        ExportRow(key, client.kv.get(key).value, keys.wall_deadline(keys.record(key.encode())))
+        for key in job_keys(client)
+    ]
+
+
+def import_jobs(client, rows):
+    options = Options(overwrite=False, jobs=True, unreadable=False, not_unique=(), dry_run=False)
+    with closing(CheckedFile()) as file:
+        file.add(Line(number, row, False) for number, row in enumerate(rows))
+        Importer(Store(client, None), file, Shapes(), options).run()
+
+
+def backup_of(rows):
+    writer = BackupWriter(file := BytesIO(), Head(1, "cluster", 0, ""))
+    writer.add([row[:2] for row in rows], deadlines={row.key: row.deadline for row in rows if row.deadline})
+    writer.end()
+    file.seek(0)
+    return file
+
+
+@pytest.mark.parametrize("delay_s", [0, 60])
+def test_an_import_brings_back_a_job_that_was_deleted_by_hand(client, delay_s):
+    (pages := Pages.on(client)).add("a", delay_s=delay_s)
+    job = rows_of(client)[0]
+    client.kv.delete(job.key)
+    import_jobs(client, [job])
+    client.advance(600)
+    assert pages.ready() == ["a"]
+
+
+def test_an_import_of_two_joined_exports_leaves_one_job(client):
+    pages, jobs = Pages.on(client), []
+    for job in "a 1", "a 2":
+        pages.add(job, delay_s=60)
+        jobs.append(rows_of(client)[0])
+    client.clear()
+    import_jobs(client, jobs)
+    assert (pages.cancel("a"), job_keys(client)) == (True, [])
+
+
+@pytest.mark.parametrize("mode", ["empty", "force", "replace"])
+async def test_jobs_that_fall_due_during_a_restore_in_batches_keep_their_keys(client, monkeypatch, mode):
+    (pages := Pages.on(client)).add("a 1")
+    client.propose(encode(Claim(pages.jobs.prefix, 1_000, ["token"])))
+    pages.add("a 2", "b", delay_s=1)
+    backup = backup_of(rows_of(client))
+    client.clear()
+
+    async def send_slowly(_verb, rows, send):
+        for row in rows:
+            await send([row])
+            client.advance(2)
+
+    monkeypatch.setattr(restore_batches, "_send", send_slowly)
+    monkeypatch.setattr(restore_batches, "_raise_revision", AsyncMock())
+    remote, survey = MagicMock(cluster_client=client.async_client), Survey(BackupReader(backup, "the backup"))
+    present = backup_of([]) if mode == "replace" else None
+    await restore_batches._restore(remote, backup, survey, present, force=mode == "force")
+    assert sorted(pages.ready()) == ["a 2", "b"]
+    assert ([*map(pages.cancel, "ab")], job_keys(client)) == ([True, True], [])

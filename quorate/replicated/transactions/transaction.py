@@ -38,6 +38,7 @@ from storage.kv.messages.commit_protocol import (
 from storage.kv.messages.index_entries import is_lookup
 from storage.kv.messages.job_keys import (
     Locator,
+    locator_key_of,
     queue_of,
 )
 from storage.kv.messages.keys import KEY_BYTES_MAX
@@ -144,6 +145,10 @@ class Pending:
         """The prefix of each provisional key."""
         self.absent: set[str] = set()
         """The keys that those transactions have guessed to be absent from the store."""
+
+    def has_keyed_writes(self) -> bool:
+        """Whether a write for one of `locators` is left, since a savepoint or an exception may have undone them all."""
+        return any(key in self.locators or locator_key_of(key) in self.locators for key in self.writes)
 
     def order(self, row: tuple[str, object]) -> tuple[bool, str]:
         """The sort key of a row. Appended rows come after all others, whatever keys those have."""
@@ -783,7 +788,7 @@ def encode_commit(
             commit = TimedCommit(**asdict(commit), expiries=expiries, lookups=[*lookups])
     commit = _with_claims(commit, pending.claims) if pending.claims or type(ticket) is WideTicket else commit
     commit = _with_index_counts(commit, index_counts) if index_counts else commit
-    return _within_limits(_with_jobs(commit, pending) if pending.locators else commit)
+    return _within_limits(_with_jobs(commit, pending) if pending.locators and pending.has_keyed_writes() else commit)
 
 
 def _with_jobs(commit: Commit, pending: Pending) -> KeyedCommit:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from functools import partial
 from math import inf
 from time import monotonic
 from typing import Final, TypeVar
@@ -79,12 +78,17 @@ class ClaimSender:
     async def can_delay(self) -> bool:
         """Whether the store can delay an item without counting an attempt. That has the same level as keyed jobs."""
         if not self._can_delay:
-            answer = await self.retry(partial(self._client.propose, ForStore(encode(KeyedCommit()))))
-            if (is_too_old := is_unknown_command(answer)) and self._can_delay is None:
+            if (is_too_old := await self.retry(self._is_below_level_8)) and self._can_delay is None:
                 text = "Retry uses up an attempt of an item of %s, because the cluster is below level 8: %s"
                 log.warning(text, self._queue, HOW_TO_RAISE)
             self._can_delay = not is_too_old
         return self._can_delay
+
+    async def _is_below_level_8(self) -> bool:
+        try:
+            return is_unknown_command(await self._client.propose(ForStore(encode(KeyedCommit()))))
+        except Refused:  # A server of 0.7.0 refuses unknown commands if the key file is limited to prefixes.
+            return True
 
     async def retry(self, call: Callable[[], Awaitable[T]]) -> T:
         """Repeat a call on plain keys until it succeeds. Raises StoreFull."""

@@ -34,7 +34,7 @@ from quorate.replicated.workers.failures import LOST, Retries, quarantine, text_
 from quorate.replicated.workers.full_store import RefusedJobs
 from quorate.replicated.workers.handlers import HELD_S, Handler, Job, Threads, Workers, drop_frames
 from quorate.replicated.workers.late_jobs import LateJobs
-from quorate.replicated.workers.overdue import COPIES_MAX, STILL_HUNG, Overdue, copies_of, may_end
+from quorate.replicated.workers.overdue import COPIES_MAX, STILL_HUNG, Overdue, copies_of, is_other_job_of_key, may_end
 from quorate.replicated.workers.renewals import Renewer, Watchdog
 from quorate.replicated.workers.shutdown import Shutdown
 from quorate.replicated.workers.stops import Stop, release_sigterm
@@ -506,6 +506,8 @@ class _Consumer:
                 job.note("park")
                 self._start_chore(self._wait_for_attempt(earlier, job))
             return False
+        # Earlier jobs with the same key do not count, because two hung attempts would then block that key for good.
+        copies = [run for run in copies if not is_other_job_of_key(run, job)]
         if len(copies) >= COPIES_MAX:
             job.ending = self._retries.failure(job, STILL_HUNG)
         return len(copies) < COPIES_MAX

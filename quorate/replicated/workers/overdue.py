@@ -60,6 +60,11 @@ def copies_of(job: Job) -> list[Job]:
     return [run for run in alike if may_share_store(run.client, job.client)] if alike else []
 
 
+def is_other_job_of_key(run: Job, job: Job) -> bool:
+    """Whether one of a job's copies only shares its key, and is no attempt at the same item."""
+    return run.item_id == job.item_id and run.item_name.place != job.item_name.place
+
+
 def may_end(job: Job) -> bool:
     """Whether its handler still runs, and is worth waiting for."""
     return job in timed_runs and not _is_hung(job)

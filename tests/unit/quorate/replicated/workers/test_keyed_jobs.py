@@ -5,13 +5,15 @@ import threading
 from contextlib import suppress
 from itertools import count
 from random import Random
+from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
 import pytest
 
 from actors.gateway.admission.permissions import keys_in, missing_right
-from quorate import Client, Retry, command, consume, delete_instance, savepoint, schedule
+from quorate import Client, Refused, Retry, command, consume, delete_instance, savepoint, schedule
 from quorate.memory import memory_of
+from quorate.replicated.workers.claim_sender import ClaimSender
 from quorate.testing import MemoryClient, count_requests
 from storage.growth import growth_of
 from storage.kv.messages.catalog_protocol import Browse
@@ -351,3 +353,38 @@ def test_the_manuals_urgent_mail_passes_a_backlog(client):
     page["start"](client, lambda mail: is_sent.set() if mail == "password" else is_sent.wait(DEADLINE_S))
     assert is_sent.wait(DEADLINE_S)
     client.drain()
+
+
+def test_a_new_job_runs_although_two_attempts_at_an_earlier_job_with_its_key_hang(client, pages, monkeypatch):
+    monkeypatch.setattr("quorate.replicated.workers.overdue.HUNG_LIMITS", 0)
+    started, may_end = [], threading.Event()
+
+    def hang(job):
+        started.append(job)
+        may_end.wait(DEADLINE_S)
+
+    with consume(pages.jobs, hang, attempts=3, time_limit_s=0.05, retry_s=0, stop_s=0):
+        pages.add("a 1")
+        wait_until("the first job is dead-lettered", pages.failed)
+        pages.add("a 2")
+        wait_until("the second job is dead-lettered", lambda: len(pages.failed()) == 2)
+    may_end.set()
+    assert sorted(started) == ["a 1", "a 1", "a 2", "a 2"]
+
+
+def test_level_7_takes_a_command_whose_keyed_job_was_undone(client, pages):
+    def script(state):
+        with suppress(KeyError), savepoint(state):
+            state.add("a")
+            raise KeyError
+        state.jobs.append("plain")
+
+    memory_of(client).store.at_cluster_level(7)
+    pages.run(script)
+    assert pages.ready() == ["plain"]
+
+
+async def test_retry_does_not_wait_for_an_earlier_server_to_accept_a_limited_key():
+    """A server of 0.7.0 refuses such a key's unknown commands, because it cannot tell which keys they use."""
+    client = Mock(propose=AsyncMock(side_effect=[Refused("the server cannot tell which keys the request uses")]))
+    assert not await ClaimSender(client, QUEUE).can_delay()

@@ -2,7 +2,8 @@
 
     python bench/adapters/counted_process.py FOLDER SCRIPT [ARGUMENT ...]
 
-Under valgrind, whoever connects to the socket PID.count in FOLDER is sent the number of instructions so far.
+Under valgrind, whoever connects to the socket PID.count in FOLDER is sent the number of instructions so far. From
+then on, the budget for rows that are not packed is larger by the number of bytes in the file `spare` in FOLDER.
 """
 
 from __future__ import annotations
@@ -27,8 +28,12 @@ def serve_counts(folder: Path) -> None:
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(f"{folder}/{os.getpid()}.count")
         listener.listen()
+        spare = 0
         while True:
             with listener.accept()[0] as connection:
+                if "storage.kv.state.pages" in sys.modules and (maps := sys.modules.get("storage.kv.state.sorted_map")):
+                    earlier, spare = spare, int((folder / "spare").read_text("ascii"))
+                    maps.SortedMap.budget.left += spare - earlier
                 if not (child := fork()):
                     os._exit(0)
                 os.waitpid(child, 0)

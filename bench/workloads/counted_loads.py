@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from bench.adapters.counted_client import DELETED_ROWS
@@ -30,6 +31,8 @@ class CountedLoad:
     """If it is not, the load has one round and no warm-up."""
     writes_packed_rows: bool = False
     """If it does, the servers first use up their budget for rows that are not packed."""
+    spare_bytes: int = 0
+    """How much larger that budget is during this load."""
 
 
 def call_loads() -> list[CountedLoad]:
@@ -54,11 +57,13 @@ def call_loads() -> list[CountedLoad]:
 
 def work_loads() -> list[CountedLoad]:
     """Jobs, and calls on packed tables with three indexes."""
+    # Without spare room, chance decides whether a server packs the queue, which makes each job about 50 % dearer.
+    jobs = partial(CountedLoad, calls=200, rest_s=LONG_REST_S, spare_bytes=16 << 20)
     return [
-        CountedLoad("jobs of a function", "function_jobs", 200, rest_s=LONG_REST_S),
-        CountedLoad("jobs of a function, 6 at a time", "parallel_function_jobs", 200, rest_s=LONG_REST_S),
-        CountedLoad("jobs of a coroutine, 6 at a time", "coroutine_jobs", 200, rest_s=LONG_REST_S),
-        CountedLoad("jobs of a command, 6 at a time", "command_jobs", 200, rest_s=LONG_REST_S),
+        jobs("jobs of a function", "function_jobs"),
+        jobs("jobs of a function, 6 at a time", "parallel_function_jobs"),
+        jobs("jobs of a coroutine, 6 at a time", "coroutine_jobs"),
+        jobs("jobs of a command, 6 at a time", "command_jobs"),
         CountedLoad("packed: a lookup by key", "lookup", 50),
         CountedLoad("packed: a lookup by index", "lookup_by_index", 40),
         CountedLoad("packed: a page of 20 rows by index", "page", 30),

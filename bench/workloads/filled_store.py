@@ -182,9 +182,10 @@ class FilledStore:
         for batch in batches(pairs):
             self.client.kv.put_many(dict(batch))
 
-    def count(self, prefix: str) -> int:
+    def count(self, prefix: str, *, is_stale: bool = False) -> int:
         """How many keys begin with a prefix that ends in a slash."""
-        answer = decode_result(self.client.read(encode(Fetch([], [], [(prefix, prefix[:-1] + "0")]))))
+        query = encode(Fetch([], [], [(prefix, prefix[:-1] + "0")]))
+        answer = decode_result(self.client.read_stale(query).answer if is_stale else self.client.read(query))
         assert isinstance(answer, Fetched), answer
         return answer.counts[0]
 

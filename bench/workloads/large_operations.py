@@ -119,7 +119,8 @@ def jobs_fall_due(store: FilledStore) -> None:
     queues = [f"{CLASS}{key.split('/')[2]}/jobs/" for key in store.keys[::_PART]]
     keys = [f"{state_prefix(queue, 'delayed')}{number:032x}/" for number, queue in enumerate(queues)]
     with store.measured(since=_write_with_one_deadline(store, keys)):
-        store.until("the items are ready", lambda: store.count(queues[-1]) == queues.count(queues[-1]))
+        # The leader would give way to so many ordinary reads, as it does to an application's.
+        store.until("the items are ready", lambda: store.count(queues[-1], is_stale=True) == queues.count(queues[-1]))
 
 
 def snapshot(store: FilledStore) -> None:

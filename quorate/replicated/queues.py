@@ -50,7 +50,7 @@ class FailedItem(Generic[V]):
 class Retry(Exception):  # noqa: N818 - a request, not an error
     """Raise this in a handler of `consume` to run the job again later, without using up an attempt.
 
-        raise Retry(delay_s=float(response.headers["Retry-After"]))
+    For example, write `raise Retry(delay_s=float(response.headers["Retry-After"]))`.
 
     delay_s: The job runs again after this many seconds. A negative delay counts as 0.
     """

@@ -15,11 +15,20 @@ if TYPE_CHECKING:
 def savepoint(state: Replicated, /) -> AbstractContextManager[None, None]:
     """Undo the changes of a block if the block raises an exception.
 
-        try:
-            with savepoint(self):
-                self.transfer(name, cents)
-        except KeyError:
-            self.unpaid.append(name)
+        class Stock(Replicated, name="stock"):
+            units: Table[str, int]
+
+            @command
+            def take(self, items: list[str]) -> bool:
+                try:
+                    with savepoint(self):
+                        for item in items:
+                            self.units[item] -= 1
+                except KeyError:
+                    return False
+                return True
+
+        Stock.on(client).take(["tea"])  # False
 
     The exception is passed on, and your command can catch it and continue. Savepoints can be nested, and they cover
     other instances too. What the block has read still counts for conflicts.

@@ -78,7 +78,7 @@ MUTANTS = {
     "a lapsed claim is dropped": Mutant(
         "consumers", claims.make_ready, "if any(", "if found[3] == b'claimed' or any(", "never handled"
     ),
-    "a delay is cut short": Mutant("consumers", Queue.append, "expire(key, delay_ms)", "expire(key, 1)", "of its time"),
+    "a delay is cut short": Mutant("consumers", Queue.append, "expire(job, delay_ms)", "expire(job, 1)", "of its time"),
     "another instance is not validated": Mutant(
         "instances",
         commits._changed,
@@ -87,9 +87,9 @@ MUTANTS = {
     ),
     "another instance is not written": Mutant(
         "instances",
-        commits.apply_commit,
-        "= commit.writes |",
-        "= {k: v for k, v in commit.writes.items() if 'annex' not in k} |",
+        commits._all_writes,
+        "return commit.writes |",
+        "return {k: v for k, v in commit.writes.items() if 'annex' not in k} |",
     ),
     "a long call begins on the rows of its wait": Mutant(
         "long calls", Batch._attempt, " and not self._snapshot.on_miss", ""

@@ -10,6 +10,8 @@ server measures how long it takes to apply the entries, whatever they do. Rules:
 3. Loading data that has since been removed counts as work, because dropping an index takes almost no time.
 4. A snapshot does not hold an unfinished index, and a start builds that index again. So no snapshot is due during a
    build, and a snapshot that was made during a build is replaced afterwards.
+5. Traffic that comes in bursts looks like one bulk operation after another, and each snapshot writes the whole store.
+   So after a few of these snapshots, the next has to wait. The snapshot after an index build never waits.
 
 Only this server's snapshots depend on the measurements. In a simulation, applying takes no time.
 """
@@ -21,6 +23,9 @@ PERIOD_S: Final = 3.0
 _BUSY_SHARE: Final = 0.01
 """A server that works for less than this share of the time is not busy, so the gaps in light traffic end nothing."""
 _DROP_FACTOR: Final = 4
+_ALLOWANCE_MAX: Final = 3.0
+_ALLOWANCE_PERIOD_S: Final = 600.0
+"""A server earns one more snapshot in this time."""
 
 
 class ReplayCost:
@@ -36,11 +41,15 @@ class ReplayCost:
         self._load_s, self._size = 0.0, 0
         """How long it takes to load what remains of the last snapshot's data, and the size of that data."""
         self._peak_share = 0.0
-        self._lacks_index = False
+        self._lacks_index = self._is_due = False
+        self._allowance = _ALLOWANCE_MAX
+        """How many snapshots may follow each other without a wait."""
 
     def saved(self, covered_s: float, size: int, load_s: float, *, is_building: bool) -> None:
         """A snapshot is in force. The arguments describe the moment at which it began."""
         self._covered_s, self._size, self._load_s, self._lacks_index = covered_s, size, load_s, is_building
+        if self._is_due:
+            self._allowance, self._is_due = self._allowance - 1, False
         if not self._is_costly:
             self._peak_share, self._seen_s = 0.0, max(self._seen_s, covered_s)
 
@@ -50,11 +59,16 @@ class ReplayCost:
             load_s = self._load_s * size / self._size
             self.spent_s += self._load_s - load_s
             self._load_s, self._size = load_s, size
-        share = (self.spent_s - self._seen_s) / (now - self.look_at + PERIOD_S)
+        passed_s = now - self.look_at + PERIOD_S
+        self._allowance = min(self._allowance + passed_s / _ALLOWANCE_PERIOD_S, _ALLOWANCE_MAX)
+        if is_building:
+            self._allowance = max(self._allowance, 1)
+        share = (self.spent_s - self._seen_s) / passed_s
         self._seen_s, self.look_at = self.spent_s, now + PERIOD_S
         self._peak_share = max(self._peak_share, share)
         has_ended = self._peak_share >= max(_BUSY_SHARE, _DROP_FACTOR * share)
-        return not is_building and (self._lacks_index or (has_ended and self._is_costly))
+        self._is_due = has_ended and self._is_costly and self._allowance >= 1 and not is_building
+        return self._is_due or (self._lacks_index and not is_building)
 
     @property
     def _is_costly(self) -> bool:

@@ -58,3 +58,13 @@ def test_work_during_a_snapshot_is_not_covered_by_it():
     snapshots(cost := account(), [2, 2, 2])
     cost.saved(2, SIZE, 2, is_building=False)
     assert snapshots(cost, [0, 0]) == [0]
+
+
+def test_many_bursts_cause_few_snapshots_but_the_last_burst_is_covered():
+    assert snapshots(account(), [3, 0] * 50 + [0] * 500) == [1, 3, 5, pytest.approx(201, abs=1)]
+
+
+def test_the_snapshot_after_a_build_does_not_wait_because_of_earlier_bursts():
+    snapshots(cost := account(), [3, 0] * 3)
+    snapshots(cost, [2, 2], is_building=True)
+    assert snapshots(cost, [0, 0]) == [0]

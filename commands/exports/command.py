@@ -267,6 +267,12 @@ def _exported(report: dict[str, Any], relation: str) -> str:
 @click.command("import")
 @click.argument("file", type=NonEmptyPath(allow_dash=True, dir_okay=False))
 @_prefix_option
+@click.option(
+    "--first",
+    multiple=True,
+    metavar="TABLE",
+    help="Import this table before the others, because their rows refer to it. Can be repeated, parents first.",
+)
 @click.option("--overwrite", is_flag=True, help="Also overwrite existing rows that have a different value or deadline.")
 @click.option(
     "--jobs", is_flag=True, help="Also import the items of queues. A job that has run since the export will run again."
@@ -311,6 +317,11 @@ def import_(remote: Remote, file: str, prefixes: tuple[str, ...], **options: Any
         for key, holder, why in checked.blocked():
             say(f"warning: skipped {key}, because {holder} already has the same value of {why}", err=True)
     remote.show(asdict(importer.counts) | {"dry_run": options["dry_run"]}, _imported)
+    if importer.stopped_after:
+        raise QuorateError(
+            f"the import stops after the table {importer.stopped_after}, because other rows may refer to its skipped "
+            "rows. Change the duplicate values, in the file or in the cluster, and run the command again"
+        )
 
 
 def _warn(warnings: Iterable[str]) -> None:

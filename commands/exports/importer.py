@@ -54,6 +54,7 @@ from storage.kv.state.claims import Name, state_prefix
 from storage.kv.state.deadlines import EXPIRY_MAX_MS, is_waiting_item
 from storage.kv.tables.reservations import RESERVATIONS_KEY
 from transport.client.errors import Refused, TooLarge
+from transport.errors import QuorateError
 from transport.limits import COMMAND_BYTES_MAX
 from transport.util.text import counted
 
@@ -75,6 +76,7 @@ class Options(Struct, frozen=True):
     unreadable: bool
     not_unique: tuple[str, ...]
     dry_run: bool
+    first: tuple[str, ...] = ()
 
 
 class Counts(Struct):
@@ -95,6 +97,8 @@ class Importer:
     def __init__(self, store: Store, file: CheckedFile, shapes: Shapes, options: Options) -> None:
         """shapes: those of the file. The store's take their place."""
         self.counts = Counts()
+        self.stopped_after = ""
+        """The table of --first that has skipped rows, if there is one. Later rows may refer to the skipped rows."""
         self._store, self._file, self._shapes, self._options = store, file, shapes, options
         self._unique = UniqueValues(store, file, shapes, options.not_unique, is_dry=options.dry_run)
         self._keyed = KeyedJobs(file, shapes)
@@ -110,6 +114,7 @@ class Importer:
         """
         # `export` gives an unreadable row as text, but that of 0.5.0 did not, and none can tell without the leeway.
         unmarked = self._shapes.without_leeway() if looks_unedited else set()
+        self._check_first()
         self._read_shapes()
         check, first, counts = RowCheck(self._shapes), dict[object, str](), Counter[object]()
         split, previous, field = KeyPaths().split, None, None
@@ -150,6 +155,14 @@ class Importer:
                 counts[kind] += 1
         return [f"{text} ({counted(counts[kind], 'such row')})" for kind, text in first.items()]
 
+    def _check_first(self) -> None:
+        if not self._options.first:
+            return
+        tables = {key_path.field for key_path in key_paths_in(row.key for row in self._file.between(""))}
+        if unknown := {*self._options.first} - tables:
+            advice = f"Choose from {', '.join(map(shown, sorted(tables))):.300}" if tables else "Leave the option out"
+            raise QuorateError(f"--first names the table {shown(min(unknown))}, which has no rows to import. {advice}")
+
     def _read_shapes(self) -> None:
         instances = self._file.instances()
         while keys := {key for folder in islice(instances, _BATCH_ROWS) for key in shape_keys(folder)}:
@@ -187,37 +200,61 @@ class Importer:
         """Write the rows. Those that are skipped for a unique value are then `blocked` in the file."""
         if self._options.jobs and not self._options.dry_run and self._keyed.has_any():
             self._store.commit(KeyedCommit())  # A cluster below level 8 refuses this before any row is written.
-        counts, done, size, loaded = self.counts, 0, 0, list[KeyPath]()
+        done, size, loaded = 0, 0, list[KeyPath]()
         with closing(ProgressLine("compared" if self._options.dry_run else "imported")) as progress:
-            for rows in self._write_all(loaded):
-                done, size = done + sum(counts_as_row(row.key) for row in rows), size + _size_of(rows)
-                progress.show(done, size)
-        # A later batch may have freed a value, or rows may have to swap theirs.
-        while before := counts.taken:
-            counts.taken = 0
-            for rows in _joined(self._file.unblock(_BATCH_ROWS)):
-                self._write(rows)
-            if counts.taken == before:
-                break
+            for table in (*dict.fromkeys(self._options.first), None):
+                for rows in self._write_all(table, loaded):
+                    done, size = done + sum(counts_as_row(row.key) for row in rows), size + _size_of(rows)
+                    progress.show(done, size)
+                self._retry_blocked()
+                if table and self.counts.taken:
+                    self.stopped_after = table
+                    break
         for key_path in loaded:
             with closing(ProgressLine(f"indexed in {shown(key_path.table)}")) as progress:
                 for indexed in self._unique.build(key_path):
                     progress.show(indexed, indexed * size // max(done, 1))
 
-    def _write_all(self, loaded: list[KeyPath]) -> Iterator[list[ExportRow]]:
-        """Yields each batch when it is written. loaded: gets the tables that may lack their indexes."""
+    def _retry_blocked(self) -> None:
+        """A later batch may have freed a unique value, or rows may have to swap their values."""
+        while before := self.counts.taken:
+            self.counts.taken = 0
+            for rows in _joined(self._file.unblock(_BATCH_ROWS)):
+                self._write(rows)
+            if self.counts.taken == before:
+                break
+
+    def _write_all(self, table: str | None, loaded: list[KeyPath]) -> Iterator[list[ExportRow]]:
+        """Write one table of --first, or all other rows if `table` is None. Yields each batch when it is written.
+
+        The tables that may lack their indexes are added to `loaded`.
+        """
+
+        def between(start: str, end: str) -> Iterator[ExportRow]:
+            rows = self._file.between(start, end)
+            return (row for row in rows if self._first_table(row.key) == table) if self._options.first else rows
+
         start = ""
         for key_path in () if self._options.dry_run else self._file.tables_over(_BULK_ROWS):
-            yield from self._write_between(start, key_path.table)
+            if self._first_table(key_path.table) != table:
+                continue
+            yield from self._write_batches(between(start, key_path.table))
             start, load = key_path.table, BulkLoad(self._store, key_path)
             if load.can_begin() and not self._unique.collide_in_file(key_path):
                 loaded.append(key_path)
-                yield from self._write_between(*range_of(key_path.table), load)
+                yield from self._write_batches(self._file.rows(key_path.table), load)
                 start = range_of(key_path.table)[1]
-        yield from self._write_between(start, "")
+        yield from self._write_batches(between(start, ""))
 
-    def _write_between(self, start: str, end: str, load: BulkLoad | None = None) -> Iterator[list[ExportRow]]:
-        for rows in _batches(self._wanted(self._file.between(start, end))):
+    def _first_table(self, key: str) -> str | None:
+        """The table of --first with which a key is written, if any."""
+        if blocks_of(key):  # Counters go first, so that `add` takes no key of a row that is still to come.
+            return next(iter(self._options.first), None)
+        key_path = key_path_of(key)
+        return key_path.field if key_path and key_path.field in self._options.first else None
+
+    def _write_batches(self, given: Iterable[ExportRow], load: BulkLoad | None = None) -> Iterator[list[ExportRow]]:
+        for rows in _batches(self._wanted(given)):
             if not (load and self._load(rows, load)):
                 load = None
                 size = max(1, _BATCH_ROWS // self._most_indexes(rows))

@@ -450,6 +450,40 @@ def test_the_pages_undo_ask_and_erase(cluster, tmp_path):
         assert "ann@" not in server.cli("export", "-").out
 
 
+@pytest.mark.parametrize("bulk_rows", [2, 10_000])
+def test_parents_return_first_in_every_instance(server, client, file, monkeypatch, bulk_rows):
+    monkeypatch.setattr("commands.exports.importer._BULK_ROWS", bulk_rows)
+    shops = [Shop.on(client, name) for name in "ab"]
+    for shop in shops:
+        shop.change(lambda it: [it.users.add(User(name)) for name in "wxyz"])
+        shop.change(lambda it: it.points.update(dict.fromkeys("wxyz", Point(1, 2))))
+        shop.change(lambda it: it.notes.update(dict.fromkeys("wxyz", "hi")))
+    counts(server, "export", file)
+    for shop in shops:
+        delete_instance(shop)
+    assert counts(server, "import", file, "--first=users", "--first=points", "--first=users") == {"added": 24}
+    users, points, notes = (
+        [client.kv.get(key).revision for key in rows_of(file) if key.split("/")[3:4] == [table]]
+        for table in ("users", "points", "notes")
+    )
+    assert max(users) < min(points) <= max(points) < min(notes)
+
+
+def test_children_stay_out_until_their_parents_can_return(server, client, file):
+    set_emails(shop := Shop.on(client), {1: "ann"})
+    shop.change(lambda it: it.notes.update({"of 1": "hi"}))
+    counts(server, "export", file)
+    delete_instance(shop)
+    misspelled = attempt(server, "import", file, "--first=user")
+    assert (misspelled.code, "'notes', 'users'" in misspelled.err, shop.emails()) == (1, True, {})
+    set_emails(shop, {2: "ann"})
+    for options in ["--dry-run"], []:
+        done = attempt(server, "import", file, "--first=users", *options)
+        assert (done.code, done.json["taken"], done.json["added"]) == (1, 1, 0)
+    set_emails(shop, {2: "other"})
+    assert counts(server, "import", file, "--first=users") == {"added": 2}
+
+
 def test_an_import_names_a_prefix_without_rows_and_adds_the_others(server, file):
     file.write_bytes(line_of(ExportRow(SHOP + "notes/a", b'"hi"', 0)))
     done = attempt(server, "import", file, f"--prefix={SHOP}notes/", f"--prefix={SHOP}members/")

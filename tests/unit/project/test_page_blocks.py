@@ -122,6 +122,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         ],
         "Recover after losing all disks": [SHIPPING],
         "Undo a mistake": [EXPORTS],
+        "Bring parents back first": [EXPORTS],
         "Take back wrong values": [EXPORTS],
         "Find the repair": [OPERATORS],
         "Recover automatically": [NotRun("it needs three hosts and a bucket; test_docs.py parses it")],

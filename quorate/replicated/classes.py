@@ -21,7 +21,9 @@ from quorate.replicated.containers import Table
 from quorate.replicated.encoding.dropped_fields import Dropper, check_dropped
 from quorate.replicated.encoding.layout import instance_prefix, path_segment
 from quorate.replicated.encoding.leeway import leeway_of
-from quorate.replicated.encoding.shapes import Shape, describe, substitute
+from quorate.replicated.encoding.renamed_fields import Renamer
+from quorate.replicated.encoding.shapes import Renames, Shape, describe, substitute
+from quorate.replicated.encoding.stored_names import StoredNames
 from quorate.replicated.fields import Field, fields_of, make_field
 from quorate.replicated.methods import Method, is_method_running
 from quorate.replicated.rows import ABSENT
@@ -51,8 +53,8 @@ class Replicated:
 
     name: The name under which the state is stored. Keep it when you rename the class, or the class will not find its
         data. A class that is only a base for other classes needs no name.
-    stored_as: Maps each field that you have renamed to its stored name, as in `{"wallets": "accounts"}`. The rows stay
-        where they are.
+    stored_as: Maps each field that you have renamed to its stored name, as in `{"wallets": "accounts"}` for a table,
+        or `{"users.full_name": "name"}` for a field of its rows. The stored rows and their indexes do not change.
     dropped: Lists the fields that you have removed for good, as in `["users.phone", "old_table"]`. A dropped field of a
         record is removed from each row the next time that row is written.
 
@@ -225,21 +227,26 @@ def _add_fields(cls: type[Replicated], local_names: dict[str, Any]) -> None:
     cls._quorate_is_ready = True
 
 
+def _is_path(path: object) -> bool:
+    return isinstance(path, str) and all(steps := path.split(".")) and steps[0].isidentifier()
+
+
 def _checked_names(cls: type, stored_as: object) -> dict[str, str]:
     if isinstance(stored_as, Mapping) and all(
-        isinstance(name, str) and name.isidentifier() for pair in stored_as.items() for name in pair
+        _is_path(path) and isinstance(name, str) and (name and "." not in name if "." in path else name.isidentifier())
+        for path, name in stored_as.items()
     ):
         return dict(stored_as)
     raise TypeError(
-        f"stored_as of {cls.__name__} must map fields of the class itself to their stored names, as in "
-        f'{{"new_name": "old_name"}}, not {stored_as!r:.80}'
+        f"stored_as of {cls.__name__} must map fields to their stored names, as in "
+        f'{{"new_name": "old_name"}} or {{"users.new_name": "old_name"}}, not {stored_as!r:.80}'
     )
 
 
 def _checked_paths(cls: type, dropped: object) -> list[str]:
     if isinstance(dropped, Iterable) and not isinstance(dropped, str | Mapping):
         paths = list(dropped)
-        if all(isinstance(one, str) and all(steps := one.split(".")) and steps[0].isidentifier() for one in paths):
+        if all(map(_is_path, paths)):
             return paths
     raise TypeError(
         f'dropped of {cls.__name__} must be a list of fields, as in ["users.phone", "old_table"], not {dropped!r:.80}'
@@ -247,9 +254,9 @@ def _checked_paths(cls: type, dropped: object) -> list[str]:
 
 
 def _add_shape(cls: type[Replicated], fields: dict[str, Field], stored_as: dict[str, str]) -> None:
-    """Check the stored names, and tell the fields what is dropped.  Without that, the shape is made when needed."""
+    """Check the stored names, and tell the fields what is renamed or dropped.  Only that needs the shape at once."""
     label, stored = cls.__name__, dict[str, Field]()
-    if strays := cls._quorate_stored_as.keys() - fields:
+    if strays := {name for name in cls._quorate_stored_as if "." not in name} - fields.keys():
         raise TypeError(
             f"{label} has no field {min(strays)!r}, which stored_as names. Put the new name first, as in "
             'stored_as={"new_name": "old_name"}'
@@ -257,18 +264,35 @@ def _add_shape(cls: type[Replicated], fields: dict[str, Field], stored_as: dict[
     for field in fields.values():
         if stored.setdefault(field.stored_name, field) is not field:
             raise TypeError(f"two fields of {label} are stored as {field.stored_name!r}. Remove or rename one of them")
-    paths = (path.partition(".") for base in cls.__mro__ for path in vars(base).get("_quorate_dropped", ()))
-    dropped = [stored_as.get(first, first) + dot + rest if dot else first for first, dot, rest in paths]
+
+    def from_stored_field(path: str) -> str:
+        first, dot, rest = path.partition(".")
+        return stored_as.get(first, first) + dot + rest if dot else first
+
+    dropped = [from_stored_field(path) for base in cls.__mro__ for path in vars(base).get("_quorate_dropped", ())]
+    renamed = [(from_stored_field(path), name) for path, name in stored_as.items() if "." in path]
     forms = {name: one.form() for name, one in stored.items()}
-    shape = cache(partial(describe, cls._quorate_name or "", forms, dropped))
+    renames: Renames = ()
     # A base without a name may leave its types to its subclasses.
+    if renamed and cls._quorate_name is not None:
+        names = StoredNames(label, forms, renamed)
+        _add_renamers(label, fields, names)
+        dropped, renames = [*map(names.stored_path, dropped)], names.by_annotation()
+    shape = cache(partial(describe, cls._quorate_name or "", forms, dropped, renames))
     if dropped and cls._quorate_name is not None:
         check_dropped(shape(), label)
         for name, field in stored.items():
             if shape().dropped_in(name):
                 field.drop_with(Dropper(shape(), name))
     indexes = {name: field.layouts() for name, field in stored.items()}
-    cls._quorate_check = ShapeCheck(label, cls._quorate_name, indexes, shape, partial(leeway_of, forms))
+    cls._quorate_check = ShapeCheck(label, cls._quorate_name, indexes, shape, partial(leeway_of, forms, renames))
+
+
+def _add_renamers(label: str, fields: dict[str, Field], names: StoredNames) -> None:
+    for name, field in fields.items():
+        renamer = Renamer(names, names.shape.fields[field.stored_name].of[-1], f"{label}.{name}")
+        if renamer.pairs:
+            field.rename_with(renamer)
 
 
 def _type_arguments(cls: type, local_names: dict[str, Any]) -> dict[type, dict[Any, Any]]:

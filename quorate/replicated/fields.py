@@ -9,6 +9,7 @@ from typing import Any, TypeVar, get_args, get_origin
 from quorate.replicated.containers import Container, Counter, Table, declared_indexes, is_view_of, open_view
 from quorate.replicated.encoding.index_layout import Declared, IndexLayout
 from quorate.replicated.encoding.layout import KeyCodec
+from quorate.replicated.encoding.renamed_fields import Renamer
 from quorate.replicated.encoding.sql_indexes import ignored_sql_indexes
 from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.indexes import open_indexed
@@ -55,6 +56,15 @@ class Field:
         """Have a function take the dropped fields out of its rows."""
         self._codec.dropper = dropper
 
+    @property
+    def renamer(self) -> Renamer | None:
+        """Translates its rows, if `stored_as=` renames a field in them."""
+        return self._codec.renamer
+
+    def rename_with(self, renamer: Renamer) -> None:
+        """Store some fields of its records under other names."""
+        self._codec.rename_with(renamer)
+
     def _rows_of(self, state: Any) -> Rows:
         rows: Rows | None = state._quorate_rows
         if rows is None:
@@ -74,6 +84,11 @@ class ValueField(Field):
         if default is ABSENT:
             raise TypeError(f"{label} needs a default, unless it is a Table, Counter or Queue from quorate")
         self._encoded_default = self._codec.encode(default)
+
+    def rename_with(self, renamer: Renamer) -> None:
+        """The default is read like a stored row, so it needs the stored names too."""
+        super().rename_with(renamer)
+        self._encoded_default = renamer.to_stored(self._encoded_default)
 
     def __get__(self, state: Any, owner: type | None = None) -> Any:
         if state is None:
@@ -125,21 +140,29 @@ class IndexedField(ContainerField):
     def __init__(self, name: str, label: str, annotation: Any, default: Any, declared: Declared) -> None:
         super().__init__(name, label, annotation, default)
         self.declared = indexes, ignore_case = declared
-        rows = get_args(annotation)[1]
-        # A generic base leaves the check to the class that names the type.
-        known = {} if isinstance(rows, TypeVar) else indexes
-        self._layouts = {
-            names: IndexLayout(rows, names, label, is_unique=one, ignore_case=ignore_case)
-            for names, one in known.items()
-        }
+        self._make_layouts()
         if unused := ignore_case.difference(*indexes):
             raise TypeError(
                 f"{label}: ignore_case names {min(unused)!r}, which is not in any index. Add the attribute to index "
                 "or unique"
             )
-        self._codec.indexes = self._layouts.values()
         if len(indexes) > INDEXES_MAX:
             raise TypeError(f"{label} has {len(indexes)} indexes, but a table may have at most {INDEXES_MAX}")
+
+    def rename_with(self, renamer: Renamer) -> None:
+        """The indexes are defined by the stored names, so they stay the same as before the rename."""
+        super().rename_with(renamer)
+        self._make_layouts()
+
+    def _make_layouts(self) -> None:
+        rows, (indexes, ignore_case) = get_args(self.annotation)[1], self.declared
+        # A generic base leaves the check to the class that names the type.
+        known = {} if isinstance(rows, TypeVar) else indexes
+        self._layouts = {
+            names: IndexLayout(rows, names, self._label, is_unique=one, ignore_case=ignore_case, renamer=self.renamer)
+            for names, one in known.items()
+        }
+        self._codec.indexes = self._layouts.values()
 
     def __get__(self, state: Any, owner: type | None = None) -> Field | Container:
         if state is None or state._quorate_rows is None or self._keys is None:

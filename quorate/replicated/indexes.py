@@ -19,7 +19,7 @@ from quorate.errors import Duplicate
 from quorate.replicated.containers import Container, Table, check_limit, continued, open_view, results
 from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.encoding.layout import KeyCodec
-from quorate.replicated.encoding.values import ValueCodec, to_json
+from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.list_ranges import ListRange
 from quorate.replicated.rows import ABSENT, Rows
 from quorate.replicated.transactions.index_reads import Overlay, stored_index
@@ -352,7 +352,7 @@ class RunIndex:
     def _has_left(self, raw: bytes, entry: str) -> bool:
         """Whether a row that is stored with an entry is read with another. An unreadable row keeps its entry."""
         try:
-            return self.layout.may_miss and entry not in self.stored.entries(to_json(self._codec.decode(raw, "")))
+            return self.layout.may_miss and entry not in self.stored.entries(self._codec.rewritten(raw))
         except TypeError:
             return False
 

@@ -162,7 +162,7 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
             item = None
             with suppress(TypeError):
                 item = self._codec.decode(raw, key)
-            rows.note_decoded(item, self._codec.without_dropped(raw))
+            rows.note_decoded(item, self._codec.from_stored(raw))
             yield FailedItem(item_id, item, failure.error, failure.attempts)
             rows.reader()
 

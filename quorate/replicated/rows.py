@@ -409,7 +409,7 @@ class Rows:
                 raw, gaps = codec.dump(row.value)
                 is_same = raw == row.saved or (row.varies and row.means_saved(raw))
                 if not is_same or (row.must_be_whole and self._is_incomplete(key, row, raw, gaps)):
-                    self._transaction.put(key, codec.without_dropped(codec.fill(row.value, raw, gaps) if gaps else raw))
+                    self._transaction.put(key, codec.to_stored(codec.fill(row.value, raw, gaps) if gaps else raw))
         return not self.indexes or self._check_indexes()
 
     def query_error(self, label: str) -> TypeError:
@@ -436,12 +436,12 @@ class Rows:
             known = to_json(value)
             row = self._rows[key] = _DecodedRow(codec, value, known)
             if self.is_command:
-                row.objects, row.before = self._unknown.read(value, codec.without_dropped(raw), known)
+                row.objects, row.before = self._unknown.read(value, codec.from_stored(raw), known)
                 row.varies = known != raw and (again := to_json(codec.decode(raw, key))) != known
                 if row.varies and not (to_json(value) != known and row.means_saved(again)):
                     # A default such as `uuid4` has filled a new field.  The next call must read the same.
                     row.saved = None
-                elif known != raw and self._repairs(codec, raw, known):
+                elif known != raw and codec.indexes and self._repairs(codec, raw, codec.with_stored_names(known)):
                     row.saved = None
                 if self._loaded is not None:
                     self._loaded.append(_LoadedRow(key, row, Contents([value]), key in self._transaction.writes))
@@ -485,6 +485,7 @@ class Rows:
     def _is_incomplete(self, key: str, row: _DecodedRow, raw: bytes, gaps: Gaps) -> bool:
         """Whether the stored form of an unchanged row lacks a field that a write would store."""
         stored, whole = self._transaction.before(key), row.codec.fill(row.value, raw, gaps) if gaps else raw
+        whole = row.codec.with_stored_names(whole)
         return stored != whole and isinstance(stored, bytes) and lacks_fields(parse(stored), parse(whole))
 
     def _read_replaced(self) -> None:
@@ -498,7 +499,7 @@ class Rows:
                     old = row.codec.decode(raw, key)
                 except TypeError:
                     continue  # An assignment is the way to repair an unreadable row.
-                row.before = self._unknown.replaced(old, row.codec.without_dropped(raw), to_json(old))
+                row.before = self._unknown.replaced(old, row.codec.from_stored(raw), to_json(old))
         self._unread.clear()
 
     def _save_with_unknown_fields(self) -> None:
@@ -517,4 +518,4 @@ class Rows:
                 displaced = row.displaced_values()
                 drafts.append(Draft(key, row.codec, row.value, raw, gaps, row.before, displaced, row.was_deleted))
         for key, raw in self._unknown.merge(drafts, unchanged):
-            self._transaction.put(key, self._rows[key].codec.without_dropped(raw))
+            self._transaction.put(key, self._rows[key].codec.to_stored(raw))

@@ -105,6 +105,7 @@ def _subjects(cls: type[Replicated], shape: Shape) -> Iterator[tuple[str, Subjec
         name, (kind, annotations) = field.stored_name, field.form()
         if kind != "Counter":
             codec = ValueCodec(annotations[-1], name)
+            codec.rename_with(field.renamer)
             codec.dropper = Dropper(shape, name) if shape.dropped_in(name) else None
             yield name, Subject(name, -1, codec, [*field.layouts()])
         key = shape.fields[name].of[0]

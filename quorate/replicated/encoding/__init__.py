@@ -12,5 +12,7 @@
 - shape_changes.py: says what a change of that does to the data
 - leeway.py: says where a class reads more than its shape
 - dropped_fields.py: takes dropped fields out of a row
+- stored_names.py: finds the fields that `stored_as=` renames in records
+- renamed_fields.py: translates the names of those fields in a row
 - alignment.py: matches the items of a changed collection with the stored ones
 """

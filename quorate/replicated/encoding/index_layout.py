@@ -24,6 +24,7 @@ import msgspec
 from msgspec import inspect as described
 
 from quorate.replicated.encoding.layout import enum_base, from_json
+from quorate.replicated.encoding.renamed_fields import Renamer
 from quorate.replicated.encoding.stored_forms import (
     OMITTED,
     Form,
@@ -149,13 +150,15 @@ class IndexLayout:
         is_unique: bool,
         ignore_case: Collection[str] = (),
         case_kind: str = "caseless",
+        renamer: Renamer | None = None,
     ) -> None:
         self.names, self.is_unique = names, is_unique
         self.label = f"{table}.by({', '.join(map(repr, names))})"
         self._table, self._codec = table, ValueCodec(row_type, table)
+        self._codec.rename_with(renamer)
         self._warnings: set[str] = set()
         records = _options(described.type_info(row_type))
-        attributes = [_attribute(records, name, table) for name in names]
+        attributes = [_renamed(_attribute(records, name, table), renamer) for name in names]
         attributes = [_folded(one, table, case_kind) if one.name in ignore_case else one for one in attributes]
         stored = [kept for one in attributes if (kept := _as_stored(one, records[0]))]
         self.is_scanned = len(stored) < len(attributes)
@@ -172,7 +175,13 @@ class IndexLayout:
         """The same index as level 6 has it. Calls use it while the servers cannot answer from this one."""
         if self.definition.level > 6 and not self.is_scanned:
             self.stand_in = IndexLayout(
-                row_type, names, table, is_unique=is_unique, ignore_case=ignore_case, case_kind="folded"
+                row_type,
+                names,
+                table,
+                is_unique=is_unique,
+                ignore_case=ignore_case,
+                case_kind="folded",
+                renamer=renamer,
             )
             self.stand_in._warnings = self._warnings
         self.is_computed = any(
@@ -271,7 +280,7 @@ class IndexLayout:
             entries = stored = self.definition.entries(row)
             try:
                 if self.may_miss:
-                    entries = self.definition.entries(to_json(self._codec.decode(row, "")))
+                    entries = self.definition.entries(self._codec.rewritten(row))
             except Exception as error:  # The call has not asked for this row.
                 if is_from_signal(error):
                     raise
@@ -371,6 +380,12 @@ def _frozen(getter: Callable[[Any], Any], record: Any) -> Any:
 
 def _items_from_json(items: Any, kind: Any) -> Any:
     return tuple(from_json(item, kind) for item in items) if isinstance(items, _LISTS) else from_json(items, kind)
+
+
+def _renamed(attribute: _Attribute, renamer: Renamer | None) -> _Attribute:
+    if renamer is None or isinstance(place := attribute.part.name, int):
+        return attribute
+    return attribute._replace(part=attribute.part._replace(name=renamer.indexed_name(place)))
 
 
 def _folded(attribute: _Attribute, table: str, kind: str) -> _Attribute:

@@ -11,6 +11,8 @@ from typing import Any, Final, TypeAlias
 
 import msgspec.inspect
 
+from quorate.replicated.encoding.shapes import Renames
+
 Mark: TypeAlias = tuple[str, str, str]
 """A field of the class, a place in it, and how that is read.
 
@@ -18,6 +20,8 @@ The place is KEY, ROW, or the stored name of a record's field at any depth.
 """
 KEY: Final = "~key"
 ROW: Final = ""
+KEYS: Final = "~keys"
+"""Follows a place in a Pydantic model, and stands for the keys of the dicts there."""
 
 CONVERTED: Final = "converted"
 """The program's own code sees the value first, and may take anything."""
@@ -45,14 +49,17 @@ def enforced(kind: str, limit: str, value: str) -> str:
     return f"enforces {kind} {limit}={value}"
 
 
-def leeway_of(fields: Mapping[str, tuple[str, tuple[Any, ...]]]) -> set[Mark]:
+def leeway_of(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Renames = ()) -> set[Mark]:
     """The marks of fields, each given as its kind and its annotations."""
-    return {
+    marks = {
         (field, *mark)
         for field, (_, annotations) in fields.items()
         for place, annotation in zip((ROW, KEY), reversed(annotations), strict=False)
         for mark in _of_annotation(annotation, place)
     }
+    # A renamed field keeps the marks under its own name too, because another record may have a field of that name.
+    pairs = [(own + end, stored + end) for _, names in renames for own, stored in names.items() for end in ("", KEYS)]
+    return marks | {(field, stored, how) for field, place, how in marks for own, stored in pairs if own == place}
 
 
 def _of_annotation(annotation: Any, place: str) -> Iterator[tuple[str, str]]:

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from quorate.replicated.encoding.index_layout import IndexLayout
+from quorate.replicated.encoding.renamed_fields import Renamer
 from quorate.replicated.encoding.values import ValueCodec, to_json
 from storage.kv.messages.index_entries import tree_of
 
@@ -16,8 +17,8 @@ from storage.kv.messages.index_entries import tree_of
 class MissedRows:
     """Compares the rows of one table with their entries. Most old rows differ only in fields without an index."""
 
-    def __init__(self, layouts: list[IndexLayout]) -> None:
-        self._layouts = layouts
+    def __init__(self, layouts: list[IndexLayout], renamer: Renamer | None) -> None:
+        self._layouts, self._renamer = layouts, renamer
         defaults = {part.name: part.default for layout in layouts for part in layout.definition.parts}
         last = max((place for place in defaults if isinstance(place, int)), default=None)
         places = {f"f{at}": place for at, place in enumerate(defaults if last is None else range(last + 1))}
@@ -32,6 +33,8 @@ class MissedRows:
     def report(self, raw: bytes, value: Any, known: bytes | None = None) -> bool:
         """Warn of each index that misses a stored row; returns whether any does. known: the JSON of its value."""
         known = known or to_json(value)
+        if self._renamer:
+            known = self._renamer.to_stored(known)
         if known == raw[:-1] + self._harmless_end:
             return False
         try:
@@ -52,4 +55,4 @@ class MissedRows:
 def missed_rows(codec: ValueCodec) -> MissedRows | None:
     """The comparison for a table; None if its indexed fields are always read as they are stored."""
     layouts = [one for one in codec.indexes if one.may_miss]
-    return MissedRows(layouts) if layouts else None
+    return MissedRows(layouts, codec.renamer) if layouts else None

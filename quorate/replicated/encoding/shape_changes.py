@@ -207,7 +207,7 @@ class _ReadCheck:
             if name in read.fields:
                 yield from self._values(one, read.fields[name], f"{path}.{name}")
             else:
-                yield from self._unknown(read, f"{path}.{name}", is_dropped=(reader, name) in self._dropped)
+                yield from self._unknown(written, read, path, name, is_dropped=(reader, name) in self._dropped)
         for name in read.required:
             if self._is_upgrade and name not in written.required:
                 yield Finding(f"{path}.{name}", self._harm, "they may lack this required field", "give it a default")
@@ -215,16 +215,35 @@ class _ReadCheck:
                 advice = "first ship a release that gives the field a default, and only then a release that removes it"
                 yield Finding(f"{path}.{name}", self._harm, "old code requires this field", advice)
 
-    def _unknown(self, read: Record, path: str, *, is_dropped: bool) -> Iterator[Finding]:
+    def _unknown(self, written: Record, read: Record, outer: str, name: str, *, is_dropped: bool) -> Iterator[Finding]:
+        path = f"{outer}.{name}"
         if self._is_upgrade:
             if not is_dropped:
                 harm = self._harm if read.forbids_unknown else Harm.HIDES
                 advice = f'keep its name, or remove it for good with dropped=["{path}"]'
+                if heir := _heir(name, written, read):
+                    advice = (
+                        f'if you renamed it, add stored_as={{"{outer}.{heir}": "{name}"}}; if you removed it, add '
+                        f'dropped=["{path}"]'
+                    )
                 yield Finding(path, harm, "the field is gone, and its values stay stored", advice, is_removal=True)
         elif is_dropped:
             yield Finding(path, self._harm, "old code drops this field", "choose another name")
         elif read.forbids_unknown:
             yield Finding(path, self._harm, "old code forbids unknown fields here", "put the value in a new table")
+
+
+def _heir(name: str, old: Record, new: Record) -> str | None:
+    """The likely new name of a field that is gone; "NEW_NAME" if that is unclear; None if no new field is similar."""
+    kind, added = str(old.fields[name]), sorted(new.fields.keys() - old.fields)
+    heirs = [one for one in added if str(new.fields[one]) == kind]
+    rivals = [one for one in old.fields.keys() - new.fields if str(old.fields[one]) == kind]
+    if len(heirs) == len(rivals) == 1:
+        return heirs[0]
+    for close in get_close_matches(name, heirs or added, 1):
+        if get_close_matches(close, rivals, 1) == [name]:
+            return close
+    return "NEW_NAME" if heirs else None
 
 
 def _is_kind_read(written: Type, readers: tuple[Type, ...]) -> bool:

@@ -26,6 +26,9 @@ _QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
 _KINDS: Final[dict[Any, str]] = {NoneType: "None", Any: "any", object: "any", msgspec.Raw: "any", bytearray: "bytes"}
 _PARTS: Final = {"Table": 2, "Queue": 1, "Counter": 1, "value": 1, "dict": 2, "list": 1, "set": 1}
 
+Renames = Collection[tuple[Any, Mapping[str, str]]]
+"""The annotations of records, each with the stored names of its renamed fields."""
+
 
 class Type(Struct, frozen=True, omit_defaults=True):
     """A field of the class, or a value in it."""
@@ -104,20 +107,26 @@ class Shape(Struct, frozen=True, omit_defaults=True):
             found = [name for one in records for name in one.fields.get(one.place_of(step), ANY).record_names()]
         return found
 
+    def records_in(self, types: Iterable[Type]) -> set[str]:
+        """The records in some types, at any depth."""
+        found, waiting = set[str](), [*types]
+        while waiting:
+            for name in {*waiting.pop().record_names()} - found:
+                found.add(name)
+                waiting += self.records[name].fields.values()
+        return found
+
     def dropped_in(self, field: str) -> set[tuple[str, str]]:
         """What is dropped within a field of the class, as pairs of a record and a name."""
         paths = [path for path in self.dropped if path.startswith(field + ".")]
         return {(record, path.rpartition(".")[2]) for path in paths for record in self.holders(path)}
 
 
-def describe(name: str, fields: Mapping[str, tuple[str, tuple[Any, ...]]], dropped: Iterable[str]) -> Shape:
+def describe(
+    name: str, fields: Mapping[str, tuple[str, tuple[Any, ...]]], dropped: Iterable[str], renames: Renames = ()
+) -> Shape:
     """The shape of fields, each given as its kind and its annotations.  Raises NameError for an undefined type."""
-    describer = _Describer()
-    types = {
-        field: Type(kind, tuple(describer.type_of(one, field) for one in annotations))
-        for field, (kind, annotations) in sorted(fields.items())
-    }
-    return Shape(name, types, describer.records, tuple(sorted(set(dropped))))
+    return Describer(renames).shape(name, fields, dropped)
 
 
 def substitute(annotation: Any, arguments: Mapping[Any, Any]) -> Any:
@@ -128,16 +137,29 @@ def substitute(annotation: Any, arguments: Mapping[Any, Any]) -> Any:
     return annotation[tuple(arguments.get(one, one) for one in variables)] if variables else annotation
 
 
-class _Describer:
+class Describer:
     """Turns annotations into types, and collects their records."""
 
-    def __init__(self) -> None:
+    def __init__(self, renames: Renames = ()) -> None:
+        self._renames = renames
         self.records: dict[str, Record] = {}
-        self._names: list[tuple[Any, str]] = []
+        self.names: list[tuple[Any, str]] = []
         """The name of each record's annotation, which need not be hashable."""
+        self.recursive_aliases: list[Type] = []
+        """The types that have "any" where they contain themselves."""
         self._open_aliases: list[Any] = []
+        self._repeated_aliases: list[Any] = []
+
+    def shape(self, name: str, fields: Mapping[str, tuple[str, tuple[Any, ...]]], dropped: Iterable[str]) -> Shape:
+        """See `describe`."""
+        types = {
+            field: Type(kind, tuple(self.type_of(one, field) for one in annotations))
+            for field, (kind, annotations) in sorted(fields.items())
+        }
+        return Shape(name, types, self.records, tuple(sorted(set(dropped))))
 
     def type_of(self, annotation: Any, path: str) -> Type:
+        """The type for an annotation. A new record in it is named after the path."""
         origin, arguments = get_origin(annotation) or annotation, get_args(annotation)
         if origin is Annotated:
             return _limited(self.type_of(arguments[0], path), arguments[1:])
@@ -173,21 +195,27 @@ class _Describer:
 
     def _alias(self, alias: Any, meaning: Any, path: str) -> Type:
         if alias in self._open_aliases:
+            self._repeated_aliases.append(alias)
             return ANY
         self._open_aliases.append(alias)
         found = self.type_of(meaning, path)
         self._open_aliases.pop()
+        if alias in self._repeated_aliases:
+            self.recursive_aliases.append(found)
         return found
 
     def _record(self, annotation: Any, cls: Any, path: str) -> str:
-        for known, name in self._names:
+        for known, name in self.names:
             if known == annotation:
                 return name
         name = path
-        while any(name == taken for _, taken in self._names):
+        while any(name == taken for _, taken in self.names):
             name += "+"
-        self._names.append((annotation, name))
+        self.names.append((annotation, name))
         fields = _model_fields(cls) if hasattr(cls, "model_fields") else _fields(annotation, cls)
+        for renamed, stored in self._renames:
+            if renamed == annotation:
+                fields = {stored.get(field, field): one for field, one in fields.items()}
         config, positions = getattr(cls, "__struct_config__", None), None
         if issubclass(cls, tuple) or (config and config.array_like):
             positions, fields = tuple(fields), {str(at): one for at, one in enumerate(fields.values())}

@@ -548,7 +548,7 @@ def _fill(addition: _Addition, original: Any, keeps: Callable[[tuple[type, Any]]
 def _has_same_classes(draft: Draft, raw: bytes) -> bool:
     """False if a field makes the row unreadable, or makes a union choose another member."""
     try:
-        back = draft.codec.decode(raw, draft.key)
+        back = draft.codec.decode(draft.codec.with_stored_names(raw), draft.key)
     except TypeError:
         return False
     return Counter(map(type, _records_in([back]))) == Counter(map(type, _records_in([draft.value])))

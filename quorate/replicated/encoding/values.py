@@ -29,6 +29,7 @@ from transport.util.text import shell_quoted
 
 if TYPE_CHECKING:
     from quorate.replicated.encoding.index_layout import IndexLayout
+    from quorate.replicated.encoding.renamed_fields import Renamer
 
 SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
 _FAILURES = (msgspec.MsgspecError, TypeError, ValueError, ArithmeticError, RecursionError)
@@ -36,6 +37,10 @@ _EXACT = frozenset({str, int, bytes, type(None)})
 _SEQUENCES = (list, tuple, deque)
 COLLECTIONS = (dict, set, frozenset, *_SEQUENCES)
 _MISSING = msgspec.UNSET
+_STORE_SECRET = (
+    "Pydantic writes asterisks in place of a secret. To store its value unencrypted, declare a field of a Pydantic "
+    'model as Annotated[SecretStr, PlainSerializer(lambda one: one.get_secret_value(), when_used="json")]'
+)
 
 _Place = tuple[Any, Any, Any]
 """Where a part of a value is: the place of its holder, the holder as it reads back, and the part's name, key or index.
@@ -68,6 +73,8 @@ def dump_model(value: Any) -> Any:
         return value.model_dump(mode="json", by_alias=False, round_trip=True, warnings=False)
     if (real := real_class(type(value))) is not type(value):
         return real.fromisoformat(value.isoformat())
+    if hasattr(value, "get_secret_value"):
+        raise TypeError(f"a {type(value).__name__} would be lost. {_STORE_SECRET}")
     raise TypeError(
         f"{type(value).__name__} cannot be converted to JSON. Use a dataclass, or an attrs, msgspec or Pydantic class"
     )
@@ -94,7 +101,11 @@ to_json = msgspec.json.Encoder(enc_hook=dump_model).encode
 
 
 class ValueCodec:
-    """Encodes and decodes the values of one field.  `label` names the field in errors."""
+    """Encodes and decodes the values of one field.  `label` names the field in errors.
+
+    `encode` and `decode` work with rows as they are stored. A *dump* is `to_json` of a value, so it has the records'
+    own names for the fields that `stored_as=` renames. `dump`, `fill`, `reads_back` and `reads_alike` work with dumps.
+    """
 
     def __init__(self, annotation: Any, label: str) -> None:
         self.label = label
@@ -102,6 +113,7 @@ class ValueCodec:
         """The indexes of the field, if it is a table."""
         self.dropper: Callable[[bytes], bytes] | None = None
         """Takes the dropped fields out of a row, if the class has any here."""
+        self.renamer: Renamer | None = None
         self.key_of: Callable[[str], Any] | None = None
         """Turns the end of a row's stored key into the table's key, if the field is a table."""
         self.is_queue = False
@@ -112,16 +124,24 @@ class ValueCodec:
             self._decode = msgspec.json.Decoder(annotation, dec_hook=_load_model).decode
         except TypeError as error:
             raise TypeError(f"{label}: {error}") from None
+        self._decode_stored: Callable[[bytes], Any] = self._decode
+
+    def rename_with(self, renamer: Renamer | None) -> None:
+        """Store some fields of the records under other names."""
+        if renamer:
+            self.renamer, self._decode_stored = renamer, lambda raw: self._decode(renamer.to_own(raw))
 
     def decode(self, raw: bytes, key: str) -> Any:
         """The value that is stored at a key."""
         try:
-            return self._decode(raw)
+            return self._decode_stored(raw)
         except (msgspec.DecodeError, ValueError) as error:
             if self.dropper:  # The record may forbid unknown fields.
                 with suppress(msgspec.DecodeError, ValueError):
-                    return self._decode(self.dropper(raw))
-            raise TypeError(f"{self._cannot_read(key)}: {_one_line(error)}. {self._repair(key)}") from None
+                    return self._decode_stored(self.dropper(raw))
+            why, pairs = _one_line(error), self.renamer.pairs if self.renamer else ()
+            why += "".join(f" ({own} is stored as {stored!r})" for own, stored in pairs if own in why)
+            raise TypeError(f"{self._cannot_read(key)}: {why}. {self._repair(key)}") from None
         except Exception as error:  # The record's own code has raised it, and the caller may expect its class.
             if key and not is_from_signal(error):
                 error.add_note(f"{self._cannot_read(key)}. {self._repair(key)}")
@@ -151,12 +171,12 @@ class ValueCodec:
 
     def decode_all(self, raws: Iterable[bytes]) -> list[Any]:
         """The values of several rows.  After any exception, `decode` tells which row is wrong and why."""
-        return [*map(self._decode, raws)]
+        return [*map(self._decode_stored, raws)]
 
     def encode(self, value: Any) -> bytes:
         """The value's JSON, with all its fields.  Raises TypeError unless that reads back as the value."""
         raw, gaps = self.dump(value)
-        return self.fill(value, raw, gaps) if gaps else raw
+        return self.with_stored_names(self.fill(value, raw, gaps) if gaps else raw)
 
     def dump(self, value: Any) -> tuple[bytes, Gaps]:
         """`to_json` of the value, and what that lacks.  Raises TypeError unless it reads back as the value."""
@@ -189,6 +209,26 @@ class ValueCodec:
         """A row's JSON without the fields that the class has dropped."""
         return self.dropper(raw) if self.dropper else raw
 
+    def with_stored_names(self, dump: bytes) -> bytes:
+        """A dump with the names that the store and its indexes use."""
+        return self.renamer.to_stored(dump) if self.renamer else dump
+
+    def rewritten(self, raw: bytes) -> bytes:
+        """A stored row with the values that this code reads from it."""
+        return self.with_stored_names(to_json(self.decode(raw, "")))
+
+    def to_stored(self, dump: bytes) -> bytes:
+        """The row to write for a dump: with the stored names, and without dropped fields."""
+        if self.renamer:
+            dump = self.renamer.to_stored(dump)
+        return self.dropper(dump) if self.dropper else dump
+
+    def from_stored(self, raw: bytes) -> bytes:
+        """A stored row to compare with a dump: with the records' own names, and without dropped fields."""
+        if self.dropper:
+            raw = self.dropper(raw)
+        return self.renamer.to_own(raw) if self.renamer else raw
+
     def reads_back(self, value: Any, raw: bytes) -> bool:
         """Whether these bytes decode to this value."""
         try:
@@ -200,12 +240,14 @@ class ValueCodec:
     def reads_alike(self, raw: bytes, other: bytes) -> bool:
         """Whether two rows decode to exactly the same.  An encrypted field has another text in each dump."""
         try:
-            return _are_alike(self.decode(raw, ""), self.decode(other, ""))
+            return _are_alike(*(self.decode(self.with_stored_names(one), "") for one in (raw, other)))
         except _FAILURES:
             return False
 
     def _refusal(self, error: Exception) -> TypeError:
         hint = " (JSON stores NaN and infinity as null, just like None)" if MSGSPEC_NULL_FOR_FLOAT in str(error) else ""
+        if "'**********'" in str(error):  # The asterisks have failed the secret's own validation.
+            hint = f". {_STORE_SECRET}"
         return TypeError(f"{self.label} cannot store this value: {_one_line(error)}{hint}")
 
 
@@ -479,6 +521,12 @@ def _changed(value: Any, back: Any, place: _Place, hint: str = "") -> TypeError:
     while place[0] is not None:
         place, holder, step = place
         path = ("[...]" if isinstance(holder, COLLECTIONS) else f".{step}") + path
+    if hasattr(value, "get_secret_value"):
+        return TypeError(
+            f"the {type(value).__name__} at `${path}` would be read back as another value. {_STORE_SECRET}"
+        )
+    if not hint and f"{value!r:.80}" == f"{back!r:.80}":
+        hint = "; they differ in a part that is not shown here, or their class has no __eq__"
     return TypeError(f"{value!r:.80} would be read back as {back!r:.80} - at `${path}`{hint}")
 
 

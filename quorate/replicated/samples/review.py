@@ -35,6 +35,7 @@ from quorate.replicated.samples.meanings import (
     meaning_of,
     member_names,
     sort_key,
+    without_name,
 )
 from quorate.replicated.samples.trees import ABSENT, TreePath, children, diff, get, leaves, patched, put, text_of
 from quorate.replicated.samples.writer import Writer, refusal
@@ -184,11 +185,16 @@ class Review:
         for place, name in members:
             self._members[self._path(place)].add(name)
 
+    def _meaning_of(self, value: Any) -> Any:
+        """The file has stored names, so a rename with `stored_as=` changes no meaning."""
+        meaning, renamer = meaning_of(value), self._codec.renamer
+        return renamer.tree_to_stored(meaning, without_name) if renamer else meaning
+
     def _read(self, row: Any, earlier: Any = ABSENT) -> Any:
         """What a row means to the new class, without the values that the next run would not see again."""
         value, again = (self._codec.decode(to_json(row), "") for _ in range(2))
-        meaning = meaning_of(value)
-        varying = [*diff(meaning, meaning_of(again))]
+        meaning = self._meaning_of(value)
+        varying = [*diff(meaning, self._meaning_of(again))]
         for outer, computed in diff(row, meaning, splits_arrays=True).items():
             for place, leaf in leaves(computed, outer):
                 is_declared = self._varies and self._subject.locate(self._new, place)[0] in self._varies
@@ -213,7 +219,7 @@ class Review:
                 return
             meant = patched(meant, dict.fromkeys(refused, VARIES))
         if has_digests(meant):
-            meant = revealed(meant, meaning_of(self._codec.decode(to_json(row), "")))
+            meant = revealed(meant, self._meaning_of(self._codec.decode(to_json(row), "")))
         means = self._read(row, meant)
         for place, old, new in self._differences(meant, means, ()):
             # Findings end up in the logs of CI, so they show no more than the file does.

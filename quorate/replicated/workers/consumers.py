@@ -482,7 +482,7 @@ class _Consumer:
         queue.backend.check_shape()
         try:
             job.item = queue.codec.decode(job.value, self._queue + job.item_name.place)
-            job.kept = queue.codec.without_dropped(job.value)
+            job.kept = queue.codec.from_stored(job.value)
         except Exception as error:
             return text_of(error)
         return ""

@@ -118,7 +118,7 @@ def _identity(codec: ValueCodec, raw: bytes) -> bytes:
         part.clear()
         fill(simpler)
         with suppress(Exception):  # The record's own validators may raise anything.
-            if codec.reads_back(item, to_json(tree)):
+            if codec.reads_back(item, codec.from_stored(to_json(tree))):
                 return True
         part.clear()
         fill(before)

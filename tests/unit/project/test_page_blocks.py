@@ -280,6 +280,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/how-to/change-a-class.md": {
         "Change a class": [VERSIONS],
         "Rename a table": [VERSIONS],
+        "Rename a field of a row": [VERSIONS],
         "Split a field": [VERSIONS],
         "Add an enum's member and roll back": [VERSIONS] * 2,
         "End a field": [VERSIONS],

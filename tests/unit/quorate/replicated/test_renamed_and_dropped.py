@@ -128,9 +128,8 @@ def test_an_item_that_a_handler_stores_loses_what_its_queue_or_its_table_drops(c
     [
         ('stored_as={"old": "accounts"}', "no field 'old'"),
         ('stored_as={"cap": "rates"}', "two fields"),
-        ('stored_as={"cap": "~index/x"}', "fields of the class itself"),
-        ('stored_as={"accounts.phone": "mobile"}', "fields of the class itself"),
-        ('stored_as="cap"', "fields of the class itself"),
+        ('stored_as={"cap": "~index/x"}', "must map fields"),
+        ('stored_as="cap"', "must map fields"),
         ('stored_as={"cap": "old"}, dropped=["old"]', "still has"),
         ('dropped="accounts.fax"', "must be a list"),
         ('dropped=["accounts."]', "must be a list"),

@@ -53,11 +53,12 @@ def test_the_releases_of_the_page_follow_each_other(address, tmp_path, monkeypat
     """The first release reads the rows in between."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("CI", raising=False)
-    first, renamed, split, _, team, ended = page_releases()
+    first, renamed, full_name, split, _, team, ended = page_releases()
     with SyncClient(address, timeout_s=60) as client:
         old = first.Site.on(client, "a/b")
         old.do(lambda site: site.users.update({number: first.User("Ann Lee") for number in range(520)}))
         assert renamed.Site.on(client, "a/b").ask(lambda site: len(site.members)) == 520
+        assert full_name.Site.on(client, "a/b").ask(lambda site: site.members[7].full_name) == "Ann Lee"
         split.migrate(split.Site.on(client, "a/b"))
 
         team.Site.on(client, "a/b").do(lambda site: setattr(site.members[4], "plan", team.Plan.TEAM))

@@ -366,3 +366,23 @@ def test_the_times_of_freezegun_are_values_and_keys(is_declared_frozen) -> None:
     day = NOON.date()
     assert visits.ask(lambda self: dict(self.rows)) == {(day, NOON): visit(NOON, {day: [NOON.replace(tzinfo=None)]})}
     assert times.ask(lambda self: dict(self.rows)) == {day: NOON}
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        in_model(pydantic.SecretStr, pydantic.SecretStr("hunter2")),
+        in_model(pydantic.SecretBytes, pydantic.SecretBytes(b"hunter2")),
+        in_model(Annotated[pydantic.SecretStr, pydantic.Field(min_length=12)], pydantic.SecretStr("hunter2" * 2)),
+        (list[pydantic.SecretStr], [pydantic.SecretStr("hunter2")]),
+    ],
+)
+def test_the_refusal_of_a_secret_gives_a_remedy_that_works(annotation, value) -> None:
+    """It does not show the secret."""
+    with pytest.raises(TypeError, match="asterisks in place of a secret") as caught:
+        read_back(annotation, value)
+    assert "hunter2" not in str(caught.value)
+    names = {"Annotated": Annotated, "SecretStr": pydantic.SecretStr, "PlainSerializer": pydantic.PlainSerializer}
+    remedy = eval(str(caught.value).partition("model as ")[2], names)  # noqa: S307 - our own message
+    model, row = in_model(remedy, pydantic.SecretStr("hunter2"))
+    assert read_back(model, row) == row

@@ -1,0 +1,96 @@
+"""Finds the fields of records that the paths in `stored_as=` lead to, and refuses a mistaken path."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, get_origin
+
+from quorate.replicated.encoding.alignment import wire_names
+from quorate.replicated.encoding.shapes import ANY, Describer
+
+
+class StoredNames:
+    """The renamed fields in the records of one replicated class.
+
+    A rename applies wherever that class stores the record, because the field has its new name in all those places.
+
+    label: the class. forms: the kind and the annotations of each of its fields.
+    renames: pairs of a path and a stored name. Each path begins with a key of `forms`.
+    """
+
+    def __init__(
+        self, label: str, forms: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Iterable[tuple[str, str]]
+    ) -> None:
+        describer = Describer()
+        self.shape = describer.shape("", forms, ())
+        """The shape that the class would have without these renames."""
+        self.by_record: dict[str, dict[str, str]] = {}
+        """For the records of that shape, the stored name of each renamed field."""
+        self._annotations = {name: annotation for annotation, name in describer.names}
+        self._in_recursive_alias = self.shape.records_in(describer.recursive_aliases)
+        self._label = f"stored_as of {label}"
+        # Outer fields come first, because a longer path may use their stored names.
+        for path, stored in sorted(renames, key=lambda pair: pair[0].count(".")):
+            self._add(path, stored)
+        for record, names in self.by_record.items():
+            taken = [names.get(name, name) for name in self.shape.records[record].fields]
+            if twice := [name for name in taken if taken.count(name) > 1]:
+                raise TypeError(
+                    f"{self._label} stores two fields of {self.class_of(record).__name__} as {twice[0]!r}. Remove "
+                    "one of them, or give it another stored name"
+                )
+
+    def class_of(self, record: str) -> Any:
+        """The Python class of a record of the shape."""
+        return get_origin(self._annotations[record]) or self._annotations[record]
+
+    def by_annotation(self) -> list[tuple[Any, dict[str, str]]]:
+        """The renames in the form that `describe` takes."""
+        return [(self._annotations[record], names) for record, names in self.by_record.items()]
+
+    def stored_path(self, path: str) -> str:
+        """A path of `dropped=` with the stored names of the fields that it leads through."""
+        steps = path.split(".")
+        for at in reversed(range(1, len(steps) - 1)):
+            for record, name in self._fields_at(steps[: at + 1]):
+                steps[at] = self.by_record.get(record, {}).get(name, steps[at])
+        return ".".join(steps)
+
+    def _add(self, path: str, stored: str) -> None:
+        if not (found := self._fields_at(path.split("."))):
+            raise TypeError(
+                f"{self._label} names {path!r}, but no record has that field. Check the spelling, and put the new "
+                'name first, as in stored_as={"users.new_name": "old_name"}'
+            )
+        for record, name in found:
+            if why := self._why_not(record, name, stored):
+                raise TypeError(f"{self._label} cannot store {path!r} as {stored!r}, because {why}")
+            self.by_record.setdefault(record, {})[name] = stored
+
+    def _why_not(self, record: str, name: str, stored: str) -> str:
+        cls = self.class_of(record)
+        if (other := self.by_record.get(record, {}).get(name, stored)) != stored:
+            return f"another path stores the same field of {cls.__name__} as {other!r}. Keep only one of the paths"
+        if self.shape.records[record].positions is not None:
+            return f"{cls.__name__} is stored as an array. You can rename its fields without stored_as"
+        if hasattr(cls, "model_fields") and cls.__pydantic_decorators__.model_serializers:
+            return f"a model_serializer chooses the stored names of {cls.__name__}. Write the old name there"
+        if record in self._in_recursive_alias:
+            return f"{cls.__name__} is inside a type alias or a RootModel that contains itself. Keep the old name"
+        return ""
+
+    def _fields_at(self, steps: list[str]) -> list[tuple[str, str]]:
+        """The fields at a path, each as a record and a key of its `fields`. A union can have several."""
+        types, found = [self.shape.fields.get(steps[0], ANY)], []
+        for step in steps[1:]:
+            records = [record for one in types for record in one.record_names()]
+            found = [(record, name) for record in records if (name := self._field_of(record, step))]
+            types = [self.shape.records[record].fields[name] for record, name in found]
+        return found
+
+    def _field_of(self, record: str, step: str) -> str | None:
+        """A step can be a field's name in Python, the name that a Struct writes for it, or its stored name."""
+        described = self.shape.records[record]
+        written = [name for name, own in wire_names(self.class_of(record)).items() if own == step]
+        renamed = [name for name, stored in self.by_record.get(record, {}).items() if stored == step]
+        return next((name for name in (*written, described.place_of(step), *renamed) if name in described.fields), None)

@@ -1,7 +1,8 @@
-"""The actor of --backup-to: on the leader it backs up on a schedule, skips an unchanged store, and prunes.
+"""On the leader, this actor makes scheduled backups if the store has changed, and prunes old backups.
 
-All that a new leader needs is in the names at the target (storage/backup/catalog.py). The other servers only ask the
-leader how it goes, so that `health` tells the same everywhere. No write of a client waits for this actor.
+A new leader learns everything that it needs from the file names at the target (storage/backup/catalog.py). The other
+servers only ask the leader for its status, so that `health` gives the same answer everywhere. Clients' writes never
+wait for this actor.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Compaction and retention: the leader merges and prunes the target's files, by storage/backup/retention.py.
+"""Merges and prunes the target's files on the leader, by the rules in storage/backup/retention.py.
 
-Each round begins with a listing, so any leader can take over at any step. Nothing here fails a backup or holds up
-shipping: a failure is only a warning. Each round also tests that the target restores (restorable.py).
+Each round begins by listing the files, so a new leader can take over at any step. A failure here only causes a warning,
+and never fails a backup or delays shipping. Each round also tests whether the target can be restored (restorable.py).
 
-A target that refuses deletes has a *backlog*, which grows without end. A round then lists only the log since the latest
-base, and tries one delete. Once that works, the backlog is cleared a piece at a time, and pruning goes on.
+If a target refuses deletes, its *backlog* of old files keeps growing. A round then lists only the log since the latest
+base, and tries a single delete. Once that delete works, the backlog is cleared piece by piece, and pruning resumes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""What one server has seen of the ownership lease, kept across its restarts.
+"""Remembers what this server has seen of the ownership lease, even across restarts.
 
-An application that crashes for want of its data ends its server before the ownership lease is free.  So the times that
-several processes have watched one version add up.  The time between them does not count: the target may have been away.
+An application may crash because its data is not restored yet, and so stop its server before the lease has expired. The
+server therefore adds up the times for which its successive processes have watched the same version of the lease. The
+time between those processes does not count, because the target may have been unavailable then.
 """
 
 from __future__ import annotations

@@ -1,10 +1,12 @@
-"""The end of a cluster and its way back: the actor `final`, which works on the leader.
+"""On the leader, the actor `final` seals a stopping cluster for its final backup, and later lifts the seal.
 
-A stopping voter that finds the quorum ending asks for the final backup (actors/reconciler/stop_plan.py), and stays
-until it is stored.  The leader seals the cluster: the seal is in Raft's configuration, and no leader appends a command
-behind it, or confirms a read.  It ships the tail, and makes a whole backup if the time allows, shipping fails, or
-the target is known not to restore.  When nobody asks any more and a majority of the voters stays, it tries to lift the
-seal.
+If a stopping voter finds that the quorum ends with it, the voter asks for the final backup
+(actors/reconciler/stop_plan.py), and stays until that backup is stored. The leader then *seals* the cluster. The seal
+is part of Raft's configuration, and after it no leader appends a command or confirms a read.
+
+The leader ships the remaining changes. It also makes a whole backup if there is enough time, if shipping fails, or if
+it knows that the target cannot be restored. When no server asks for the final backup any more, and a majority of the
+voters stays, the leader tries to lift the seal.
 
 ownership.py decides the order of the steps, and whether the seal may be lifted.
 """

@@ -1,8 +1,9 @@
-"""The restore by founders: their leader sends the target's state through the log, while Raft refuses all clients.
+"""Restores the target's state into a new cluster. The leader sends it through the log, while Raft refuses all clients.
 
-The first configuration of such a cluster says `restoring`, and only a later one ends that.  So it outlasts leaders and
-restarts, and reaches every server that joins.  A leader that finds it set continues an earlier leader's upload, if that
-has the same content.  Otherwise it restores from the beginning, over whatever is committed: no client has seen that.
+The cluster's first configuration has the flag `restoring`, and only a later configuration clears it. So the flag
+survives elections and restarts, and reaches every server that joins. A leader that finds the flag set continues the
+previous leader's upload if the content is the same. Otherwise it starts again and replaces whatever is committed, which
+is safe because no client has seen that data.
 """
 
 from __future__ import annotations

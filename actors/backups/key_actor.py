@@ -1,7 +1,8 @@
-"""The actor `backup_key`: its leader puts a new backup key into use once every server has it.
+"""On the leader, the actor `backup_key` puts a new backup key into use once every server has that key.
 
-It then asks for a base under that key, and warns of plain files and of servers without the key. It reads the listings
-that other actors make, so an idle cluster makes no request for it. storage/backup/encrypted_target.py encrypts.
+The actor then asks for a base that is encrypted with the key. It also warns about unencrypted files, and about servers
+that lack the key. It reuses the listings of other actors, so it adds no requests in an idle cluster. The encryption
+itself is in storage/backup/encrypted_target.py.
 """
 
 from __future__ import annotations

@@ -1,27 +1,26 @@
-"""The ownership lease: a small object that says whose a target's backups are, and whether that cluster lives.
+"""The ownership lease is a small object at the target that says which cluster owns it, and whether that one is alive.
 
-This is a pure core.  A server reads the ownership lease, asks `claim` for the next one, and writes that with a
-conditional put.  So of two that race one reads again, and a put whose answer was lost is found by the next read.
-Rules:
+This is a pure core. A server reads the lease, asks `claim` for the next version, and writes that version with a
+conditional put. If two servers race, the loser reads again. If the answer to a put is lost, the next read shows whether
+the put worked.
 
-1. A cluster's leader renews the ownership lease.  A leader of an earlier term does not.
-2. The ownership lease is *free* when its owner has released it, or when a watcher has seen it unchanged for a while by
-   its own clock.  No two clocks are compared.
-3. A cluster without data takes a free ownership lease of its key and app, if it can restore the latest backup.  The
-   ownership lease says `restoring` until it has.
-4. A cluster with data takes no other cluster's ownership lease: its state may be older than that one's backups.  It
-   does take a free ownership lease of the cluster that it was recovered from, or of founders that never got to restore
-   its own backup.
-5. A backup gets its number from the ownership lease before the state is read.  So what a paused owner uploads late
-   sorts below all that its successor writes.
-6. An ownership lease with a cluster's name passes only to a cluster that has this name, or renames it.
-7. Founders of 0.4.0 would restore a backup without the log. So they cannot take the ownership lease of a cluster that
-   ships.
-8. A server with data writes heartbeats into an ownership lease that no leader renews.  That holds founders back, but no
-   recovered cluster.
-9. Founders and recovered clusters that have watched the owner live in another deployment leave its ownership lease
-   alone (expiry.py).
-10. The ownership lease names its previous owners, so that one which returns knows that it was replaced (ownership.py).
+1. A cluster's leader renews the lease. A leader of an earlier term may not do so.
+2. The lease is *free* if its owner has released it, or if a server has seen it unchanged for a while. That server uses
+   only its own clock, so clocks never have to agree.
+3. A cluster without data takes a free lease if the key and the app match, and if it can restore the latest backup. The
+   lease says `restoring` until the restore is done.
+4. A cluster with data does not take another cluster's lease, because its state may be older than that cluster's
+   backups. There are two exceptions, and both need a free lease: the owner is the cluster from which this cluster was
+   recovered, or the owners are founders that never finished restoring this cluster's own backup.
+5. A backup gets its number from the lease before the state is read. So if a paused owner uploads a backup late, that
+   backup sorts before everything that the successor writes.
+6. If the lease has a cluster name, it passes only to a cluster that has the same name or is renaming it.
+7. Founders of 0.4.0 cannot take the lease of a cluster that ships, because they would restore a backup without its log.
+8. If no leader renews the lease, a server with data writes heartbeats into it. The heartbeats hold back founders, but
+   not a recovered cluster.
+9. Founders and recovered clusters leave the lease alone if they have seen its owner alive in another deployment
+   (expiry.py).
+10. The lease lists its previous owners, so that a returning cluster learns that it was replaced (ownership.py).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Reads, conditional puts and the probe of the ownership lease, and the file in which a server keeps what it saw."""
+"""Reads, writes and probes the ownership lease at the target, and saves what this server has seen in a local file."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What a server tells people about the ownership lease and the restore.
+"""Describes the ownership lease and the restore to operators.
 
-The leader knows what is wrong.  It tells the other servers, so that `health` says it at each of them.
+Only the leader knows what is wrong. It tells the other servers, so that `health` reports the problem on every server.
 """
 
 import logging

@@ -1,4 +1,4 @@
-"""How far a target reaches into a cluster's history, so that `recover` knows whether it would drop writes."""
+"""Finds out how much of a cluster's history the target has, so that `recover` knows whether it would drop writes."""
 
 from __future__ import annotations
 

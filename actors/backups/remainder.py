@@ -1,9 +1,9 @@
-"""How far a server without a quorum has brought its data to the backup target. This is a pure core.
+"""Tracks how much of its data a server without a quorum has shipped to the backup target. This is a pure core.
 
-Every such server ships what it has applied. Entries that it has only stored may never have been committed, so they wait
-until the server steps aside (uncommitted.py). Until the target has what is applied, the server writes heartbeats into
-the ownership lease, which hold founders back. The outcome is a `Prospect`, on which --auto-recover decides
-(auto_recovery.py). The servers of a replaced cluster get a `Prospect` too, even if they have a quorum.
+Every such server ships the entries that it has applied. Entries that it has only stored may never have been committed,
+so they wait until the server steps aside (uncommitted.py). Until the target has all applied entries, the server writes
+heartbeats into the ownership lease, which hold founders back. The result is a `Prospect`, on which --auto-recover bases
+its decision (auto_recovery.py). The servers of a replaced cluster get a `Prospect` too, even if they have a quorum.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The test of whether a target restores, by the code that founders and `restore` run.
+"""Tests whether a target can be restored, with the same code that founders and `restore` use.
 
-It has two steps. The plan needs only listings, so a leader makes one in each round of its compaction. The rehearsal
-then downloads and verifies all that the plan names, and so costs what a restore does.
+The test has two steps. The *plan* needs only listings, so a leader makes a plan in each round of compaction. The
+*rehearsal* then downloads and verifies every file of the plan, and so costs as much as a restore.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""When the next backup is due. Pure: times come in as arguments.
+"""Decides when the next backup is due. This is a pure core.
 
-A new leader takes the schedule from the latest backup at the target, so elections neither add backups nor put them off.
+A new leader derives the schedule from the latest backup at the target, so an election neither adds nor delays a backup.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""The actor `shipper`: it cuts the store's changes into frames, and carries out the steps of shipping.py.
+"""The actor `shipper` packs the store's changes into frames, and carries out the steps of shipping.py.
 
-It runs on every server with --backup-to. No write of a client waits for it, and it waits for no whole backup.
+It runs on every server that has --backup-to. Clients' writes never wait for it, and it never waits for a whole backup.
 """
 
 from __future__ import annotations

@@ -1,20 +1,24 @@
-"""The rules by which changes get into the target's log (storage/backup/segments.py).
+"""The rules for uploading changes to the target's log (storage/backup/segments.py).
 
-This is a pure core. `step` says what to do next, and the other methods take what has happened.
+This is a pure core. `step` tells you what to do next, and you report what has happened through the other methods.
 
-1. Every server keeps the frames that it does not know to be shipped. So they keep their times across an outage and a
-   change of leader. Beyond a size the oldest go. What is missing is recalled from the history, a segment at a time.
-   Such frames are marked as undated, so that a restore into their time warns. So are those of a replay, and those of a
-   server that has lagged: it knows only when it applied the changes.
-2. A writer creates the number after the last one. If that is taken, it reads the log's end and goes on from there. So
-   a lost answer, a former leader and a successor need no rules of their own.
-3. Any server may continue its own cluster's log, since frames hold only what is committed. The leader does so unasked.
-   The one exception is a log that ends with a survivor's uncommitted entries (uncommitted.py).
-4. All else is a gap, which only a base repairs. It takes a leader that has confirmed its quorum and the ownership lease
-   after it has read the log's end. Segments flow meanwhile, and tell the next leader which base is awaited.
-5. A copy in doubt ships nothing. A gap follows once copies have differed, since the damage may have been shipped.
-6. Merging frees numbers. So a put after a long silence counts only when a listing has shown where the log ends.
-7. A follower may commit and ship before its leader. So a leader that has caught up with the log's end reads it again.
+1. Every server keeps its frames until it knows that they are shipped, so the frames keep their timestamps across an
+   outage or a change of leader. If the frames take too much room, the oldest are dropped, and are later rebuilt from
+   the history, one segment at a time. Rebuilt frames are *undated*, so a restore to a time within them gives a warning.
+   The frames of a replay or of a lagging server are undated too, because a server knows only when it applied a change.
+2. A writer creates the segment with the next number. If that number is taken, the writer reads the end of the log and
+   continues from there. So a lost answer, a former leader and a successor need no special rules.
+3. Any server may continue its own cluster's log, because frames hold only committed changes. The leader does so without
+   being asked. The only exception is a log that ends with a survivor's uncommitted entries (uncommitted.py).
+4. If the log cannot be continued, there is a *gap*, which only a new base repairs. To write a gap, a leader must have
+   confirmed its quorum and the ownership lease after reading the end of the log. Further segments are shipped
+   meanwhile, and they tell the next leader which base is still missing.
+5. A server whose copy is in doubt ships nothing. If copies have differed, a gap follows, because the damage may already
+   have been shipped.
+6. Merging segments frees their numbers. So after a long silence, a put counts only when a listing has shown where the
+   log ends.
+7. A follower may commit and ship before its leader. So when a leader has caught up with the end of the target's log, it
+   reads that end again.
 """
 
 from __future__ import annotations

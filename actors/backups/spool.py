@@ -1,7 +1,7 @@
-"""Writing this server's state into a backup file, a page at a time, from a frozen view (actors/raft/apply/backups.py).
+"""Writes a frozen view of this server's state (actors/raft/apply/backups.py) into a backup file, one page at a time.
 
-The file has no name, so a crash leaves nothing behind. It is in the data directory, since /tmp may be memory. A thread
-encodes and writes each page.
+The file has no name, so a crash leaves nothing behind. It is in the data directory, because /tmp may be kept in memory.
+A thread encodes and writes each page.
 """
 
 from __future__ import annotations

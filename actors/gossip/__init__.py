@@ -1,14 +1,18 @@
-"""Membership: SWIM with Lifeguard, as Serf has it. A core without clock and network decides; an actor carries it out.
+"""Gossip finds the servers and detects their failures. The protocol is SWIM with Lifeguard, as in Serf.
 
-- actor.py: the actor, and what it stores in serf.db
-- core.py: the core as a whole; its table says what handles each message
-- state.py, members.py, member.py: who is alive, the table of members, and what is known of one
-- failure_detector.py: probes; dissemination.py: gossip, and exchanges of all that two members know
-- join.py, leave.py, bootstrap.py, name_conflicts.py: coming, going, starting a cluster, two servers with one name or id
-- second_cluster.py: calling the addresses at which founders would wait, and reporting another cluster
-- same_deployment.py, cluster_name.py: telling the own cluster from a neighbour with the same key, by peers and by name
-- peer_names.py: the addresses that the names of peers stand for
-- events.py: user events and queries; tags.py, pattern.py: choosing members
-- config.py: every number, by profile; coordinates.py: round trips by Vivaldi
-- messages.py, context.py, report.py: messages and effects, what the parts of the core share, what can be asked
+- actor.py: the actor, and what it stores in serf.db. Read this file first.
+- core.py: the protocol's entry point, with a table of the handlers for all messages
+- state.py, members.py, member.py: deciding who is alive, the table of members, and the record of one member
+- failure_detector.py: probing the members
+- dissemination.py: spreading news, and exchanging the whole state with another member
+- join.py, leave.py, bootstrap.py: joining, leaving and founding a cluster
+- name_conflicts.py: two servers with the same name or id
+- second_cluster.py: preventing a second cluster, and reporting one that exists
+- same_deployment.py, cluster_name.py: telling this cluster from a neighbour with the same key
+- peer_names.py: resolving the DNS names of peers
+- events.py: user events and queries
+- tags.py, pattern.py: tags, and the patterns that select members
+- config.py: the settings and their profiles
+- coordinates.py: estimating round-trip times
+- messages.py, context.py, report.py: the messages and effects, the core's shared state, and its status reports
 """

@@ -1,39 +1,41 @@
-"""Starting one cluster together: ``--bootstrap-expect N``, for N or more equal servers that have no data.
+"""Lets N or more empty servers with the same settings found one cluster together (``--bootstrap-expect N``).
 
-Meanwhile the `Joiner` asks every peer whether it has a cluster already; a server that is let in starts none.
+Meanwhile, the `Joiner` asks every peer whether it already has a cluster. A server that can join does not found one.
 
-The rules:
+1. A server's *set* consists of the server itself and the servers at all addresses of its ``--peer``s. A DNS name stands
+   for all of its addresses. Founders that use such a name also add the addresses that other founders know, and every
+   founder that contacts them. In this way, hosts with different DNS answers arrive at the same set. They keep an
+   address until nobody lists it any more and it is silent.
+2. A server plans a cluster only while every name has an address, every address answers as a founder with the same N,
+   and the set has at least N servers. An address that is silent or refuses connections may belong to a member of a
+   running cluster that is cut off or restarting. So such an address is left out only while the ownership lease is free,
+   at a target that lets only one cluster take the lease. The same applies to a name that has no address while another
+   peer has one, because that name's host may have been deleted.
+3. A server declares itself ready when its plan has been unchanged for `listen_s`, DNS has confirmed each name since the
+   plan was made, and no member of a cluster has called (second_cluster.py). A server that was called joins the caller's
+   cluster if its own peers or its target's ownership lease show that both belong to the same deployment
+   (same_deployment.py). It ignores a caller from another deployment, and waits as long as it cannot tell.
+4. A server founds the cluster when every member of the set is ready for exactly the same set. If there is a backup
+   target, the server also needs the target's permission for this particular cluster (`MayFound`). Only one cluster at a
+   time gets that permission.
+5. The new cluster depends only on the set. Its id is a digest of the members' ids, names and addresses, and its first
+   configuration has all members of the set as voters. So the result is the same whether a member founds the cluster
+   itself or joins a member that has done so. The cluster serves only after a majority has done either, because Raft has
+   to elect a leader first.
 
-1. A server's *set* is itself and the servers at all addresses that its ``--peer``s give.  A name gives every address
-   that DNS has for it.  Founders that go by such a name also take in each other's addresses, and each founder that asks
-   them, so hosts whose DNS differs come to one set.  They keep an address until nobody names it and it is silent.
-2. It plans a cluster only while every name has given an address, every address answers as a founder that expects as
-   many, and the set has at least N servers.  A silent or refusing address may be a member of a living cluster that is
-   cut off or restarts.  It is left out only while the ownership lease is free, at a target that lets one cluster take
-   it.  The same holds for a name that gives no address while another peer does: its host may have been deleted.
-3. It says that it is ready once its plan has stood for `listen_s`, DNS has confirmed each name since the plan was made,
-   and no member of a cluster has called (second_cluster.py).  A server that was called joins the caller's cluster if
-   its own peers or its target's ownership lease vouch for that (same_deployment.py).  It ignores a neighbour, and waits
-   while in doubt.
-4. It founds when every member of the set says that it is ready for the very same set.  With a backup target it also
-   needs the target's permission for this very cluster (`MayFound`), which one cluster at a time gets.
-5. What is founded follows from the set alone: the cluster's id is a digest of its members' ids, names and addresses,
-   and the first configuration is the set, all of them voters.  Members found it each for itself, or join by one that
-   has, and it comes to the same.  Nothing is served before a majority of them has: that is Raft's election.
+To see why these rules produce only one cluster, suppose that a cluster X exists, and that a set Y is founded. By rule
+4, each member of Y was ready for Y, and so had no cluster. By rule 2, every address that a member of Y knew was
+answered by a member of Y. So no member of Y had a name that led to a server of X, whether that server was up or down.
+And by rule 3, no server of X whose peers lead to Y's members reached any of them while they listened. If an address was
+left out, the ownership lease decides instead.
 
-Why there is one cluster.  Suppose that a cluster X exists, and a set Y is founded.  By rule 4 each member of Y was
-ready for Y, and so had no cluster.  By rule 2 every address that a member of Y knew was answered by a member of Y.  So
-no name of any member of Y gave the address of a server of X, alive or down, and by rule 3 no server of X whose peers
-lead to them reached any of them while they listened.  Where an address was left out, the ownership lease decides
-instead.
+The argument also holds if X is being founded at the same moment. A server that gives up its plan for X keeps X's
+members in its set as long as they answer or are listed. A server that has founded X answers "ready for X" forever,
+which prevents Y. Replacements and crash loops change the set, but that only makes the founders listen again.
 
-X may be founded at the same moment, too: a server that gives up its plan for X keeps X's
-members in its set while they answer or are named, and one that has founded X says "ready for X" for ever, which holds Y
-back.  Replacements and crash loops change the set, and that only makes founders listen again.
-
-What remains is a group of N empty servers that knows of no other server and is reached by none, for `listen_s`.  It
-cannot tell that from a first start.  Only a backup target tells it; without one it founds, and the two clusters report
-each other when they meet.
+One case remains: N empty servers know of no other server, and no other server reaches them for `listen_s`. Only a
+backup target can tell them that this is not a first start. Without a target they found a cluster, and the two clusters
+report each other when they meet.
 """
 
 from __future__ import annotations

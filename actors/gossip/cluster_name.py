@@ -1,9 +1,9 @@
-"""The cluster's name (``--cluster-name``): which names agree, and how members without one learn it.
+"""Compares cluster names (``--cluster-name``), and lets members that were given no name learn it.
 
-A member has the name as a tag.  So serf.db stores it, and members of 0.4.0 pass it on without knowing it.  A server
-gets the tag only once it has a cluster: one that is turned away leaves no name behind.
+Each member carries the name as a tag. So serf.db stores the name, and members of 0.4.0 pass it on without understanding
+it. A server gets the tag only after it has a cluster, so that a server which is turned away stores no name.
 
-A name is written NAME, or OLD:NEW while a cluster is renamed.
+A name is written as NAME, or as OLD:NEW while a cluster is being renamed.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
 """Vivaldi network coordinates, which estimate the round-trip time between any two members.
 
-The algebra is that of Dabek et al., "Vivaldi", SIGCOMM 2004, with what Serf adds to it: a height for the way to the
-network itself, an adjustment term (Lee et al., "On Suitability of Euclidean Embedding"), a median filter against single
-late answers and a pull to the origin (Ledlie et al., "Network Coordinates in the Wild"). Constants and formulas are
-those of Serf's coordinate package.
+The algorithm is from Dabek et al., "Vivaldi", SIGCOMM 2004. The constants and formulas are those of Serf's coordinate
+package, which has four additions. A height models the link from a host into the network. An adjustment term follows Lee
+et al., "On Suitability of Euclidean Embedding". A median filter ignores single late answers, and a pull towards the
+origin prevents drift (Ledlie et al., "Network Coordinates in the Wild").
 
-All lengths are seconds. Nothing is kept over a restart: a stale coordinate pulls others the wrong way.  What a peer
-sends is checked, so that neither a NaN nor a huge value reaches the arithmetic.  If the result is still invalid, this
-server resets to the origin.
+All lengths are in seconds. Coordinates are not kept across a restart, because an outdated coordinate would pull other
+members the wrong way. A peer's coordinate is checked before it is used, so that it cannot be NaN or huge. If the result
+is still invalid, this server resets its coordinate to the origin.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The gossip core: SWIM with Lifeguard, joins and leaves, without clock and network.
+"""The gossip core implements SWIM with Lifeguard, joins and leaves. It uses neither a clock nor the network.
 
-Call `start` once, then `handle` for each message and `tick` when `next_deadline` has come, and carry out the effects
-that each call returns, in order. Hand over the messages that have arrived before ticking: an answer that waits in a
-queue is an answer. Nothing that a message holds makes any of this raise.
+Call `start` once. Then call `handle` for each message, and `tick` when `next_deadline` has passed. Each call returns
+effects, which you must carry out in order. Handle all waiting messages before you call `tick`, because otherwise a
+probe could time out while its answer is in the queue. These methods never raise because of a message's content.
 """
 
 from __future__ import annotations

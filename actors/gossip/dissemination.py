@@ -1,8 +1,8 @@
 """Dissemination: broadcasts go to a few members at a time, and pairs of members periodically exchange full state.
 
-Two queues hold what is new: `Broadcasts` the members whose record has changed, `UserBroadcasts` user events and
-queries. The `Gossiper` empties them, at the times that the `GossipTimer` gives. What is missed all the same is found by
-digests, and comes with a `StateExchange`.
+News waits in two queues. `Broadcasts` has the members whose records have changed, and `UserBroadcasts` has user events
+and queries. The `Gossiper` sends from both queues whenever the `GossipTimer` is due. If a member still misses
+something, a comparison of digests reveals that, and a `StateExchange` repairs it.
 """
 
 from __future__ import annotations

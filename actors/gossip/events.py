@@ -1,6 +1,6 @@
-"""User events and queries: what programs tell and ask the members by way of gossip.
+"""User events and queries, with which programs send a message or a question to all members through gossip.
 
-No restart delivers anything again: the Lamport times of the latest event and query are kept in serf.db.
+The Lamport times of the latest event and query are kept in serf.db, so that nothing is delivered again after a restart.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Failure detection: one member after another is probed, through others when it does not answer (SWIM, 3.1).
+"""Detects failures by probing one member after another (SWIM, 3.1).
 
-An answer counts until the probe's deadline by this server's own clock and not a moment longer: a late one tells of the
-past, and no other clock is ever looked at.
+If a member does not answer, this server asks other members to probe it. An answer counts only if it arrives before the
+probe's deadline, because a late answer does not show that the member is still alive. Only this server's clock is used.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Joining: which servers are asked, what two servers say when they meet, and who is turned away.
+"""Joins a cluster, and decides whether to let another server join.
 
 Two clusters never merge: each side keeps its cluster id and reports the other (second_cluster.py).
 """

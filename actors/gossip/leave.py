@@ -1,6 +1,6 @@
-"""Leaving so that everybody knows: each live member is told directly, again and again, until it has acknowledged.
+"""Announces that this server leaves. It tells each live member directly, and repeats that until the member answers.
 
-What leaving means for Raft is in actors/leaving.py, which orders the steps.
+actors/leaving.py coordinates this step with the server's removal from Raft.
 """
 
 from __future__ import annotations

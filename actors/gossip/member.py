@@ -1,11 +1,12 @@
-"""What gossip says and knows of one server: the `MemberRecord`, and the status that follows from it.
+"""The `MemberRecord` holds what gossip knows about one server, and determines that server's status.
 
-Records are the only thing that members tell each other about members. A record has two parts, and each part only
-ever goes up, so the order in which records arrive does not matter:
+Members tell each other about servers only through records. A record has two parts. Each part can only increase, so it
+does not matter in which order records arrive.
 
-1. liveness: a higher incarnation replaces everything (name, address, tags); within one incarnation dead beats suspect
-   beats alive. Only the server itself raises its incarnation, which is how it refutes a suspicion (SWIM, 4.2).
-2. intent: the Lamport time of the last join or leave, and which it was. A later one replaces an earlier one.
+1. The *liveness* has an incarnation number. A record with a higher incarnation replaces everything, including the name,
+   address and tags. Within one incarnation, dead overrides suspect, and suspect overrides alive. Only the server itself
+   raises its incarnation, which is how it refutes a suspicion (SWIM, 4.2).
+2. The *intent* says whether the server last joined or left, and at which Lamport time. The later intent wins.
 """
 
 from enum import IntEnum, StrEnum

@@ -1,4 +1,4 @@
-"""The table of members: who is known, at which address, since when in this status, and how many are live."""
+"""The table of known members, with their addresses, the ages of their statuses, and the number of live members."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The messages of gossip: between servers, inside a server, and the effects that the core wants carried out.
+"""Gossip's messages to other servers and to other actors, and the effects that the core returns.
 
-Members are named by their id in every message. A name and an address may pass to another server; an id never does. As
-in Serf, user events and queries each have a Lamport clock of their own.
+Every message identifies members by their ids, because a name or an address can pass to another server. As in Serf, user
+events and queries have separate Lamport clocks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Two live servers with one name, or with one id: which of them stays."""
+"""Decides which server stays when two live servers have the same name or the same id."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The addresses that the names of peers stand for: the last answer of DNS for each name, and when to ask again.
+"""Remembers the last DNS answer for each peer's name, and decides when to look the name up again.
 
-Founders hear every address (bootstrap.py), and members call every address (second_cluster.py).  Both ask here again and
-again, and that keeps the answers fresh: a name that nobody needs is not looked up.
+Founders need an answer from every address (bootstrap.py), and members call every address (second_cluster.py). Their
+repeated requests for the addresses trigger the lookups, so a name that nobody needs is not looked up.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What can be asked of gossip: the members, how one of them came to its status, and how gossip itself is doing."""
+"""Gossip's reports about the members, the reasons for a member's status, and its own health."""
 
 from __future__ import annotations
 

@@ -1,11 +1,12 @@
-"""Whether a member of a cluster that calls this server is of the same deployment, as far as their peers tell.
+"""Uses the peers of two servers to decide whether a calling member belongs to this server's deployment.
 
-A key proves trust, not identity.  A call proves nothing either: members look for a dead one at its address for days,
-and a platform gives that address to anybody.  Nor does the text of a DNS name, which namespaces share.  So a caller
-says which addresses its peers give (`SeedAddresses`), and this server compares them with those that its own peers give.
+A shared key does not prove that, because several deployments can use one key. The call itself proves nothing either,
+because members keep calling a dead server's address for days, and a platform may give that address to any server. Even
+equal DNS names prove nothing, because different namespaces use the same names. So the caller sends the addresses that
+its peers resolve to (`SeedAddresses`), and this server compares them with the addresses of its own peers.
 
-Founders go by the outcome, together with their target's ownership lease (bootstrap.py).  Members go by it to tell a
-second cluster, which needs a person, from a neighbour (second_cluster.py).
+Founders use the result together with their target's ownership lease (bootstrap.py). Members use it to tell a harmless
+neighbour from a second cluster, which needs an operator (second_cluster.py).
 """
 
 from __future__ import annotations

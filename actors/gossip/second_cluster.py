@@ -1,7 +1,8 @@
-"""What a living cluster does about a second one: it calls where one could be founded, and reports one that it meets.
+"""Keeps empty servers from founding a second cluster, and reports a second cluster that already exists.
 
-Founders with empty disks know only their ``--peer``s. If all of those are empty too, nothing that they can ask tells
-them of a cluster whose other members live on. So those members call them, and founders listen first (bootstrap.py).
+Founders with empty disks know only their ``--peer``s. If all those peers are empty too, the founders cannot find out
+that other members of the cluster are still running. So those members call the addresses at which founders would wait,
+and founders listen for such calls before they found a cluster (bootstrap.py).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A server's own tags: what they may be, how they are changed, and which ones stand after a restart."""
+"""Validates and changes a server's own tags, and decides which tags apply after a restart."""
 
 from __future__ import annotations
 

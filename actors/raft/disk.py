@@ -1,7 +1,8 @@
-"""The raft actor's writes on their way to raft.db, and their answers.
+"""Sends the Raft actor's writes to the persistence actor, and handles the answers.
 
-The persistence actor does writes in order. When one fails it refuses all behind it, so that none leaves a gap. This
-side keeps what is not on disk, and sends it again; until it is done this server promises nothing (row 22).
+The persistence actor writes in order. If a write fails, it refuses all later writes, because they would leave a gap. So
+this module keeps every write until it is on disk, and sends it again if necessary. Until then, this server makes no
+promises to other servers (docs/internals/raft.md, row 22).
 """
 
 from collections import deque

@@ -1,6 +1,6 @@
-"""What clients propose, on its way into the log, each command once.
+"""Puts the commands of clients into the log, each only once.
 
-``Proposals`` has entries appended; ``Repeats`` finds the commands that a client has sent a second time.
+``Proposals`` packs the commands into entries, and ``Repeats`` finds the commands that a client has sent again.
 """
 
 from collections import deque

@@ -1,22 +1,22 @@
-"""Recovering a cluster that has lost its majority for good: what a surviving server's log becomes.
+"""Changes a surviving server's log, in order to recover a cluster that has permanently lost its majority.
 
-Whether to recover at all only an operator can know (commands/recover.py). Rules:
+Only an operator can know whether such a recovery is right (commands/recover.py).
 
-1. The log is kept whole, and one entry is added: the new configuration. So the recovery commits entries that were not
-   committed before (as Consul's RecoverCluster does).
-2. The cluster id is another one. The servers that are not named may be alive after all, and a majority: under the old
-   id they would go on with a different log. So they cannot meet. It is made of the old id and the new configuration,
-   so that several survivors, recovered one by one with the same names, come to the same one; with other names they
-   come to different clusters, and never to one with two logs. From level 5 on it keeps the second half of the
-   old id, so every later server of the cluster can tell where it comes from.
-3. The entry's term is above every term that anybody can have reached, and in the order of the last entries: of
-   several survivors the one whose log is furthest is elected, as if there had been an election among them before.
-4. From level 3 on the configuration is marked as recovered, and the first leader begins a new epoch of the store
-   (actors/raft/core/membership_changes.py). That takes the time, which cannot be in this entry: survivors must write
-   the same bytes.
+1. The whole log is kept, and an entry with the new configuration is added. So the recovery commits entries that were
+   not committed before, as Consul's RecoverCluster does.
+2. The cluster gets a new id. The servers that were left out may be alive after all, and may be a majority that
+   continues with a different log. The new id keeps the two clusters apart. It is computed from the old id and the new
+   configuration. So survivors that you recover one by one get the same id if you name the same servers. If you name
+   different servers, you get different clusters, but never one cluster with two logs. From level 5 on, the new id keeps
+   the second half of the old id, so that every later server can tell where its cluster came from.
+3. The entry's term is higher than any term that a server can have reached, and a survivor with a later last entry gets
+   a higher term. So the survivor with the most recent log becomes the leader, as in an ordinary election.
+4. From level 3 on, the configuration says that it was recovered, and the first leader begins a new epoch of the store
+   (actors/raft/core/membership_changes.py). The recovery's entry cannot begin the epoch itself, because an epoch needs
+   the current time, and all survivors must write the same bytes.
 
-A server that runs can ask the others first (actors/server/survivor.py).  Their silence proves nothing, but an answer
-can prove the operator wrong: `why_not_recover`.
+A running server can ask the other servers first (actors/server/survivor.py). Their silence proves nothing, but an
+answer can prove the operator wrong (`why_not_recover`).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Raft's part in the restore by founders (actors/backups/founding.py): no client gets at the state before it is over.
+"""Keeps clients away from the state until the founders have finished their restore (actors/backups/founding.py).
 
-Every port reads and writes through the raft actor, so this is the one place to refuse them.  The steps of the restore
-do not go through the gateway, which would forward those of a deposed leader to a cluster that serves already.
+Every port reads and writes through the Raft actor, so clients have to be refused only here. The steps of the restore
+bypass the gateway, because the gateway would forward a deposed leader's steps to a cluster that is already serving.
 """
 
 from collections.abc import Callable

@@ -1,6 +1,6 @@
-"""Raft as people and the reconciler see it: the numbers behind ``status`` and ``raft peers``.
+"""Describes Raft's state for ``status``, ``raft peers`` and the reconciler.
 
-The fields of ``RaftStatus`` and ``PeerStatus`` are keys of JSON that scripts read: their names stay.
+Do not rename the fields of ``RaftStatus`` and ``PeerStatus``, because scripts read them as keys of JSON.
 """
 
 from __future__ import annotations

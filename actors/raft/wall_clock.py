@@ -1,11 +1,12 @@
-"""Real time in the log, by which keys of the store expire (storage/kv/state/overdue.py).
+"""Puts the time of day into the log, so that keys can expire (storage/kv/state/overdue.py).
 
 1. From level 4 on, each entry of commands carries the cluster's time (core/clocks.py). While the leader is in doubt
-   about that, commands wait, and so do the reads of a store with deadlines.
-2. The leader makes an entry of its own when a deadline is due (scheduler.py). A deadline that is far away needs none.
-3. The leader gives a linearizable read an index only if the state there shows no key that was due when the read came.
-   It knows the deadlines of what it has applied. So the read waits for that, and then for the entry of rule 2.
-4. A sealed cluster takes no wall time: its state stays that of its final backup.
+   about that time, commands wait. Reads wait too if the store has deadlines.
+2. When a deadline is due, the leader appends an entry for it (scheduler.py). A distant deadline needs no entry.
+3. The leader gives a linearizable read an index only if the state at that index shows no key that was due when the read
+   arrived. The leader knows only the deadlines that it has applied. So the read first waits until its index is applied,
+   and then for the entry of rule 2.
+4. The wall time of a sealed cluster stands still, so that its state stays equal to its final backup.
 """
 
 from collections.abc import Callable

@@ -1,25 +1,26 @@
-"""What should change next in the Raft configuration: at most one thing, with a reason for every server.
+"""Chooses the next change of the Raft configuration, and gives a reason for the place of every server.
 
-The rules, in the order in which they get the one change of a pass:
+A pass makes at most one change. The first of these rules that has a change to make wins:
 
-1. Servers that have left, or are leaving, are removed at once.  If one leaves because it is stopping, and the rest
-   would have no quorum, silent voters lose their votes first.
-2. A server whose address or name has changed is updated in place; its id is the same.
-3. An alive member that is not in the configuration is added as a standby.  If a server that is gone still has its
-   address or its name, that one is removed first.  So is the standby that failed first, if there is no room.
-4. Votes are given and taken: at most `--max-voters` servers vote, and standbys replace voters that are lost or
-   stopping.  Votes move until they are spread evenly over the zones (zones.py).  While stores are in dispute they
-   move until each side has one instead: an operator can only keep the store of a server that can lead.
-5. Dead servers are removed, long after they have failed: until then they are expected back.
-6. Lost voters that no standby replaces give up their votes, down to `--min-voters`.
+1. A server that has left, or is leaving, is removed at once. If it leaves because it is stopping, and the remaining
+   servers would have no quorum, the silent voters lose their votes first.
+2. A server whose address or name has changed is updated in place, and keeps its id.
+3. A live member that is not in the configuration is added as a standby. If a server that is gone still has the member's
+   address or name, that server is removed first. If there is no room, the standby that failed first is removed.
+4. At most `--max-voters` servers vote, and standbys replace voters that are lost or stopping. Votes move until they are
+   spread evenly over the zones (zones.py). While stores are in dispute, votes instead move until each side has a vote,
+   because an operator can only keep the store of a server that can lead.
+5. A dead server is removed only long after it has failed, because most servers return.
+6. If no standby can replace a lost voter, the voter loses its vote anyway, as long as `--min-voters` voters remain.
 
-No server is removed, or loses its vote, unless a majority of the voters is up before and after.  The leader never is.
+A server is removed or loses its vote only if a majority of the voters is up both before and after the change. Neither
+ever happens to the leader.
 
-A server that answers but does not store (actors/raft/core/stalled_peers.py) is failing, just as a silent one is.  An
-idle cluster cannot tell, so no vote changes before the voters that it then depends on have stored something.
+A server that answers but stores no entries counts as failing, like a silent server (actors/raft/core/stalled_peers.py).
+That fault is invisible in an idle cluster. So before a vote changes, the voters on which the cluster will depend must
+have stored an entry.
 
-A change that Raft has refused, such as the 65th server of a configuration that holds 64, comes after all others from
-then on.  It is tried again when there are no others.
+If Raft refuses a change, such as adding a 65th server, that change is tried again only when no other change is due.
 """
 
 from collections import Counter

@@ -1,8 +1,8 @@
-"""Decides when a starting server may report ready, as far as votes go.
+"""Decides whether a starting server still has to wait for a vote before it reports that it is ready.
 
-A platform ends the next server as soon as this one is ready.  So this one waits until it has its vote, or until the
-cluster needs none: the maximum of servers vote, and all of them answer and store.  From then on it stays ready, since
-the failure of another server must not take this one out of its load balancer.
+During a rollout, a platform stops the next server as soon as this server is ready. So this server waits until it has a
+vote. It does not wait if the cluster already has its maximum of voters, and all of them answer and store entries. Once
+the server is ready, it stays ready, because another server's failure must not take it out of the load balancer.
 """
 
 from collections.abc import Mapping

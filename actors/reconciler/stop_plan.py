@@ -1,19 +1,22 @@
-"""What a stopping server does with its leadership and its vote.  actors/server/stopping.py carries the steps out.
+"""Plans what a stopping server does with its leadership and its vote. actors/server/stopping.py takes the steps.
 
-It tells all members that it stops, so that no leader, present or next, counts on it.  Then:
+The server first tells all members that it is stopping, so that neither the current nor the next leader relies on it.
 
-1. If all servers stop, it changes nothing, and the cluster starts again as it was.
-2. A leader transfers leadership to a voter that stays.  It waits a while for one that has loaded its store.
-3. A voter waits while the leader can give its vote to a standby, or can do without it (plan.py).
-4. With `--leave-on-stop`, it leaves the cluster.
-5. Without it, a voter that the quorum needs waits while the leader can take the votes of silent servers.
+1. If all servers are stopping, the server changes nothing, so that the cluster can start again as it was.
+2. A leader transfers its leadership to a voter that stays. It waits a while for a voter that has loaded its store.
+3. A voter waits as long as the leader can give its vote to a standby, or can do without that vote (plan.py).
+4. With `--leave-on-stop`, the server leaves the cluster.
+5. Without that option, a voter that the quorum needs waits as long as the leader can take the votes of silent servers.
 
-With `--backup-to` it then calls the roll: it asks every voter whether that one stops too.
+With `--backup-to`, the server then makes a *roll call*, in which it asks every voter whether that voter is stopping
+too.
 
-6. It goes if a majority of the voters answers that they stay.  Each server has its own notice before it asks, so of two
-   that stop at any distance at least one hears of the other.  The last one that goes leaves a majority behind.
-7. Otherwise the quorum ends with it.  It asks the leader for the final backup (actors/backups/final.py), and stays
-   until that is stored, or until too few voters are left to make it.  Without a quorum it ships what it has applied.
+6. The server exits if a majority of the voters answers that they stay. Each server records its own stop before it asks.
+   So if two servers stop, at least one of them learns of the other, whatever the timing. Therefore the last server that
+   exits in this way leaves a majority behind.
+7. Otherwise, the quorum ends with this server. The server asks the leader for the final backup
+   (actors/backups/final.py). It stays until that backup is stored, or until too few voters are left to make it. If
+   there is no quorum, the server ships what it has applied.
 """
 
 from collections import Counter

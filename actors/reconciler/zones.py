@@ -1,9 +1,9 @@
-"""Zones: servers with the same tag `zone` may fail together.  The plan spreads votes over them, and `health` warns.
+"""Groups the servers into zones, because servers with the same tag `zone` may fail together.
 
-Servers without the tag may all stand in one place, so they count as one zone.  Without any tag there is thus a single
-zone, and nothing to spread.
+The plan spreads the votes over the zones, and `health` warns about a bad spread. Servers without the tag may all be in
+one place, so they count as one zone. If no server has a tag, there is therefore nothing to spread.
 
-The tag `node` names the machine of a container.  Nodes stand in for zones where all servers are in one zone.
+The tag `node` names the machine on which a container runs. If all servers are in one zone, nodes are used as zones.
 """
 
 from collections import Counter

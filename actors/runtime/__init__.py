@@ -1,9 +1,9 @@
-"""Actors: their messages, their turns and their restarts.  Nothing here knows of a cluster.
+"""The actor runtime delivers messages, gives actors their turns and restarts them. It knows nothing about clusters.
 
-- actor.py: what an actor is written with
-- frames.py: what is in a mailbox
-- system.py: the actors of one server, and the way of a message from one to another
-- supervisor.py: restarts, after OTP's rules
-- jobs.py: an actor's work that may block, in order and in a thread
-- stalls.py: finds handlers that hold the event loop up
+- supervisor.py: restarting actors, by OTP's rules. Read this file first.
+- actor.py: the base class and the tools with which you write an actor
+- frames.py: the format of a message in a mailbox
+- system.py: the actors of one server, and the delivery of their messages
+- jobs.py: running an actor's blocking work in order, in a thread
+- stalls.py: finding handlers that block the event loop
 """

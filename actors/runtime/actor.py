@@ -1,11 +1,11 @@
-"""What an actor is written with: a subclass of `Actor`, its message handlers, and the `Context` that it is given.
+"""To write an actor, subclass `Actor` and add message handlers. The actor reaches others through its `Context`.
 
-1. One instance is one incarnation.  After a crash a new instance is made, which gets the old one's mail and nothing
-   else.
-2. A handler is an ordinary method.  It runs to its end, and nothing else runs meanwhile.  What it returns answers an
-   ask.  A handler that has to wait is a coroutine: it runs as a task of the actor, beside the messages that follow.
-3. An exception that leaves a handler, `on_turn_end` or a spawned task ends the incarnation.  A failure that is part of
-   the protocol is an answer (`ErrorReply`, or a message of its own), not an exception.
+1. Each instance is one *incarnation* of the actor. After a crash, a new instance is created. It inherits the waiting
+   messages, but nothing else.
+2. A handler is an ordinary method, and nothing else runs until it returns. Its result is the answer to an `ask`. If a
+   handler has to wait, make it a coroutine. It then runs as a task of the actor, while later messages are handled.
+3. An exception from a handler, from `on_turn_end` or from a spawned task ends the incarnation. So if a failure is part
+   of the protocol, return it as an `ErrorReply` or another message instead of raising it.
 4. Messages are frozen Structs, registered with `transport.wire.message`.
 """
 

@@ -1,7 +1,7 @@
-"""Frames in mailboxes: the number of an ask, a head, and the body of the message.
+"""A frame in a mailbox consists of the number of an `ask`, a head, and the body of the message.
 
-The head says of which kind a message is and who sent it.  It is the same for all that one actor tells or asks another,
-so it is packed once and read once.  Between servers frames have another head (transport/wire.py).
+The head names the message's kind and its sender. Many messages between two actors have the same head, so it is encoded
+and decoded only once. Frames between servers have a different head (transport/wire.py).
 """
 
 from __future__ import annotations

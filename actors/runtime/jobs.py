@@ -1,8 +1,8 @@
-"""An actor's work that may block, done in order while the actor goes on with its mail.
+"""Runs an actor's blocking work in order, while the actor continues to handle its messages.
 
-A job is a generator. It runs on the event loop, and yields each call that is to run in a thread. It goes on when that
-call has ended; what the call raised is raised at the `yield`. A job that yields nothing and finds none before it is
-done at once, without a task or a change of thread.
+A job is a generator that runs on the event loop, and yields each call that must run in a thread. The job resumes when
+that call has ended. If the call raises an exception, the `yield` raises it. If a job yields nothing and no other job is
+ahead of it, the job runs at once, without a task or a thread.
 """
 
 from __future__ import annotations

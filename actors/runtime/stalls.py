@@ -1,4 +1,4 @@
-"""Finds what holds the event loop up: slow code, logged with its stack, and the lag of the loop."""
+"""Measures the lag of the event loop, and logs the stack of any code that blocks the loop for long."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The actor system of one server: its actors, their states, their mail and their turns.
+"""The actor system keeps track of one server's actors, delivers their messages and gives them their turns.
 
-`System` brings a message to a mailbox here, or to the links.  A `Cell` is the place of one actor and survives restarts;
-a `Life` is one incarnation, and all that it holds ends with it.  The `Scheduler` gives actors with mail their turns.
-Everything runs on one event loop, which has to be running when the system is made.
+`System` delivers a message to a local mailbox, or passes it to the links. Each actor has a `Cell`, which survives
+restarts. Each incarnation has a `Life`, whose resources are released when that incarnation ends. The `Scheduler` runs
+the actors that have messages. Everything runs on one event loop, which must be running when you create the system.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Checks the data directory of a stopped server, and finds everything that is wrong with it.
 
-A server at its start stops at the first error (data_dir.py). The files are opened as a server opens them: what a crash
-left in a sound write-ahead log is folded into its file. A file with a damaged log is left as it is.
+Unlike a starting server (data_dir.py), the check continues after the first error. It opens the files as a server does,
+so an intact write-ahead log that a crash has left is merged into its database. A database with a damaged log stays
+unchanged.
 """
 
 from __future__ import annotations

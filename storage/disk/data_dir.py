@@ -1,13 +1,15 @@
-"""The data directory of a server: one process at a time, two files that belong together.
+"""Locks a server's data directory for one process, and checks that its two databases belong together.
 
-raft.db is made first and serf.db last, each under its name only when it is whole. Both carry the server's id. So:
+raft.db is created before serf.db, and each file gets its name only when it is complete. Both contain the server's id.
 
-- Neither file: a new server.
-- raft.db alone and empty: making them was interrupted, and is finished with the same id.
-- raft.db alone with content: refused. serf.db is lost, and with it the identity under which raft.db's votes were given.
-- serf.db alone: refused once the server belonged to a cluster. A server that forgot its votes and entries can make the
-  cluster lose acknowledged writes. Before that there was nothing to forget.
-- The file `begin-anew`: replacing both by those of a new server was interrupted, and is done again.
+- If neither file exists, the server is new.
+- If only an empty raft.db exists, the creation was interrupted. It is finished with the same id.
+- If only a raft.db with content exists, the server refuses to start, because it has lost the identity under which it
+  voted.
+- If only serf.db exists, the server refuses to start if it has ever belonged to a cluster. A server that has forgotten
+  its votes and entries could make the cluster lose acknowledged writes.
+- If the file `begin-anew` exists, the server was interrupted while it replaced both databases with those of a new
+  server. It repeats that replacement.
 """
 
 from __future__ import annotations

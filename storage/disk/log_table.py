@@ -1,7 +1,7 @@
-"""The log's table in raft.db: one row an entry, each with its checksum.
+"""The table in raft.db that holds the log. Each row is an entry with its checksum.
 
-Rows up to the anchor are garbage. The anchor moves in one step when a snapshot is saved, and the rows are deleted a few
-at a time with later writes: to delete a long log at once would stop the server for as long.
+The rows up to the anchor are garbage. When a snapshot is saved, the anchor moves in one step. Later writes then delete
+a few rows each, because deleting a long log at once would block the server.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""raft.db: the term, vote, log and snapshot that a server must never forget to keep Raft's promises.
+"""raft.db holds the term, vote, log and snapshot, which a server must never forget.
 
-Each write is one transaction, and on the disk when `RaftDb.write` returns. Each is checked against the invariants that
-a journal can check alone (Raft, figures 2 and 3): the term never goes back, a term has one vote, entries are continuous
-and their terms do not fall, a committed entry is never deleted, and the cluster id never changes. A write that would
-break one raises InvalidWriteError: the program is wrong, and to stop is better than to keep a broken promise on disk.
+Each write is one transaction, and is on disk when `RaftDb.write` returns. Each write is also checked against the
+invariants that need no other server (Raft, figures 2 and 3). The term never falls, and has only one vote. The entries
+have no gaps, and their terms never fall. A committed entry is never deleted, and the cluster id never changes. A write
+that would break an invariant raises InvalidWriteError, because it reveals a bug, and stopping is safer than storing it.
 """
 
 from __future__ import annotations

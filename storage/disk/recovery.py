@@ -1,8 +1,8 @@
-"""Writes a recovery (actors/raft/recovery.py) into a data directory that no actor uses, and undoes one.
+"""Writes a recovery (actors/raft/recovery.py) into a data directory that no actor is using, or undoes a recovery.
 
-Both files are copied first. raft.db is written first, in one transaction. A crash before serf.db leaves two files of
-two clusters, which no server starts with: the copy is whole then, and the recovery can be undone and done again.
-Undoing replaces one file after the other and removes the copy last, so that it can be repeated too.
+Both files are copied first. Then raft.db is changed in one transaction, followed by serf.db. After a crash in between,
+the files belong to different clusters, so no server starts with them. The copy is complete by then, so you can undo the
+recovery and repeat it. Undoing replaces one file after the other and removes the copy last, so it can be repeated too.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
 """The snapshots of a raft.db: the current one, those being staged, and older ones that are still being sent.
 
-Two may be in the making at the same time: one that this server makes, and one that its leader sends. A snapshot that is
-put in force ends both, except a leader's of a later index. What has arrived of a leader's snapshot outlives a restart,
-and the transfer goes on from there. A replaced snapshot stays readable for as long as it is held, so that its transfer
-to another server can end.
+Two snapshots can be staged at the same time, because the leader may send one while this server makes its own. When a
+snapshot becomes current, both are discarded, except for a leader's snapshot with a later index. The received chunks of
+a leader's snapshot survive a restart, so the transfer can continue. A replaced snapshot stays readable as long as it is
+held, so that its transfer to another server can finish.
 
-A transaction changes a copy of `Snapshots`. The caller hands that to `adopt` once the transaction is on the disk, so
-that nothing is left here of one that was rolled back.
+A transaction changes a copy of `Snapshots`. The caller passes that copy to `adopt` once the transaction is on disk, so
+a transaction that is rolled back leaves no trace here.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The snapshot's tables in raft.db: its description, its chunks, and what has arrived of a leader's snapshot.
 
-The id of a chunk is (series << 20) + its number. Every snapshot gets a new series, so that one in the making never
-mixes with the one in force, whose series is in the description. Chunks of other series are garbage. They are deleted a
-few at a time, as deleting a large snapshot at once would stop the server for long.
+The id of a chunk is (series << 20) + its number. Every snapshot gets a new series, so an unfinished snapshot never
+mixes with the current snapshot, whose series is in the description. Chunks of other series are garbage. They are
+deleted a few at a time, because deleting a large snapshot at once would block the server.
 """
 
 from __future__ import annotations

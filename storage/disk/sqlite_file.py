@@ -1,15 +1,15 @@
-"""One SQLite file of a server: made whole or not at all, checked on opening, written in durable transactions.
+"""Creates one of a server's SQLite files atomically, checks it on opening, and writes it in durable transactions.
 
-Before each transaction it is made sure that the files are still those that were opened (wal.py). Otherwise a write
-could go to a file that somebody has removed, and be lost with the process. If only the write-ahead log was removed, it
-is folded into the file, and a new one begun. Any other loss is final.
+Before each transaction, this module checks that the open files are still in place (wal.py). Otherwise a write could go
+to a file that somebody has removed, and would be lost when the process ends. If only the write-ahead log was removed,
+it is merged into the database, and a new log begins. Any other loss cannot be repaired.
 
-Opening ends with a full checkpoint. A process that is killed between writing a commit and syncing it leaves a
-transaction that can be read back but is not on the disk. A server may only speak of what is on the disk.
+Opening ends with a full checkpoint, because a server may report only what is on disk. If a process is killed between
+writing a commit and syncing it, that transaction can be read although it is not on disk.
 
-SQLite ignores the errors of the checkpoints that it begins by itself, and of its syncs of a directory. So both are done
-here. A checkpoint that fails loses nothing: the log keeps every page, and the next checkpoint writes them all again, so
-its sync does not depend on pages that the kernel has dropped. Until then writes are refused, which bounds the log.
+SQLite ignores errors in its automatic checkpoints and in its syncs of a directory, so this module does both itself. A
+failed checkpoint loses nothing, because the log keeps every page. The next checkpoint writes all pages again, so its
+sync does not depend on pages that the kernel has dropped. Until then, writes are refused, which limits the log's size.
 """
 
 from __future__ import annotations

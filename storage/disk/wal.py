@@ -1,18 +1,19 @@
-"""What SQLite does not check: whether a file and its write-ahead log are whole, belong together, and stay in place.
+"""Checks that a database and its write-ahead log are complete, belong together, and stay in place.
 
-SQLite takes for granted that nobody else touches either file. This module finds out what somebody did to them, while
-they were open or between two starts, before it costs an acknowledged write.
+SQLite assumes that nobody else touches either file. This module detects such changes before they cost an acknowledged
+write, whether they happen while the files are open or between two starts.
 
-**Generations.** SQLite begins the log anew after each checkpoint, and a number counts how often. It stands in the
-database's first page, as the schema_version, which is not needed otherwise. The first transaction of a log writes it
-there: so it is in the log, until the next checkpoint brings it into the file. Hence:
+SQLite restarts the log after each checkpoint, and the *generation* counts these restarts. It is stored in the
+database's first page as the schema_version, which has no other use here. The first transaction of each log writes the
+generation, so the new number is only in the log until the next checkpoint copies it into the database. This allows two
+checks:
 
-- A file belongs to a log if it has the log's generation or the one before.
-- The latest generation is also noted beside the file (`raft.db-generation`) until the files are closed in order. If
-  file and log together do not reach it, a log was lost after a kill, or an older file was put back.
+- A database belongs to a log if it has the log's generation or the previous generation.
+- The latest generation is also noted in `raft.db-generation` until the files are closed properly. If the database and
+  its log do not reach that generation, a log was lost after a kill, or an older database was put back.
 
-The note is not synced. It outlives the process; after a power failure it may be older or missing, and less is found
-out. Releases that know no generations leave the number as it is.
+The note is not synced. It survives a kill, but after a power failure it may be old or missing, and then fewer faults
+are detected. Releases that know nothing of generations leave the number unchanged.
 """
 
 from __future__ import annotations

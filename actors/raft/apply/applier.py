@@ -1,21 +1,21 @@
-"""From committed entries to answers: the state machine, and the proposals and reads that wait for it.
+"""Applies committed entries to the state machine, and answers the proposals and reads that wait for them.
 
-No clock and no I/O. Rules:
+This module uses no clock and does no I/O.
 
-1. A proposal waits for the entry at its (index, term). If another term's entry is applied at that index, the proposal
-   is certainly lost and may be tried again. If a snapshot jumps over the index, or this server proposes something else
-   there as leader of a later term, its outcome is unknown.
-2. A command that fails alike on every server gets an answer (``failed``). After any other exception the entry may be
-   applied in part, so the state is dropped: nothing reads or saves it any more (replays.py).
-3. A second copy of commands that are on their way waits for the index of the first (actors/raft/proposals.py), and gets
-   its results.
-4. Answers to queries may be large. So a turn makes READ_BYTES_PER_TURN of them, and the queries behind those are
-   answered in the turns that follow, in their order.
-5. Of long queries a turn answers one at most, after it let up to PUT_OFF_MAX turns pass while something was written
-   or others read much. So a crowd that lists keeps no write waiting, and no flood keeps a list waiting for ever.
-6. While queries wait, a get of a large value is a long query too: small ones go past it.
-7. A follower answers the commands that its gateway has forwarded, if their session remembers the result. Any other
-   result may be that of an earlier copy, so it is left to the leader.
+1. A proposal waits for the entry with its index and term. If an entry of another term is applied at that index, the
+   proposal is certainly lost, and may be tried again. Its outcome is unknown if a snapshot skips the index, or if this
+   server proposes something else at that index as the leader of a later term.
+2. A command that fails in the same way on every server gets the answer ``failed``. After any other exception, the entry
+   may be partly applied. So the state is dropped, and nothing can read or save it any more (replays.py).
+3. If a client resends commands that are still in flight, the copy waits for the original's index
+   (actors/raft/proposals.py), and gets the same results.
+4. Answers to queries may be large, so a turn produces only READ_BYTES_PER_TURN of them. The remaining queries are
+   answered in order in later turns.
+5. A turn answers at most one long query. While there are writes or many other reads, a long query first waits for up to
+   PUT_OFF_MAX turns. So many lists cannot hold up the writes, and heavy traffic cannot hold up a list forever.
+6. While queries are waiting, a get of a large value counts as a long query too, so that small gets can overtake it.
+7. A follower answers a command that its gateway has forwarded if the command's session remembers the result. Any other
+   result may belong to an earlier copy of the command, so the follower leaves that answer to the leader.
 """
 
 import heapq

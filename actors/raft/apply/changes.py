@@ -1,7 +1,7 @@
-"""The store's side of shipping: its changes since a revision, as frames of the target's log.
+"""Turns the store's changes since a revision into frames for the backup target's log.
 
-Frames are cut from the history, so a command costs nothing more. A burst or a long backlog makes many small ones,
-since a frame is copied several times on its way to the target and back.
+Frames are made from the history, so shipping adds no work to a command. A burst or a long backlog is split into many
+small frames, because each frame is copied several times on its way to the target and back.
 """
 
 from __future__ import annotations

@@ -1,18 +1,19 @@
-"""Comparing replicas: the leader asks all servers for digests at one index, and tells them which differ. No I/O.
+"""Compares the replicas. The leader asks all servers for digests at one index, and tells them which servers differ.
 
-1. A round names the last index of the leader's log. The question travels in order with the entries, so no server has
-   applied beyond it. Nothing is written to the log.
-2. Each round compares the results of the entries since the last one. Some also compare the state, a chunk a step, and
-   so seldom that this takes ``STATE_SHARE`` of the time.
-3. A store that a majority with enough independent copies (actors/raft/core/lineage.py) outvotes goes into quarantine
-   (actors/raft/core/state.py), and asks the leader for a snapshot. A leader whose own state is in doubt resyncs no
-   server.
-4. Otherwise stores are in dispute, and none is replaced until independent copies or an operator decide. For a program's
-   own state machine a difference is only reported.
-5. A difference stands until the server's state is found equal to the majority's.
-6. Nothing is compared below level 3: earlier releases do not know the messages.
-7. A leader of 0.3.0 takes every server for an independent copy. So its verdict puts no store into quarantine here, and
-   a store that came as a snapshot tells it nothing until the others have been found equal.
+1. A round uses the last index of the leader's log. The request is sent in order with the entries, so no server has
+   applied a later entry when it arrives. Nothing is written to the log, and this module does no I/O.
+2. Each round compares the results of the entries since the previous round. Some rounds also compare the whole state,
+   one chunk per step. They are spaced so that they take ``STATE_SHARE`` of the time.
+3. If a majority with enough independent copies (actors/raft/core/lineage.py) outvotes a store, that store goes into
+   quarantine (actors/raft/core/state.py), and asks the leader for a snapshot. A leader whose own state is in doubt
+   resyncs no server.
+4. Otherwise the stores are in dispute, and no store is replaced until independent copies or an operator decide. With a
+   program's own state machine, a difference is only reported.
+5. A server counts as different until its state is found equal to the majority's.
+6. Nothing is compared below level 3, because earlier releases do not know the messages.
+7. A leader of 0.3.0 treats every server as an independent copy. So this server never enters quarantine on such a
+   leader's verdict. If its store came from a snapshot, it also reports nothing to that leader until the other stores
+   have been found equal.
 """
 
 from collections.abc import Callable

@@ -1,7 +1,7 @@
-"""Keeps stale reads waiting while a starting server loads its state, so that it calls no old key absent.
+"""Makes stale reads wait while a starting server loads its state, so that they do not miss existing keys.
 
-The commit index on disk is a hint, which lacks the last entries. A leader soon tells of those. Stale reads need no
-leader, though: after two election timeouts the hint has to do.
+The commit index on disk is only a hint, and may not cover the last entries. A leader soon supplies the true index. But
+stale reads must work without a leader, so after two election timeouts the server settles for the hint.
 """
 
 from math import inf

@@ -1,12 +1,12 @@
-"""What a server does after an entry has failed half-way: it drops its state, and replays snapshot and log.
+"""Decides how a server replays its snapshot and log after an entry has failed halfway and the state was dropped.
 
-No clock and no I/O. One `Replays` outlives the incarnations of the raft actor. Rules:
+This module uses no clock and does no I/O. The same `Replays` object serves all incarnations of the Raft actor.
 
 1. The first replay begins at once.
-2. A command that raises the same exception in the replay has met a bug, which every server meets. The next replay
-   answers it as failed (`SessionMachine.fail`), and goes on.
-3. Rule 2 never covers an error that depends on the machine, since other servers may have applied the command. If such
-   an error returns, the server waits before the entry, longer each time. It does not end.
+2. If a command raises the same exception in the replay, it has hit a bug that every server has. The next replay answers
+   the command as failed (`SessionMachine.fail`), and continues.
+3. Rule 2 never applies to an error that depends on the machine, because other servers may have applied the command. If
+   such an error occurs again, the server does not exit. It waits before it retries the entry, longer each time.
 """
 
 from math import inf

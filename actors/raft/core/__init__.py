@@ -1,16 +1,17 @@
-"""Raft's algorithm. PySyncObj holds terms and counts votes, and all that reaches it passes a guard.
+"""The Raft algorithm. PySyncObj keeps the terms and counts the votes, and a guard checks everything that reaches it.
 
-- core.py: the guard's entry point; engine.py: PySyncObj, with all its private names and messages
-- state.py, messages.py: what the parts share, and what servers say
-- election.py: who leads; transfer.py: handing leadership over
-- leader.py, follower.py: the two sides of the log
-- follower_commit.py: a follower commits what it and the leader have synced
-- entries.py, journal.py: what an entry is; the log in memory
+- core.py: the guard's entry point. Read this file first.
+- engine.py: the wrapper of PySyncObj
+- state.py, messages.py: the state that these files share, and Raft's messages
+- election.py, transfer.py: electing a leader, and handing the leadership over
+- leader.py, follower.py: the two sides of log replication
+- follower_commit.py: how a follower commits the entries that it and the leader have synced
+- entries.py, journal.py: the format of an entry, and the log in memory
 - reads.py: linearizable reads by ReadIndex
 - clocks.py: the time of day on which the voters agree
-- configuration.py, membership_changes.py: which servers take part, and changing it
-- snapshots.py: snapshots between servers
-- lineage.py: which copies count against another, and the dispute when too few do
-- stuck_disk.py: when a write neither ends nor fails; stalled_peers.py: followers that answer but do not store
+- configuration.py, membership_changes.py: the list of servers, and when it may change
+- snapshots.py: sending snapshots to other servers
+- lineage.py: which copies of the state may outvote another copy
+- stuck_disk.py, stalled_peers.py: a hanging disk on this server, and on a follower
 - long_entries.py: entries that take so long to apply that a server seems dead
 """

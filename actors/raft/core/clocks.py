@@ -1,17 +1,18 @@
 """The cluster's time: the time of day on which a majority of the voters' clocks agrees.
 
-The leader asks for the clocks in its heartbeats, and tells the cluster's time there. Rules:
+The leader's heartbeats carry the cluster's time, and ask the followers for their clocks.
 
-1. A majority of clocks within AGREED_MS sets the time: to the leader's clock if that is among them, else to the
-   middle one.
-2. Without such a majority the time runs on by the monotonic clock, also from one leader to the next.
-3. A leader that has never heard the time, and finds no majority, takes the middle one of the clocks that are not behind
-   the log. Of two it takes the earlier: what ends late can still be repaired.
-4. A leader is in doubt when its clock jumps, or when it takes over with a clock that the last leader's time does not
-   confirm. The doubt lasts until a quorum has answered. Rule 3 waits an election timeout for the other voters too.
+1. If a majority of the clocks agree within AGREED_MS, they set the time. The leader's clock is used if it is among
+   them, and otherwise their median.
+2. Without such a majority, the time advances with the monotonic clock, even across a change of leader.
+3. If a leader has never heard the time and finds no majority, it uses the median of the clocks that are not behind the
+   log. Between two clocks it chooses the earlier, because a late expiry can still be repaired.
+4. A leader is *in doubt* if its clock jumps, or if the previous leader's time does not confirm its clock when it takes
+   over. The doubt lasts until a quorum has answered. Under rule 3, the leader also waits an election timeout for the
+   other voters.
 5. Below level 5 the time is the leader's clock.
 
-Each clock is kept as an offset: what it shows, less this server's monotonic time, in milliseconds.
+Each clock is kept as its offset from this server's monotonic time, in milliseconds.
 """
 
 from collections.abc import Callable

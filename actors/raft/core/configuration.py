@@ -1,8 +1,9 @@
-"""The configuration: which servers take part in Raft, what one change makes of it, and its versions in the log.
+"""The configuration lists the servers that take part in Raft. This module changes it, and tracks its versions.
 
-The snapshot and the log alone say which configuration is in force: it takes effect when its entry is appended, falls
-back when the entry is truncated, and *applying* its entry changes nothing (docs/internals/raft.md, row 13). An entry
-holds the whole configuration, not the change, so that no order of replay can make two servers disagree about it.
+Only the snapshot and the log determine the current configuration. A configuration takes effect when its entry is
+appended, and the previous configuration returns if that entry is truncated. *Applying* the entry changes nothing
+(docs/internals/raft.md, row 13). An entry holds the whole configuration rather than a change, so two servers cannot
+disagree about it, in whatever order they replay.
 """
 
 from collections.abc import Iterable, Sequence

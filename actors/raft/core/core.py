@@ -1,7 +1,7 @@
-"""The Raft core: PySyncObj behind a guard, without I/O.
+"""The Raft core runs PySyncObj behind a guard, and does no I/O.
 
-``RaftCore`` is what the raft actor and the simulator drive. It compares terms and hands each message to the part that
-it is for.
+Both the Raft actor and the simulator drive ``RaftCore``. It checks the term of each message, and passes the message to
+the part that handles it.
 """
 
 from collections.abc import Callable

@@ -1,23 +1,25 @@
-"""Elections (Raft §5.2): the timer, the pre-vote, and which votes are given and count.
+"""Runs elections (Raft §5.2), and decides which votes are granted and which are counted.
 
-The engine gives and counts the votes of the real election; the pre-vote and stickiness of the thesis (§9.6, §4.2.3)
-stand before it. Rules:
+The engine grants and counts the votes of the real election. This module adds the timer, and the pre-vote and leader
+stickiness from the Raft thesis (§9.6, §4.2.3).
 
-1. Only a voter stands for election, and only after a majority said in a pre-vote that it would vote for it. A pre-vote
-   changes nothing on any server.
-2. While a server hears a leader it votes for nobody else, unless the leader itself asked for the election (a transfer).
-   A refused request does not move the term either: a server that was cut off cannot depose a leader on its return.
-3. *Granting* looks at the log and at stickiness, never at the configuration: a voter that has not yet seen the entry
-   that added the candidate would deadlock the cluster (thesis §4.1). *Counting* looks at the candidate's own latest
-   configuration, one vote a voter a term.
-4. A refused connection is evidence that the leader's *process* is dead. A server that has it stands without waiting
-   for the election timeout, and votes for others at once; the others go by the timeout. So one bad link deposes nobody,
-   and a leader that was killed is replaced in a fraction of a timeout.
-5. Of two servers that ask for pre-votes at the same time one gives way: with two candidates, neither might win. The
-   time for a vote follows what the pre-vote took, so far servers do not stand again before the votes can arrive.
-6. A server does not vote for one that, as leader, contradicted what is committed here (state.py).
-7. A server that still loads its state votes, but leaves the others two timeouts to replace a leader. Then it stands
-   too, since it may have the longest log.
+1. Only a voter stands for election, and only after a majority has said in a pre-vote that it would vote for that voter.
+   A pre-vote changes nothing on any server.
+2. While a server hears from a leader, it votes for nobody else, unless that leader has asked for the election in a
+   transfer. A refused request does not change the term either, so a server that was cut off cannot depose the leader
+   when it returns.
+3. Whether a vote is *granted* depends on the log and on stickiness, but never on the configuration. Otherwise, a voter
+   that has not yet seen the entry which added the candidate could deadlock the cluster (thesis §4.1). Votes are
+   *counted* by the candidate's own latest configuration, and each voter counts once per term.
+4. A refused connection is evidence that the leader's *process* is dead. A server with that evidence stands for election
+   without waiting for the timeout, and votes for others at once. All other servers wait for the timeout. So one bad
+   link cannot depose a leader, but a killed leader is replaced in a fraction of the timeout.
+5. If two servers ask for pre-votes at the same time, one gives way, because two candidates might split the vote. The
+   time allowed for the vote depends on how long the pre-vote took, so that a distant server does not stand again before
+   the votes can arrive.
+6. A server does not vote for a former leader that has contradicted its committed entries (state.py).
+7. A server that is still loading its state votes, but gives the other servers two timeouts to replace a leader. After
+   that it stands for election too, because it may have the longest log.
 8. Entries that take long to apply extend the timeout (long_entries.py).
 """
 

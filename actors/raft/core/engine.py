@@ -1,18 +1,18 @@
-"""PySyncObj 0.3.17 as an engine, driven in Raft's words: its private names and its messages stand in this file only.
+"""Wraps PySyncObj 0.3.17, the *engine*. Only this file uses the engine's private names and messages.
 
-The engine decides nothing by itself. The guard, which is the rest of this folder, decides what reaches it: raw, it
-loses acknowledged writes (docs/internals/raft.md holds the table of measured defects).
+On its own, the engine can lose acknowledged writes (docs/internals/raft.md lists the measured defects). So it decides
+nothing by itself. The rest of this folder, called the *guard*, decides what reaches the engine.
 
-The engine has the term, the vote and the counting of votes, nextIndex and matchIndex, the commit index, and the no-op
-of a new leader. Switched off are its timers, threads and sockets, its pickled dumps, its membership entries, its apply
-loop and its forwarding. The guard also does three things itself, since to steer the engine there took more code, and a
+The engine keeps the term, the vote, nextIndex, matchIndex and the commit index. It also counts votes, and appends a new
+leader's no-op. Its timers, threads, sockets, pickled dumps, membership entries, apply loop and forwarding are switched
+off. The guard does three more things itself, because steering the engine through them would need more code, and a
 quarter of a lone write's time:
 
-- sending entries: the engine has no window
-- taking entries: it truncates what matches
-- counting acknowledgements: it counts this server for what its disk does not have
+- It sends entries, because the engine does not limit how many are in flight.
+- It accepts entries, because the engine truncates entries that match.
+- It counts acknowledgements, because the engine counts this server before an entry is on its disk.
 
-Private names, each with its reason:
+These are the private names that this file uses, and the reasons:
 
 =============================  =======================================================================================
 ``createJournal``              the journal cannot be injected; the module's name is replaced while the engine is built

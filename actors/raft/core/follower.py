@@ -1,20 +1,23 @@
-"""The follower's side of the log (Raft §5.3): what it takes of a leader's appends and heartbeats.
+"""The follower's side of log replication (Raft §5.3), which handles a leader's appends and heartbeats.
 
-The engine would truncate everything behind prevLogIdx, matching and applied entries included, and step back one entry a
-round trip after a divergence (docs/internals/raft.md, rows 1 and 5). So it gets no entries: the logs are compared here,
-and only what is new or in conflict goes into the journal. Rules:
+The engine would truncate everything after prevLogIdx, even matching and applied entries. If the logs have diverged, it
+would also step back by only one entry per round trip (docs/internals/raft.md, rows 1 and 5). So the engine gets no
+entries. This module compares the logs, and puts only new or conflicting entries into the journal.
 
-1. A matching prefix is cut off. If nothing is new, nothing is written, and just that much is acknowledged.
-2. Only another entry at the same index truncates, and never at or below the commit index: a leader whose log differs
-   there breaks Raft, and gets no answer, since any answer would make it ask again at once. By Raft entries of one
-   index and term are the same; where servers have forgotten a term and led it again they are not: bytes are compared.
-3. The commit index follows the leader's, but only as far as this term's leader's entries have been compared. News of
-   a commit may overtake its entries, and is kept for them.
-4. A mismatch is answered with the index before the first entry of the conflicting term, not below the commit index,
-   and with the last one at which the logs can be equal: what lies behind it is not what the leader takes to be here.
-5. Nothing more is taken of a leader that would replace what is committed here (state.py).
-6. Nothing is taken of a log whose level is not known here: it would be applied otherwise than elsewhere
-   (storage/levels.py).
+1. The follower skips the entries that it already has. If no entry is new, it writes nothing, and acknowledges only as
+   far as the append reaches.
+2. The log is truncated only if the leader has a different entry at the same index, and never at or below the commit
+   index. A leader whose log differs there has broken Raft's rules. It gets no answer, because any answer would make it
+   ask again at once. In Raft, entries with the same index and term are equal. That is not true if servers have
+   forgotten a term and led it again, so the follower compares the bytes too.
+3. The commit index follows the leader's, but only as far as the follower has compared its log with this term's leader.
+   If the news of a commit overtakes the entries, the follower remembers the news until they arrive.
+4. The answer to a mismatch has two indexes. The first is the index before the conflicting term's first entry, but at
+   least the commit index. The second is the last index at which the logs can be equal, because beyond that index the
+   follower does not have what the leader assumes.
+5. The follower accepts nothing more from a leader that would replace committed entries (state.py).
+6. The follower accepts nothing from a log whose level it does not know, because it would apply the entries differently
+   from the other servers (storage/levels.py).
 7. The log does not grow while this server pauses for lack of memory (actors/raft/memory/intake.py).
 """
 

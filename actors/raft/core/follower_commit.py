@@ -1,14 +1,14 @@
-"""A follower that is a majority with its leader commits what both have synced (docs/internals/raft.md).
+"""Lets a follower commit what it and the leader have synced, if the two are a majority (docs/internals/raft.md).
 
-Its callers then wait for one round trip instead of two. It is the leader's own rule, evaluated by the follower:
+The follower's callers then wait for one round trip instead of two. The follower evaluates the leader's own commit rule:
 
-1. The leader announces an index after its own sync. An append proves nothing, since it leaves before that.
-2. It announces only to a voter that is a majority together with it.
-3. It announces only from level 5 on, after a commit in its term, and while its configuration is committed.
-4. The follower commits up to that index what it has compared with this leader's log, and has synced.
-5. The announcement and the entry are both of the follower's current term (Raft §5.4.2).
+1. The leader *announces* an index after it has synced that index. An append proves nothing, because it is sent earlier.
+2. The leader announces only to a voter with which it forms a majority.
+3. The leader announces only from level 5 on, after a commit in its term, and while its configuration is committed.
+4. Up to the announced index, the follower commits the entries that it has synced and compared with this leader's log.
+5. Both the announcement and the entry must belong to the follower's current term (Raft §5.4.2).
 
-So the leader's commit index lags acknowledged writes, and reads have to wait for ``Announcements.floor``.
+So the leader's commit index can lag behind acknowledged writes, and reads have to wait for ``Announcements.floor``.
 """
 
 from collections import deque

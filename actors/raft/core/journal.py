@@ -1,13 +1,13 @@
-"""The log in memory, and what of it is not on disk yet.
+"""Holds the log in memory, and tracks which part of it is not on disk yet.
 
-The engine writes to the ``Journal`` here. The journal makes numbered writes of what has changed, which the raft actor
-has put into raft.db, and keeps account of how far the log is durable (row 22). Rules:
+The engine writes to this ``Journal``. The journal turns the changes into numbered writes, which the Raft actor sends to
+raft.db, and records how far the log is durable (docs/internals/raft.md, row 22).
 
-1. ``_log[0]`` is the *anchor*: the last entry that is no longer here. Its index and term are known, its bytes are not.
-   A fresh log's anchor is (1, 0), the same on every server, so logs of a new cluster match from the start.
-2. A write holds everything that changed since the last one, so that writes in order rebuild the log.
-3. ``durable_index`` never exceeds what a finished write holds, and a truncation takes it back at once.
-4. The engine reads by positions, which count from the anchor; everything else calls with Raft's indexes.
+1. ``_log[0]`` is the *anchor*, which is the last entry that has been dropped. Only its index and term are known. The
+   anchor of a fresh log is (1, 0) on every server, so the logs of a new cluster match from the start.
+2. A write holds everything that has changed since the previous write, so the writes in their order rebuild the log.
+3. ``durable_index`` never exceeds what a finished write holds, and a truncation lowers it at once.
+4. The engine addresses entries by their position after the anchor. All other code uses Raft's indexes.
 """
 
 import zlib

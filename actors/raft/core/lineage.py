@@ -1,15 +1,15 @@
-"""Which copies of the state are independent of another, and what follows when too few are. No I/O.
+"""Decides which copies of the state are independent, and so may outvote another copy. This is a pure core.
 
-A snapshot passes on the damage of the copy that it was made of, noticed or not. So servers that agree may be one
-independent copy only. Rules:
+If a copy is damaged, its snapshots pass the damage on, even if nobody has noticed it. For example, if server B got its
+state from server A, their agreement does not show that A is right.
 
-1. A copy that was built from the log alone has inherited nothing, and is independent of any other.
-2. A copy that came as a snapshot is independent only of a copy that it has been found equal to since. Had it
-   inherited damage, that other copy would have had it too.
-3. So each copy remembers the copies that it has been equal to. That is part of its snapshots from level 4 on, and so
-   passes to the state after a restart, and to a descendant. What is forgotten only makes fewer copies independent.
-4. A difference that the independent copies do not settle is a dispute. It has sides, and ends when they are equal or
-   outvoted, or when an operator decides. It does not end because a side has gone: that may have been the right one.
+1. A copy that was built only from the log has inherited nothing, so it is independent of every other copy.
+2. A copy that came from a snapshot is independent of another copy only if the two have since been found equal. If it
+   had inherited damage, the other copy would have had the same damage.
+3. So each copy remembers the copies to which it has been equal. From level 4 on, its snapshots include this list, so
+   the list survives a restart and passes to descendants. Forgetting an item only makes fewer copies independent.
+4. A difference that the independent copies cannot settle is a *dispute*. It ends when its sides become equal or are
+   outvoted, or when an operator decides. It does not end when a side disappears, because that side may have been right.
 """
 
 from collections.abc import Collection, Mapping

@@ -1,21 +1,23 @@
-"""Changing the configuration, one step at a time (docs/internals/raft.md, rows 12 and 14).
+"""Changes the configuration, one step at a time (docs/internals/raft.md, rows 12 and 14).
 
-The reconciler says which change is wanted; here is whether it may be made now. Rules:
+The reconciler chooses a change, and this module decides whether the change may be made now.
 
-1. A leader changes nothing before an entry of its own term is committed, or two leaders' configurations could have
-   majorities that do not meet.
-2. One change at a time: the last one is committed before the next is appended.
-3. A leader does not take away its own vote: the engine always counts it. It hands over first.
-4. A first configuration of several servers stands before the log, on the disk of each that founded the cluster. The
-   first entry of their first leader says it again, in the place of a no-op, for one that joined the others instead of
-   founding with them: with an entry and without a configuration it could not stand, and nobody could get its vote. It
-   changes nothing, so rule 1 is not for it, and nobody has it before it is on the leader's disk (leader.py, rule 6).
-   A lone founder above level 1 says it too: a server that joins later has to apply the whole log at that level.
-5. The cluster's level is part of the configuration, so that no server can come in while it is raised. It is raised as
-   soon as every server has said in this leadership that it knows the next one, and never goes back (storage/levels.py).
-   A server with --max-level names no higher level, so a single such server holds the cluster, under any leader.
-6. The entry that brings level 3 seeds the lease ids. After a recovery the first leader begins a new epoch, in the
-   place of its no-op: so no command and no linearizable read comes before it. The servers stay the same, as in rule 4.
+1. A leader changes nothing until an entry of its own term is committed. Otherwise, the configurations of two leaders
+   could have majorities that do not overlap.
+2. The previous change must be committed before the next change is appended.
+3. A leader does not remove its own vote, because the engine always counts that vote. It transfers its leadership first.
+4. Several founders store their first configuration outside the log. The first leader repeats it in its first entry,
+   instead of a no-op, so that a server which joined rather than founded learns it too. If that server had an entry but
+   no configuration, it could not stand for election, and nobody could get its vote. Rule 1 does not apply, because the
+   entry changes nothing. The entry is sent only after it is on the leader's disk (leader.py, rule 6). A lone founder
+   above level 1 also repeats its configuration, because later servers must apply the whole log at that level.
+5. The cluster's level is part of the configuration, so that no server can be added while the level is being raised. The
+   leader raises the level as soon as every server has told it, during this leadership, that it knows the next level.
+   The level never falls (storage/levels.py). A server reports no level above its --max-level, so a single such server
+   holds the cluster back, whichever server leads.
+6. The entry that raises the level to 3 seeds the lease ids. After a recovery, the first leader begins a new epoch
+   instead of appending a no-op, so that no command or linearizable read can precede the epoch. As in rule 4, that entry
+   does not change the servers.
 """
 
 from collections.abc import Callable

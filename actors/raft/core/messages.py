@@ -1,11 +1,11 @@
-"""The messages of the raft actor: between servers, and with the actors of its own server.
+"""The messages that the Raft actor exchanges with other servers, and with the actors of its own server.
 
-Votes, heartbeats and read confirmations are urgent; ``Append``, its answer and snapshots are not, and keep their order.
-An urgent message may overtake the others, so it must not depend on them: a follower trusts a heartbeat's commit index
-only as far as it has compared entries of this term's leader.
+Votes, heartbeats and read confirmations are urgent. ``Append``, its answer and snapshots are not urgent, and keep their
+order. An urgent message may overtake the others, so it must not depend on them. For example, a follower trusts a
+heartbeat's commit index only as far as it has compared its log with this term's leader.
 
-Messages that a write, a read, an election or an idle second needs are array-like: the names of fields would be most of
-their bytes.
+The messages for writes, reads, elections and an idle cluster are encoded as arrays, because the names of their fields
+would take most of their bytes.
 """
 
 from typing import Literal

@@ -1,23 +1,27 @@
 """Linearizable reads by ReadIndex (Raft thesis §6.4), on any server.
 
-A read gets an index here: from a round of heartbeats on the leader, from the leader's answer on a follower. The raft
-actor answers it from the state machine once that index is applied. Rules:
+This module gives each read an index. The leader confirms the index with a round of heartbeats, and a follower asks the
+leader. The Raft actor answers the read from the state machine once that index is applied.
 
-1. A leader reads nothing before an entry of its term is committed: until then it does not know what is.
-2. A read gets the read floor of a moment after it arrived, and waits for a round of heartbeats that begins after it
-   arrived to be answered by a majority of the current voters. One round serves every read that waits. It goes to a
-   bare majority first, since every further answer costs a turn and tells nothing; to everybody if that takes too long.
-3. A leader that steps down fails its reads; they have changed nothing, so they may be tried again.
-4. A follower answers from what it has compared with this term's leader's log. Of what it had committed before, after a
-   restart, it does not know yet that the leader has it too (state.py); a read that needs no more fails.
-5. A sealed cluster gives no index: another cluster may have restored its final backup, and taken writes since.
-6. A follower's request names its term at a moment after its reads arrived, as an answer to a heartbeat would. So where
-   that follower and the leader are a majority of the voters, the request needs no round.
-7. A local read gets no index: a commit validates it, by revisions. That cannot tell a wrong value from the right one,
-   so only a copy that nothing speaks against serves such reads. A copy that is far behind would only lose commits.
-8. A confirmed read is held while the state may show a key that was due when it came (actors/raft/wall_clock.py).
-9. The read floor is the highest index that any server may have committed (follower_commit.py). A confirmed read is held
-   until the leader has committed that too. So a read's index is always a committed one, whose deadlines are known.
+1. A leader answers no read until an entry of its term is committed, because only then does it know what is committed.
+2. A read's index is the read floor (rule 9) at some moment after the read arrived. The read then waits until a majority
+   of the current voters has answered a round of heartbeats that began after its arrival. One round serves all waiting
+   reads. The round first goes to a bare majority, because each further answer costs a turn and adds nothing. If that
+   takes too long, the round goes to everybody.
+3. A leader that steps down fails its reads. They have changed nothing, so clients may try them again.
+4. A follower answers only from entries that it has compared with this term's leader. After a restart, it does not know
+   yet whether the leader also has the entries that it committed earlier (state.py). So a read that needs only those
+   entries fails.
+5. A sealed cluster gives out no index, because another cluster may have restored its final backup and accepted writes.
+6. A follower's request reports its term at a moment after its reads arrived, just as an answer to a heartbeat would. So
+   the request needs no round if that follower and the leader are a majority of the voters.
+7. A local read gets no index, because a commit validates it later by its revisions. Revisions do not reveal a damaged
+   value, so a server answers such reads only if there is no reason to doubt its copy. A copy that is far behind would
+   only make commits lose.
+8. A confirmed read waits as long as the state may show a key that was due to expire when the read arrived
+   (actors/raft/wall_clock.py).
+9. The *read floor* is the highest index that any server may have committed (follower_commit.py). A confirmed read waits
+   until the leader has committed that index too. So a read's index is always committed, and its deadlines are known.
 """
 
 from collections.abc import Callable

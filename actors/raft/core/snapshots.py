@@ -1,27 +1,29 @@
-"""Snapshots between servers: the leader sends one to a peer that needs entries which are no longer in the log.
+"""Sends the leader's snapshot to a peer that needs entries which are no longer in the log.
 
-Chunks are not kept here. The sender names those that are due, and the raft actor reads them from disk; the receiver
-hands each one to the journal as it arrives. The engine's own dumps, pickled and installed unchecked, never happen
-(docs/internals/raft.md, rows 16 and 17). Rules:
+This module keeps no chunks. The sender says which chunks are due, and the Raft actor reads them from disk. The receiver
+passes each chunk to the journal as it arrives. The engine's own dumps are never used, because they are pickled and
+would be installed unchecked (docs/internals/raft.md, rows 16 and 17).
 
-1. A chunk counts only in the current term, from its leader, with the right checksum. An old one would do no harm to
-   the log, since what a snapshot holds is committed; but it would interrupt the leader's own transfer, and its sender
-   would take the answer for a follower's.
-2. A chunk is asked for by number, and answered once those before it are on disk. A receiver that was restarted goes on
-   behind what is there, as long as it is the same snapshot of the same server.
-3. A snapshot is installed whole, and only beyond the commit index; a tail of the log that matches it stays (Raft §7).
-4. The sender keeps ``WINDOW_CHUNKS`` on their way, and starts again at the one wanted last when nothing moves: after
-   twice the time each time, as on a slow link they are only late, and copies would keep them so. A transfer stays with
-   the snapshot it began with, also when there is a newer one: else a large state would never arrive anywhere.
-5. A peer that is silent for ``ABANDON_AFTER_S`` is sent nothing more until it is heard again.
-6. A store in quarantine (state.py) is replaced also by a snapshot below the commit index. The log behind it stays.
-7. In a dispute (lineage.py) no snapshot replaces the store of another side: it may be the only good one. That server
-   stays behind until the dispute ends. It refuses such a snapshot too, since a leader of 0.3.0 would send it.
-8. A server that missed the comparison is on no side, and can be on none until it has caught up. It takes the snapshot,
-   but keeps its own files as evidence first. So does one that missed the end of the dispute: the verdict that would
-   tell it may need a commit, and the commit may need this server.
-9. The leader keeps the entries that a peer needs after its snapshot, up to half the size of a snapshot. Under steady
-   writes the peer would otherwise need one snapshot after the other.
+1. A chunk is accepted only from the leader of the current term, and only with the right checksum. An old chunk could
+   not harm the log, because a snapshot holds only committed entries. But it would interrupt the current leader's
+   transfer, and its sender would mistake the receiver for its follower.
+2. The receiver asks for each chunk by its number, and sends that answer once the earlier chunks are on disk. After a
+   restart, it continues after the stored chunks, provided that the same server is sending the same snapshot.
+3. A snapshot is installed as a whole, and only if it is beyond the commit index. If the log matches the snapshot, the
+   later entries are kept (Raft §7).
+4. The sender keeps ``WINDOW_CHUNKS`` in flight. If there is no progress, it starts again at the chunk that was last
+   requested. It doubles this timeout each time, because on a slow link the chunks are only late, and copies would delay
+   them further. A transfer never switches to a newer snapshot, because a large state would then never arrive.
+5. If a peer is silent for ``ABANDON_AFTER_S``, it gets no more chunks until it answers again.
+6. A store in quarantine (state.py) is replaced even by a snapshot below the commit index. The later entries are kept.
+7. During a dispute (lineage.py), no snapshot replaces the store of another side, because that store may be the only
+   good copy. Its server stays behind until the dispute ends. The receiver enforces this rule too, because a leader of
+   0.3.0 would send the snapshot.
+8. A server that missed the comparison cannot be on any side until it has caught up. It accepts the snapshot, but first
+   keeps its own files as evidence. A server that missed the end of the dispute does the same, because the verdict that
+   would inform it may need a commit, and that commit may need this server.
+9. The leader keeps the entries that a peer will need after its snapshot, up to half the size of a snapshot. Under
+   steady writes, the peer would otherwise need one snapshot after another.
 """
 
 import zlib

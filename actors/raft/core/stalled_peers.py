@@ -1,15 +1,15 @@
-"""Finds the peers that answer their leader but do not store its entries: their disk hangs, is full, or is far too slow.
+"""Finds peers that answer the leader but store no entries, because their disk hangs, is full or is far too slow.
 
-Such a peer helps no commit, so it has failed like a silent one. The evidence is its acknowledgements, which every
-release sends. Rules:
+Such a peer does not help to commit anything, so it counts as failed, like a silent peer. The leader judges a peer by
+its acknowledgements, which every release sends.
 
-1. A peer is stalled when it lacks a committed entry and stores nothing for as long as a write takes to be stuck
-   (stuck_disk.py). A peer that stores, but too little, is stalled once it is ``BEHIND_S`` behind.
-2. Only the time counts in which a majority stores. So a stall that all disks share is held against nobody.
-3. An idle cluster does not show whether its disks store. The leader then appends an empty entry, a probe.
+1. A peer is *stalled* if it lacks a committed entry, and has stored nothing for the time after which a write counts as
+   stuck (stuck_disk.py). A peer that stores too slowly is stalled once it is ``BEHIND_S`` behind.
+2. Time counts only while a majority is storing entries. So if all disks stall together, no peer is blamed.
+3. An idle cluster does not show whether its disks work. The leader then appends an empty entry as a *probe*.
 4. Each chunk of a snapshot counts as progress, and may take ``CHUNK_S``. The first chunk gets no extra time if the
    log has merely moved on while the peer stored nothing.
-5. A peer stays stalled until it keeps up again. One acknowledgement now and then does not make it sound.
+5. A peer stays stalled until it keeps up again. An occasional acknowledgement is not enough.
 6. A pause for lack of memory (actors/raft/memory/intake.py) may take ``CHUNK_S`` too.
 """
 

@@ -1,16 +1,18 @@
-"""What a server does when its disk neither finishes a write nor refuses it.
+"""Decides what a server does when its disk neither finishes a write nor refuses it.
 
-Its event loop goes on. So a leader's heartbeats would keep the others from electing, while it commits nothing. Rules:
+The event loop keeps running. Without these rules, a leader would commit nothing while its heartbeats prevent an
+election.
 
-1. A write is stuck after two of the longest election timeouts. A shorter stall costs less than a change of leader.
-2. A leader hands over when a majority without it has long had an entry that its own disk lacks: for that time, and for
-   ``SLOWER`` times as long as they took. So the lead stays where all disks are slow, and where the others need this
-   server's disk anyway.
-3. A change of the configuration is sent only from the leader's disk (leader.py), so it shows nothing of the others'. A
-   leader that is stuck at one waits ``UNPROVEN`` times as long, and then hands over if a majority answers.
-4. A follower with a stuck write fails linearizable reads, so that clients ask another server: it falls behind. Its
-   leader counts it as failed (stalled_peers.py).
-5. The time that this server spends on long entries does not count, because it cannot hear its disk meanwhile.
+1. A write is *stuck* after twice the longest election timeout. A shorter stall costs less than a change of leader.
+2. A leader hands over if a majority without it has an entry that its own disk lacks. It first waits for the time of
+   rule 1, and for at least ``SLOWER`` times as long as that majority took. So the leader stays if all disks are slow,
+   or if the other servers need its disk anyway.
+3. A change of the configuration is sent only after it is on the leader's disk (leader.py), so it says nothing about the
+   other disks. A leader that is stuck at such an entry waits ``UNPROVEN`` times as long, and then hands over if a
+   majority answers.
+4. A follower with a stuck write falls behind. So it fails linearizable reads, which makes clients ask another server.
+   Its leader counts it as failed (stalled_peers.py).
+5. The time that this server spends on long entries does not count, because it cannot get the disk's answer meanwhile.
 """
 
 from math import inf

@@ -1,12 +1,13 @@
 """Leadership transfer (Raft thesis §3.10).
 
-A leader that hands over takes no proposals, waits until the target has the whole log, and asks it to stand for
-election; the target's vote requests say so, and are granted although a leader is heard. The leader gives up after one
-election timeout, or as soon as the target's process is known to be gone, and serves on. The engine's own transfer is
-not used: it refuses while one entry is in flight (docs/internals/raft.md, row 11).
+During a transfer, the leader accepts no proposals. It waits until the target has the whole log, and then asks the
+target to stand for election. The target's vote requests mention the transfer, so voters grant them although they still
+hear from a leader. The leader gives up and continues to serve after one election timeout, or as soon as it knows that
+the target's process is gone. The engine's own transfer is not used, because it refuses while any entry is in flight
+(docs/internals/raft.md, row 11).
 
-Every call would wait for a leader that still loads its state. So only a stopping leader hands over to such a server,
-and one that was elected passes the lead on.
+If a leader were still loading its state, every call would have to wait. So only a stopping leader hands over to a
+loading server, and a loading server that wins an election passes the leadership on.
 """
 
 from math import inf

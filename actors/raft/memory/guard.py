@@ -1,7 +1,8 @@
-"""Keeps the store within its budget (budget.py): it measures, reports, and screens what a leader appends.
+"""Keeps the store within its budget (budget.py), by measuring and reporting the memory, and checking new commands.
 
-A burst is not refused for what it might take. It waits, while the log takes a window at a time and that is measured.
-Applying never looks at memory: a refused command is replaced before the log, as under a quota (storage/quota.py).
+A burst of writes is not refused because of the memory that it might need. Instead, the leader appends one window of
+writes at a time, and measures their effect. Applying an entry never depends on the memory, because a refused command is
+replaced before it reaches the log, as under a quota (storage/quota.py).
 """
 
 from collections.abc import Callable, Iterable

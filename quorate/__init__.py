@@ -5,8 +5,9 @@
     async with Client("127.0.0.1:7946") as client:
         await client.kv.put("greeting", "hello")
 
-`Client` and `SyncClient` use a cluster, `Node` runs a server in this process, and `StateMachine` describes a state
-machine of your own.  The names in `__all__` are stable; anything else in this package may change.
+Most applications describe their state as a subclass of `Replicated`, and get a client from `hosted()`, which also runs
+a server for their host. `Client` and `SyncClient` connect to a running cluster, `Node` runs a server in this process,
+and `StateMachine` describes a state machine of your own. Only the names in `__all__` are stable.
 """
 
 from __future__ import annotations

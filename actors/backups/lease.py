@@ -1,4 +1,4 @@
-"""The ownership lease is a small object at the target that says which cluster owns it, and whether that one is alive.
+"""The ownership lease is a small object that says which cluster owns a target, and whether that cluster is alive.
 
 This is a pure core. A server reads the lease, asks `claim` for the next version, and writes that version with a
 conditional put. If two servers race, the loser reads again. If the answer to a put is lost, the next read shows whether

@@ -18,6 +18,7 @@ from commands.common.printing import is_terminal, say, say_json, say_lines
 from commands.common.remote import Remote, remote_command
 from quorate.settings.option_types import Choice
 from transport.client.errors import TurnedAway, Unreachable
+from transport.system.log_time import log_time
 from transport.util.text import escaped_lines
 
 WAIT_S: Final = 10.0
@@ -101,7 +102,6 @@ def monitor(remote: Remote, log_level: str) -> None:
 
 def _line(entry: dict[str, Any]) -> str:
     """The line as the server writes it, in this machine's time zone: with a date, unless on a terminal."""
-    form = "%H:%M:%S.%f" if is_terminal() else "%Y-%m-%d %H:%M:%S.%f"
-    clock = datetime.fromisoformat(entry["time"]).astimezone().strftime(form)[:-3]
+    clock = log_time(datetime.fromisoformat(entry["time"]).timestamp(), has_date=not is_terminal())
     text = f"{clock} {entry['level'].upper():<7} {entry['logger']}: {entry['message']}"
     return escaped_lines(f"{text}\n{entry['traceback']}" if "traceback" in entry else text)

@@ -21,7 +21,7 @@ from quorate.settings.trace_setup import exported_traces
 from transport.errors import QuorateError
 from transport.telemetry.logs import logger
 from transport.util.paths import expand_home
-from transport.util.text import toml_of
+from transport.util.text import content_of, toml_of
 
 ARGUMENTS: Final = "quorate.arguments"
 """The name under which a click context has its command line, which a reload reads again."""
@@ -63,8 +63,8 @@ class LoggedCommand(click.Command):
         form, source = options["log_format"].consume_value(ctx, given)
         file, _ = options["config"].consume_value(ctx, given)
         if source is ParameterSource.DEFAULT and isinstance(file, str):
-            with suppress(OSError, ValueError):
-                return toml_of(Path(expand_home(file)).read_bytes()).get("log-format")
+            with suppress(OSError, ValueError), Path(expand_home(file)).open("rb") as opened:
+                return toml_of(content_of(opened)).get("log-format")
         return form
 
 

@@ -113,6 +113,7 @@ ROWS: Final = {
         _plot("Memory", "bytes", f"process_resident_memory_bytes{_CHOSEN}"),
         _plot("Open files", "percentunit", f"process_open_fds{_CHOSEN} / process_max_fds"),
         _graph("Lag of the event loop", "s", "loop_lag_seconds"),
+        _graph("Offset of the clock", "s", "clock_offset_seconds"),
         _graph("Messages", "ops", "actor_handled"),
         _graph("Mailboxes", "short", "mailbox_depth"),
         _graph("Lost messages", "ops", "mailbox_refused", "dead_letters"),

@@ -458,6 +458,8 @@ class RaftActor(Actor):
         self._armed_for = inf
         self._sleeps.look()
         self._wall_clock.look(self.context.now())
+        if warning := self._wall_clock.warning_to_log(self.context.now()):
+            _log.warning("%s", warning)
         self._core.tick(self.context.now())
         if not self._restorer.is_under_way:
             self._snapshots.tick()
@@ -542,6 +544,7 @@ class RaftActor(Actor):
                 ),
                 *(() if self._comparison.needs_operator else self._comparison.lines()),
             ],
+            clock_offset_s=self._wall_clock.offset_s(),
             progress=self._progress.shown,
             evidence=evidence,
             restoring=self._core.state.configuration.restoring,

@@ -80,6 +80,7 @@ class RaftStatus(Struct, frozen=True, kw_only=True):
     quorum: bool = False
     storage_error: str = ""
     disk_stuck_s: float = 0.0
+    clock_offset_s: float = 0.0
     divergence: str = ""
     peers: list[PeerStatus] = []
 

@@ -23,6 +23,8 @@ PAUSE_S: Final = 0.01
 """The least time from one entry to the leader's own next one, unless a read waits for it: near deadlines share one."""
 SKEW_MAX_S: Final = 5.0
 """A clock that differs from the cluster's time by more causes a warning."""
+_CHECK_EVERY_S: Final = 1.0
+_LOG_EVERY_S: Final = 600.0
 _ADVICE: Final = "keep all clocks synchronized with NTP"
 _SPLIT: Final = (
     "the voters' clocks disagree and no majority has the same time, so rows and delays expire by elapsed time "
@@ -45,6 +47,7 @@ class WallClock:
         self._lead_s, self._lead_since = 0.0, inf
         """How far this clock was ahead of that time, and since when it has been about that."""
         self._skew_s = 0.0
+        self._check_at = -inf
         self.read_count = 0
         """How often this leader has given an index to its own or its followers' reads during background work."""
         core.reads.clock = self
@@ -132,6 +135,21 @@ class WallClock:
         # A heartbeat that comes late looks like a fast clock, also to a new leader until the voters have answered.
         # So only a difference that has been steady counts.
         return min(clocks.lead_ms() / 1000, self._skew_s if self._skew_s * 1000 > AGREED_MS else 0.0)
+
+    def offset_s(self) -> float:
+        """How far this clock is ahead of the cluster's time, for the metrics."""
+        state = self._core.state
+        if state.engine.is_leader and not self._clocks.is_hearsay:
+            return self._clocks.errors_ms().get(state.self_id, 0) / 1000
+        return self._skew_s
+
+    def warning_to_log(self, now: float) -> str:
+        """The warnings, if this server's own clock is wrong and they have not been logged recently; otherwise ""."""
+        if now < self._check_at:
+            return ""
+        is_wrong = abs(self.offset_s()) > SKEW_MAX_S
+        self._check_at = now + (_LOG_EVERY_S if is_wrong else _CHECK_EVERY_S)
+        return "; ".join(self.warnings()) if is_wrong else ""
 
     def warnings(self) -> list[str]:
         """For `status` and `health`."""

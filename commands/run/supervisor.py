@@ -34,6 +34,7 @@ if __name__ == "__main__":
     sys.path.append(os.path.dirname(_top) if os.path.exists(os.path.join(_top, "__init__.py")) else _top)
 
 from transport.system import grace, spool
+from transport.system.log_time import log_time
 from transport.system.processes import Descendants, close_from, keep_blocked_signals, next_signal, signal_at_parents_end
 
 PLAN: Final = "_QUORATE_PLAN"
@@ -590,12 +591,11 @@ def _log(plan: Plan, level: str, message: str) -> None:
 
 def _line(plan: Plan, level: str, message: str) -> str:
     """A line like those of the server's log."""
-    seconds, milliseconds = divmod(time.time_ns() // 1_000_000, 1000)
     if plan.log_format == "json":
+        seconds, milliseconds = divmod(time.time_ns() // 1_000_000, 1000)
         at = f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(seconds))}.{milliseconds:03}+00:00"
         return json.dumps({"time": at, "level": level, "logger": "quorate.run", "message": message})
-    at = time.strftime("%H:%M:%S" if os.isatty(2) else "%Y-%m-%d %H:%M:%S", time.localtime(seconds))
-    return f"{at}.{milliseconds:03} {level.upper():7} quorate.run: {message}"
+    return f"{log_time(time.time(), has_date=not os.isatty(2))} {level.upper():7} quorate.run: {message}"
 
 
 if __name__ == "__main__":

@@ -284,6 +284,16 @@ groups:
           summary: "{{ $labels.instance }} uses over 80% of its open files"
           description: Raise its limit (ulimit -n), or look for a client that leaks connections.
 
+      - alert: QuorateClockWrong
+        expr: abs(quorate_clock_offset_seconds) > 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The clock of {{ $labels.instance }} differs from the cluster's time
+          description: >-
+            Synchronize the clocks with NTP, because rows expire at the wrong time if a majority is wrong.
+            See docs/reference/replicated.md#which-time-counts.
+
       - alert: QuorateCertificateExpiring
         expr: quorate_tls_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}

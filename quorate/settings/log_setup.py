@@ -13,6 +13,7 @@ from types import TracebackType
 from typing import Final
 
 from actors.gateway.operations.log_tap import NUMBERS, ROOT, json_line
+from transport.system.log_time import log_time
 from transport.system.spool import STDERR, STDOUT, spool_streams
 from transport.telemetry.logs import ForeignRules, StderrHandler, logger
 from transport.util.text import escaped_lines
@@ -38,8 +39,12 @@ class TextFormatter(logging.Formatter):
     """
 
     def __init__(self, *, has_date: bool = False) -> None:
-        date = "%Y-%m-%d " if has_date else ""
-        super().__init__("%(asctime)s.%(msecs)03d %(levelname)-7s %(name)s: %(message)s", f"{date}%H:%M:%S")
+        super().__init__("%(asctime)s %(levelname)-7s %(name)s: %(message)s")
+        self._has_date = has_date
+
+    def formatTime(self, record: logging.LogRecord, datefmt: str | None = None) -> str:  # noqa: N802
+        """The time with which the line begins."""
+        return log_time(record.created, has_date=self._has_date)
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - the library's name
         """The line, without the traceback that may follow it."""

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from threading import Thread
 from typing import Final
-from urllib.parse import unquote
+from urllib.parse import unquote, urlsplit
 
 from transport.telemetry.logs import describe_error, logger
 from transport.version import __version__
@@ -45,8 +45,15 @@ def _configure(at_end: ExitStack) -> None:
         )
         return
     protocol = _otlp("PROTOCOL") or "http/protobuf"
+    names = [_OTLP.get(protocol, protocol) if one == "otlp" else one for one in map(str.strip, wanted.split(","))]
+    # The exporter would also quote a URL that it cannot use, with its password.
+    if _OTLP["http/protobuf"] in names and (endpoint := _otlp("ENDPOINT")) and not _is_http_url(endpoint):
+        _log.warning(
+            "no traces: OTEL_EXPORTER_OTLP_ENDPOINT or OTEL_EXPORTER_OTLP_TRACES_ENDPOINT is not a URL such as "
+            "http://HOST:4318. Begin it with http:// or https://, and percent-encode any punctuation in its password"
+        )
+        return
     try:
-        names = [_OTLP.get(protocol, protocol) if one == "otlp" else one for one in map(str.strip, wanted.split(","))]
         at_end.callback(_flush, _export(names))
     except ImportError:
         _log.warning(
@@ -63,6 +70,17 @@ def _configure(at_end: ExitStack) -> None:
         )
     else:
         _log.info("traces are exported: %s", wanted)
+
+
+def _is_http_url(text: str) -> bool:
+    try:
+        url = urlsplit(text.lstrip())
+        has_address = bool(url.hostname) and url.port != 0
+    except ValueError:
+        return False
+    # A slash or a backslash in the password ends the address early, and the rest would be logged as the path.
+    is_whole = url.netloc.count("@") == text.count("@") and "\\" not in url.netloc
+    return url.scheme in ("http", "https") and has_address and is_whole
 
 
 def _otlp(setting: str) -> str | None:

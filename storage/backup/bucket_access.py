@@ -26,7 +26,7 @@ _SECRET_VARIABLE: Final = re.compile(
     r"(AWS|GOOGLE|QUORATE_BUCKET)_\w*(KEY|KEY_ID|TOKEN|SECRET|KEY_BASE64)", re.IGNORECASE
 )
 _SECRET_IN_URL: Final = re.compile(r"(?<=://)[^\s]*@|\?[^\s)]*")
-_ANSWER: Final = re.compile(r"<Code>(\w+)</Code>(?:\s*<Message>([^<]*)</Message>)?")
+_ANSWER: Final = re.compile(r"<Code>([^<]+)</Code>(?:\s*<Message>([^<]*)</Message>)?")
 _SERVER: Final = re.compile(r"(https?://[^/\s]+)")
 _CAUSE: Final = re.compile(r'(?:message|error): "([^"]+)"')
 _REASON_CHARS_MAX: Final = 400

@@ -76,6 +76,8 @@ def test_the_wrong_clocks_of_a_leader_and_of_a_forking_program_do_not_count(clus
     leader.start()
     cluster.form(2)
     wait_until("its clock is outvoted", lambda: "the cluster's time" in str(leader.ask("health")))
+    leader.wait_log("WARNING.* this server's clock is about")
+    leader.wait_status("it knows its offset", lambda status: abs(status["clock_offset_s"] - off_s) < 5)
     assert cluster.leader() is leader
     began, line = time.time(), [sys.executable, "-c", SHIFT.format(off_s) + FORKING, leader.address]
     with connected(cluster) as client, subprocess.Popen(line, cwd=ROOT, env=environment(), stdin=subprocess.PIPE):

@@ -152,6 +152,21 @@ def test_a_wrong_clock_is_named_by_the_leader_and_by_its_own_server() -> None:
         assert warnings(sound) == ""
 
 
+@pytest.mark.parametrize("error_s", [600, -600])
+@pytest.mark.parametrize("wrong", [0, 1], ids=["leader", "follower"])
+def test_only_the_server_with_the_wrong_clock_measures_it_and_logs_it_once(wrong, error_s) -> None:
+    with running(1) as cluster:
+        three, logged = voters(cluster), []
+        cluster.errors_ms[three[wrong].id] = error_s * 1000
+        for _ in range(4):
+            cluster.run(3)
+            for number, process in enumerate(three):
+                process.server.wall_clock.look(now := cluster.simulation.clock.now)
+                logged += [number] * ("about 600 s" in process.server.wall_clock.warning_to_log(now))
+        offsets = [round(process.server.wall_clock.offset_s()) for process in three]
+        assert (logged, offsets) == ([wrong], [error_s * (number == wrong) for number in range(3)])
+
+
 def test_without_a_majority_of_clocks_writes_go_on_and_every_server_warns() -> None:
     with running(1) as cluster:
         three = voters(cluster)

@@ -7,7 +7,7 @@ for a system's name where they can, and fall back on what the standard library h
 - tcp.py: options and counts of TCP connections; unix_sockets.py: sockets within one host
 - loops.py: what event loops can wait for; selecting.py: waiting for sockets without one
 - threads.py: waiting for locks and for the end of a thread
-- clock.py: a clock that runs on while the machine sleeps
+- clock.py: a clock that runs on while the machine sleeps; log_time.py: the local time in a line of the log
 - forks.py, forked_loop.py, greenlets.py: working in programs that fork or use gevent
 - grace.py: how long a stopping `run` lets this process live
 - interfaces.py: the addresses of this host

@@ -110,7 +110,8 @@ DEFINITIONS: Final = (
     Metric(
         "raft_peer_lag",
         "gauge",
-        "The number of committed entries that a server has not acknowledged. Only the leader reports this.",
+        "The number of committed entries that a server has not stored yet. The leader reports this for every server, "
+        "and any other server only for itself.",
         _PEER,
     ),
     Metric("raft_peer_heard_seconds", "gauge", "Time since the leader last heard from a server.", _PEER),
@@ -118,12 +119,10 @@ DEFINITIONS: Final = (
     Metric("gossip_health_score", "gauge", "Lifeguard's local health score: 0 is healthy, 8 is the worst."),
     Metric("gossip_probes", "counter", "Direct probes sent."),
     Metric("gossip_indirect_probes", "counter", "Probes sent through other members."),
-    Metric(
-        "gossip_failed_probes", "counter", "How often this server refuted a claim that it was suspect or had failed."
-    ),
-    Metric("gossip_refutations", "counter", "Membership updates waiting to be gossiped."),
-    Metric("gossip_queue", "gauge", "Other clusters with the same key that this server has met recently."),
-    Metric("gossip_other_clusters", "gauge", "Other clusters with the same key that this server has met lately."),
+    Metric("gossip_failed_probes", "counter", "Probes that got neither a direct nor an indirect answer."),
+    Metric("gossip_refutations", "counter", "How often this server refuted a claim that it was suspect or had failed."),
+    Metric("gossip_queue", "gauge", "Membership updates waiting to be gossiped."),
+    Metric("gossip_other_clusters", "gauge", "Other clusters with the same key that this server has met recently."),
     Metric("actor_restarts", "counter", "Restarts of an actor since the server was started.", _ACTOR),
     Metric("actor_handled", "counter", "Messages handled.", _ACTOR),
     Metric("mailbox_depth", "gauge", "Messages waiting in an actor's mailbox.", _ACTOR),
@@ -135,6 +134,11 @@ DEFINITIONS: Final = (
         {"reason": "one of a fixed set of reasons"},
     ),
     Metric("loop_lag_seconds", "gauge", "How far the event loop lagged during the last two seconds."),
+    Metric(
+        "clock_offset_seconds",
+        "gauge",
+        "How far this server's clock is ahead of the cluster's time. The value is negative if the clock is behind.",
+    ),
     Metric("storage_commit_seconds", "histogram", "Time to write and sync a transaction.", _FILE),
     Metric("storage_bytes", "gauge", "The size of a database file, including its write-ahead log.", _FILE),
     Metric("storage_errors", "counter", "Writes, checkpoints and attempts to shrink a file that failed on the disk."),
@@ -236,6 +240,7 @@ def raft_samples(raft: RaftStatus) -> Samples:
         "raft_peer_heard_seconds": [
             ([peer.id], peer.heard_s_ago) for peer in raft.peers if peer.heard_s_ago is not None
         ],
+        "clock_offset_seconds": _one(raft.clock_offset_s),
         "store_keys": _one(raft.store_keys),
         "store_bytes": _one(raft.store_bytes),
         "store_quota_bytes": _one(raft.store_quota_bytes),

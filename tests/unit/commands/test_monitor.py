@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from datetime import datetime
 
 from tests.unit.commands.fakes import Play
 from transport.client.errors import Unreachable
@@ -21,8 +22,9 @@ def test_lines_until_the_server_is_gone(play: Play) -> None:
     play.failures, play.failure = [None, None], Unreachable("127.0.0.1:7946: the connection broke")
     result = play.run("monitor", "--log-level", "debug")
 
-    line = ":05.678 WARNING quorate.gossip: two\\x1b[2J is failed"
-    assert [text[16:] for text in result.stdout.splitlines()] == [line, line], "with a date: it is no terminal"
+    local_time = datetime.fromisoformat(ENTRY["time"]).astimezone().isoformat(" ", "milliseconds")
+    line = f"{local_time} WARNING quorate.gossip: two\\x1b[2J is failed"
+    assert result.stdout.splitlines() == [line, line], "with a date: it is no terminal"
     assert result.exit_code == 3
     assert result.stderr.splitlines() == [
         "6 lines dropped, because they arrived faster than this command could read them",

@@ -226,3 +226,13 @@ def test_tags_that_are_no_texts(tags: Any) -> None:
     """A program's mistake is said in one line."""
     with pytest.raises(ConfigError, match=r"--tag: tag '.*' is invalid: both KEY and VALUE must be str"):
         NodeConfig("d", tags=tags).check()
+
+
+def test_a_huge_configuration_file_is_refused_unread(play, started, tmp_path):
+    with (path := tmp_path / "huge.toml").open("wb") as file:
+        file.truncate(1 << 40)  # The file is sparse, so it takes no room.
+    try:
+        result = play.run("start", "--config", str(path))
+    finally:
+        path.unlink()
+    assert (result.exit_code, "it is larger than" in result.stderr, started) == (2, True, [])

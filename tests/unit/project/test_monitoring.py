@@ -45,3 +45,9 @@ def test_the_links_of_alerts_lead_to_a_page_and_its_heading():
     for page, anchor in re.findall(r"(docs/\S+\.md)#?([\w-]*)", (FILES / "alerts.yml").read_text()):
         headings = re.findall(r"(?m)^#+ (.+)", (ROOT / page).read_text("utf-8"))
         assert not anchor or anchor in [heading.lower().replace(" ", "-") for heading in headings], page
+
+
+def test_the_help_of_each_gossip_metric_describes_that_metric():
+    helps = {one.name.removeprefix("gossip_"): one.help.lower() for one in DEFINITIONS if "gossip_" in one.name}
+    words = {name: name.rpartition("_")[2] for name in helps} | {"refutations": "refuted", "queue": "waiting"}
+    assert [name for name, word in words.items() if word not in helps[name]] == []

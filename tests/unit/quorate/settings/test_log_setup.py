@@ -7,6 +7,7 @@ import logging
 import re
 import sys
 import threading
+import time
 import warnings
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,6 +17,7 @@ import pytest
 from actors.config import NodeConfig
 from actors.server import process
 from commands import start as start_module
+from commands.backups.moment import moment_of
 from quorate.settings.log_setup import JsonFormatter, TextFormatter, configure_logs
 from tests.ports import HOST, free_ports
 from tests.unit.commands.fakes import Play
@@ -84,9 +86,9 @@ def test_lines_that_are_kept_have_a_date(capsys: pytest.CaptureFixture[str], mon
         logging.getLogger("quorate.test").info("here")
 
     kept, seen = capsys.readouterr().err.splitlines()
-    time = r"\d\d:\d\d:\d\d\.\d{3} INFO    quorate.test: here"
-    assert re.fullmatch(rf"20\d\d-\d\d-\d\d {time}", kept)
-    assert re.fullmatch(time, seen)
+    line = r"\d\d:\d\d:\d\d\.\d{3}[+-]\d\d:\d\d INFO    quorate.test: here"
+    assert re.fullmatch(rf"20\d\d-\d\d-\d\d {line}", kept)
+    assert re.fullmatch(line, seen)
 
 
 @pytest.mark.parametrize(
@@ -147,3 +149,17 @@ def test_uncaught_errors_and_warnings_are_logged_as_json(capsys: pytest.CaptureF
     assert in_thread["traceback"].splitlines()[-1].startswith("ZeroDivisionError")
     assert in_destructor["message"] == "uncaught KeyError"
     assert "DeprecationWarning: old" in warning["message"]
+
+
+@pytest.mark.parametrize("has_date", [True, False])
+@pytest.mark.parametrize("zone", ["UTC0", "IST-5:30", "PST8"])
+def test_restore_takes_the_time_of_a_line_from_another_time_zone(monkeypatch, zone, has_date):
+    record = logging.makeLogRecord({"created": 1_700_000_000.25, "levelname": "INFO"})
+    try:
+        with monkeypatch.context() as patch:
+            patch.setenv("TZ", zone)
+            time.tzset()
+            line = TextFormatter(has_date=has_date).format(record)
+    finally:
+        time.tzset()
+    assert moment_of(line.partition(" INFO")[0], record.created + 60) == record.created

@@ -8,6 +8,7 @@
 - checked_file.py: the rows of a file that was read to its end
 - row_check.py: whether a class can read a row; shape_reader.py: reading it by one stored shape
 - model_values.py: the values that no Pydantic model reads
+- model_types.py, patterns.py: Pydantic's types and patterns
 - single_rows.py: finding and checking the rows that `kv` reads and writes
 - importer.py, unique.py: writing them beside traffic, and keeping unique values unique; store.py: their requests
 - keyed_jobs.py: importing jobs that have a key

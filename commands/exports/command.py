@@ -29,7 +29,15 @@ from commands.exports.deleted import deleted_rows
 from commands.exports.importer import Importer, Options
 from commands.exports.lines import Line, LineError, line_of, rows_in
 from commands.exports.row_check import RowCheck
-from commands.exports.rows import ExportRow, Shapes, check_server, counts_as_row, holds_shapes, is_passing, shape_keys
+from commands.exports.rows import (
+    ExportRow,
+    Shapes,
+    check_server,
+    class_of_shapes,
+    counts_as_row,
+    is_passing,
+    shape_keys,
+)
 from commands.exports.source import PrefixSource
 from commands.exports.store import Store
 from quorate.errors import StoreFull
@@ -229,11 +237,16 @@ class _BackupRows:
         """The rows as JSON lines. An import takes them all, also one that its class cannot read.
 
         Shapes are given as text too. That tells an import that this export has marked all rows that it would refuse.
-        Release 0.6.0 marked fewer, and its import would refuse a new member of a line.
+        Release 0.6.0 marked fewer, and its import would refuse a new member of a line. If this export could not check
+        some values of a class, it gives the shapes as 0.6.0 did. They come after the rows, as their keys have a "~".
         """
-        check = RowCheck(self.shapes)
+        check, recent = RowCheck(self.shapes), self.shapes.with_engines()
         for row in self.rows("written"):
-            yield line_of(row, is_verbatim=holds_shapes(row.key) or check.is_unreadable(row))
+            if name := class_of_shapes(row.key):
+                yield line_of(row, is_verbatim=name not in recent or check.is_sure_of(name))
+            else:
+                yield line_of(row, is_verbatim=check.is_unreadable(row))
+        _warn(check.unchecked().values())
 
     def rows(self, verb: str) -> Iterator[ExportRow]:
         """One pass, which shows its progress."""

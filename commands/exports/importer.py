@@ -109,11 +109,13 @@ class Importer:
     def check(self, *, looks_unedited: bool, older_classes: Collection[str]) -> list[str]:
         """Returns a warning for each kind of row that its class may not read.
 
-        older_classes: those whose rows an `export` up to release 0.6.0 has written.
+        older_classes: those whose rows an `export` up to release 0.6.0 has written, or one that could not check them.
         Raises LineError for a row that it cannot read, and Refused unless the key file allows the whole import.
         """
         # `export` gives an unreadable row as text, but that of 0.5.0 did not, and none can tell without the leeway.
         unmarked = self._shapes.without_leeway() if looks_unedited else set()
+        recent = self._shapes.with_engines()
+        of_0_6, without_pydantic = {*older_classes} - recent, {*older_classes, *self._shapes.versions.keys() - recent}
         self._check_first()
         self._read_shapes()
         check, first, counts = RowCheck(self._shapes), dict[object, str](), Counter[object]()
@@ -137,8 +139,10 @@ class Importer:
                 self._file.set_value(key, value)
             if (misfit := field.misfit(name, value)) and self._as_written(ExportRow(key, value)):
                 is_older = (key_path.name, key_path.field) in unmarked or (
-                    looks_unedited and key_path.name in older_classes and field.passed_in_0_6(name, value)
+                    looks_unedited and key_path.name in of_0_6 and field.passed_in_0_6(name, value)
                 )
+                if looks_unedited and key_path.name in without_pydantic:
+                    is_older |= field.passed_without_pydantic(name, value)
                 if not (doubt := misfit.doubt or self._excuse(is_verbatim=is_verbatim, is_older=is_older)):
                     advice = "correct or remove the line, or add --unreadable"
                     raise LineError(number, f"the class cannot read {key:.120}: {misfit.why:.200}; {advice}")
@@ -153,7 +157,8 @@ class Importer:
                     "of that index",
                 )
                 counts[kind] += 1
-        return [f"{text} ({counted(counts[kind], 'such row')})" for kind, text in first.items()]
+        misfits = [f"{text} ({counted(counts[kind], 'such row')})" for kind, text in first.items()]
+        return [*misfits, *check.unchecked().values()]
 
     def _check_first(self) -> None:
         if not self._options.first:

@@ -17,6 +17,8 @@ from fractions import Fraction
 from typing import Any, Final
 from uuid import UUID
 
+from commands.exports.patterns import any_engine_matches
+
 _DATE: Final = re.compile(r"(\d{4}-\d\d-\d\d)(?:[Tt_ ](.+))?", re.ASCII).fullmatch
 _TIME: Final = re.compile(
     r"((?:[01]\d|2[0-3]):[0-5]\d(?::[0-5]\d(?:[.,]\d+)?)?)(?:[Zz]|[-+\u2212]\d\d(?::?\d\d){0,2})?", re.ASCII
@@ -25,6 +27,8 @@ _DURATION: Final = re.compile(r"[-+]?(P[\dYMWDTHS.,]*|\d+ ?d.*|\d*:.*)", re.IGNO
 _INTEGER: Final = re.compile(r"[-+]?(0[0_]*+-)?_*+\d[\d_]*(\.[0_]*)?", re.ASCII).fullmatch
 _ZEROS_BEFORE_MINUS: Final = re.compile(r"^\s*\+?0[0_]*(?=-)")
 """Pydantic drops the leading zeros of an int before it looks for the sign, so "0-5" is -5."""
+_SPACES: Final = " \t\n\v\f\r\x85\xa0\u1680\u2028\u2029\u202f\u205f\u3000" + "".join(map(chr, range(0x2000, 0x200B)))
+"""What Pydantic strips from a text."""
 _TRUTHS: Final = frozenset({"0", "1", "t", "f", "y", "n", "true", "false", "yes", "no", "on", "off"})
 
 _BOUNDS: Final[dict[str, tuple[Callable[[Any, Any], bool], str]]] = {
@@ -35,22 +39,28 @@ _BOUNDS: Final[dict[str, tuple[Callable[[Any, Any], bool], str]]] = {
 }
 _DIGITS_MAX: Final = 1_000
 """Exact arithmetic on a number with a larger exponent, such as 1e999999999, would take too long."""
-_ONLY_IN_RUST: Final = re.compile(r"\[[^]]*\[|&&|--|~~|\\[<>]|\\b\{").search
-"""Pydantic matches patterns with Rust's engine. Python's engine reads these parts otherwise."""
-_DEPENDS_ON_UNICODE: Final = re.compile(r"\\[wWbBsSdD]|\(\?[a-z]").search
+
+Matches = Callable[[str, str], bool | None]
+"""Tells whether a pattern matches a text; None if that is unknown."""
 
 
-def check_scalar(kind: str, limits: Mapping[str, str], tree: Any) -> None:
+def check_scalar(kind: str, limits: Mapping[str, str], tree: Any, matches: Matches = any_engine_matches) -> None:
     """Check a value of one of the KINDS. limits: the constraints that the model enforces."""
     is_readable, expected = KINDS[kind]
     if isinstance(tree, dict | None) or not is_readable(tree):
         raise ValueError(f"Expected {expected}")
     if kind == "str" and isinstance(tree, str):
         # The config may have Pydantic strip a text first.
-        if _why_not_text(tree.strip(), limits) and (why := _why_not_text(tree, limits)):
+        if _why_not_text(tree.strip(_SPACES), limits, matches) and (why := _why_not_text(tree, limits, matches)):
             raise ValueError(why)
     elif limits and kind in ("int", "float", "Decimal") and (number := _number(tree)) is not None:
         _check_number(kind, number, limits)
+
+
+def check_own_text(limits: Mapping[str, str], matches: Matches, tree: Any) -> None:
+    """Check that a text with a pattern is as a usual model writes it. msgspec would match the pattern with `re`."""
+    if why := _why_not_text(tree, limits, matches) if isinstance(tree, str) else "Expected a text":
+        raise ValueError(why)
 
 
 def check_own_decimal(limits: Mapping[str, str], tree: Any) -> None:
@@ -144,14 +154,11 @@ def _check_number(kind: str, number: Decimal, limits: Mapping[str, str]) -> None
                 raise ValueError(f"Expected a multiple of {text}")
 
 
-def _why_not_text(text: str, limits: Mapping[str, str]) -> str:
+def _why_not_text(text: str, limits: Mapping[str, str], matches: Matches) -> str:
     if len(text) < int(limits.get("min_length", 0)):
         return f"Expected a text of length >= {limits['min_length']}"
     if len(text) > int(limits.get("max_length", len(text))):
         return f"Expected a text of length <= {limits['max_length']}"
-    pattern = limits.get("pattern", "")
-    engines_agree = (text.isascii() and text.isprintable()) or not _DEPENDS_ON_UNICODE(pattern)
-    with suppress(re.error):
-        if engines_agree and not _ONLY_IN_RUST(pattern) and not re.search(pattern, text):
-            return f"Expected a text that matches {pattern!r}"
+    if "pattern" in limits and matches(limits["pattern"], text) is False:
+        return f"Expected a text that matches {limits['pattern']!r}"
     return ""

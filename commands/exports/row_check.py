@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Set
+from functools import cached_property
+from importlib.util import find_spec
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -15,7 +17,7 @@ import msgspec
 from commands.exports.lines import exact_number
 from commands.exports.rows import ExportRow, KeyPath, Shapes, key_path_of
 from commands.exports.shape_reader import ShapeReader, Takes
-from quorate.replicated.encoding.leeway import CONVERTED, KEY, LAX, ROW, Mark
+from quorate.replicated.encoding.leeway import CONVERTED, KEY, KEYS, LAX, ROW, RUST_ENGINE, SCHEMA, Mark
 from quorate.replicated.encoding.shapes import Shape, Type
 from transport.frozen_texts import MSGSPEC_PATH
 
@@ -41,6 +43,7 @@ class RowCheck:
     def __init__(self, shapes: Shapes) -> None:
         self._shapes = shapes
         self._fields: dict[tuple[str, str, bool], FieldCheck] = {}
+        self._doubted: set[str] = set()
 
     def of(self, key_path: KeyPath) -> FieldCheck | None:
         """None if nothing says what a key has to hold. A job may have failed because it cannot be read."""
@@ -61,7 +64,24 @@ class RowCheck:
         if not (key_path := key_path_of(row.key)) or not (field := self.of(key_path)):
             return False
         misfit = field.misfit(key_path.row or "", row.value, Takes.WITHIN_ALL_LIMITS)
+        if misfit and misfit.doubt:
+            self._doubted.add(key_path.name)
         return bool(misfit and not misfit.doubt)
+
+    def is_sure_of(self, name: str) -> bool:
+        """Whether an import with more packages installed would take all of a class's rows that passed here."""
+        return name not in self.unchecked() and (name not in self._doubted or bool(find_spec("pydantic")))
+
+    def unchecked(self) -> dict[str, str]:
+        """A warning for each class whose rows so far had values that could not be checked."""
+        found: dict[str, set[str]] = {}
+        for (name, _, _), field in self._fields.items():
+            if field.unchecked:
+                found.setdefault(name, set()).update(field.unchecked)
+        hint = ". Install Pydantic beside Quorate to check more" if found and not find_spec("pydantic") else ""
+        return {
+            name: f"did not check {', '.join(sorted(some))} in the class {name}{hint}" for name, some in found.items()
+        }
 
 
 class FieldCheck:
@@ -72,6 +92,7 @@ class FieldCheck:
             leeway = {(field, KEY, CONVERTED), (field, ROW, CONVERTED), (field, ROW, LAX)}
         self._versions, self._field, self._leeway = versions, field, leeway
         self._latest = ShapeReader(versions[0], field, leeway, Takes.WRITTEN) if versions else None
+        self.unchecked = self._latest.unchecked if self._latest else set()
         self._lenient: dict[Takes, list[ShapeReader]] = {}
         self._has_decimals = b'"Decimal"' in msgspec.json.encode(versions[:1])
 
@@ -108,6 +129,16 @@ class FieldCheck:
     def passed_in_0_6(self, key: str, value: bytes) -> bool:
         """Whether the `export` of release 0.6.0 would have given a row without a mark."""
         return any(not reader.why_not(key, value) for reader in self._readers(Takes.UNMARKED_BY_0_6))
+
+    def passed_without_pydantic(self, key: str, value: bytes) -> bool:
+        """Whether an `export` that did not ask Pydantic, such as that of 0.7.0, may have given a row without a mark."""
+        misfit = self._without_pydantic.misfit(key, value)
+        return not misfit or bool(misfit.doubt)
+
+    @cached_property
+    def _without_pydantic(self) -> FieldCheck:
+        proofs = {mark for mark in self._leeway if mark[1].endswith(KEYS) or mark[2].startswith((SCHEMA, RUST_ENGINE))}
+        return FieldCheck(self._versions, self._field, self._leeway - proofs)
 
     def with_exact_decimals(self, value: bytes) -> bytes:
         """The value with "19.90" for a Decimal's 19.90, which Pydantic would read through a float."""

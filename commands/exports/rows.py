@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from quorate.replicated.encoding.leeway import Mark
+from quorate.replicated.encoding.leeway import PYTHON_ENGINE, RUST_ENGINE, Mark
 from quorate.replicated.encoding.shapes import Shape, Type
 from quorate.replicated.stored_shapes import IndexParts, MarkedShape
 from storage.kv.messages.index_entries import EACH_KIND, ROW_ITEMS_MAX, Definition, IndexPart, tree_of
@@ -116,9 +116,9 @@ def is_schema(key: str) -> bool:
     return "/~" in key and bool(_INDEX(key) or _SHAPES(key))
 
 
-def holds_shapes(key: str) -> bool:
-    """Whether a key holds the shapes of a class."""
-    return "~shape" in key and _SHAPES(key) is not None
+def class_of_shapes(key: str) -> str:
+    """The class whose shapes a key holds; "" for any other key."""
+    return (found[1] or found[2]) if "~shape" in key and (found := _SHAPES(key)) else ""
 
 
 def is_due_time(key: str) -> bool:
@@ -189,9 +189,8 @@ class Shapes:
 
     def add(self, key: str, value: bytes) -> str:
         """Take the shapes in a key, if this release can read them. Returns their class, or "" for any other key."""
-        if "~shape" not in key or not (found := _SHAPES(key)):
+        if not (name := "~shape" in key and class_of_shapes(key)):
             return ""
-        name = found[1] or found[2]
         with suppress(*UNDECODABLE):
             for entry in msgspec.json.decode(value, type=list[MarkedShape]):
                 self.versions[name] = [*(one for one in self.versions.get(name, ()) if one != entry.shape), entry.shape]
@@ -206,6 +205,11 @@ class Shapes:
                         for one in indexes:
                             self._was_unique[name, field, one.parts] |= one.unique
         return name
+
+    def with_engines(self) -> set[str]:
+        """The classes whose Pydantic models a program of 0.8.0 or later has described."""
+        engines = RUST_ENGINE, PYTHON_ENGINE
+        return {name for (name, _), marks in self.leeway.items() if any(how in engines for _, _, how in marks)}
 
     def without_leeway(self) -> set[tuple[str, str]]:
         """The classes and fields that only programs of 0.5.0 have described."""

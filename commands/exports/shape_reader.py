@@ -21,8 +21,23 @@ import msgspec
 from msgspec import Meta
 
 from commands.exports import model_values
+from commands.exports.model_types import TIME_ZONES, model_type
+from commands.exports.patterns import any_engine_matches, rust_matches
 from quorate.replicated.encoding.layout import KeyCodec
-from quorate.replicated.encoding.leeway import CONVERTED, FLAG, KEY, LAX, LIMITED, ROW, Mark, enforced
+from quorate.replicated.encoding.leeway import (
+    CONVERTED,
+    FLAG,
+    KEY,
+    KEYS,
+    LAX,
+    LIMITED,
+    PYTHON_ENGINE,
+    ROW,
+    RUST_ENGINE,
+    SCHEMA,
+    Mark,
+    enforced,
+)
 from quorate.replicated.encoding.shapes import Shape, Type
 
 _SCALARS: Final[dict[str, Any]] = {"None": None} | {
@@ -41,6 +56,7 @@ _LAX_SCALARS: Final[dict[str, Any]] = {
     "None": None,
 }
 """A rough bound on what Pydantic takes for each type. model_values.py has a close one."""
+_KNOWN_KINDS: Final = {*_SCALARS, "any", "record", "member", "list", "set", "tuple", "dict"}
 _KEY_EXAMPLES: Final = {
     "int": f"{7:020}",
     "UUID": str(UUID(int=0xABC)),
@@ -70,6 +86,8 @@ class ShapeReader:
         self._is_lenient = takes is not Takes.WRITTEN
         self._follows_models = takes in (Takes.WITHIN_ALL_LIMITS, Takes.CONVERTIBLE)
         self._records: dict[Any, Any] = {}
+        self.unchecked: set[str] = set()
+        """The fields in which the reader has met a value that it could not check."""
         *keys, row = shape.fields[field].of
         self._keys: KeyCodec | None = None
         self._read_value: Callable[[bytes], Any] = bytes
@@ -121,7 +139,7 @@ class ShapeReader:
         return Enum("Key", {f"m{at}": one for at, one in enumerate(members)})
 
     def _type(self, kind: Type, place: str, *, is_lax: bool) -> Any:
-        if self._is_lenient and self._is(CONVERTED, place):
+        if self._is_lenient and self._is(CONVERTED, place) and not self._has_only_model_types(kind, place):
             return Any
         is_lax |= self._is(LAX, place)
         records = [one.name for one in kind.options() if one.kind == "record"]
@@ -130,7 +148,8 @@ class ShapeReader:
         shared = set.intersection(*tags) if len(tags) > 1 and not is_lax else set()
         options = [self._record(name, shared if len(shared) == 1 else (), is_lax=is_lax) for name in records]
         options += [
-            (is_lax and self._of_model(one, place))
+            self._of_name(one, place)
+            or (is_lax and self._of_model(one, place))
             or self._limited(self._plain(one, place, is_lax=is_lax), one, place, is_lax=is_lax)
             for one in kind.options()
             if one.kind not in ("record", "member")
@@ -138,6 +157,59 @@ class ShapeReader:
         if members := _members(kind):
             options.append(self._choice(members, place, is_lax=is_lax))
         return _union(options)
+
+    def _schemas(self, place: str) -> set[str]:
+        return {
+            how for field, at, how in self._leeway if (field, at) == (self._field, place) and how.startswith(SCHEMA)
+        }
+
+    def _has_only_model_types(self, kind: Type, place: str) -> bool:
+        """Whether the only code that converts values here belongs to types that we can have Pydantic check."""
+        return self._follows_models and set() < self._schemas(place) <= _marks_of_model_types(kind)
+
+    def _of_name(self, kind: Type, place: str) -> Any:
+        """The type for a class that msgspec does not know; None for any other."""
+        if kind.kind in _KNOWN_KINDS:
+            return None
+        if not self._is_lenient and kind.kind in TIME_ZONES:
+            return Annotated[datetime, Meta(tz=TIME_ZONES[kind.kind] == "aware")]
+        known = model_type(kind.kind, is_lenient=self._is_lenient)
+        if self._is_lenient:
+            is_proven = known and self._follows_models and set() < known.marks == self._schemas(place)
+            return _checked(known.check) if known and is_proven else Any
+
+        def check(tree: Any) -> None:
+            if known:
+                known.check(tree)
+            if not known or kind.limits:
+                self._note_unchecked(place, str(kind))
+
+        return _checked(check)
+
+    def _note_unchecked(self, place: str, what: str) -> None:
+        name = ".".join(filter(None, (self._field, place.removesuffix(KEYS))))
+        self.unchecked.add(f"{name} ({what})")
+
+    def _matches(self, place: str, pattern: str, text: str) -> bool | None:
+        # Rust's engine is the usual one, so its verdict is enough for a warning. A refusal needs proof.
+        trusts_rust = not self._is(PYTHON_ENGINE, ROW) and (self._is(RUST_ENGINE, ROW) or not self._is_lenient)
+        if trusts_rust and (found := rust_matches(pattern, text)) is not None:
+            return found
+        if (found := any_engine_matches(pattern, text)) is None:
+            self._note_unchecked(place, "its pattern")
+        return found
+
+    def _model_key(self, kind: Type, place: str) -> Any:
+        """The type for the keys of a dict in a Pydantic model, which reads them from their texts."""
+        if self._is_lenient and not (self._follows_models and self._is(LAX, place)):
+            return str
+        members = _members(kind)
+        is_choice = len(members) == len(kind.options()) and {*map(type, members)} in ({str}, {int})
+        if not self._is_lenient and kind.kind in ("bool", "float", "timedelta"):
+            return _checked(partial(model_values.check_scalar, kind.kind, kind.limits))
+        if (is_choice and not self._is(FLAG, place)) or not (kind.of or members or kind.kind in ("record", "None")):
+            return self._type(kind, place, is_lax=True)
+        return _checked(lambda _: self._note_unchecked(place, "its keys"))
 
     def _choice(self, members: list[Any], place: str, *, is_lax: bool) -> Any:
         kinds = {*map(type, members)}
@@ -150,7 +222,8 @@ class ShapeReader:
     def _of_model(self, kind: Type, place: str) -> Any:
         """The type for a scalar in a Pydantic model, if no type of msgspec can stand for it; else None."""
         if self._follows_models and kind.kind in model_values.KINDS:
-            return _checked(partial(model_values.check_scalar, kind.kind, self._enforced(kind, place)))
+            limits, matches = self._enforced(kind, place), partial(self._matches, place)
+            return _checked(partial(model_values.check_scalar, kind.kind, limits, matches=matches))
         if not self._is_lenient and kind.kind == "Decimal":
             return _checked(partial(model_values.check_own_decimal, kind.limits))
         return None
@@ -166,8 +239,7 @@ class ShapeReader:
     def _plain(self, kind: Type, place: str, *, is_lax: bool) -> Any:
         parts = tuple(self._type(one, place, is_lax=is_lax) for one in kind.of)
         if kind.kind == "dict":
-            has_any_keys = is_lax and (self._is_lenient or kind.of[0].kind not in _KEY_EXAMPLES)
-            return GenericAlias(dict, (str if has_any_keys else parts[0], parts[1]))
+            return GenericAlias(dict, (self._model_key(kind.of[0], place + KEYS) if is_lax else parts[0], parts[1]))
         if kind.kind in ("list", "set", "tuple"):
             return GenericAlias(tuple if kind.kind == "tuple" else list, parts)
         of_model = _LAX_SCALARS if self._is_lenient else _MODEL_SCALARS
@@ -183,6 +255,8 @@ class ShapeReader:
             texts = {}
         if not texts:
             return plain
+        if "pattern" in texts and plain is str and (is_lax or not self._is(LIMITED, place)):
+            return _checked(partial(model_values.check_own_text, texts, partial(self._matches, place)))
         try:
             limits = {
                 name: text if name == "pattern" else msgspec.json.decode(text.lower()) for name, text in texts.items()
@@ -219,6 +293,11 @@ class ShapeReader:
 
 def _members(kind: Type) -> list[Any]:
     return [msgspec.json.decode(one.name) for one in kind.options() if one.kind == "member"]
+
+
+def _marks_of_model_types(kind: Type) -> set[str]:
+    known = None if kind.of or kind.kind in _KNOWN_KINDS else model_type(kind.kind)
+    return known.marks if known else {mark for one in kind.of for mark in _marks_of_model_types(one)}
 
 
 def _key_example(kind: Type) -> str:

@@ -35,6 +35,10 @@ class SingleRows:
         advice = "put a correct value" if field.has_key(row) else f"remove the row with `kv delete {shell_quoted(key)}`"
         return f"the class cannot read {escaped(key)}: {why}. Calls that read this row will fail, so {advice}"
 
+    def unchecked(self) -> list[str]:
+        """The warnings about the fields that `warning` could not check."""
+        return [*map(escaped, self._check.unchecked().values())]
+
     def _field_of(self, key: str) -> tuple[FieldCheck | None, str]:
         key_path = key_path_of(key)
         return (self._check.of(key_path), key_path.row or "") if key_path else (None, "")

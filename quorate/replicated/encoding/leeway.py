@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from enum import Enum, Flag
+from hashlib import sha256
 from typing import Any, Final, TypeAlias
 
 import msgspec.inspect
@@ -31,7 +32,13 @@ FLAG: Final = "flag"
 """Its members combine."""
 LIMITED: Final = "limited"
 """msgspec enforces its constraints.  A shape also has those that nothing enforces."""
+RUST_ENGINE: Final = "engine rust-regex"
+PYTHON_ENGINE: Final = "engine python-re"
+"""Some model in the row matches patterns with this engine.  The place of both marks is ROW."""
+SCHEMA: Final = "schema "
+"""Begins the marks of `schema_mark`.  Release 0.7.0 writes neither those, nor engines, nor places with KEYS."""
 
+_UNTELLING: Final = ("ref", "schema_ref", "metadata", "serialization", "default", "fields", "microseconds_precision")
 _LIMITS: Final = ("ge", "gt", "le", "lt", "min_length", "max_length", "multiple_of", "pattern", "tz")
 _PLAIN_SCHEMAS: Final = frozenset(
     {"any", "none", "bool", "int", "float", "decimal", "str", "bytes", "uuid", "literal", "enum"}
@@ -47,6 +54,33 @@ def enforced(kind: str, limit: str, value: str) -> str:
     Release 0.6.0 writes no such marks, but keeps those that it finds.
     """
     return f"enforces {kind} {limit}={value}"
+
+
+def schema_mark(schema: Mapping[str, Any]) -> str:
+    """A digest of how Pydantic validates a value.
+
+    The name `HttpUrl` in a shape does not prove that an import can check the field as an `HttpUrl`. The program may
+    have added a validator, or have its own class of that name. Then the digest differs from that of a plain `HttpUrl`.
+    """
+    return SCHEMA + sha256(repr(_outline(schema)).encode()).hexdigest()[:12]
+
+
+def schema_marks(schema: Any) -> set[str]:
+    """The marks of `schema_mark` that a field with this core schema gets."""
+    return {how for _, how in _of_schema(schema, ROW, {}) if how.startswith(SCHEMA)}
+
+
+def _outline(part: Any) -> Any:
+    """The parts of a schema that are the same in each process.  The fields of a record have marks of their own."""
+    if isinstance(part, dict):
+        return sorted((str(name), repr(_outline(one))) for name, one in part.items() if name not in _UNTELLING)
+    if isinstance(part, list):
+        return sorted(repr(_outline(one)) for one in part)
+    return part if isinstance(part, str | int) else [getattr(part, name, "") for name in ("__module__", "__qualname__")]
+
+
+def _converted(place: str, schema: Mapping[str, Any] | None = None) -> list[tuple[str, str]]:
+    return [(place, CONVERTED), (place, schema_mark(schema or {}))]
 
 
 def leeway_of(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Renames = ()) -> set[Mark]:
@@ -66,7 +100,7 @@ def _of_annotation(annotation: Any, place: str) -> Iterator[tuple[str, str]]:
     try:
         yield from _of_type(msgspec.inspect.type_info(annotation), place, set())
     except (TypeError, NameError, LookupError, RecursionError):
-        yield place, CONVERTED
+        yield from _converted(place)
 
 
 def _of_type(info: Any, place: str, seen: set[int]) -> Iterator[tuple[str, str]]:
@@ -76,7 +110,8 @@ def _of_type(info: Any, place: str, seen: set[int]) -> Iterator[tuple[str, str]]
         yield from _of_enum(info.cls, place)
     elif isinstance(info, msgspec.inspect.CustomType) and hasattr(info.cls, "model_validate_json"):
         model: Any = info.cls
-        yield place, LAX if model.model_validate_json.__module__.startswith("pydantic.") else CONVERTED
+        is_usual = model.model_validate_json.__module__.startswith("pydantic.")
+        yield from [(place, LAX)] if is_usual else _converted(place)
         yield from _of_schema(model.__pydantic_core_schema__, place, {})
     elif hasattr(info, "fields") and id(info) not in seen:
         seen.add(id(info))
@@ -91,18 +126,22 @@ def _of_enum(cls: Any, place: str) -> Iterator[tuple[str, str]]:
     if issubclass(cls, Flag):
         yield place, FLAG
     if any("_missing_" in vars(base) for base in cls.__mro__ if base is not Enum):
-        yield place, CONVERTED
+        yield from _converted(place)
 
 
 def _of_schema(schema: Any, place: str, known: dict[Any, Any]) -> Iterator[tuple[str, str]]:
     """The marks in a core schema of Pydantic.  known: its definitions, and the places that have used each."""
     kind = schema["type"]
     known |= {one["ref"]: one for one in schema.get("definitions", ())}
-    for limit in _LIMITS:
-        if isinstance(value := schema.get(limit), int | float | str):
-            yield place, enforced(_KINDS_OF_SCHEMAS.get(kind, kind), limit, str(value))
-    if kind not in _PLAIN_SCHEMAS or schema.get("custom_init") or "on_error" in schema:
-        yield place, CONVERTED
+    yield from _of_constraints(schema, place)
+    skips_validation = kind == "any" and "serialization" in schema
+    if kind not in _PLAIN_SCHEMAS or schema.get("custom_init") or "on_error" in schema or skips_validation:
+        yield from _converted(place, schema)
+    elif kind == "datetime" or (kind == "function-after" and _is_of_pydantic(schema["function"]["function"])):
+        yield place, schema_mark(schema)
+    elif "keys_schema" in schema:
+        yield place + KEYS, LAX
+        yield from _of_schema(schema["keys_schema"], place + KEYS, known)
     elif kind == "enum":
         yield from _of_enum(schema["cls"], place)
     elif kind == "model-fields":
@@ -115,3 +154,18 @@ def _of_schema(schema: Any, place: str, known: dict[Any, Any]) -> Iterator[tuple
         inner = [*schema[name].values()] if (kind, name) == ("tagged-union", "choices") else schema.get(name, [])
         for part in inner if isinstance(inner, list) else [inner]:
             yield from _of_schema(part, place, known)
+
+
+def _of_constraints(schema: Any, place: str) -> Iterator[tuple[str, str]]:
+    kind = schema["type"]
+    for limit in _LIMITS:
+        if isinstance(value := schema.get(limit), int | float | str):
+            yield place, enforced(_KINDS_OF_SCHEMAS.get(kind, kind), limit, str(value))
+    if kind == "model" or "regex_engine" in schema:
+        is_python = schema.get("config", schema).get("regex_engine") == "python-re"
+        yield ROW, PYTHON_ENGINE if is_python else RUST_ENGINE
+
+
+def _is_of_pydantic(validator: Any) -> bool:
+    """Whether a validator belongs to a type such as `EmailStr` or `ByteSize`."""
+    return getattr(validator, "__module__", "") in ("pydantic.networks", "pydantic.types")

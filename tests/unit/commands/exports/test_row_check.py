@@ -1,14 +1,13 @@
 """The check of an import agrees with the class, which it does not have."""
 
 import json
-from dataclasses import dataclass, make_dataclass
+from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum, Flag, IntEnum
-from typing import Annotated, Any, Literal, NamedTuple
+from enum import Flag
+from typing import Annotated, Any, Literal
 from uuid import UUID
 
-import attrs
 import msgspec
 import pytest
 from annotated_types import Ge
@@ -22,24 +21,22 @@ from pydantic import (
     create_model,
     model_validator,
 )
-from typing_extensions import TypedDict
 
-from commands.exports.row_check import RowCheck
-from commands.exports.rows import ExportRow, KeyPath, Shapes
-from quorate.replicated.encoding.leeway import leeway_of
-from quorate.replicated.encoding.shapes import describe
+from commands.exports.rows import ExportRow
 from quorate.replicated.encoding.values import ValueCodec, to_json
+from tests.support.row_checks import (
+    RECORDS,
+    VALUES,
+    Colour,
+    Role,
+    check_of,
+    leeway_of_0_6,
+    model_of,
+    row_with,
+    whole_check_of,
+)
 
-Role = IntEnum("Role", ["MEMBER", "ADMIN"])
 Rights = Flag("Rights", ["READ", "WRITE"])
-
-
-class Colour(Enum):
-    RED = "red"
-
-    @classmethod
-    def _missing_(cls, _value):
-        return cls.RED
 
 
 @dataclass
@@ -70,48 +67,12 @@ class Wrapped(BaseModel):
         return {"size": 1}
 
 
-RECORDS = {
-    "dataclass": lambda kind: make_dataclass("Row", [("it", kind)]),
-    "attrs": lambda kind: attrs.define(type("Row", (), {"__annotations__": {"it": kind}})),
-    "struct": lambda kind: msgspec.defstruct("Row", [("other", kind)], rename={"other": "it"}),
-    "typed dict": lambda kind: TypedDict("Row", {"it": kind}),
-    "tuple": lambda kind: NamedTuple("Row", [("it", kind)]),
-    "model": lambda kind: create_model("Row", it=(kind, ...)),
-}
 PLAIN = [
     *(int, float, bool, str, bytes, Decimal, UUID, date, datetime, timedelta, Any, int | None, int | str, Role, Tree),
     *(Literal["red"], list[int], set[int], tuple[int, str], dict[int, int], Annotated[int, msgspec.Meta(ge=2)]),
     Annotated[int, Ge(2)],
 ]
 OPEN = [Rights, Colour, Chain, Wrapped, RootModel[int], Annotated[int, BeforeValidator(lambda _: 1)]]
-VALUES = [
-    *(None, True, 1, 3, 9, 1.0, 1.5, "", "1", "red", "Yes", "2026-03-01", "2026-03-01T14:05:00Z", "P400D"),
-    *(str(UUID(int=1)), [], [1], ["1"], [1, "a"], {}, {"1": 1}, {"size": 1}, {"size": 1, "next": {"size": "1"}}),
-    *({"size": 1, "next": {"size": 2}}, {"type": "Dog"}, {"type": "Cat"}, {"type": "Cat", "size": 1, "more": 1}),
-]
-
-
-def leeway_of_0_6(fields):
-    return {mark for mark in leeway_of(fields) if not mark[2].startswith("enforces")}
-
-
-def whole_check_of(*rows, key=str, leeway=leeway_of):
-    versions, shapes = [{"rows": ("Table", (key, row))} for row in rows], Shapes()
-    entries = [{"by": "Shop", "shape": describe("shop", one, ()), "leeway": leeway(one)} for one in versions]
-    shapes.add("replicated/~shape.shop", to_json(entries))
-    return RowCheck(shapes)
-
-
-def check_of(*rows, **options):
-    return whole_check_of(*rows, **options).of(KeyPath("shop", "default", "rows", ""))
-
-
-def model_of(kind):
-    return create_model("Row", it=(kind, ...))
-
-
-def row_with(value):
-    return json.dumps({"it": value}).encode()
 
 
 @pytest.mark.slow_after(1)

@@ -1,0 +1,70 @@
+"""Has Pydantic check the types that only it can read, such as `HttpUrl`. A shape has just the name of such a type."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Callable
+from functools import cache, partial
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from commands.exports.model_values import check_scalar
+from quorate.replicated.encoding.leeway import schema_mark, schema_marks
+
+TIME_ZONES: Final = {"AwareDatetime": "aware", "NaiveDatetime": "naive"}
+_OF_THE_CLOCK: Final = ("PastDate", "FutureDate", "PastDatetime", "FutureDatetime")
+_OF_PYDANTIC: Final = (*TIME_ZONES, *_OF_THE_CLOCK, "ByteSize", "SecretStr", "SecretBytes")
+"""These, and the types in `pydantic.networks`. Others may act on a value, as `ImportString` does."""
+_OF_PYTHON: Final = {"Path": Path} | {name: one for name, one in vars(ipaddress).items() if name.startswith("IPv")}
+_LOOSEST_CONFIG: Final[Any] = {
+    "str_strip_whitespace": True,
+    "coerce_numbers_to_str": True,
+    "val_temporal_unit": "milliseconds",
+}
+
+
+class ModelType(NamedTuple):
+    """The check of a type, which raises ValueError, and the marks of a field that has exactly this type."""
+
+    check: Callable[[Any], None]
+    marks: set[str]
+
+
+@cache
+def model_type(name: str, *, is_lenient: bool = True) -> ModelType | None:
+    """None if the type is unknown, or needs a package that is not installed. is_lenient: allow any config."""
+    try:
+        from pydantic import TypeAdapter, networks, types
+
+        known = getattr(types, name, None) if name in _OF_PYDANTIC else _OF_PYTHON.get(name)
+        if name in networks.__all__:
+            known = getattr(networks, name)
+        if not isinstance(known, type):
+            return None
+        adapters: list[Any] = [TypeAdapter(known)]
+        if is_lenient:
+            adapters.append(TypeAdapter(known, config=_LOOSEST_CONFIG))
+    except ImportError:
+        if name not in TIME_ZONES:
+            return None
+        mark = schema_mark({"type": "datetime", "tz_constraint": TIME_ZONES[name]})
+        return ModelType(partial(check_scalar, "datetime", {}), {mark})
+    # Without marks, a value is only doubted. A date may pass between an export and its import.
+    return ModelType(
+        partial(_check, adapters), set() if name in _OF_THE_CLOCK else schema_marks(adapters[0].core_schema)
+    )
+
+
+def _check(adapters: list[Any], tree: Any) -> None:
+    errors: list[Any] = []
+    for adapter in adapters:
+        try:
+            adapter.validate_json(msgspec.json.encode(tree))
+        except (ValueError, ArithmeticError) as error:
+            errors.append(error)
+        else:
+            return
+    # The whole error would quote the value, which may be a secret.
+    raise ValueError(errors[0].errors()[0]["msg"] if hasattr(errors[0], "errors") else str(errors[0]))

@@ -1,0 +1,119 @@
+"""Matches a text against the `pattern` of a Pydantic field.
+
+Pydantic uses Rust's engine unless a model asks for Python's. Python's `re` cannot stand in for Rust's engine, because
+it reads some patterns differently, and because it can take years for one text. So if Pydantic is not installed, or if
+the shape does not name the engine, this file matches the syntax that both engines read alike, in linear time.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache, lru_cache, reduce
+from math import inf
+from typing import Final, NamedTuple
+
+_ESCAPE: Final = r"\\[dDsSwWnrt\\.+*?()|[\]{}^$#&~/@:_'\" -]"
+_MEMBER: Final = r"[^-[\]\\]"
+_CLASS: Final = rf"\[\^?+-?(?:{_MEMBER}-{_MEMBER}|{_MEMBER}|{_ESCAPE})++-?]"
+_REPEAT: Final = r"[*+?]|\{[0-9]{1,3}(?:,[0-9]{0,3})?}"
+_TOKEN: Final = re.compile(rf"(\((?:\?:)?|[|^$])|({_CLASS}|{_ESCAPE}|[^\\[\]{{}}*+?])(?:({_REPEAT})\??)?")
+_SET_OPERATION: Final = re.compile(r"&&|~~|\|\|").search
+_NEEDS_UNICODE_TABLES: Final = re.compile(r"\\[dDsSwW]").search
+_COUNTS: Final = {None: (1, 1), "?": (0, 1), "*": (0, inf), "+": (1, inf)}
+
+
+def rust_matches(pattern: str, text: str) -> bool | None:
+    """What Pydantic's own engine says; None if that is not installed, or does not take the pattern."""
+    return matches(text) if (matches := _rust_matcher(pattern)) else None
+
+
+def any_engine_matches(pattern: str, text: str) -> bool | None:
+    """What a model says, whichever engine it uses; None if that cannot be told."""
+    if (start := _parsed(pattern)) is None:
+        return bool(compiled.search(text)) if (compiled := _if_only_for_python(pattern)) else None
+    # Only Python's `$` also matches before a final newline.
+    if text.endswith("\n") or (_NEEDS_UNICODE_TABLES(pattern) and not (text.isascii() and text.isprintable())):
+        return None
+    return () in _expanded(reduce(_after, text, _expanded(start, "^")), "$" if text else "^$")
+
+
+@cache
+def _rust_matcher(pattern: str) -> Callable[[str], bool] | None:
+    with suppress(ImportError):
+        from pydantic_core import SchemaError, SchemaValidator, core_schema
+
+        with suppress(SchemaError):
+            return SchemaValidator(core_schema.str_schema(pattern=pattern)).isinstance_python
+    return None
+
+
+@cache
+def _if_only_for_python(pattern: str) -> re.Pattern[str] | None:
+    """Rust's engine has no look-around, so a model with such a pattern uses `re` itself."""
+    with suppress(re.error):
+        if re.search(r"\(\?<?[=!]", re.sub(r"\\.|\[(?:\\.|[^]\\])*]", "_", pattern)):
+            return re.compile(pattern)
+    return None
+
+
+class _Group(NamedTuple):
+    """Alternatives, and how often they are still to be matched."""
+
+    options: tuple[_Rest, ...]
+    least: float
+    most: float
+
+
+_Rest = tuple[_Group | str, ...]
+"""What is left of a pattern. A str is an anchor, or the pattern of a single character."""
+_ANY_TEXT: Final = _Group((("(?s).",),), 0, inf)
+
+
+@cache
+def _parsed(pattern: str) -> frozenset[_Rest] | None:
+    """The state before the first character; None if the pattern has syntax that the engines may read differently."""
+    tokens = [*_TOKEN.finditer(pattern)]
+    if "".join(token[0] for token in tokens) != pattern or _SET_OPERATION(pattern):
+        return None
+    try:
+        re.compile(pattern)
+    except re.error:
+        return None
+    open_groups: list[list[_Rest]] = [[()]]
+    for sign, atom, repeat in (token.groups() for token in tokens):
+        if atom:
+            options = tuple(open_groups.pop()) if atom == ")" else ((atom,),)
+            counts = _COUNTS.get(repeat) or [float(one or inf) for one in repeat[1:-1].split(",")]
+            open_groups[-1][-1] += (_Group(options, counts[0], counts[-1]),)
+        elif sign == "|":
+            open_groups[-1].append(())
+        elif sign in "^$":
+            open_groups[-1][-1] += (sign,)
+        else:
+            open_groups.append([()])
+    return frozenset((_ANY_TEXT, *option, _ANY_TEXT) for option in open_groups[0])
+
+
+@lru_cache(maxsize=4_096)
+def _expanded(state: frozenset[_Rest], anchors: str) -> frozenset[_Rest]:
+    """All that a state leads to without taking a character. anchors: those that hold at this position."""
+    found, waiting = set[_Rest](), [*state]
+    while waiting:
+        if (rest := waiting.pop()) in found:
+            continue
+        found.add(rest)
+        match rest:
+            case (_Group(options, least, most), *later):
+                again = _Group(options, max(least - 1, 0), most - 1)
+                waiting += [(*option, again, *later) for option in options if most]
+                waiting += [] if least else [rest[1:]]
+            case (str(anchor), *_) if anchor in anchors:
+                waiting.append(rest[1:])
+    return frozenset(rest for rest in found if not rest or isinstance(rest[0], str))
+
+
+@lru_cache(maxsize=16_384)
+def _after(state: frozenset[_Rest], character: str) -> frozenset[_Rest]:
+    return _expanded(frozenset(rest[1:] for rest in state if rest and re.fullmatch(str(rest[0]), character)), "")

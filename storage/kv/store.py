@@ -30,6 +30,7 @@ from storage.kv.messages.commit_protocol import (
     Fetched,
     IndexFetch,
     KeyedCommit,
+    OffsetFetch,
     TimedCommit,
     ViewFetch,
 )
@@ -155,6 +156,7 @@ class KeyValueStore(StateMachine):
             ViewFetch: self._view_fetch,
             IndexFetch: self._index_fetch,
             CountFetch: self._count_fetch,
+            OffsetFetch: self._count_fetch,
             DuplicateFetch: lambda query: first_duplicates(self._keys, query),
             CloseView: self._close_view,
             Grant: self._grant,

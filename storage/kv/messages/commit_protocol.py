@@ -6,9 +6,9 @@ still holds. A range is the keys from its start up to, but without, its end.
 
 from __future__ import annotations
 
-from typing import Final, Literal, TypeAlias
+from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from storage.kv.messages.claim_protocol import Claim, side_prefix
 from storage.kv.messages.index_entries import table_of
@@ -22,6 +22,8 @@ ROWS_READ_MAX: Final = 10_000
 ROWS_WRITTEN_MAX: Final = 5_000
 RANGES_MAX: Final = 1_000
 """Ranges and counts in one commit or fetch."""
+PAST_ALL_ROWS: Final = 1 << 53
+"""An offset that skips more rows than any store has. Clients send it in place of a larger offset."""
 BEING_DELETED: Final = 0
 """The revision of a fetch's "compacted" if a large delete is under way in its keys. No history ends there."""
 
@@ -74,7 +76,7 @@ class IndexFetch(ViewFetch, tag="index_list", array_like=True, frozen=True, forb
     @property
     def named_spans(self) -> list[Range]:
         """The ranges that it needs a right to."""
-        return [guarded(start, end) for start, end, _, _ in self.pages] + self.counts
+        return [guarded(page[0], page[1]) for page in self.pages] + self.counts
 
 
 class CountFetch(IndexFetch, tag="count_list", array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -84,6 +86,25 @@ class CountFetch(IndexFetch, tag="count_list", array_like=True, frozen=True, for
     def named_spans(self) -> list[Range]:
         """The ranges that it needs a right to."""
         return [guarded(*span) for span in super().named_spans]
+
+
+class OffsetPage(NamedTuple):
+    """A `PageRequest` that begins after the first `offset` rows of its range."""
+
+    start: str
+    end: str
+    reverse: bool
+    limit: int
+    offset: Annotated[int, Meta(ge=0, le=PAST_ALL_ROWS)] = 0
+
+
+class OffsetFetch(CountFetch, tag="offset_list", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A fetch whose pages may have an offset. Releases before 0.8.0 refuse it.
+
+    It needs no level of its own, because a commit validates the skipped rows as an ordinary count.
+    """
+
+    pages: list[OffsetPage]  # type: ignore[assignment]
 
 
 class DuplicateFetch(IndexFetch, tag="duplicate_list", array_like=True, frozen=True, forbid_unknown_fields=True):

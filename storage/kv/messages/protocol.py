@@ -27,6 +27,7 @@ from storage.kv.messages.commit_protocol import (
     Fetched,
     IndexFetch,
     KeyedCommit,
+    OffsetFetch,
     Retry,
     TimedCommit,
     Unindexed,
@@ -385,6 +386,7 @@ Query: TypeAlias = (
     | ViewFetch
     | IndexFetch
     | CountFetch
+    | OffsetFetch
     | DuplicateFetch
     | CloseView
 )

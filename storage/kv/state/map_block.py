@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import compress
+from itertools import accumulate, compress, filterfalse
 from operator import attrgetter
 from sys import maxsize
 from typing import Final
@@ -22,6 +22,7 @@ DELETED_BYTES: Final = 150
 """About how much memory the stale key of a deleted pair takes."""
 
 _FIRST: Final = attrgetter("first")
+_COUNT: Final = attrgetter("count")
 
 
 class MapBlock(Struct, eq=False, gc=False):
@@ -124,6 +125,32 @@ class MapBlock(Struct, eq=False, gc=False):
             count += sum(_count(page.read()[0], start, end) for page in {*pages[:1], *pages[-1:]})
             count += sum(page.count for page in pages[1:-1]) - _count(self.stale, start, end)
         return count
+
+    def rank(self, key: bytes) -> int:
+        """How many of the block's keys are lower than this key. At most one page is read."""
+        rank = len(self.hot_keys(b"", key))
+        if self.pages and self.pages[0].first < key:
+            number = self._number_of(key)
+            rank += sum(map(_COUNT, self.pages[:number])) + bisect_left(self.pages[number].read()[0], key)
+            rank -= _count(self.stale, b"", key)
+        return rank
+
+    def key_at(self, rank: int) -> bytes:
+        """The key that has this `rank`. At most one page is read."""
+        hot, stale = self.order or sorted(self.hot), sorted(self.stale)
+        if not self.pages:
+            return hot[rank]
+        packed = [0, *accumulate(map(_COUNT, self.pages))]
+
+        def keys_below(number: int) -> int:
+            first = self.pages[number].first if number else b""
+            return packed[number] + bisect_left(hot, first) - bisect_left(stale, first)
+
+        number = bisect_right(range(len(self.pages)), rank, key=keys_below) - 1
+        keys = self.pages[number].read()[0]
+        if hot or stale:
+            keys = sorted([*filterfalse(self.stale.__contains__, keys), *self._keys_beside(number, hot)])
+        return keys[rank - keys_below(number)]
 
     def keys_with(self, part: bytes) -> list[bytes]:
         """In order, the keys that contain these bytes."""

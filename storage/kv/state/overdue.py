@@ -54,6 +54,10 @@ class Unexpired:
         """The number of keys in a range."""
         return self._records.count(start, end) - self._records.count_overdue(start, end, self._cutoff_ms)
 
+    def border_near(self, start: bytes, end: bytes, offset: int, *, reverse: bool) -> bytes:
+        """A bound in a range that comes after about `offset` of its keys."""
+        return self._records.live_border(start, end, offset, self._cutoff_ms, -1 if reverse else 1)
+
 
 View: TypeAlias = SortedMap | Unexpired
 """What reads see."""

@@ -105,6 +105,14 @@ class RecordMap(SortedMap):
             if len(deadlines) < block.count or (deadlines and deadlines[-1] > cutoff_ms):
                 yield block
 
+    def live_border(self, start: bytes, end: bytes, offset: int, cutoff_ms: int, step: int) -> bytes:
+        """A bound in a range that comes after about `offset` keys which are not overdue, give or take two blocks."""
+        for number in range(len(self._blocks))[self._numbers_of(start, end)][::step]:
+            offset -= self._blocks[number].count - bisect_right(self._deadlines[number], cutoff_ms)
+            if offset < 0:
+                return max(start, self._firsts[number])
+        return end if step > 0 else start
+
     def count_overdue(self, start: bytes, end: bytes, cutoff_ms: int) -> int:
         """How many keys of a range are overdue at this time. Only the first and the last block are scanned."""
         numbers = self._numbers_of(start, end)

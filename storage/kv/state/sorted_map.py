@@ -21,7 +21,7 @@ from collections import OrderedDict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import chain, islice
+from itertools import accumulate, chain, islice, takewhile
 from operator import attrgetter
 from sys import maxsize
 from typing import Final, Self
@@ -168,6 +168,22 @@ class SortedMap:
         blocks = self._blocks[self._numbers_of(start, end)]
         outer = blocks if len(blocks) < 2 else (blocks[0], blocks[-1])
         return sum(map(_COUNT, blocks[1:-1])) + sum(block.count_between(start, end) for block in outer)
+
+    def skip(self, start: bytes, end: bytes, offset: int, *, reverse: bool) -> tuple[bytes, bytes]:
+        """What is left of a range without its first `offset` pairs, or without its last ones. Two pages are read."""
+        numbers = range(len(self._blocks))[self._numbers_of(start, end)][:: -1 if reverse else 1]
+        if not numbers:
+            return start, end
+        outer = self._blocks[numbers[0]]
+        offset += outer.count - outer.rank(end) if reverse else outer.rank(start)
+        counts = map(_COUNT, map(self._blocks.__getitem__, numbers))
+        passed = [*takewhile(offset.__ge__, accumulate(counts, initial=0))]
+        if len(passed) > len(numbers):
+            return (start, start) if reverse else (end, end)
+        block, left = self._blocks[numbers[len(passed) - 1]], offset - passed[-1]
+        if reverse:
+            return start, max(start, block.key_at(block.count - 1 - left) + b"\0")
+        return min(end, block.key_at(left)), end
 
     def sample(self, start: bytes, end: bytes, places: int, each: int) -> dict[bytes, bytes]:
         """About `places * each` pairs from all over a range, and its last pairs. They differ between servers."""

@@ -4,5 +4,6 @@
 - reservations.py: gives a call that has lost a conflict its turn
 - keyed_commits.py: what a commit does to jobs with a key
 - lookups.py: reads an index as a range of keys
+- offsets.py: finds the row at which a page with an offset begins
 - catalog.py: finds the classes, fields and queues among the keys, for the status page
 """

@@ -25,6 +25,7 @@ from storage.kv.messages.commit_protocol import (
     Fetched,
     IndexFetch,
     KeyedCommit,
+    OffsetFetch,
     Range,
     Retry,
     Rows,
@@ -44,11 +45,12 @@ from storage.kv.state.claims import apply_claims, claims_error, let_in, untagged
 from storage.kv.state.deadlines import EXPIRY_MAX_MS
 from storage.kv.state.indexes import COMMAND_ITEMS_MAX, DEFINITION_MARK
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.overdue import View
+from storage.kv.state.overdue import View, view_of
 from storage.kv.state.records import revision_of, rows_of, text_rows, value_of
 from storage.kv.state.sorted_map import SortedMap
 from storage.kv.tables.keyed_commits import deleted_jobs, jobs_error, note_deleted, plain_writes, resend_error
 from storage.kv.tables.lookups import Lookups, holds, touched
+from storage.kv.tables.offsets import skip, skip_near
 from storage.kv.tables.reservations import may_take_at, queues_held_for, reservations_of
 from storage.levels import JOB_KEYS_LEVEL
 from transport import frozen_texts
@@ -58,6 +60,8 @@ _ROW_BYTES: Final = 128
 """What a row counts beyond its size, so that the limit on an answer's bytes also bounds the work."""
 _PAST_COUNTS: Final = 16
 """Counts at an earlier revision in one answer. Each one searches the changes since."""
+_OFFSETS: Final = 256
+"""Pages with an offset in one answer. At an earlier revision each needs a count, so _PAST_COUNTS applies."""
 _FEW_CHANGES: Final = 256
 """After no more changes than these, an answer has all its counts."""
 _CLASS_END: Final = re.compile("replicated/[^/]+0").fullmatch
@@ -90,21 +94,38 @@ def fetch(keys: Keyspace, query: Fetch, view: View | None = None) -> Fetched | U
         if room <= 0:
             del records[_fitting((len(record or b"") for record in records), LIST_BYTES_MAX) :]
         answer.rows.extend(rows_of(records))
-    for start, end, reverse, limit in query.pages:
+    for asked in query.pages:
         if room <= 0:
             break
+        start, end, reverse, limit = asked[:4]
+        offset = asked[-1] if type(query) is OffsetFetch else 0
         most = max(1, min(limit, room // _ROW_BYTES))
         if lookups and is_lookup(start):
-            first = lookups.first(start, end, most, reverse=reverse)
+            first = lookups.first(start, end, most, offset, reverse=reverse)
             if isinstance(first, (Unindexed, Failed)):
                 return first
         else:
-            pairs = _stored_pairs(keys, (key_bytes(start), key_bytes(end)), revision, view, skipped, reverse=reverse)
+            span = key_bytes(start), key_bytes(end)
+            span = _after_offset(keys, span, offset, revision, view, reverse=reverse) if offset else span
+            pairs = _stored_pairs(keys, span, revision, view, skipped, reverse=reverse)
             first = [*islice(pairs, most)], any(islice(pairs, 1))
         page, size = _page(*first, room)
         answer.pages.append(page)
-        room -= size
+        room -= max(size, LIST_BYTES_MAX // (_PAST_COUNTS if view is None else _OFFSETS)) if offset else size
     return answer
+
+
+def _after_offset(keys: Keyspace, span: Span, offset: int, revision: int, view: View | None, *, reverse: bool) -> Span:
+    if view is not None:
+        return skip(view, span, offset, reverse=reverse)
+    return skip_near(
+        view_of(keys.records, keys.cutoffs.at(revision)),
+        lambda start, end: keys.count((start, end), revision),
+        lambda start, end, reverse: keys.pairs((start, end), revision, reverse=reverse),
+        span,
+        offset,
+        reverse=reverse,
+    )
 
 
 def _counts(
@@ -114,7 +135,7 @@ def _counts(
     counts, searches = [], 0
     for start, end in query.counts:
         span = key_bytes(start), key_bytes(end)
-        if lookups and type(query) is CountFetch and is_lookup(start):
+        if lookups and isinstance(query, CountFetch) and is_lookup(start):
             if not isinstance(count := lookups.count(start, end), int):
                 return count
         elif view is not None:
@@ -150,7 +171,7 @@ def _lists_instances(query: Fetch) -> bool:
 
     No commit follows such a fetch. So it can skip the keys that are being deleted, instead of waiting for that.
     """
-    return not (query.keys or query.counts) and all(
+    return not (query.keys or query.counts or type(query) is OffsetFetch) and all(
         _CLASS_END(end) and start.startswith(f"{end[:-1]}/") and not reverse for start, end, reverse, _ in query.pages
     )
 

@@ -21,6 +21,7 @@ from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.overdue import View, unless_overdue, view_of
 from storage.kv.state.records import revision_of, text_rows, value_of
 from storage.kv.state.table_index import TableIndex
+from storage.kv.tables.offsets import skip, skip_near
 
 UNDONE_ROWS_MAX: Final = 4_096
 """A lookup at an earlier revision is "compacted" if its table has had more changes since."""
@@ -52,6 +53,17 @@ class _AtRevision(NamedTuple):
         came = bisect_left(self.after, end) - bisect_left(self.after, start)
         return self.entries.count(start, end) + left - came
 
+    def skip(self, span: Span, offset: int, *, reverse: bool) -> Span:
+        if self.changed or self.before:
+            return skip_near(self.entries, self.size, self.sort_keys, span, offset, reverse=reverse)
+        return skip(self.entries, span, offset, reverse=reverse)
+
+    def sort_keys(self, start: bytes, end: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
+        """Pairs that begin with the sort keys of a range. No row is read for them."""
+        before = self.before[bisect_left(self.before, (start,)) : bisect_left(self.before, (end,))]
+        kept = (pair for pair in self.entries.pairs(start, end, reverse=reverse) if pair[0] not in self.changed)
+        return iter(merge(kept, reversed(before) if reverse else before, reverse=reverse))
+
     def first(self, records: View, start: bytes, end: bytes, limit: int, *, reverse: bool) -> tuple[_Pairs, bool]:
         """Each row may lie in a page of its own, so no row is read only to see that more follow."""
         entries = self.entries.pairs(start, end, reverse=reverse)
@@ -80,13 +92,18 @@ class Lookups:
         self._is_frozen = view is not None
         self._records = keys.records if view is None else view
 
-    def first(self, start: str, end: str, limit: int, *, reverse: bool) -> tuple[_Pairs, bool] | Unindexed | Failed:
+    def first(
+        self, start: str, end: str, limit: int, offset: int = 0, *, reverse: bool
+    ) -> tuple[_Pairs, bool] | Unindexed | Failed:
         """The first virtual keys of a range with the records of their rows, and whether more follow."""
         name = index_of(start)
         key, index = key_bytes(name), self._index(name)
         if not isinstance(index, _AtRevision):
             return index
-        pairs, has_more = index.first(self._records, *_span(key, start, end), limit, reverse=reverse)
+        span = _span(key, start, end)
+        if offset:
+            span = index.skip(span, offset, reverse=reverse)
+        pairs, has_more = index.first(self._records, *span, limit, reverse=reverse)
         key += b"/"
         return [(key + sort_key, record) for sort_key, record in pairs], has_more
 

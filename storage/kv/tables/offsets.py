@@ -1,0 +1,47 @@
+"""Skips rows by counting them, in a state that no single map holds: at an earlier revision, or beside overdue keys.
+
+The present map gives an estimate of where the page begins, and one exact count tells how far off that estimate is. Only
+the difference is walked, so the work depends on the changes since the revision, and not on the offset.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import islice
+
+from storage.kv.messages.keys import Span
+from storage.kv.state.overdue import Unexpired, View
+
+Pairs = Callable[..., Iterator[tuple[bytes, bytes]]]
+"""Takes a start, an end and `reverse`, as `SortedMap.pairs` does."""
+
+
+def skip(view: View, span: Span, offset: int, *, reverse: bool) -> Span:
+    """What is left of a range after its first rows in a view."""
+    if isinstance(view, Unexpired):
+        return skip_near(view, view.count, view.pairs, span, offset, reverse=reverse)
+    return view.skip(*span, offset, reverse=reverse)
+
+
+def skip_near(
+    similar: View, count: Callable[[bytes, bytes], int], pairs: Pairs, span: Span, offset: int, *, reverse: bool
+) -> Span:
+    """The same for the state that `count` and `pairs` show. similar: a view that differs little from that state."""
+    start, end = span
+    if start >= end:
+        return span
+    if isinstance(similar, Unexpired):
+        border = similar.border_near(start, end, offset, reverse=reverse)
+    else:
+        border = similar.skip(start, end, offset, reverse=reverse)[1 if reverse else 0]
+    passed, ahead = ((border, end), (start, border)) if reverse else ((start, border), (border, end))
+    missing = offset - (count(*passed) if passed[0] < passed[1] else 0)
+    if missing == 0:
+        return ahead
+    if missing > 0:
+        first = next(islice(pairs(*ahead, reverse=reverse), missing, None), None)
+    else:
+        first = next(islice(pairs(*passed, reverse=not reverse), -missing - 1, None))
+    if first is None:
+        return end, end
+    return (start, first[0] + b"\0") if reverse else (first[0], end)

@@ -51,13 +51,13 @@ class Loop:
             return 0
         return min(_AHEAD_MIN + _GROWTH * self._passes, ROWS_READ_MAX)
 
-    def following(self, places_of: Callable[[Any], Places]) -> Iterator[Bounds]:
+    def following(self, places_of: Callable[[Any, Any], Places]) -> Iterator[Bounds]:
         """The likely arguments of the next passes. Where there are several ways to go on, these take turns."""
         first, previous, parts = map(_parts, (self._first, self._previous, self._latest))
         if not len(first) == len(previous) == len(parts):
             first = previous = [None] * len(parts)
         varied = [at for at, part in enumerate(parts) if not first[at] == previous[at] == part]
-        places = {at: found for at in varied if (found := places_of(parts[at]))}
+        places = {at: found for at in varied if (found := places_of(parts[at], previous[at]))}
         ways = [*_side_by_side(parts, places)]
         if len(places) > 1 and (not ways or any(previous[at] == parts[at] for at in places)):
             ways.append(_nested(places))

@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date
 from enum import Enum
+from functools import partial
 from itertools import chain, islice, repeat
 from types import FrameType
 from typing import Any, Final, NamedTuple
@@ -200,7 +201,7 @@ class Prefetch:
         if index:
             self._run.reads_of(index)  # Its batch must know which calls need a build.
         if reach := loop.reach:
-            following = islice(loop.following(lambda part: self._all_places(part, caller)), _COLUMN_MAX)
+            following = islice(loop.following(partial(self._all_places, caller, reach)), _COLUMN_MAX)
             for question in lacking(_spans(following, reading.span_of)):
                 questions[question] = None
                 if len(questions) >= reach:
@@ -261,11 +262,19 @@ class Prefetch:
             return self._search(key)
         return places
 
-    def _all_places(self, part: Any, caller: FrameType) -> Places:
+    def _all_places(self, caller: FrameType, reach: int, part: Any, previous: Any) -> Places:
         """The columns that have a value. If no list of the arguments or rows has it, a variable may."""
         self._sort_rows()
         if all(len(self._columns[name]) == 1 for name, _ in self._places(part)):
             self._sort_variables(caller)
+        places = self._columns_with(part)
+        if previous == part or all(len(column) <= reach for column, _ in places) or _in_step(places, previous):
+            return places
+        # The loop jumps about in a long list. It may be going through a selection that the method has made.
+        self._sort_variables(caller)
+        return _in_step(self._columns_with(part), previous) or places
+
+    def _columns_with(self, part: Any) -> Places:
         return [(self._columns[name], at) for name, at in self._search(part)]
 
     def _sort_variables(self, frame: FrameType | None) -> None:
@@ -352,6 +361,11 @@ class _IgnoreErrors:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
         return isinstance(error, Exception) and not is_from_signal(error)
+
+
+def _in_step(places: Places, previous: Any) -> Places:
+    """The places that come right after the value of a loop's previous pass, and have more values after them."""
+    return [(column, at) for column, at in places if 0 < at < len(column) - 1 and column[at - 1] == previous]
 
 
 def _take_apart(value: Any, inner: dict[Hashable, list[Any]], argument: int | None) -> None:

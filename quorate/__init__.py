@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from quorate.lock import Lock
     from quorate.replicated.classes import Replicated
     from quorate.replicated.containers import Counter, Table
+    from quorate.replicated.functions import run_command, run_query
     from quorate.replicated.indexes import Index
     from quorate.replicated.instances import delete_instance, instance_name, list_instances
     from quorate.replicated.many_rows import change_rows
@@ -137,6 +138,8 @@ __all__ = [
     "instance_name",
     "list_instances",
     "query",
+    "run_command",
+    "run_query",
     "savepoint",
     "schedule",
     "singleton",
@@ -195,6 +198,8 @@ def _home(name: str) -> ModuleType:  # noqa: C901, PLR0915 - a table
             from quorate.replicated import methods as home
         case "FailedItem" | "Queue" | "Retry":
             from quorate.replicated import queues as home
+        case "run_command" | "run_query":
+            from quorate.replicated import functions as home
         case "savepoint":
             from quorate.replicated import savepoints as home
         case "consume":

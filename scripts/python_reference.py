@@ -34,7 +34,8 @@ For longer examples, see the guides to [replicated classes](replicated.md), [hos
 [clients](../how-to/programs.md)."""
 SECTIONS: Final = {
     "Replicated classes": (
-        "Replicated command query savepoint BoundMethod BoundQuery Table Index Counter change_rows singleton"
+        "Replicated command query run_query run_command savepoint BoundMethod BoundQuery Table Index Counter "
+        "change_rows singleton"
     ),
     "Queues": "Queue consume schedule Retry FailedItem",
     "Instances": "instance_name list_instances delete_instance",
@@ -128,7 +129,8 @@ def _callable(module: str, name: str, kind: str) -> Iterator[str]:
     assert isinstance(node, ast.ClassDef)
     call = _members(module, node)["__call__"]
     assert isinstance(call, ast.FunctionDef)
-    without_self = ast.arguments(**{**vars(call.args), "args": call.args.args[1:]})
+    first = "posonlyargs" if call.args.posonlyargs else "args"
+    without_self = ast.arguments(**{**vars(call.args), first: getattr(call.args, first)[1:]})
     yield _code(_signature(ast.FunctionDef(**{**vars(call), "name": name, "args": without_self})))
     yield _markdown(ast.get_docstring(node) or "")
 

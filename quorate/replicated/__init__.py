@@ -14,6 +14,7 @@ The files here:
 
 - classes.py: `Replicated`
 - methods.py: `@command` and `@query`
+- functions.py: `run_query` and `run_command`
 - nested_calls.py: watches what a method changes when a command has called it
 - savepoints.py: `savepoint`
 - instances.py: lists, deletes and names instances

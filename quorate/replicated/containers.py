@@ -19,21 +19,24 @@ from collections.abc import (
 )
 from copy import copy
 from datetime import timedelta
+from functools import partial
 from itertools import islice, repeat, tee
+from operator import index as as_int
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Self, TypeVar, cast, overload
 
 from quorate.replicated.encoding.index_layout import Declared, declared
-from quorate.replicated.encoding.layout import KeyCodec
+from quorate.replicated.encoding.layout import ImpossibleKeyError, KeyCodec
 from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.new_keys import NewKeys
 from quorate.replicated.rows import ABSENT, Rows
 from quorate.replicated.transactions.loops import Bounds
+from quorate.replicated.transactions.offsets import skip_rows
 from quorate.replicated.transactions.prefetch import Origin, RangeReading
 from quorate.replicated.transactions.transaction import prefix_end
-from storage.kv.messages.commit_protocol import Range
+from storage.kv.messages.commit_protocol import PAST_ALL_ROWS, Range
 from storage.kv.messages.protocol import NUMBER_MAX
-from transport.client.errors import BadRequest
+from transport.client.errors import BadRequest, TooLarge
 
 if TYPE_CHECKING:
     from quorate.replicated.indexes import Index
@@ -45,6 +48,14 @@ IntKey = TypeVar("IntKey", bound=int)
 
 DURATION_MAX_S: Final = 3_660 * 86_400
 """The longest TTL or delay. A Unix time that is given by mistake is above this."""
+
+
+class NoSuchKeyError(KeyError, ValueError):
+    """No row can have the key. Programs of earlier releases catch this as a ValueError."""
+
+
+class ValueTooLargeError(TooLarge, ValueError):
+    """A bound, a cursor or a sought value has no stored form. Earlier programs catch this as a ValueError too."""
 
 
 class Container:
@@ -130,12 +141,22 @@ def check_limit(limit: int | None) -> None:
         raise ValueError(f"limit must be 0 or more rows, not {limit}")
 
 
+def checked_offset(offset: int) -> int:
+    """An offset that servers accept. Raises ValueError unless this is a number of rows."""
+    if not hasattr(offset, "__index__") or offset < 0:
+        raise ValueError(f"offset must be 0 or more rows, not {offset!r:.80}")
+    return min(as_int(offset), PAST_ALL_ROWS)
+
+
 def continued(span_of: Callable[..., Range], sort_key_of: Callable[..., str], *, reverse: bool) -> Callable[..., Range]:
     """`span_of` with `after` as a further argument. sort_key_of: makes the row's sort key of the range and `after`."""
 
     def rest(*bounds: Any) -> Range:
         low, high = span = span_of(*bounds[:-1])
-        sort_key = sort_key_of(span, bounds[-1])
+        try:
+            sort_key = sort_key_of(span, bounds[-1])
+        except ImpossibleKeyError as error:
+            raise ValueTooLargeError(f"{error}. Pass the previous page's last row as after=") from None
         return (low, min(high, sort_key)) if reverse else (max(low, sort_key + "\0"), high)
 
     return rest
@@ -185,7 +206,10 @@ class Table(Container, MutableMapping[K, V]):
         raise TypeError(f"{self._codec.label} has no index. Declare one with `= Table(index=[{wanted!r:.80}])`")
 
     def __getitem__(self, key: K) -> V:
-        rows, stored = self._rows, self._key + self._keys.encode(key)
+        try:
+            rows, stored = self._rows, self._key + self._keys.encode(key)
+        except ImpossibleKeyError:
+            raise NoSuchKeyError(key) from None
         if rows.may_read_more(self._keys) and rows.lacks(stored):
             rows.prefetch().expect_beside(key, self._origin())
         value: V = rows.get(stored, self._codec)
@@ -194,13 +218,19 @@ class Table(Container, MutableMapping[K, V]):
         return value
 
     def __contains__(self, key: object) -> bool:
-        return self._rows.has(self._checked(key))
+        try:
+            return self._rows.has(self._checked(key))
+        except ImpossibleKeyError:
+            return False
 
     def __setitem__(self, key: K, value: V) -> None:
         self._rows.put(self._key + self._keys.encode(key), self._codec, value)
 
     def __delitem__(self, key: K) -> None:
-        rows, stored = self._rows, self._key + self._keys.encode(key)
+        try:
+            rows, stored = self._rows, self._key + self._keys.encode(key)
+        except ImpossibleKeyError:
+            raise NoSuchKeyError(key) from None
         if rows.may_read_more(self._keys) and rows.lacks(stored):
             rows.prefetch().expect_beside(key, self._origin())
         if not rows.has(stored):
@@ -228,7 +258,10 @@ class Table(Container, MutableMapping[K, V]):
     def get(self, key: K, default: T) -> V | T: ...
     def get(self, key: K, default: Any = None) -> Any:
         """Return the value for a key, or `default` if the table has no such row."""
-        value = self._rows.get(self._checked(key), self._codec)
+        try:
+            value = self._rows.get(self._checked(key), self._codec)
+        except ImpossibleKeyError:
+            return default
         return default if value is ABSENT else value
 
     def add(self: Table[IntKey, V], row: V) -> IntKey:
@@ -270,8 +303,12 @@ class Table(Container, MutableMapping[K, V]):
                 f"{self._codec.label}.get_many takes a list of keys, not {keys!r:.80}. To get a single key, put it in "
                 "a list"
             )
-        rows = self._rows
-        wanted = [(key, self._key + self._keys.encode(key)) for key in keys]
+        rows, wanted = self._rows, []
+        for key in keys:
+            try:
+                wanted.append((key, self._key + self._keys.encode(key)))
+            except ImpossibleKeyError:
+                continue
         rows.require([stored for _, stored in wanted])
         return {key: value for key, stored in wanted if (value := rows.get(stored, self._codec)) is not ABSENT}
 
@@ -324,6 +361,7 @@ class Table(Container, MutableMapping[K, V]):
         after: K | None = None,
         reverse: bool = False,
         limit: int | None = None,
+        offset: int = 0,
     ) -> Iterator[tuple[K, V]]:
         """Iterate over the (key, value) pairs with `start <= key < stop`.
 
@@ -336,6 +374,7 @@ class Table(Container, MutableMapping[K, V]):
             if its row has been deleted since.
         reverse: If true, the iteration starts with the highest key.
         limit: The maximum number of rows.
+        offset: How many rows to skip first, for numbered pages. The skipped rows are not fetched.
         """
         check_limit(limit)
         bounds: Bounds = start, stop, prefix
@@ -343,6 +382,8 @@ class Table(Container, MutableMapping[K, V]):
         if after is not None:
             bounds, span_of = (*bounds, after), continued(span_of, self._sort_key, reverse=reverse)
         rows, caller, (low, high) = self._rows, sys._getframe(1), span_of(*bounds)
+        if offset:
+            return results(self._at_offset((low, high), checked_offset(offset), reverse, limit or 0), limit)
         if low >= high:
             return results(())
         rows.note_scan(self._key, self._keys, self._codec)
@@ -352,6 +393,16 @@ class Table(Container, MutableMapping[K, V]):
             )
         read = rows.page if limit and not rows.is_command else rows.items
         return results(read(low, high, self._codec, reverse, self._keys, len(self._key), limit or 0), limit)
+
+    def _at_offset(self, span: Range, offset: int, reverse: bool, limit: int) -> Iterator[tuple[K, V]]:
+        rows, run = self._rows, self._rows.reader()
+        rows.note_scan(self._key, self._keys, self._codec)
+        page = run.first_page(span, limit, reverse=reverse)
+        (low, high), left = skip_rows(run, None, page, offset, partial(self._count, caller=sys._getframe(1)))
+        if low < high:
+            read = rows.page if limit and not (left or rows.is_command) else rows.items
+            items = read(low, high, self._codec, reverse, self._keys, len(self._key), limit and limit + left)
+            yield from islice(items, left, None)
 
     def count(
         self,
@@ -400,12 +451,18 @@ class Table(Container, MutableMapping[K, V]):
 def stored_range(table: Table[Any, Any], start: object, stop: object, prefix: object) -> tuple[str, str, str]:
     """A table's prefix in the store, and the stored bounds for these arguments of `range`."""
     base, keys = table._key, table._keys
-    low = base if prefix is None else base + keys.encode_prefix(prefix)
+    try:
+        low = base if prefix is None else base + keys.encode_prefix(prefix)
+    except ImpossibleKeyError:
+        return base, base, base
     high = prefix_end(low)
-    if start is not None:
-        low = max(low, base + keys.encode_bound(start))
-    if stop is not None:
-        high = min(high, base + keys.encode_bound(stop))
+    try:
+        if start is not None:
+            low = max(low, base + keys.encode_bound(start))
+        if stop is not None:
+            high = min(high, base + keys.encode_bound(stop))
+    except ImpossibleKeyError as error:
+        raise ValueTooLargeError(f"{error}. Pass None for a range without this bound") from None
     return base, low, high
 
 

@@ -68,7 +68,10 @@ class Field:
     def _rows_of(self, state: Any) -> Rows:
         rows: Rows | None = state._quorate_rows
         if rows is None:
-            message = f"{self._label} can be used only inside a @command or a @query, through its `self`"
+            message = (
+                f"{self._label} can be used only inside a @command or a @query, through its `self`. To use it without "
+                "a method, pass a function to run_query or run_command, as in run_query(obj, lambda self: ...)"
+            )
             if get_origin(self.annotation) is Table:
                 message += ". To use `change_rows`, pass the table of the class, not of an object"
             raise AttributeError(message)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
+from functools import partial
 from heapq import merge
 from itertools import chain, compress, filterfalse, groupby, islice
 from operator import is_, is_not, ne
@@ -16,14 +17,24 @@ from types import FrameType
 from typing import Any, Generic, TypeAlias, TypeVar, cast
 
 from quorate.errors import Duplicate
-from quorate.replicated.containers import Container, Table, check_limit, continued, open_view, results
+from quorate.replicated.containers import (
+    Container,
+    Table,
+    ValueTooLargeError,
+    check_limit,
+    checked_offset,
+    continued,
+    open_view,
+    results,
+)
 from quorate.replicated.encoding.index_layout import IndexLayout
-from quorate.replicated.encoding.layout import KeyCodec
+from quorate.replicated.encoding.layout import ImpossibleKeyError, KeyCodec
 from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.list_ranges import ListRange
 from quorate.replicated.rows import ABSENT, Rows
 from quorate.replicated.transactions.index_reads import Overlay, stored_index
 from quorate.replicated.transactions.loops import Bounds
+from quorate.replicated.transactions.offsets import skip_rows
 from quorate.replicated.transactions.prefetch import Origin, RangeReading
 from quorate.replicated.transactions.transaction import FULL_PAGE_ROWS, prefix_end
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, Range
@@ -40,6 +51,7 @@ _Entry: TypeAlias = tuple[str, str, bytes]
 """A sort key, with the key and the stored value of its row. The value is empty for one of the run's own rows."""
 _SCANNED_ROWS_MAX = ROWS_READ_MAX // 2
 _FEW_ROWS = 16
+_HOW_TO_SWAP = ". To swap the values of two rows, assign both rows in one call of the table's update()"
 
 
 def _is_replaced(value: Any, earlier: Any) -> bool:
@@ -343,7 +355,8 @@ class RunIndex:
                 rows.found(other, self._codec, raw)  # Reading the row reports it, and saves it as it is read.
             elif other not in ignored and (not is_own or self._has(other, entry)):
                 if not self._has_had(key, entry):
-                    raise self._duplicate(other, value)
+                    may_be_swap = other not in run.writes and len(ignored) == 1 and run.before(key) is not None
+                    raise self._duplicate(other, value, _HOW_TO_SWAP if may_be_swap else "")
                 if not is_own or self._has_had(other, entry):
                     self.layout.warn_of_duplicates()
                 break
@@ -526,14 +539,14 @@ class RunIndex:
             self._listed[key] = value, entries
         return entries
 
-    def _duplicate(self, other: str, value: Any) -> Duplicate:
+    def _duplicate(self, other: str, value: Any, hint: str = "") -> Duplicate:
         try:
             key = self._keys.decode(other, len(self.stored.table))
         except TypeError:
             key = other[len(self.stored.table) :]
         case = ", ignoring case" if self.layout.stand_in else ""
         return Duplicate(
-            f"{self.layout.label} is unique, and the row {key!r:.80} already has {value!r:.80}{case}",
+            f"{self.layout.label} is unique, and the row {key!r:.80} already has {value!r:.80}{case}{hint}",
             self.layout.names,
             key,
         )
@@ -553,7 +566,7 @@ class Index(Container, Generic[K, V]):
     _index: RunIndex
 
     def find(
-        self, value: object, *, after: K | None = None, reverse: bool = False, limit: int | None = None
+        self, value: object, *, after: K | None = None, reverse: bool = False, limit: int | None = None, offset: int = 0
     ) -> Iterator[tuple[K, V]]:
         """Iterate over the (key, row) pairs of the rows that have this value.
 
@@ -563,9 +576,12 @@ class Index(Container, Generic[K, V]):
             if its row has been deleted since.
         reverse: If true, the iteration starts with the highest key.
         limit: The maximum number of rows.
+        offset: How many rows to skip first, for numbered pages. The skipped rows are not fetched.
         """
         index = self._index
-        span = self._predicted_span(self._span_of_value, (value,), reverse, limit, after=after)
+        span = self._predicted_span(self._span_of_value, (value,), reverse, limit, offset, after=after)
+        if offset:
+            return results(self._at_offset(span, checked_offset(offset), reverse, limit, value), limit)
         if limit is None and after is None and not reverse and not index.layout.is_scanned:
             self._rows.note_lookup(value, index.stored.table, index.layout)
             if few := index.find_few(span, value):
@@ -581,6 +597,7 @@ class Index(Container, Generic[K, V]):
         after: tuple[object, K] | None = None,
         reverse: bool = False,
         limit: int | None = None,
+        offset: int = 0,
     ) -> Iterator[tuple[K, V]]:
         """Iterate over the (key, row) pairs of the rows with `start <= value < stop`.
 
@@ -592,10 +609,16 @@ class Index(Container, Generic[K, V]):
             row has been deleted since. If the attribute is a list, pass the row's whole list as the value.
         reverse: If true, the iteration starts with the highest value.
         limit: The maximum number of rows.
+        offset: How many rows to skip first, for numbered pages. The skipped rows are not fetched, unless the index is
+            on a list and the range covers several of its items.
         """
-        span = self._predicted_span(self._span, (start, stop, prefix), reverse, limit, after=after)
+        offset = checked_offset(offset) if offset else 0
+        span = self._predicted_span(self._span, (start, stop, prefix), reverse, limit, offset, after=after)
         if span[0] < span[1] and (listed := self._list_range(start, stop, prefix)):
-            return results(self._index.listed_items(listed, span, reverse=reverse, wanted=limit or 0), limit)
+            items = self._index.listed_items(listed, span, reverse=reverse, wanted=limit + offset if limit else 0)
+            return results((item for item in islice(items, offset, None)) if offset else items, limit)
+        if offset:
+            return results(self._at_offset(span, offset, reverse, limit), limit)
         return self._items(span, reverse, limit)
 
     def count(
@@ -636,6 +659,7 @@ class Index(Container, Generic[K, V]):
         bounds: Bounds,
         reverse: bool,
         limit: int | None,
+        offset: int = 0,
         *,
         after: object = None,
         is_count: bool = False,
@@ -648,7 +672,7 @@ class Index(Container, Generic[K, V]):
             asked, span_of = (*bounds, after), continued(span_of, sort_key_of, reverse=reverse)
         index, span, caller = self._index, span_of(*asked), sys._getframe(2)
         loop = self._rows.loop_at(caller, index.stored.key, asked)
-        if loop and not index.layout.is_scanned and not loop.turns_page(bounds):
+        if loop and not (offset or index.layout.is_scanned or loop.turns_page(bounds)):
             reading = RangeReading(index.origin, span_of, reverse, limit, is_count)
             self._rows.prefetch().before_range(loop, span, reading, caller)
         return span
@@ -678,21 +702,28 @@ class Index(Container, Generic[K, V]):
         raise TypeError(f"{layout.label}.range takes after=({form}, key) of the last row, not {after!r:.80}")
 
     def _span_of_value(self, value: object) -> Range:
-        return self._index.stored.span(self._index.layout.entry(value))
+        try:
+            return self._index.stored.span(self._index.layout.entry(value))
+        except ImpossibleKeyError as error:
+            # A row may well have such a value, such as an int of 50 digits, so "no rows" could be the wrong answer.
+            raise ValueTooLargeError(str(error)) from None
 
     def _span(self, start: object, stop: object, prefix: object) -> Range:
         layout, base = self._index.layout, self._index.stored.span()[0]
-        low = base if prefix is None else base + layout.prefix(prefix)
-        high = prefix_end(low)
-        if start is not None:
-            low = max(low, base + layout.bound(start))
-        if stop is not None:
-            high = min(high, base + layout.bound(stop))
-            # None sorts first, but a job without a date is not overdue.
-            fixed = prefix if isinstance(prefix, tuple) else ()
-            if start is None and len(fixed) < len(layout.names):
-                nothing = (layout.prefix(fixed) if fixed else "") + layout.definition.text([None])
-                low = max(low, prefix_end(base + nothing))
+        try:
+            low = base if prefix is None else base + layout.prefix(prefix)
+            high = prefix_end(low)
+            if start is not None:
+                low = max(low, base + layout.bound(start))
+            if stop is not None:
+                high = min(high, base + layout.bound(stop))
+                # None sorts first, but a job without a date is not overdue.
+                fixed = prefix if isinstance(prefix, tuple) else ()
+                if start is None and len(fixed) < len(layout.names):
+                    nothing = (layout.prefix(fixed) if fixed else "") + layout.definition.text([None])
+                    low = max(low, prefix_end(base + nothing))
+        except ImpossibleKeyError as error:
+            raise ValueTooLargeError(str(error)) from None
         return low, high
 
     def duplicates(self) -> Iterator[list[K]]:
@@ -711,6 +742,17 @@ class Index(Container, Generic[K, V]):
         This reads the whole table.
         """
         return results(self._index.missing())
+
+    def _at_offset(
+        self, span: Range, offset: int, reverse: bool, limit: int | None, value: Any = ABSENT
+    ) -> Iterator[tuple[K, V]]:
+        index, run = self._index, self._rows.reader()
+        if not index.layout.is_scanned:
+            page = run.first_page(span, limit or 0, reverse=reverse)
+            span, offset = skip_rows(
+                run, index.stored, page, offset, partial(index.count, limit=None, caller=sys._getframe(1))
+            )
+        yield from islice(self._items(span, reverse, limit and min(limit + offset, sys.maxsize), value), offset, None)
 
     def _items(self, span: Range, reverse: bool, limit: int | None, value: Any = ABSENT) -> Iterator[tuple[K, V]]:
         if span[0] >= span[1]:

@@ -255,7 +255,7 @@ class BoundMethod(Generic[P, R]):
     def __repr__(self) -> str:
         return f"<{self._method.label} of {self._object!r}>"
 
-    def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any], stored: bytes = b"") -> Callable[[Transaction], R]:
+    def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any], stored: bytes = b"") -> Invocation[R]:
         if (running := _running.get()) is not None and self._is_inside(running):
             raise TypeError(
                 f"{self._method.label} would start a transaction inside another. Inside a method, call it without "

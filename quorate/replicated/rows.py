@@ -177,6 +177,10 @@ class Rows:
             )
         return self._prefetch
 
+    def note_arguments(self, values: tuple[Any, ...]) -> None:
+        """Before the first read: note further values from which the run may take its keys."""
+        self._arguments += values
+
     def note_scan(self, prefix: str, keys: KeyCodec | None, codec: ValueCodec) -> None:
         """Note that the method loops over a table or a queue, whose rows may hold the keys that it reads next."""
         self._scanned[prefix] = keys, codec

@@ -11,7 +11,7 @@ from uuid import uuid4
 
 import pytest
 
-from quorate import Replicated, SyncClient, Table, command, query
+from quorate import Replicated, SyncClient, Table, command, query, run_query
 from quorate.internals import has_local_socket
 from quorate.replicated.calls import batchers
 from tests.support.cluster import Cluster
@@ -32,6 +32,7 @@ TRIPS = {
     "query": (0, 1, 1, 1, 1),
     "query.aio": (0, 1, 1, 1, 1),
     "query of many fetches": (0, 1, 1, 2, 2),
+    "three queries together": (0, 1, 1, 2, 2),
     "command that raises": (0, 1, 1, 1, 1),
     "command": (0, 1, 1, 2, 2),
     "command.aio": (0, 1, 1, 2, 2),
@@ -71,6 +72,9 @@ def calls_of(client: SyncClient, loop: asyncio.Runner) -> dict[str, Callable[[],
     """A call of each kind."""
     hall = Hall.on(client)
 
+    def three_queries(seat: str, other: str, place: int) -> object:
+        return run_query(hall, lambda hall: (hall.owner(seat), hall.owner(other), hall.third_after(place)))
+
     def cancel_in_vain() -> None:
         with suppress(KeyError):
             hall.cancel(uuid4().hex)
@@ -81,6 +85,7 @@ def calls_of(client: SyncClient, loop: asyncio.Runner) -> dict[str, Callable[[],
         "query": lambda: hall.owner(uuid4().hex),
         "query.aio": lambda: loop.run(hall.owner.aio(uuid4().hex)),
         "query of many fetches": lambda: hall.third_after(uuid4().int % 997),
+        "three queries together": lambda: three_queries(uuid4().hex, uuid4().hex, uuid4().int % 997),
         "command that raises": cancel_in_vain,
         "command": lambda: hall.book(uuid4().hex),
         "command.aio": lambda: loop.run(hall.book.aio(uuid4().hex)),

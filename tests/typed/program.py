@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import assert_type
 
-from quorate import Index, Queue, Replicated, SyncClient, Table, command, consume, query
+from quorate import Index, Queue, Replicated, SyncClient, Table, command, consume, query, run_command, run_query
 
 
 @dataclass
@@ -31,6 +31,7 @@ class Site(Replicated, name="site"):
         assert_type(self.users.by("plan", "email").range(prefix=("pro",)), Iterator[tuple[int, User]])
         assert_type(self.users.by("email").duplicates(), Iterator[list[int]])
         assert_type(self.visits.range(("ann",), ("bob", 1)), Iterator[tuple[tuple[str, int], str]])
+        assert_type(self.users.by("plan").find("pro", offset=20), Iterator[tuple[int, User]])
         return [user.email for _, user in self.users.by("plan").find("pro")]
 
     @command
@@ -57,3 +58,16 @@ def handlers(client: SyncClient) -> None:
     consume(site.outbox, send)
     consume(site.outbox, site.welcome)
     consume(site.outbox, site.wrong)  # type: ignore[arg-type]
+
+
+async def functions(site: Site) -> None:
+    """A function's state, arguments and result have their types."""
+
+    def remove(site: Site, number: int) -> User:
+        return site.users.pop(number)
+
+    assert_type(run_query(site, lambda site: site.users[5]), User)
+    assert_type(await run_query.aio(site, lambda site: site.right()), list[str])
+    assert_type(run_command(site, remove, 5), User)
+    assert_type(await run_command.aio(site, remove, number=5), User)
+    run_command(site, remove, "5")  # type: ignore[arg-type]

@@ -34,6 +34,7 @@ from quorate.replicated.calls.links import (
     CountsRefused,
     IndexUnready,
     Link,
+    OffsetsRefused,
     decoded,
     is_unknown_command,
 )
@@ -167,6 +168,10 @@ class Batch:
             self._cache.hot.clear()
             self._snapshot.forget_runs()
             self._snapshot.uncounted_until = inf  # until the batch ends
+        except OffsetsRefused:
+            self._cache.hot.clear()
+            self._snapshot.forget_runs()
+            self._snapshot.unskipped_until = inf
         except IndexUnready as unready:
             self._cache.hot.clear()
             self._snapshot.forget_runs()

@@ -25,6 +25,7 @@ from storage.kv.messages.commit_protocol import (
     RANGES_MAX,
     Commit,
     Fetched,
+    OffsetPage,
     Range,
     Retry,
     Ticket,
@@ -211,6 +212,8 @@ class Contention:
         """Fetch the queue, and near its head the rows too; returns whether the calls can go on with those."""
         snapshot = self._snapshot
         questions = [*snapshot.used, *snapshot.guessed] if wait.rivals <= _NEAR else []
+        # During an upgrade, this may reach a server that refuses offsets.
+        questions = [one[:4] if type(one) is OffsetPage else one for one in questions]
         queues = [self._contender.reservations_key, *self._other_keys[:_WATCHED]]
         query = fetch_of([*queues, *questions[:_WATCHED]], None)
         answer = await self._link.read_own(encode(query), LINEARIZABLE) if self._link.is_local else None

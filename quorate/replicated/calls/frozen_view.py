@@ -12,8 +12,17 @@ from time import monotonic
 from typing import Final
 
 from quorate.errors import Compacted
-from quorate.replicated.calls.links import CountsRefused, IndexUnready, Link, decoded
-from storage.kv.messages.commit_protocol import CloseView, CountFetch, Fetch, Fetched, IndexFetch, Unindexed, ViewFetch
+from quorate.replicated.calls.links import CountsRefused, IndexUnready, Link, OffsetsRefused, decoded
+from storage.kv.messages.commit_protocol import (
+    CloseView,
+    CountFetch,
+    Fetch,
+    Fetched,
+    IndexFetch,
+    OffsetFetch,
+    Unindexed,
+    ViewFetch,
+)
 from storage.kv.messages.index_entries import index_of, is_lookup
 from storage.kv.messages.protocol import encode
 from transport.client.errors import BadRequest, ClientError, Refused
@@ -87,7 +96,7 @@ class FrozenView:
             if isinstance(query, CountFetch):
                 # This needs the same rights and the same revision. If those are at fault, it raises again.
                 await self.ask_leader(Fetch(query.keys, [], [*{*query.named_spans}], query.revision))
-                raise CountsRefused from None
+                raise (OffsetsRefused if type(query) is OffsetFetch else CountsRefused) from None
             if isinstance(query, IndexFetch):
                 # Servers before 0.4.0 know no indexes. If the rest of the fetch is at fault, this raises again.
                 pages = [page for page in query.pages if not is_lookup(page[0])]

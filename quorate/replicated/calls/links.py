@@ -231,6 +231,10 @@ class CountsRefused(Exception):  # noqa: N818 - no error: the batch counts pages
     """A fetch has asked a cluster below level 5 to count in an index."""
 
 
+class OffsetsRefused(Exception):  # noqa: N818 - no error: the batch reads the rows instead
+    """A fetch has asked a server of a release before 0.8.0 to skip rows."""
+
+
 def decoded(result: bytes, kind: Any) -> Any:
     """The answer to a fetch or a commit, which must be of this kind."""
     try:

@@ -18,7 +18,7 @@ from quorate.replicated.calls.links import refuse_in_child
 from quorate.replicated.transactions.index_reads import StoredIndex
 from quorate.replicated.transactions.snapshot import Question, fetch_of
 from quorate.replicated.transactions.transaction import Restart, Transaction
-from storage.kv.messages.commit_protocol import Fetched, PageRequest, Range, Rows
+from storage.kv.messages.commit_protocol import Fetched, OffsetPage, PageRequest, Range, Rows
 from storage.kv.messages.protocol import decode_result, encode
 from transport.protocol import LINEARIZABLE
 from transport.util.interrupts import is_from_signal, is_thrown_in
@@ -91,6 +91,11 @@ class SingleFetch:
     def count_sort_keys(self, _: StoredIndex, span: Range, /) -> int:
         """How many sort keys a range of an index has."""
         return self.count(*span)
+
+    def page_at(self, _: StoredIndex | None, page: OffsetPage, /) -> Rows:
+        """A page that begins at an offset. If the server cannot skip rows, the batch will read them."""
+        rows: Rows = self._answer(page)
+        return rows
 
     def require(self, questions: Sequence[Question]) -> None:
         """Fetch these answers together, or else raise Restart."""

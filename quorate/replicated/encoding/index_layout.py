@@ -23,7 +23,7 @@ from uuid import UUID
 import msgspec
 from msgspec import inspect as described
 
-from quorate.replicated.encoding.layout import enum_base, from_json
+from quorate.replicated.encoding.layout import ImpossibleKeyError, enum_base, from_json
 from quorate.replicated.encoding.renamed_fields import Renamer
 from quorate.replicated.encoding.stored_forms import (
     OMITTED,
@@ -321,7 +321,7 @@ class IndexLayout:
         parts = self.parts(value, may_be_short=True)
         for one, part in zip(self._attributes, parts, strict=False):
             if isinstance(part, str) and len(_FOLDS.get(one.part.kind, str.__str__)(part)) > TEXT_CHARS_MAX:
-                raise ValueError(
+                raise ImpossibleKeyError(
                     f"{self.label} sorts a text only by its first {TEXT_CHARS_MAX} characters, so a bound or prefix "
                     "cannot be longer than that"
                 )
@@ -336,7 +336,11 @@ class IndexLayout:
         return self.bound(prefix).rstrip("$#")  # These end a text, and a list that it is stored in.
 
     def _text(self, parts: tuple[Any, ...]) -> str:
-        return self.definition.text([*map(self._as_json, self._attributes, parts)])
+        values = [*map(self._as_json, self._attributes, parts)]
+        try:
+            return self.definition.text(values)
+        except ValueError as error:
+            raise ImpossibleKeyError(f"{self.label}: {error}") from None
 
     def _as_json(self, attribute: _Attribute, value: Any) -> Any:
         kind = attribute.kind

@@ -37,6 +37,10 @@ KEY_COUNTERS = ".keys/"
 KEY_BLOCKS = "~keys/"
 
 
+class ImpossibleKeyError(ValueError):
+    """A key or an indexed value has the right type, but no stored form. An example is an int key of 23 digits."""
+
+
 def instance_prefix(name: str, instance: str) -> str:
     """The prefix of all keys of an instance.  No instance's prefix starts with that of another."""
     return f"replicated/{path_segment(name, 'a class')}/{path_segment(instance, 'an instance')}/"
@@ -236,4 +240,6 @@ class KeyCodec:
         try:
             return self._formats[kind][0](key)
         except (ValueError, OverflowError) as error:
-            raise ValueError(f"{self._label}: {error}") from None
+            # A time without a zone is a mistake in the program, which a lookup must not hide.
+            is_naive = isinstance(key, datetime) and key.utcoffset() is None
+            raise (ValueError if is_naive else ImpossibleKeyError)(f"{self._label}: {error}") from None

@@ -16,7 +16,7 @@ from typing import Any, Final
 from quorate.replicated.transactions.index_reads import StoredIndex
 from quorate.replicated.transactions.snapshot import Question
 from quorate.replicated.transactions.transaction import prefix_end
-from storage.kv.messages.commit_protocol import Fetch, Fetched, PageRequest, Range, Rows
+from storage.kv.messages.commit_protocol import Fetch, Fetched, OffsetPage, PageRequest, Range, Rows
 from storage.kv.messages.keys import ALL_KEYS, Span, key_bytes, key_text
 from storage.kv.state.history import LEFT_OUT, KeyChange
 from storage.kv.state.records import deadline_of, value_of
@@ -113,6 +113,21 @@ class Excerpt:
             count: int = self._answer(span)
             return count
         return bisect_left(sort_keys, span[1:]) - bisect_left(sort_keys, span[:1])
+
+    def page_at(self, index: StoredIndex | None, page: OffsetPage, /) -> Rows:
+        """A page that begins at an offset, if it knows the rows before the page too."""
+        start, end, reverse, limit, offset = page
+        span = key_bytes(start), key_bytes(end)
+        if index and (sort_keys := self._sort_keys_of(index)) is not None:
+            places = range(bisect_left(sort_keys, (start,)), bisect_left(sort_keys, (end,)))
+            places = places[:: -1 if reverse else 1][offset:]
+            return [sort_keys[at] for at in places[:limit]], len(places) > limit
+        known = None if index else self._known_part(span, reverse=reverse)
+        if known and (known == span or self._rows.count(*known) > offset):
+            low, high = self._rows.skip(*span, offset, reverse=reverse)
+            return self.page(key_text(low), key_text(high), reverse, limit)
+        rows: Rows = self._answer(page)
+        return rows
 
     def _answer(self, question: Question) -> Any:
         if (answer := self.answers.get(question)) is None:

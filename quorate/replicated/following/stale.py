@@ -28,7 +28,16 @@ from quorate.replicated.transactions.snapshot import Question, Snapshot, fetch_o
 from quorate.replicated.transactions.transaction import Transaction, prefix_end
 from quorate.results import result_of
 from quorate.sync_client import SyncClient
-from storage.kv.messages.commit_protocol import CountFetch, Fetch, Fetched, IndexFetch, PageRequest, Range, Rows
+from storage.kv.messages.commit_protocol import (
+    CountFetch,
+    Fetch,
+    Fetched,
+    IndexFetch,
+    OffsetPage,
+    PageRequest,
+    Range,
+    Rows,
+)
 from storage.kv.messages.index_entries import index_of
 from storage.kv.messages.protocol import Failed, decode_result, encode
 from transport.client.errors import BadRequest, ClientError, Refused, TooLarge
@@ -205,6 +214,13 @@ class _FetchingSource:
             self._ahead.uncounted_until = inf
         return count
 
+    def page_at(self, index: StoredIndex | None, page: OffsetPage, /) -> Rows | None:
+        """The same for a page that begins at an offset."""
+        with suppress(Miss):
+            return self._excerpt.page_at(index, page)
+        rows: Rows | None = self._answer(page, partial(self._ask, index))
+        return rows
+
     def _answer(self, question: Question, fetch: Callable[[Fetch], Fetched | None]) -> Any:
         """A page or a count. Its fetch brings the expected ones of the same kind."""
         ahead, kind = self._ahead, (len(question), index_of(question[0]))
@@ -223,10 +239,11 @@ class _FetchingSource:
             ahead.learn(request, fetched)
         return fetched and (fetched.pages or fetched.counts)[0]
 
-    def _ask(self, index: StoredIndex, request: Fetch) -> Fetched | None:
+    def _ask(self, index: StoredIndex | None, request: Fetch) -> Fetched | None:
         try:
             answer: Fetched = self._read_rows(request)
         except IndexUnready as unready:
+            assert index, "the request has named one"
             # A query must leave no key in an instance that is misspelt, or has been deleted.
             if unready.answer.state == "missing" and self.count(index.table, prefix_end(index.table)):
                 # The index is for later queries: this one must not wait for a quorum.
@@ -239,7 +256,7 @@ class _FetchingSource:
             return None
         except ClientError as error:
             if isinstance(error, BadRequest) and isinstance(request, CountFetch):
-                return None  # The cluster is below level 5, or the server is behind.
+                return None  # The cluster is below level 5, or the server is behind or knows no offsets.
             raise _FetchFailed(error) from None
         return answer
 

@@ -2,6 +2,7 @@
 
 - transaction.py: the reads and writes of one run
 - index_reads.py: its lookups in an index
+- offsets.py: skips the first rows of a range without fetching them
 - index_checks.py: looks for duplicates and missed rows in a new index
 - snapshot.py: cached rows of one revision
 - prefetch.py: predicts the keys and ranges that a run reads next

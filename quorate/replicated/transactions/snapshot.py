@@ -20,6 +20,8 @@ from storage.kv.messages.commit_protocol import (
     Fetch,
     Fetched,
     IndexFetch,
+    OffsetFetch,
+    OffsetPage,
     PageRequest,
     Range,
     Row,
@@ -28,7 +30,7 @@ from storage.kv.messages.commit_protocol import (
 from storage.kv.messages.index_entries import is_lookup
 from transport.limits import COMMAND_BYTES_MAX
 
-Question: TypeAlias = str | PageRequest | Range
+Question: TypeAlias = str | PageRequest | OffsetPage | Range
 """A key, a page or a count."""
 
 CACHED_ROWS_MAX: Final = 1_024
@@ -40,6 +42,9 @@ _SCAN_S: Final = 2.0
 
 class Snapshot:
     """A `Source` that notes what it lacks and raises Restart, unless `on_miss` fetches it."""
+
+    unskipped_until = 0.0
+    """Until then, runs read the rows before an offset, because a server has refused to skip them."""
 
     def __init__(self) -> None:
         self.revision = 0
@@ -135,6 +140,15 @@ class Snapshot:
             return None
         rows = self.page(*page)
         self.unready.pop(index.key, None)
+        return rows
+
+    def page_at(self, index: StoredIndex | None, page: OffsetPage, /) -> Rows | None:
+        """A page of a table or an index that begins at an offset; None if the store cannot skip rows."""
+        if monotonic() < self.unskipped_until or (index and not self.may_ask(index)):
+            return None
+        rows: Rows = self._answer(page)
+        if index:
+            self.unready.pop(index.key, None)
         return rows
 
     def count(self, start: str, end: str) -> int:
@@ -273,6 +287,8 @@ class Snapshot:
         self._known = kept
         if self.uncounted_until:
             self.uncounted_until = min(self.uncounted_until, monotonic() + _SCAN_S)
+        if self.unskipped_until:
+            self.unskipped_until = min(self.unskipped_until, monotonic() + _SCAN_S)
         if self.unready:
             self.unready = {key: min(until, monotonic() + _SCAN_S) for key, until in self.unready.items()}
             # Their unique values may go unchecked, so the first batch after the level's rise must notice it.
@@ -299,7 +315,7 @@ def asks_index(question: Question) -> bool:
 
 def is_long_scan(question: Question) -> bool:
     """Whether a scan has gone on until its pages have the full size."""
-    return not isinstance(question, str) and question[-1] == FULL_PAGE_ROWS
+    return type(question) is tuple and question[-1] == FULL_PAGE_ROWS
 
 
 def fetch_of(questions: Sequence[Question], revision: int | None) -> Fetch:
@@ -307,6 +323,7 @@ def fetch_of(questions: Sequence[Question], revision: int | None) -> Fetch:
     if len(questions) == 1 and isinstance(key := questions[0], str):
         return Fetch([key], [], [], revision)
     query, room = Fetch([], [], [], revision), COMMAND_BYTES_MAX // 5  # a character has up to four bytes
+    has_offset = False
     for question in islice(dict.fromkeys(questions), ROWS_READ_MAX):
         if isinstance(question, str):
             query.keys.append(question)
@@ -315,10 +332,13 @@ def fetch_of(questions: Sequence[Question], revision: int | None) -> Fetch:
             if len(question) == 2:
                 query.counts.append(question)
             else:
-                query.pages.append(question)
+                query.pages.append(question)  # type: ignore[arg-type]
+                has_offset |= type(question) is OffsetPage
             room -= len(question[0]) + len(question[1])
         if room < 0:
             break
+    if has_offset:
+        return OffsetFetch(query.keys, query.pages, query.counts, revision)  # type: ignore[arg-type]
     if query.counts and any(map(asks_index, query.counts)):
         return CountFetch(query.keys, query.pages, query.counts, revision)
     if query.pages and any(map(asks_index, query.pages)):

@@ -10,7 +10,17 @@ from quorate.replicated.transactions.index_reads import StoredIndex, definition_
 from quorate.replicated.transactions.transaction import Transaction, encode_commit, prefix_end
 from quorate.results import result_of
 from storage.kv.messages.claim_protocol import Claimed
-from storage.kv.messages.commit_protocol import CountFetch, Fetched, IndexFetch, PageRequest, Range, Rows, Unindexed
+from storage.kv.messages.commit_protocol import (
+    CountFetch,
+    Fetched,
+    IndexFetch,
+    OffsetFetch,
+    OffsetPage,
+    PageRequest,
+    Range,
+    Rows,
+    Unindexed,
+)
 from storage.kv.messages.keys import key_bytes, key_text
 from storage.kv.messages.protocol import Changed, decode_result, encode
 from storage.kv.state.indexes import AT_ONCE_ROWS
@@ -57,6 +67,12 @@ class StoreSource:
         """How many places a range of an index has; None if the store cannot have this index."""
         answer = self._ask(index, encode(CountFetch([], [], [span])))
         return answer.counts[0] if answer else None
+
+    def page_at(self, index: StoredIndex | None, page: OffsetPage, /) -> Rows | None:
+        """A page that begins at an offset; None if the store cannot have this index."""
+        query = encode(OffsetFetch([], [page], []))
+        answer = self._ask(index, query) if index else decode_result(self.store.read(query))
+        return answer.pages[0] if isinstance(answer, Fetched) else None
 
     def build_if_large(self, index: StoredIndex) -> None:
         """Build an index that is not defined yet, unless its table is small or servers cannot keep it."""

@@ -19,6 +19,7 @@ from msgspec.structs import asdict
 from quorate.key_value import check_key, checked_put, refuse
 from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.transactions.index_reads import FIRST_PAGE_ROWS, IndexReads, Overlay, StoredIndex, stored_index
+from quorate.replicated.transactions.offsets import SplitSource
 from quorate.results import exception_of
 from storage.kv.messages.claim_protocol import Claim, Claimed
 from storage.kv.messages.commit_protocol import (
@@ -27,6 +28,7 @@ from storage.kv.messages.commit_protocol import (
     Commit,
     CountedCommit,
     KeyedCommit,
+    OffsetPage,
     PageRequest,
     Range,
     Rows,
@@ -97,6 +99,9 @@ class RowSource(Protocol):
 
     def count_sort_keys(self, index: StoredIndex, span: Range, /) -> int | None:
         """How many sort keys a range of an index has; None if the store cannot count them."""
+
+    def page_at(self, index: StoredIndex | None, page: OffsetPage, /) -> Rows | None:
+        """A page of a table or an index that begins at an offset; None if the store cannot skip rows."""
 
 
 def next_page(page: PageRequest, last: str) -> PageRequest:
@@ -232,6 +237,8 @@ class Transaction:
     """What its commit takes from a queue."""
     read_spans: list[Range] = _NO_RANGES
     counted: list[Range] = _NO_RANGES
+    skipped: dict[Range, int] = _NO_ITEMS
+    """The counts that it has learned from offsets, and that its source therefore does not know."""
     scanned: set[str] = _NO_KEYS
     """The source's keys in `read_spans`, until they are too many for a commit."""
     longest_scan = Scan()
@@ -306,6 +313,17 @@ class Transaction:
         # Spare rows serve the next command of a batch, if they are enough. An index unpacks each cold row separately.
         is_exact = wanted > 0 if self.is_query else 2 * wanted > FIRST_PAGE_ROWS and is_lookup(span[0])
         return *span, reverse, min(wanted if is_exact else max(wanted, FIRST_PAGE_ROWS), LIST_LIMIT_MAX)
+
+    def split(self, index: StoredIndex | None, page: OffsetPage) -> tuple[Range, Range] | None:
+        """Split a range at an offset among its stored rows, if the source can. The caller counts the first part."""
+        if index:
+            self.reads_of(index)  # before a miss ends the run: its batch must know which calls need a build
+        else:
+            _check_bounds(page.start, page.end)
+        if not isinstance(source := self._source, SplitSource):
+            source = self._source = SplitSource(source)
+            self.skipped = source.counts
+        return source.split(index, page)
 
     def first_found(self, index: StoredIndex, span: Range, limit: int, *, reverse: bool) -> dict[str, bytes] | None:
         """`first_rows` of a range of an index that has one entry for each row."""
@@ -749,7 +767,7 @@ def encode_commit(
     """
     commit, pending = Commit(revision, ticket=ticket), runs[0].pending
     scanned, present, absent = set[str](), set[str](), set[str]()
-    spans, counted, lookups = list[Range](), set[Range](), set[tuple[str, str, int]]()
+    spans, counted, lookups = list[Range](), dict[Range, Transaction](), set[tuple[str, str, int]]()
     index_counts: list[tuple[str, str, int]] = []
     for run in runs:
         # After a wrong guess a key is both present and absent, and the commit loses.
@@ -759,7 +777,7 @@ def encode_commit(
         if run.read_spans or run.counted or run.indexes:
             scanned |= run.scanned
             spans += run.read_spans
-            counted.update(run.counted)
+            counted.update(dict.fromkeys(run.counted, run))
             for reads in run.indexes.values():
                 reads.check_scan()
                 lookups.update(reads.validated())
@@ -770,8 +788,8 @@ def encode_commit(
         ordered = sorted(scanned)
         for start, end in joined(spans):
             commit.scans.append((start, end, bisect_left(ordered, end) - bisect_left(ordered, start)))
-    for start, end in counted:
-        commit.counts.append((start, end, source.count(start, end)))
+    for (start, end), run in counted.items():
+        commit.counts.append((start, end, run.skipped.get((start, end)) or source.count(start, end)))
     commit.counts.extend((run.held, run.held + "\0", 1) for run in runs if run.held)
     commit.writes.update(pending.writes)
     for key, prefix in pending.appended.items():

@@ -159,6 +159,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/how-to/workers.md": {"Run a worker, a task or a console": [SHIPPING] * 2, "A task or a console": [SHIPPING]},
     "docs/how-to/many-rows.md": {
         "Look at one row, and correct it": ["unit/commands/test_kv_rows.py::test_the_manuals_commands_correct_row_7"],
+        "Ask or repair from Python": [INDEXES],
         "Change many rows": [MANY_ROWS],
         "Purge, move or rewrite": [MANY_ROWS],
         "Delete the rows that belong to a row": [CASCADE],
@@ -274,7 +275,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         heading: [SHOWN_SQL, FROM_SQL]
         for heading in (
             *("Tables", "A foreign key", "A join", "Numbered pages", "Sums and counts", "Search"),
-            *("A cascading delete", "Seed data", "Retry failed jobs"),
+            *("A cascading delete", "Seed data", "Retry failed jobs", "A feed", "Sort by a field of another table"),
         )
     },
     "docs/how-to/change-a-class.md": {
@@ -289,7 +290,11 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/reference/http.md": {"`POST /v1/txn`": [COMMANDS + "test_the_example_of_a_transaction"]},
     "docs/how-to/indexes.md": {"Find rows by an attribute": [INDEXES]},
     "docs/reference/indexes.md": {"Duplicates from other writers": [INDEXES]},
-    "docs/how-to/fast-methods.md": {"Make a method fast": [FAST], "Count requests in a test": [FAST]},
+    "docs/how-to/fast-methods.md": {
+        "Make a method fast": [FAST],
+        "Combine the queries of a web request": [FAST],
+        "Count requests in a test": [FAST],
+    },
     "docs/how-to/queues.md": {
         "Run background jobs": [
             "unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_job_service_retries"

@@ -121,3 +121,14 @@ def site_of(row_type: Any, key_type: Any = int, **indexes: Any) -> Any:
     """A class whose table has these rows."""
     members = {"__annotations__": {"users": Table[key_type, row_type]}}
     return type("Made", (Runs,), members | ({"users": Table(**indexes)} if indexes else {}), name="site")
+
+
+class Metered(Local):
+    """Counts the bytes of its answers."""
+
+    received = 0
+
+    async def read(self, query, *, timeout_s=None):
+        answer = await super().read(query)
+        self.received += len(answer)
+        return answer

@@ -1,9 +1,12 @@
 """The page "Coming from SQL", whose examples have their own assertions."""
 
+from datetime import UTC, datetime
+from random import Random
+
 import pytest
 
-from quorate import Duplicate, query
-from quorate.testing import MemoryClient
+from quorate import Duplicate, query, run_command, run_query
+from quorate.testing import MemoryClient, count_requests
 from tests.support.pages import programs
 
 
@@ -34,4 +37,33 @@ def test_the_cascade_takes_more_items_than_its_command_and_leaves_the_others(pag
         shop.add_item(owner, "Tea", 1)
 
     assert [shop.delete_user(ann) for _ in range(3)] == [True, True, False]
-    assert (shop.totals(), shop.items_with_owners()) == ((2, 2), [("Tea", "bob")] * 2)
+    assert run_query(shop, page["totals"]) == (2, 2)
+    assert run_query(shop, page["items_with_owners"]) == [("Tea", "bob")] * 2
+
+
+def test_the_feed_has_the_newest_posts_and_takes_few_fetches(page):
+    blog, rng = page["Blog"].in_memory(), Random(1)
+    posts = [(second, rng.choice([0, rng.randrange(60)])) for second in rng.sample(range(1_000), 150)]
+    for second, author in posts:
+        blog.publish(author, datetime.fromtimestamp(second, UTC), str(second))
+    for author in range(40):
+        blog.follow(1, author)
+    newest = [str(second) for second, author in sorted(posts, reverse=True) if author < 40]
+
+    assert blog.feed(2) == []
+    for size in 1, 5, 20, 200:
+        with count_requests() as count:
+            assert blog.feed(1, size) == newest[:size]
+        assert count.fetches <= 4
+
+
+def test_the_feed_fetches_its_chosen_authors_together_however_many_are_followed(page):
+    def fill(blog):
+        for author, second in enumerate(Random(1).sample(range(600), 600)):
+            blog.follow(1, author)
+            blog.publish(author, datetime.fromtimestamp(second, UTC), str(second))
+
+    run_command(blog := page["Blog"].in_memory(), fill)
+    with count_requests() as count:
+        assert blog.feed(1) == [*map(str, range(599, 579, -1))]
+    assert count.fetches == 4

@@ -647,9 +647,22 @@ def test_watches_and_stale_answers_use_indexes_on_a_cluster() -> None:
 def test_the_manuals_site_works() -> None:
     """Its blocks are one program."""
     page: dict[str, Any] = {"__name__": __name__}
-    both = programs("docs/how-to/indexes.md") + programs("docs/reference/indexes.md")
-    exec(compile("\n".join(both), "indexes.md", "exec", dont_inherit=True), page)
-    site = page["Checked"].in_memory()
+    exec(compile("\n".join(programs("docs/how-to/indexes.md")), "indexes.md", "exec", dont_inherit=True), page)
+    site = page["site"] = page["Site"].in_memory()
 
     assert [site.sign_up(number, email, "red") for number, email in enumerate("aba")] == [True, True, False]
-    assert (site.id_of("b"), site.id_of("c"), site.newest("red"), site.shared_emails()) == (1, None, ["b", "a"], [])
+    assert (site.id_of("b"), site.id_of("c"), site.newest("red")) == (1, None, ["b", "a"])
+    for other in "docs/reference/indexes.md", "docs/how-to/many-rows.md#Ask or repair from Python":
+        exec("".join(programs(other)), page)
+    assert (page["shared_emails"], site.newest("red"), site.newest("green")) == ([], [], ["b", "a"])
+
+
+def test_a_swap_by_two_assignments_is_told_to_use_update() -> None:
+    """A new row cannot be a part of a swap, so its error has no such advice."""
+    site = Site.in_memory()
+    site.change(fill, {1: User("a"), 2: User("b")})
+    with pytest.raises(Duplicate, match=r"To swap .* update\(\)$"):
+        site.change(put, 1, User("b"))
+    with pytest.raises(Duplicate, match=r"already has 'b'$"):
+        site.change(put, 3, User("b"))
+    site.change(fill, {1: User("b"), 2: User("a")})

@@ -14,7 +14,19 @@ from quorate.testing import count_requests
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.keys import KEY_BYTES_MAX
 from storage.levels import LEVEL
-from tests.unit.quorate.replicated.sites import Local, Plan, Rank, Site, User, fill, people, put, ranged, site_of
+from tests.unit.quorate.replicated.sites import (
+    Local,
+    Metered,
+    Plan,
+    Rank,
+    Site,
+    User,
+    fill,
+    people,
+    put,
+    ranged,
+    site_of,
+)
 
 WAYS = {
     "table": lambda users, key, **more: users.range(after=key, **more),
@@ -25,15 +37,6 @@ WAYS = {
 
 def page(state, way, after, reverse=False, limit=2):
     return [key for key, _ in WAYS[way](state.users, after, reverse=reverse, limit=limit)]
-
-
-class Metered(Local):
-    received = 0
-
-    async def read(self, query, *, timeout_s=None):
-        answer = await super().read(query)
-        self.received += len(answer)
-        return answer
 
 
 @pytest.mark.parametrize("level", [3, 5, LEVEL])

@@ -150,6 +150,7 @@ def test_the_manuals_shop_takes_the_requests_that_it_says() -> None:
     with count_requests() as count:
         assert shop.latest("ann") == [*range(29, 19, -1)]
     assert count.requests == 1
+    assert page["overview"](shop, "ann", "bob") == (shop.latest("ann"), [])
 
 
 @pytest.mark.parametrize("steps", [16, 17, 40])

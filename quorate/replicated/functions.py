@@ -1,0 +1,135 @@
+"""`run_query` and `run_command`: run any function of the state as if it were a method."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Coroutine, Iterator
+from functools import lru_cache, partial
+from types import CodeType, FunctionType
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar
+from uuid import UUID
+
+from quorate.replicated.calls.call import Invocation
+from quorate.replicated.classes import Replicated
+from quorate.replicated.methods import BoundMethod, Method, is_method_running
+from quorate.replicated.transactions.prefetch import Habits
+
+P = ParamSpec("P")
+R = TypeVar("R")
+S = TypeVar("S", bound=Replicated)
+
+_RUNS_LATER: Final = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR | inspect.CO_GENERATOR
+_MAY_HOLD_KEYS: Final = frozenset({str, int, UUID, list, tuple, set, frozenset, dict, range})
+
+
+class _Function(Method[..., Any]):
+    """A function as the method of a single call."""
+
+    def __init__(self, owner: type, function: Callable[..., Any], *, is_query: bool) -> None:
+        plain = _unwrapped(function)
+        code: Any = getattr(plain, "__code__", type(plain))
+        self.label, self.habits = _known(owner, code, is_query)
+        self.is_query = is_query
+        self.captured = captured = (*_captured(plain),)
+        """A closure has its keys in these variables, where a method has them in its arguments."""
+
+        def with_hints(state: Any, /, *args: Any, **kwargs: Any) -> Any:
+            state._quorate_rows.note_arguments(captured)
+            return function(state, *args, **kwargs)
+
+        self.function = with_hints if captured and not is_method_running() else function
+
+
+class _BoundFunction(BoundMethod[..., Any]):
+    """Unlike a bound method, it leaves nothing behind in the object."""
+
+    _method: _Function
+
+    def __init__(self, state: Any, function: Callable[..., Any], *, is_query: bool) -> None:
+        if not (isinstance(state, Replicated) and callable(function)) or isinstance(function, BoundMethod):
+            name = "run_query" if is_query else "run_command"
+            raise TypeError(
+                f"{name} takes a replicated object and a function of its state, as in {name}(Site.on(client), "
+                f"lambda site: ...), not {state!r:.80} and {function!r:.80}"
+            )
+        self._method = _Function(type(state), function, is_query=is_query)
+        self._object, self._backend = state, vars(state)["_quorate_backend"]
+
+    def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any], stored: bytes = b"") -> Invocation[Any]:
+        call = super()._call(args, kwargs, stored)
+        call.arguments += self._method.captured
+        return call
+
+
+def _unwrapped(function: Any) -> Any:
+    while isinstance(function, partial):
+        function = function.func
+    return inspect.unwrap(function) if hasattr(function, "__wrapped__") else function
+
+
+def _captured(function: Any) -> Iterator[Any]:
+    """The variables of a closure, with None for objects such as a web request, which must not be searched for keys."""
+    for cell in (type(function) is FunctionType and function.__closure__) or ():
+        try:
+            yield value if type(value := cell.cell_contents) in _MAY_HOLD_KEYS else None
+        except ValueError:  # The variable has no value yet.
+            yield None
+
+
+@lru_cache(maxsize=1_024)
+def _known(owner: type, code: CodeType | type, _is_query: bool) -> tuple[str, Habits]:
+    """A function's label and habits. They go by its code, because each web request makes a new closure of that code."""
+    if not isinstance(code, CodeType):
+        return f"{owner.__name__}.{code.__name__}", Habits()
+    *outer, name = code.co_qualname.replace(".<locals>", "").split(".")
+    if code.co_flags & _RUNS_LATER:
+        raise TypeError(
+            f"{name} cannot be `async def` or yield, because it runs as one transaction. Write a plain `def`. From "
+            "asyncio, pass it to run_query.aio or run_command.aio"
+        )
+    if name == "<lambda>" and outer:
+        name = f"<lambda in {outer[-1]}>"
+    return f"{owner.__name__}.{name}", Habits()
+
+
+class _Runner:
+    _is_query: bool
+
+    def __call__(self, state: S, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+        result: R = _BoundFunction(state, function, is_query=self._is_query)(*args, **kwargs)
+        return result
+
+    def aio(
+        self, state: S, function: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, R]:
+        """Run the function from asyncio."""
+        return _BoundFunction(state, function, is_query=self._is_query).aio(*args, **kwargs)
+
+
+class _RunQuery(_Runner):
+    """Run `function(state, *args, **kwargs)` as one query, and return its result.
+
+        class Stock(Replicated, name="stock"):
+            units: Table[str, int]
+
+        run_query(Stock.on(client), lambda stock: stock.units.get("tea", 0))  # 0
+
+    The function's first argument is what `self` is in a method, and the rules of `query` apply. Inside a method, the
+    function becomes a part of that method's transaction. From asyncio, write `await run_query.aio(...)`.
+    """
+
+    _is_query = True
+
+
+class _RunCommand(_Runner):
+    """Run `function(state, *args, **kwargs)` as one command, and return its result.
+
+    This works like `run_query`, but the function may change the state. It may run more than once, so it must not change
+    anything else, such as a variable of the function around it. From asyncio, write `await run_command.aio(...)`.
+    """
+
+    _is_query = False
+
+
+run_query: Final = _RunQuery()
+run_command: Final = _RunCommand()

@@ -1,0 +1,82 @@
+"""`offset=`: has the source skip the first rows of a range by counting them.
+
+The source answers with the page at the offset. That page's first key splits the range in two: a part whose number of
+rows is now known, and a rest whose first page is now known. The run counts the first part and scans the rest in the
+usual ways, so its own writes, the commit's validation and watches need no rules for offsets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from storage.kv.messages.commit_protocol import OffsetPage, PageRequest, Range, Rows
+
+if TYPE_CHECKING:
+    from quorate.replicated.transactions.index_reads import StoredIndex
+    from quorate.replicated.transactions.transaction import RowSource, Transaction
+
+
+def skip_rows(
+    run: Transaction, index: StoredIndex | None, page: PageRequest, offset: int, count: Callable[[Range], int]
+) -> tuple[Range, int]:
+    """Skip at most `offset` rows. Returns the rest of the range, and how many of its rows the caller has yet to drop.
+
+    page: the first page of the whole range. count: how many rows the run sees in a range, with its own writes.
+    """
+    if page[0] >= page[1]:
+        return page[:2], 0
+    margin = 0
+    while margin < offset and (parts := run.split(index, OffsetPage(*page, offset - margin))):
+        passed, rest = parts
+        if (skipped := count(passed)) <= offset:
+            return rest, offset - skipped
+        # The run has inserted rows, so the source has gone too far.
+        margin = 2 * margin + skipped - offset
+    return page[:2], offset
+
+
+class SplitSource:
+    """A source that also gives the answers which follow from its pages at offsets, without another fetch."""
+
+    def __init__(self, source: RowSource) -> None:
+        self._source = source
+        self.counts: dict[Range, int] = {}
+        """The number of stored rows in each range that was skipped."""
+        self._latest: dict[PageRequest, Rows] = {}
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._source, name)
+
+    def split(self, index: StoredIndex | None, page: OffsetPage) -> tuple[Range, Range] | None:
+        """The range that the offset covers, and the rest; None if the source cannot skip rows."""
+        if (rows := self._source.page_at(index, page)) is None:
+            return None
+        start, end, reverse, limit, offset = page
+        if not rows[0]:
+            return (start, end), (end, end)
+        first = rows[0][0][0]
+        passed, rest = ((first + "\0", end), (start, first + "\0")) if reverse else ((start, first), (first, end))
+        self.counts[passed], self._latest = offset, {(*rest, reverse, limit): rows}
+        return passed, rest
+
+    def page(self, start: str, end: str, reverse: bool, limit: int, /) -> Rows:
+        """The first rows of a range, and whether more follow."""
+        return self._latest.get((start, end, reverse, limit)) or self._source.page(start, end, reverse, limit)
+
+    def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows | None:
+        """The same for an index."""
+        return self._latest.get(page) or self._source.lookup(index, page)
+
+    def count(self, start: str, end: str, /) -> int:
+        """How many rows a range has."""
+        return self.counts.get((start, end)) or self._source.count(start, end)
+
+    def count_sort_keys(self, index: StoredIndex, span: Range, /) -> int | None:
+        """The same for an index."""
+        return self.counts.get(span) or self._source.count_sort_keys(index, span)
+
+    def require(self, questions: Sequence[str | Range]) -> None:
+        """Have a remote source fetch these keys and counts together."""
+        if require := getattr(self._source, "require", None):
+            require([one for one in questions if one not in self.counts])

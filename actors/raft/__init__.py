@@ -1,19 +1,21 @@
-"""Consensus: Raft among the actors of a server. Imports run downwards: these files and memory/, apply/, then core/.
+"""Raft puts all writes in the same order on every server. Read actor.py first.
 
-- actor.py: the actor; turn.py: what it does after each batch of messages
-- wall_clock.py: real time in the log, by which keys expire
-- scheduler.py: the leader's own entries, for deadlines and background work
-- large_deletes.py: limiting the large deletes of a cluster below level 8
-- proposals.py: what clients propose; local_reads.py: the reads that come by the local socket
-- disk.py: the log's way to the disk
-- snapshot_tasks.py: making, restoring and sending snapshots beside the turns
-- replay_cost.py: when a snapshot is due because a restart would repeat much work
-- recovery.py: when a majority is lost for good
-- backup_source.py: what backups read of the applied state
-- bootstrap.py: a new cluster's id and first configuration
-- restoring.py: refusing clients until founders have restored their backup
-- status.py: what people see
-- memory/: staying within the memory limits
-- apply/: from committed entries to the state machine
-- core/: the algorithm
+The files in this folder and in memory/ may import from apply/, and all of them may import from core/.
+
+- actor.py is the actor, parts.py makes its parts, and turn.py defines what it does after each batch of messages.
+- proposals.py turns the commands of clients into entries, and disk.py writes the log.
+- apply_loop.py decides when committed entries are applied, and apply/ applies them to the state machine.
+- pending_reads.py keeps the reads and watches that cannot be answered yet.
+- wall_clock.py puts the real time into the log, so that keys can expire.
+- scheduler.py appends the leader's own entries, for deadlines and background work.
+- large_deletes.py limits large deletes in a cluster below level 8.
+- snapshot_tasks.py makes, restores and sends snapshots in the background.
+- replay_cost.py asks for a snapshot when a restart would have to repeat a lot of work.
+- recovery.py rebuilds a cluster that has lost its majority for good.
+- backup_source.py lets backups read the applied state.
+- bootstrap.py gives a new cluster its id and its first configuration.
+- restoring.py refuses clients until the founders have restored their backup.
+- status.py collects what `status` shows.
+- memory/ keeps the server within its memory limits.
+- core/ is the Raft algorithm.
 """

@@ -3,22 +3,18 @@
 The raft actor owns the state machine, so it passes these requests on between two commands.
 """
 
-from collections.abc import Callable
 from sys import maxsize
 
 from actors.app import STORE
-from actors.identity import Identity
-from actors.raft.apply.applier import Applier
 from actors.raft.apply.backups import Views
 from actors.raft.apply.changes import Cut, CutNow, CutRequest, LastWrite, Preview, PreviewRequest, Tap
-from actors.raft.apply.comparison import Comparison
 from actors.raft.apply.replays import StateLostError
-from actors.raft.core.core import RaftCore
 from actors.raft.core.entries import decode_commands
 from actors.raft.core.messages import BackupRequest, StoreRequest
-from actors.raft.restoring import NOT_RESTORED, Restoring
+from actors.raft.parts import RaftParts
+from actors.raft.restoring import NOT_RESTORED
 from actors.raft.snapshot_tasks import SnapshotRestorer
-from actors.runtime.actor import Context, Sender, StartAnew
+from actors.runtime.actor import Sender, StartAnew
 from storage.backup.segments import SHIPS_FROM_LEVEL, Frame
 from storage.disk.log_table import Entry
 from storage.kv.state.keyspace import Keyspace
@@ -26,25 +22,14 @@ from transport.wire import Json
 
 
 class BackupSource:
-    """One server as the source of backups.  keyspace: returns None for a program's own state machine."""
+    """One server as the source of backups."""
 
-    def __init__(
-        self,
-        context: Context,
-        identity: Identity,
-        core: RaftCore,
-        applier: Applier,
-        *,
-        keyspace: Callable[[], Keyspace | None],
-        comparison: Comparison,
-        restoring: Restoring,
-        restorer: SnapshotRestorer,
-    ) -> None:
-        self._now, self._reply, self._identity = context.now, context.reply, identity
-        self._core, self._applier, self._keyspace = core, applier, keyspace
-        self._comparison, self._restoring, self._restorer = comparison, restoring, restorer
+    def __init__(self, parts: RaftParts, restorer: SnapshotRestorer) -> None:
+        self._now, self._reply, self._identity = parts.context.now, parts.context.reply, parts.identity
+        self._core, self._applier, self._keyspace = parts.core, parts.applier, parts.applier.keyspace
+        self._comparison, self._restoring, self._restorer = parts.comparison, parts.restoring, restorer
         self._views = Views()
-        self._tap = Tap(identity.time_of_day, lambda: context.ref("shipper").tell(CutNow()))
+        self._tap = Tap(parts.identity.time_of_day, lambda: parts.context.ref("shipper").tell(CutNow()))
 
     def answer(self, msg: BackupRequest | CutRequest | StoreRequest, sender: Sender, *, is_loading: bool) -> Json:
         """Answer a request.  is_loading: whether the server still applies the log that it started with."""

@@ -5,23 +5,27 @@ Do not rename the fields of ``RaftStatus`` and ``PeerStatus``, because scripts r
 
 from __future__ import annotations
 
+import os
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import Struct, to_builtins
 from msgspec.structs import asdict, replace
 
-from actors.progress import Progress, Work
+from actors.progress import Progress, Tracker, Work
 from actors.raft.core.messages import RaftView, ServerView
 from storage.kv.messages.keys import prefix_span
+from transport.telemetry.logs import logger
 from transport.wire import message
 
 if TYPE_CHECKING:
     from actors.raft.apply.applier import Applier
     from actors.raft.apply.comparison import Comparison
+    from actors.raft.apply.replays import Replays
     from actors.raft.core.configuration import Server
     from actors.raft.core.core import RaftCore
     from actors.raft.disk import Disk
+    from actors.raft.parts import RaftParts
     from storage.kv.state.keyspace import Keyspace
     from storage.quota import Quota
 
@@ -123,8 +127,44 @@ class RaftStatus(Struct, frozen=True, kw_only=True):
         return {name: value for name, value in fields.items() if self.has_keys or not name.startswith("store_")}
 
 
+class StatusReporter:
+    """Collects the status from the parts of the Raft actor. `evidence` lists the folders of stores that differed."""
+
+    def __init__(self, parts: RaftParts, disk: Disk, replays: Replays, evidence: list[str]) -> None:
+        self._parts, self._disk, self._replays, self._evidence = parts, disk, replays, evidence
+        self.progress = Tracker(logger("quorate.raft").info)
+
+    def report(self) -> RaftStatus:
+        """Return the current status."""
+        parts = self._parts
+        evidence = [*filter(os.path.exists, self._evidence)]
+        status = replace(
+            with_comparison(raft_status(parts.core, parts.applier, self._disk), parts.core, parts.comparison),
+            warnings=[
+                *parts.guard.warnings(),
+                *parts.snapshots.warnings(),
+                *self._replays.warnings(parts.context.now()),
+                *parts.wall_clock.warnings(),
+                *(
+                    f"a copy of the store that differed is kept in {one}: remove it when you have examined it"
+                    for one in evidence
+                ),
+                *(() if parts.comparison.needs_operator else parts.comparison.lines()),
+            ],
+            clock_offset_s=parts.wall_clock.offset_s(),
+            progress=self.progress.shown,
+            evidence=evidence,
+            restoring=parts.core.state.configuration.restoring,
+            serves=not parts.restoring.refuses_clients(),
+            apply_error=self._replays.error(parts.applier.applied),
+            app=parts.identity.app,
+        )
+        keys = parts.applier.keyspace()
+        return status if keys is None else replace(with_store(status, keys, parts.quota), **parts.guard.status_fields())
+
+
 def raft_status(core: RaftCore, applier: Applier, disk: Disk) -> RaftStatus:
-    """The part of the status that consensus knows.  The raft actor adds the rest."""
+    """The part of the status that consensus knows."""
     state = core.state
     configuration = state.configuration
     leader = configuration.get(state.leader or "")

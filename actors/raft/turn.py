@@ -1,6 +1,6 @@
-"""A turn of the raft actor: the order of its steps, the log's time, and which reads need an index.
+"""Defines the steps of a turn, which the Raft actor and the simulator's servers take after each batch of messages.
 
-The simulator's servers take the same turns.
+This file also keeps the log's time, and decides which reads a server can answer alone.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,9 +25,9 @@ NOT_LOCAL: Final = b"this server's copy is behind or in doubt, and serves no loc
 
 
 def answer_local(read: Read, core: RaftCore, applier: Applier, *, differs: bool = False) -> list[Query]:
-    """Answer the queries that this server answers alone; returns the linearizable ones, which need an index.
+    """Answer the queries that this server can answer alone, and return the linearizable queries, which need an index.
 
-    differs: whether a comparison has found this server's state unlike the others'.
+    `differs` says whether a comparison has found that this server's state differs from that of the other servers.
     """
     core.state.news_wanted_until = core.state.now + NEWS_S
     linearizable: list[Query] = []
@@ -82,11 +82,11 @@ NOTICED_S: Final = 0.01
 
 
 class Sleeps:
-    """When this machine has slept, and for how long. The core's clock stood still then, and the others wrote on.
+    """Records when this machine was suspended, because the core's clock stood still while other servers kept writing.
 
-    What was sent before a sleep may be read only after it, and would make a server look up to date that is not. So a
-    sleep counts until this server was up to date when it had been awake for ``doubt_s``. ``now`` stands still in sleep,
-    ``boot_now`` does not.
+    A message that was sent before a sleep may be read after it, and would make an outdated server look up to date. So a
+    sleep adds to the age of the state until the server is found up to date at least ``doubt_s`` after it woke up. The
+    clock ``now`` stops during a sleep, while ``boot_now`` keeps running.
     """
 
     def __init__(self, now: Callable[[], float], boot_now: Callable[[], float], doubt_s: float) -> None:
@@ -95,10 +95,10 @@ class Sleeps:
         self._doubt_s = doubt_s
         self._slept_s = boot_now() - now()
         self._sleeps: list[tuple[float, float]] = []
-        """When each was over, and how long it was."""
+        """When each sleep ended, and how long it lasted."""
 
     def look(self) -> None:
-        """Notice a sleep. To be called more often than every ``doubt_s``."""
+        """Check whether the machine has slept. Call this more often than every ``doubt_s``."""
         # In this order: a pause between the two looks like no sleep.
         slept_s = self._boot_now() - self._now()
         if slept_s > self._slept_s + NOTICED_S:
@@ -113,27 +113,27 @@ class Sleeps:
 
 
 STAMP_S: Final = 1.0
-"""While something is to end, the leader writes the time into the log at least so often: a restart forgets the rest."""
+"""While a deadline is pending, the leader logs the time at least this often, because a restart forgets later time."""
 STALLED_S: Final = 0.25
 """A leader that has waited this long for a commit cannot commit. It is less than the shortest lease has left when it is
 renewed, and more than a commit takes on a sound disk and across an ocean."""
 
 
 class LogClock:
-    """What time it is, as far as the log says.
+    """Keeps the log's time, by which leases and claims end.
 
     An entry's time is the log's time when its leader took over, plus the monotonic time that has passed since. So the
     log's time never goes back, no two clocks are ever compared, and every server that applies an entry reads the
-    same time. It stands still while no lease can be renewed, which makes a lease longer, never shorter:
+    same time. The time stands still while no lease can be renewed, which can only make a lease last longer:
 
     1. While nobody leads.
     2. From ``STALLED_S`` after the leader began to wait for a commit, until the next commit.
-    3. From ``STALLED_S`` after the leader has missed a heartbeat, until its next turn: a disk may block the event loop.
+    3. From ``STALLED_S`` after the leader has missed a heartbeat until its next turn, as when a disk blocks the loop.
 
-    In a quiet cluster the last entry is older than the change of leader. So a follower counts for how long it has heard
-    a leader since its last entry came, and adds that if it takes over. All of that time has truly passed since the
-    entry was made, so no lease ends early. It counts no further than a leader that can commit would let it: until that
-    entry is overdue, or the next one is.
+    In a quiet cluster, the last entry is older than the change of leader. So a follower counts how long it has heard
+    from a leader since its last entry arrived, and adds that time if it takes over. No lease ends early, because that
+    time has really passed since the entry was made. The follower stops counting when that entry's commit or the next
+    entry is overdue, because the leader may then be unable to commit.
     """
 
     def __init__(self, core: RaftCore, applier: Applier, wall_clock: WallClock | None = None) -> None:
@@ -143,14 +143,14 @@ class LogClock:
         self._term = -1
         self._base_ms = 0
         self._since = 0.0
-        """When it was ``_base_ms``, plus the pauses since."""
+        """When the log's time was ``_base_ms``, plus the length of the pauses since then."""
         self._looked_at = 0.0
         self._commit = 0
-        """The commit index at that look."""
+        """The commit index at ``_looked_at``."""
         self._stalls_at = inf
         """When the time stops unless something is committed; infinity while no entry waits."""
         self._turn_due_at = inf
-        """When it stops unless the leader has a turn; infinity while nothing is to end: turns do not look then."""
+        """When the time stops unless the leader has a turn. This is infinity while no deadline is pending."""
         self._stamped_at = -inf
         self._tail = 0, 0
         """The index and term of a follower's last entry."""
@@ -160,7 +160,7 @@ class LogClock:
 
     @property
     def is_known(self) -> bool:
-        """Whether the log's time is known: not while the snapshot that holds it is still being restored."""
+        """Whether the log's time is known. It is unknown while the snapshot that holds it is being restored."""
         anchor = self._core.state.journal.anchor_index
         return anchor == FRESH_ANCHOR_INDEX or self._applier.applied >= anchor
 
@@ -177,15 +177,15 @@ class LogClock:
         return encode_commands(commands, now_ms, 0 if self._wall_clock is None else self._wall_clock.stamp(now))
 
     def next_deadline(self, now: float, end_ms: float, not_before: float) -> float:
-        """When a leader has to write the time into the log; infinity while the time stands still.
+        """Return when a leader has to write the time into the log, or infinity while the time stands still.
 
-        Call this in each turn while something is to end. end_ms: when that ends. not_before: the earliest entry for it.
+        Call this in each turn while a deadline, `end_ms`, is pending. The entry for it waits until `not_before`.
         """
         end_at = max(now + (end_ms - self._now_ms(now)) / 1000, not_before)
         return inf if now >= self._stalls_at else min(end_at, max(now, self._stamped_at + STAMP_S))
 
     def follow(self, now: float) -> None:
-        """Count for how long a follower has heard its leader. Call this in each turn while something is to end."""
+        """Count how long a follower has heard from its leader. Call this in each turn while a deadline is pending."""
         state = self._core.state
         tail = state.journal.last_index, state.journal.last_term
         if tail != self._tail:
@@ -198,7 +198,7 @@ class LogClock:
             self._counted_to = state.leader_heard_at
 
     def _led_ms(self) -> int:
-        """What this leader has counted as a follower, if that was after the last entry of the leaders before."""
+        """Return the time that this leader counted as a follower after the last entry of the earlier leaders."""
         state, (index, term) = self._core.state, self._tail
         is_last = state.journal.term_at(index) == term and state.journal.term_at(index + 1) == state.engine.term
         return int(self._led_s * 1000) if is_last else 0
@@ -216,7 +216,7 @@ class LogClock:
         return now_ms
 
     def _leave_out_pauses(self, now: float) -> None:
-        """Take the time since the last look in which this leader could not commit off the clock (rules 2 and 3)."""
+        """Subtract the time since the last call during which this leader could not commit (rules 2 and 3)."""
         core, state = self._core, self._core.state
         commit, is_timed = state.engine.commit, self._applier.next_end_ms is not None
         has_committed, self._commit = commit != self._commit, commit
@@ -246,12 +246,11 @@ class LogClock:
 
 @define
 class Turn:
-    """What a server does after each batch of messages, step by step. Few turns have something for every step, so only
-    ``propose`` and ``answer`` are called always.
+    """The steps that a server takes after each batch of messages. Only ``propose`` and ``answer`` run in every turn.
 
-    propose: append what clients have proposed. send: messages that may leave, as (server id, message). hold: keep the
-    snapshots on disk that are being sent. chunks: send these chunks of them, as (server id, chunk). apply: some of what
-    is committed. answer: clients.
+    ``propose`` appends the commands of clients to the log, and ``write`` stores the log. ``send`` and ``chunks`` send
+    messages and chunks of snapshots, each paired with a server id. ``hold`` keeps the snapshots on disk while they are
+    being sent. ``apply`` applies some of the committed entries, and ``answer`` answers the clients.
     """
 
     core: RaftCore
@@ -299,7 +298,7 @@ class Turn:
         self.answer()
 
     def _next_write(self) -> RaftWrite | None:
-        """None while a write is under way: each costs a sync, so the next one gathers all that comes meanwhile."""
+        """Return None while a write is in progress. Each write costs a sync, so later changes share the next write."""
         core, journal = self.core, self.core.state.journal
         if journal.issued_sequence == journal.written_sequence:
             core.stuck_disk.moved_at = core.state.now

@@ -192,24 +192,25 @@ class Wiring:
         return identity.is_sealed or identity.is_ending or has_heard_no_leader
 
     def _raft(self, context: Context, *, found_cluster: bool) -> Actor:
+        from actors.gateway.data.local_reads import SocketReads
         from actors.raft.actor import RaftActor
-        from actors.raft.apply.own_machine import EntryMark, OwnMachines
+        from actors.raft.apply.own_machine import ApplyingHint, OwnMachines
         from actors.raft.apply.replays import Replays
         from storage.backup.restorable_store import RestorableStore
         from storage.kv.store import KeyValueStore
 
         self.replays = self.replays or Replays()
-        mark = EntryMark(self.data_dir.path) if self.machine else None
-        if mark is not None:
-            self.system.handler_watch.explain = mark.explain
+        hint = ApplyingHint(self.data_dir.path) if self.machine else None
+        if hint is not None:
+            self.system.handler_watch.explain = hint.explain
         return RaftActor(
             context,
             identity=self.server.identity,
             config=self.server.config,
             machine=OwnMachines(self.machine) if self.machine else lambda: RestorableStore(KeyValueStore()),
-            calls=self._calls,
+            local_reads=partial(SocketReads, calls=self._calls),
             replays=self.replays,
-            mark=mark,
+            hint=hint,
             found_cluster=found_cluster,
         )
 

@@ -40,7 +40,7 @@ class SmallServer:
         self.host = next(one.host for one in world.servers if (one is world.leader) == leads)
         self.held_two_stores = self.was_sent_a_snapshot = False
         self._numbers = count()
-        world.patch("actors.raft.actor.Headroom", lambda _: Headroom(self))
+        world.patch("actors.raft.parts.Headroom", lambda _: Headroom(self))
         raft_of(self.host.process)._headroom._meter = self
         world.patch("actors.raft.memory.budget.RESERVE_BYTES", 0)
         world.patch("actors.raft.memory.headroom.trim_heap", lambda: None)

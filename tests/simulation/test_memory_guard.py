@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from actors.raft.actor import RaftActor
+from actors.raft.apply_loop import ApplyLoop
 from actors.raft.core.messages import Continue, Propose, RaftStatusRequest
 from actors.raft.snapshot_tasks import SnapshotMaker
 from storage.envelope import RAW
@@ -61,8 +61,8 @@ async def check_exemption_at_level_8(world):
 async def test_a_full_store_takes_no_burst_while_its_leader_replays_the_log(world):
     with container() as memory:
         await fill(world, memory)
-        world.patch("actors.raft.actor.APPLY_ENTRIES_PER_TURN", 1)
-        world.patch(RaftActor, "_go_on", lambda raft: raft.context.after(0.05, Continue()))
+        world.patch("actors.raft.apply_loop.APPLY_ENTRIES_PER_TURN", 1)
+        world.patch(ApplyLoop, "ask_for_turn", lambda loop: loop._context.after(0.05, Continue()))
         host = world.leader.host
         host.switch_off()
         world.servers = [host.start()]
@@ -100,7 +100,7 @@ async def test_the_peak_of_another_program_leaves_no_trace(world):
         for number in range(22):
             await world.propose(put(f"row {number % 7}", os.urandom(1_000_000)))
         raft = world.leader.node.system._cells["raft"]._life.actor
-        history = raft._keyspace().history
+        history = raft._applier.keyspace().history
 
         async def sizes_after(seconds, others):
             memory.others = others
@@ -180,7 +180,7 @@ async def test_a_peak_during_the_start_drops_no_history(world):
             for _ in range(8):
                 await asyncio.sleep(1)
                 await world.propose(delete("nothing"))
-            history = world.leader.node.system._cells["raft"]._life.actor._keyspace().history
+            history = world.leader.node.system._cells["raft"]._life.actor._applier.keyspace().history
             assert (history.floor > 0) == is_dropped
 
 
@@ -202,11 +202,11 @@ async def overwrite_beside_an_application(world, own_mib):
         raft._snapshots.make()
         memory.mib = own_mib
         await asyncio.sleep(2)
-        before = raft._keyspace().revision
+        before = raft._applier.keyspace().revision
         writes = [(-1 - number, RAW + put(f"row {number}", os.urandom(256 << 10))) for number in range(60)]
         raft.context.me.tell(Propose(writes))
         await asyncio.sleep(3)
-        return {"applied": raft._keyspace().revision - before, "waiting": len(raft._proposals.waiting)}
+        return {"applied": raft._applier.keyspace().revision - before, "waiting": len(raft._proposals.waiting)}
 
 
 @pytest.mark.slow

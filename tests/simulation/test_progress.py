@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 
 from actors.backups import founding
-from actors.raft.actor import RaftActor
+from actors.raft.apply_loop import ApplyLoop
 from storage.kv.state.indexes import Indexes
 from tests.simulation.life.service import until
 from tests.simulation.life.steps import AUTO, come_back, copies, lose, serve, start
@@ -76,7 +76,7 @@ async def test_a_starting_server_shows_its_replay(world):
     *others, server = await serve(world)
     await fill(world)
     server.kill()
-    with patch.object(RaftActor, "_is_on_break", new=True):  # The new server applies nothing meanwhile.
+    with patch.object(ApplyLoop, "is_on_break", new=True):  # The new server applies nothing meanwhile.
         server = server.host.start()
         await asyncio.sleep(3)
         assert [one["what"] for one in await progress(server)] == ["replaying the log"]

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from actors.raft.actor import RaftActor
+from actors.raft.apply_loop import ApplyLoop
 from tests.simulation.life.story import story
 
 
@@ -10,16 +10,16 @@ from tests.simulation.life.story import story
 async def test_every_server_saves_slow_entries_once_they_have_ended(world):
     world.patch("actors.raft.snapshot_tasks._START_S", 0.5)
     await world.found(3, backup_to="")
-    apply_entry = RaftActor._apply_entry
+    apply_entry = ApplyLoop._apply_entry
 
-    def slowly(raft, entry):
+    def slowly(loop, entry):
         world.time.now += 0.02
-        apply_entry(raft, entry)
+        apply_entry(loop, entry)
 
     def saved():
         return [server.raft.state.snapshot.index for server in world.servers]
 
-    world.patch(RaftActor, "_apply_entry", slowly)
+    world.patch(ApplyLoop, "_apply_entry", slowly)
     before = saved()
     for number in range(60):
         await world.write(str(number), b"")

@@ -43,7 +43,7 @@ async def interrupt(world, patch, stop_after, meanwhile=lambda: None):
     meanwhile()
     await come_back(world, [one.host.start() if one is leader else one for one in world.servers])
     for server in world.servers:
-        keys = server.node.system._cells["raft"]._life.actor._keyspace()
+        keys = server.node.system._cells["raft"]._life.actor._applier.keyspace()
         assert {key.decode(): value_of(record) for key, record in keys.records.pairs(*ALL_KEYS)} == world.written
         assert keys.indexes.size
     return taken

@@ -11,7 +11,7 @@ from attrs import evolve
 
 from actors.backups.lease import NAME
 from actors.backups.messages import BackUp, BackupStatusRequest, ShipTail
-from actors.raft.actor import RaftActor
+from actors.raft.apply_loop import ApplyLoop
 from actors.raft.core.messages import Continue, TransferLeadership
 from storage.backup.replay import fetched
 from storage.backup.target import Target
@@ -46,8 +46,8 @@ async def test_a_leader_that_still_replays_its_log_uploads_one_base_to_a_new_tar
     await world.found(1, backup_to="")
     for number in range(200):
         await world.write(f"key {number}")
-    world.patch("actors.raft.actor.APPLY_ENTRIES_PER_TURN", 1)
-    world.patch(RaftActor, "_go_on", lambda raft: raft.context.after(1.0, Continue()))
+    world.patch("actors.raft.apply_loop.APPLY_ENTRIES_PER_TURN", 1)
+    world.patch(ApplyLoop, "ask_for_turn", lambda loop: loop._context.after(1.0, Continue()))
     host = world.leader.host
     host.switch_off()
     host.config = evolve(host.config, backup_to="s3://bucket/app")
@@ -268,8 +268,8 @@ async def test_a_restore_into_an_outage_before_a_restart_warns(world):
 @story
 async def test_a_restore_into_an_outage_before_a_slow_restart_warns(world):
     revisions = await write_in_an_outage(world)
-    apply, until = RaftActor._apply, time.time() + 4
-    world.patch(RaftActor, "_apply", lambda raft: time.time() > until and apply(raft))
+    apply, until = ApplyLoop.apply, time.time() + 4
+    world.patch(ApplyLoop, "apply", lambda loop: time.time() > until and apply(loop))
     host = world.leader.host
     host.switch_off()
     world.servers = [host.start()]

@@ -5,6 +5,7 @@
 - watches.py, pending_watches.py: watches that wait for a change
 - leaderless.py: the reason why no leader can be reached
 - local_client.py: requests from within the server, or from the program that embeds it
+- local_reads.py: the reads of the local socket, which go straight to Raft
 - compactor.py: --compact-after
 - traced.py: the spans of requests
 """

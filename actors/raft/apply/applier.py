@@ -41,6 +41,7 @@ from storage.digests import ResultChecksums, compared_result
 from storage.disk.log_table import Entry
 from storage.envelope import SESSION, is_long_read
 from storage.kv.messages.protocol import asks_much
+from storage.kv.state.keyspace import Keyspace
 from storage.kv.store import KeyValueStore, Work
 from storage.sessions import CommandError, SessionMachine
 from storage.state_machine import Levelled, Remembering, StateMachine, Timed, Weighing, machine_error_text
@@ -56,7 +57,7 @@ Query = tuple[int, bytes]
 """(the gateway's key, query)."""
 
 SHORT_KEYS: Final = -(1 << 62)
-"""The keys below this belong to local reads, whose queries are known to be short (actors/raft/local_reads.py)."""
+"""The keys below this belong to local reads, whose queries are known to be short."""
 
 _Waiting = tuple[int, int, Query, bytes]
 """A read: (the index it waits for, how many came before it, the query, what its answer begins with)."""
@@ -148,6 +149,11 @@ class Applier:
     def time_ms(self) -> int:
         """The log's time, as far as it is applied."""
         return 0 if self._timed is None else self._timed.time_ms
+
+    def keyspace(self) -> Keyspace | None:
+        """Return the state of the key-value store, or None for another state machine."""
+        store = self.machine.inner if isinstance(self.machine, SessionMachine) else self.machine
+        return store.keyspace if isinstance(store, KeyValueStore) else None
 
     def expect(self, index: int, term: int, keys: Sequence[int]) -> None:
         """The commands of these keys are the entry (index, term), in order."""

@@ -18,25 +18,25 @@ from transport.telemetry.logs import logger
 from transport.util.program_name import MANUAL
 from transport.util.text import text_of
 
-MARK_FILE: Final = "applying"
+HINT_FILE: Final = "applying"
 WAY_OUT: Final = (
     "Every server applies that entry, even after a restart. Change the class so that it returns a result for the "
     "command, and restart each server with the new code "
     f"({MANUAL}/reference/recovery.md#a-command-hangs-or-ends-the-process)"
 )
-_MARK: Final = b"%20d\n"
+_HINT: Final = b"%20d\n"
 
 _log = logger("quorate.raft")
 
 
-class EntryMark:
+class ApplyingHint:
     """The index of the entry that is being applied, kept in a file so that the next start can name it after a crash.
 
     The file is only a hint. It is never synced, and the server works without it.
     """
 
     def __init__(self, folder: Path) -> None:
-        self._path = folder / MARK_FILE
+        self._path = folder / HINT_FILE
         self._descriptor = -1
         self._index = 0
 
@@ -44,7 +44,7 @@ class EntryMark:
         """Log the entry in which the last run has ended, if any."""
         with suppress(OSError, ValueError):
             self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
-            if index := int(os.pread(self._descriptor, len(_MARK % 0), 0)):
+            if index := int(os.pread(self._descriptor, len(_HINT % 0), 0)):
                 _log.error(
                     "the previous run stopped while the state machine was applying entry %d, so one of that entry's "
                     "commands may hang, exit or crash. %s",
@@ -57,7 +57,7 @@ class EntryMark:
         """Note that this entry is applied next; 0 stands for none."""
         self._index = index
         with suppress(OSError):
-            os.pwrite(self._descriptor, _MARK % index, 0)
+            os.pwrite(self._descriptor, _HINT % index, 0)
 
     def explain(self) -> str:
         """What holds the event loop up, if it is a command. Another thread calls this."""

@@ -51,7 +51,7 @@ CORE_FOLDERS = {
     "actors/events": {"actor.py", "runner.py", "stream.py"},
     "actors/gossip": {"actor.py"},
     "actors/keyring": {"actor.py"},
-    "actors/raft": {"actor.py", "snapshot_tasks.py"},
+    "actors/raft": {"actor.py", "parts.py", "snapshot_tasks.py"},
     "actors/raft/apply": set[str](),
     "actors/raft/core": set[str](),
     "actors/raft/memory": set[str](),
@@ -158,6 +158,20 @@ def test_a_room_imports_only_those_below_it(folder: str) -> None:
         if module.startswith(f"{package}.") and depth[unit(module)] < depth[name(path.parent).replace("/", ".")]
     ]
 
+    assert upwards == []
+
+
+def test_raft_imports_nothing_from_the_gateway() -> None:
+    """The gateway is built on Raft. Imports for type checkers count too."""
+    paths = [path for path in sources() if name(path).startswith("actors/raft/")]
+    upwards = [
+        f"{name(path)}:{line} imports {module}"
+        for path in paths
+        for module, line in imports(path, for_types=True)
+        if f"{module}.".startswith("actors.gateway.")
+    ]
+
+    assert paths
     assert upwards == []
 
 

@@ -13,6 +13,7 @@ from msgspec import to_builtins
 from actors.config import NodeConfig
 from actors.gateway.admission.calls import ClientCalls
 from actors.gateway.admission.request_limits import GatewayLimits
+from actors.gateway.data.local_reads import SocketReads
 from actors.identity import Identity
 from actors.persistence import PersistenceActor
 from actors.raft.actor import RaftActor
@@ -118,7 +119,7 @@ async def house(path: Path, *, has_sessions: bool = False) -> AsyncIterator[Hous
                 config=NodeConfig(data_dir=path),
                 machine=(lambda: SessionMachine(built.machine())) if has_sessions else built.machine,
                 found_cluster=True,
-                calls=ClientCalls(GatewayLimits()),
+                local_reads=partial(SocketReads, calls=ClientCalls(GatewayLimits())),
             )
             await stage.play(("gateway", partial(Hearer, heard=built.heard)), ("reconciler", partial(Hearer, heard=[])))
             await stage.play(

@@ -11,6 +11,7 @@ import pytest
 from actors.config import NodeConfig
 from actors.gateway.admission.calls import ClientCalls
 from actors.gateway.admission.request_limits import GatewayLimits
+from actors.gateway.data.local_reads import SocketReads
 from actors.gossip.actor import GossipActor
 from actors.gossip.messages import Adopt, FoundCluster, JoinPeers
 from actors.raft.actor import RaftActor
@@ -41,7 +42,8 @@ APPEND = Append(1, 1, 1, 0, 0, [ENTRY])
 async def start_raft(server: Server, path: Path, **options) -> None:
     """Add Raft to a server's gossip and persistence."""
     config = NodeConfig(data_dir=path, **options)
-    how = {"machine": KeyValueStore, "found_cluster": False, "calls": ClientCalls(GatewayLimits())}
+    local_reads = partial(SocketReads, calls=ClientCalls(GatewayLimits()))
+    how = {"machine": KeyValueStore, "found_cluster": False, "local_reads": local_reads}
     raft = partial(RaftActor, identity=server.identity, config=config, **how)
     await server.stage.play(("raft", raft))
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from actors.raft.actor import APPLY_TURN_S
+from actors.raft.apply_loop import APPLY_TURN_S
 from actors.raft.core.messages import Continue
 from storage.kv.store import KeyValueStore
 from tests.unit.actors.raft.actor_harness import House, house

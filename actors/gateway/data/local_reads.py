@@ -1,7 +1,7 @@
-"""The reads that come by the local socket, which Raft takes without a detour through the gateway.
+"""Admits and answers the reads of the local socket. The Raft actor runs this code, so they skip the gateway's mailbox.
 
-They are admitted, counted and traced like any other request (actors/gateway/admission/calls.py). Unlike the gateway,
-Raft tries a read only once and sets no timer for it, because its client waits only briefly and then asks the leader.
+These reads are admitted, counted and traced like any other request (actors/gateway/admission/calls.py). But a read is
+tried only once and has no timer, because its client waits only briefly and then asks the leader.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ if TYPE_CHECKING:
     from actors.runtime.actor import Context, Sender
 
 
-class LocalReads:
+class SocketReads:
     """The open reads of one incarnation of the raft actor. Each connection has one request at a time."""
 
     def __init__(self, context: Context, calls: ClientCalls) -> None:
         self._context = context
         self._calls = calls
         self._next_key = SHORT_KEYS
-        """It counts down. The gateway's keys are positive, and those of restoring.py count down from -1."""
+        """These keys count down. The gateway's keys are positive, and a founder's restore counts down from -1."""
         self.open: dict[int, ClientCall] = {}
 
     def take(self, msg: Request | LimitedRequest, sender: Sender, *, is_leader: bool) -> Read | None:
-        """The query that Raft has to answer; None if the request was refused or passed on."""
+        """Return the query that Raft has to answer, or None if the request was refused or passed on."""
         calls, context, client = self._calls, self._context, sender
         if isinstance(msg, LimitedRequest):
             request, client = msg.request, calls.named(sender, msg)

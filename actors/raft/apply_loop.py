@@ -1,0 +1,185 @@
+"""Feeds the committed entries to the state machine, a few in each turn so that the server stays responsive.
+
+If the core has a snapshot to restore, the entries wait until that snapshot has replaced the state.
+"""
+
+from collections.abc import Callable
+
+from actors.progress import Work
+from actors.raft.apply.own_machine import WAY_OUT, ApplyingHint, OwnMachines
+from actors.raft.apply.replays import Replays, StateLostError
+from actors.raft.core.journal import FRESH_ANCHOR_INDEX
+from actors.raft.core.messages import Continue
+from actors.raft.parts import RaftParts
+from actors.raft.snapshot_tasks import Packer, Preloader, SnapshotRestorer
+from actors.raft.status import index_builds
+from actors.runtime.actor import StartAnew
+from storage.disk.log_table import Entry
+from storage.kv.state.history import Retention
+from storage.state_machine import StateMachine
+from transport.telemetry.logs import logger
+
+APPLY_ENTRIES_PER_TURN = 64
+APPLY_TURN_S = 0.02
+"""After this long, further entries wait until the event loop has served its sockets and timers."""
+SLOW_ENTRY_S = 0.25
+TIMER_SLACK_S = 0.01
+
+_log = logger("quorate.raft")
+
+
+class ApplyLoop:
+    """Decides when entries are applied. It calls `on_digest` after the entry at which the replicas are compared."""
+
+    is_on_break = False
+    """Whether a turn has used up its time for applying, and the event loop has not served its sockets since."""
+
+    def __init__(
+        self,
+        parts: RaftParts,
+        machine: Callable[[], StateMachine],
+        replays: Replays,
+        hint: ApplyingHint | None,
+        on_digest: Callable[[], None],
+    ) -> None:
+        context, config = parts.context, parts.config
+        self._context, self._core, self._applier = context, parts.core, parts.applier
+        self._snapshots, self._guard, self._proposals = parts.snapshots, parts.guard, parts.proposals
+        self._comparison, self._quota = parts.comparison, parts.quota
+        self._replays, self._hint, self._on_digest = replays, hint, on_digest
+        self._is_machine_reused = isinstance(machine, OwnMachines) and machine.is_reused
+        self._is_pausing = False
+        """Whether the core is halted until an entry that keeps failing is tried again."""
+        self._retention = Retention(round(config.history_age * 1000), config.history_bytes)
+        self._set_retention()
+        self._preloader, self._packer = Preloader(context, self.ask_for_turn), Packer(context)
+        self.restorer = SnapshotRestorer(
+            context, machine, self._restored, self.ask_for_turn, is_guarded=config.memory_guard
+        )
+
+    def apply(self) -> None:
+        """Apply as many committed entries as fit into this turn."""
+        core = self._core
+        if self.is_on_break or self.restorer.is_under_way or self._preloader.is_under_way:
+            return
+        if core.restore is not None:
+            self._begin_restore()
+            return
+        entries = core.committed(APPLY_ENTRIES_PER_TURN)
+        began = now = self._context.now()
+        applied_bytes = 0
+        for entry in entries:
+            if self._preloader.begin_if_due(self._applier.machine):
+                break
+            before = now
+            if now < self._replays.retry_at and entry[1] == self._replays.index:
+                self._pause(now)
+                break
+            self._apply_entry(entry)
+            applied_bytes += len(entry[0])
+            now = self._context.now()
+            core.took(now, entry[1], now - before)
+            if now - before >= SLOW_ENTRY_S:
+                _log.warning(
+                    "the state machine took %.0f ms for one entry, and all other requests had to wait; do less work "
+                    "in each command",
+                    (now - before) * 1000,
+                )
+            if entry[1] == self._comparison.digester.index:
+                self._comparison.digester.reached()
+                self._on_digest()
+            if now - began >= APPLY_TURN_S:
+                # Every message brings another turn. Only a timer comes after all the sockets that are waiting.
+                self.is_on_break = True
+                self._context.after(0.0, Continue(ends_break=True))
+                break
+        if 0 < core.state.loads_until <= self._applier.applied:
+            self.ask_for_turn()  # The next turn tells the leader.
+        core.applied(self._applier.applied)
+        if self._quota.limit:
+            self._check_quota()
+        self._guard.look(applied_bytes)
+        if self._proposals.awaits_apply or (core.applied_index < core.state.engine.commit and not self._is_pausing):
+            self._proposals.awaits_apply = False
+            self.ask_for_turn()
+        self._snapshots.replay_cost.spent_s += now - began
+        self._snapshots.make_if_due()
+        self._packer.begin_if_due(self._applier.store, self._snapshots.replay_cost)
+
+    def _begin_restore(self) -> None:
+        if self._snapshots.in_progress is not None:
+            return  # That snapshot holds the old store, and is given up after its next write.
+        restore = self._core.take_restore()
+        if restore is None:
+            return
+        if self._is_machine_reused:
+            self._applier.holds_reads = True
+        else:
+            self.restorer.drop_store(self._applier)
+        self._comparison.digester.drop()
+        self.restorer.begin(restore)
+
+    def _apply_entry(self, entry: Entry) -> None:
+        if self._hint is not None:
+            self._hint.set(entry[1])
+        is_lost = False
+        try:
+            self._applier.apply([entry])
+        except StateLostError as error:
+            _log.error("%s", self._replays.failed(error, self._context.now()), exc_info=error.__cause__)
+            is_lost = True
+        except SystemExit:
+            _log.critical("the process is exiting while the state machine applies entry %d. %s", entry[1], WAY_OUT)
+            raise
+        if self._hint is not None:
+            self._hint.set(0)
+        if is_lost:
+            # Outside of the handler: the supervisor keeps this exception, and the cause's frames hold the whole state.
+            raise StartAnew(f"its state was dropped at entry {entry[1]}")
+
+    def _pause(self, now: float) -> None:
+        """Halt the core until the failed entry is tried again, because a server that cannot apply must not lead."""
+        if not self._is_pausing:
+            self._is_pausing = True
+            self._core.halt(now)
+            self._context.after(self._replays.retry_at - now + TIMER_SLACK_S, Continue())
+
+    def stays_paused(self) -> bool:
+        """Resume the core if it is time to try the failed entry again. Return whether the pause continues."""
+        if self._is_pausing and self._context.now() >= self._replays.retry_at:
+            self._is_pausing = False
+            self._core.resume(self._context.now())
+        return self._is_pausing
+
+    def _restored(self, machine: StateMachine, index: int) -> None:
+        self._applier.replace(machine, index, self._core.state.configurations.at(index).level)
+        self._core.restored(index)
+        self._comparison.restored()
+        self._set_retention()
+        self._snapshots.restored(self.restorer.took_s)
+        self._check_quota()
+        self.ask_for_turn()
+
+    def _set_retention(self) -> None:
+        if keys := self._applier.keyspace():
+            keys.history.retention = self._retention
+
+    def _check_quota(self) -> None:
+        if keys := self._applier.keyspace():
+            self._quota.check(keys)
+
+    def ask_for_turn(self) -> None:
+        """Make the actor take another turn, even if no other message arrives."""
+        self._context.me.tell(Continue())
+
+    def long_work(self, *, is_loading: bool) -> Work | None:
+        """Return the progress of a snapshot's load, of the log's replay or of the index builds, if one is running."""
+        state = self._core.state
+        applied = max(self._applier.applied, FRESH_ANCHOR_INDEX)  # An empty log begins with a committed anchor.
+        if self.restorer.is_under_way and state.snapshot:
+            return Work("loading the snapshot", state.snapshot.size - self.restorer.bytes_left, state.snapshot.size)
+        if (is_loading or state.loads_until) and applied < state.engine.commit:
+            first = min(applied, state.snapshot.index) if state.snapshot else 0
+            return Work("replaying the log", applied - first, state.engine.commit - first)
+        keys = self._applier.keyspace()
+        return index_builds(keys) if keys and keys.indexes.building else None

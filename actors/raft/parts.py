@@ -1,0 +1,61 @@
+"""Makes the parts that the Raft actor shares with its apply loop, its waiting reads and its status."""
+
+import time
+from collections.abc import Callable, Iterable
+
+from actors.config import NodeConfig
+from actors.identity import Identity
+from actors.raft.apply.applier import Applier
+from actors.raft.apply.comparison import Comparison
+from actors.raft.core.core import RaftCore
+from actors.raft.memory.guard import MemoryGuard
+from actors.raft.memory.headroom import Headroom
+from actors.raft.proposals import Proposals
+from actors.raft.restoring import Restoring
+from actors.raft.scheduler import Scheduler
+from actors.raft.snapshot_tasks import SnapshotMaker
+from actors.raft.turn import LogClock
+from actors.raft.wall_clock import WallClock
+from actors.runtime.actor import Context
+from storage.kv.state.keyspace import Keyspace
+from storage.quota import Quota
+
+
+class RaftParts:
+    """The parts around one core. `heals` says whether a state that differs from the other replicas is replaced."""
+
+    def __init__(
+        self,
+        context: Context,
+        identity: Identity,
+        config: NodeConfig,
+        core: RaftCore,
+        applier: Applier,
+        *,
+        heals: bool,
+        send: Callable[[Iterable[tuple[str, object]]], None],
+        loaded_keyspace: Callable[[], Keyspace | None],
+    ) -> None:
+        self.context, self.identity, self.config = context, identity, config
+        self.core, self.applier = core, applier
+        self.quota = Quota(config.quota)
+        now = context.now
+        self.headroom = Headroom(identity.memory if config.memory_guard else None)
+        self.snapshots = SnapshotMaker(context, core, applier, config.raft_timing, applier.keyspace, self.headroom)
+        self.comparison = Comparison(
+            core,
+            applier,
+            heals=heals,
+            now=now,
+            send=lambda peer, message: send([(peer, message)]),
+            make_snapshot=self.snapshots.make,
+        )
+        self.restoring = Restoring(core, applier, context.reply, has_target=bool(config.backup_to))
+        self.wall_clock = WallClock(core, applier, lambda: time.time_ns() // 1_000_000, now)
+        identity.time_of_day = lambda: time.time() - self.wall_clock.error_s()
+        log_clock = LogClock(core, applier, self.wall_clock)
+        self.scheduler = Scheduler(core, applier, log_clock, self.wall_clock)
+        self.guard = MemoryGuard(
+            core, config, loaded_keyspace, send, now, machine=lambda: applier.machine, meter=identity.memory
+        )
+        self.proposals = Proposals(core, applier, log_clock, self.scheduler, now, self.guard)

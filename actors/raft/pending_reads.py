@@ -1,0 +1,107 @@
+"""Keeps the reads and watches that Raft cannot answer yet.
+
+A linearizable read waits until the core has confirmed which index the answer must include. A stale read waits only
+while a starting server loads its state. A watch waits until further entries are applied.
+"""
+
+from collections.abc import Sized
+from math import inf
+from typing import Protocol
+
+from actors.raft.apply.applier import Answer, Query
+from actors.raft.apply.loading import Loading
+from actors.raft.apply_loop import TIMER_SLACK_S
+from actors.raft.core.messages import AppliedUpTo, AwaitChange, Continue, Read
+from actors.raft.parts import RaftParts
+from actors.raft.restoring import NOT_RESTORED
+from actors.raft.turn import NEWS_S, answer_local
+from actors.runtime.actor import Sender
+from transport.protocol import LOCAL, LimitedRequest, Request
+
+
+class LocalReads(Protocol):
+    """Admits and answers the reads that the local socket puts straight into Raft's mailbox."""
+
+    @property
+    def open(self) -> Sized:
+        """The reads that have no answer yet."""
+
+    def take(self, msg: Request | LimitedRequest, sender: Sender, *, is_leader: bool) -> Read | None:
+        """Return the query that Raft has to answer, or None if the request was refused or passed on."""
+
+    def answer(self, answers: list[Answer], applied: int) -> list[Answer]:
+        """Send the answers that belong to local reads, and return the other answers."""
+
+
+class PendingReads:
+    """The waiting reads of one incarnation of the Raft actor."""
+
+    def __init__(self, parts: RaftParts) -> None:
+        self._context, self._core, self._applier = parts.context, parts.core, parts.applier
+        self._restoring, self._comparison, self._snapshots = parts.restoring, parts.comparison, parts.snapshots
+        self.loading: Loading | None = Loading(parts.core, parts.applier, parts.context.now())
+        parts.context.after(self.loading.patience_s + TIMER_SLACK_S, Continue())
+        self._reads: dict[int, list[Query]] = {}
+        """Linearizable queries that wait for an index, by the token that the core knows them by."""
+        self._snapshot_askers: dict[int, Sender] = {}
+        """The callers that have asked for a snapshot, also by token."""
+        self._read_token = 0
+        self.watches: list[tuple[Sender, float, float]] = []
+        """Watches of the node, each with the index that it has seen and its deadline."""
+
+    def begin(self, read: Read) -> None:
+        """Answer the queries that this server can answer alone, and ask the core for an index for the others."""
+        if self.loading:
+            read = self.loading.hold(read)
+        if not self._restoring.is_over and self._restoring.refuses_clients():
+            for key, _, consistency in read.batch:
+                # The gateway would keep a read that finds no leader, but a local read must not wait.
+                self._applier.refuse([key], "diverged" if consistency == LOCAL else "no_leader", NOT_RESTORED.encode())
+            return
+        core = self._core
+        core.state.now = self._context.now()
+        differs = core.state.self_id in self._comparison.differences
+        if linearizable := answer_local(read, core, self._applier, differs=differs):
+            self._read_token += 1
+            self._reads[self._read_token] = linearizable
+            core.read(self._context.now(), self._read_token)
+
+    def begin_snapshot(self, sender: Sender) -> None:
+        """Ask the core for an index, because a requested snapshot must include every acknowledged write."""
+        self._read_token += 1
+        self._snapshot_askers[self._read_token] = sender
+        self._core.read(self._context.now(), self._read_token)
+
+    def take_indexes(self) -> None:
+        """Pass on the reads for which the core has an index, and refuse the reads for which it found no leader."""
+        for index, tokens in self._core.take_reads():
+            for token in tokens:
+                if token in self._snapshot_askers:
+                    self._snapshots.make_for(self._snapshot_askers.pop(token), index)
+                    continue
+                for query in self._reads.pop(token):
+                    self._applier.read_at(index, query)
+        for token in self._core.take_failed_reads():
+            if token in self._snapshot_askers:
+                self._snapshots.make_for(self._snapshot_askers.pop(token), None)
+                continue
+            self._applier.refuse([key for key, _ in self._reads.pop(token)], "no_leader")
+
+    def watch(self, msg: AwaitChange, sender: Sender) -> None:
+        """Keep a watch until `wake` answers it or its time runs out."""
+        now = self._context.now()
+        self.watches.append((sender, inf if msg.applied is None else msg.applied, now + msg.wait_s))
+        if msg.applied is not None:
+            self._core.state.news_wanted_until = now + NEWS_S
+
+    def wake(self, *, everybody: bool) -> None:
+        """Answer the watches that have not seen the latest applied entry, or all watches if `everybody` is set."""
+        now, applied = self._context.now(), self._applier.applied
+        watches, self.watches = self.watches, []
+        for sender, seen, deadline in watches:
+            if now >= deadline:
+                continue
+            if everybody or applied > seen:
+                self._context.reply(sender, AppliedUpTo(applied))
+            else:
+                self.watches.append((sender, seen, deadline))

@@ -40,6 +40,7 @@ SECTIONS: Final = {
         "status": "status",
         "health": "status",
         "members": "members",
+        "methods": "methods",
         "page": "page",
         "top": "top",
         "monitor": "monitor",

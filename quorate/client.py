@@ -124,7 +124,8 @@ class Client(TransportClient):
     async def _finish_and_close(self) -> None:
         try:
             if self.is_open and self._loop is asyncio.get_running_loop():
-                work = asyncio.gather(*map(asyncio.wrap_future, self._finishing.copy()), return_exceptions=True)
+                finishing = map(asyncio.wrap_future, self._finishing.copy())
+                work = asyncio.gather(*finishing, *self._reports.finish(), return_exceptions=True)
                 await self._cleanup.finish(work, _FINISH_S)
         finally:
             await self._close()

@@ -28,6 +28,7 @@ from transport.client.errors import Unreachable
 from transport.client.held_key import HeldKey
 from transport.client.meant_cluster import MeantCluster
 from transport.client.own_server import OWN
+from transport.method_stats import MethodTable
 from transport.protocol import STALE
 from transport.system.forks import notice_fork
 
@@ -47,6 +48,11 @@ def timeout_of(client: AnyClient) -> float:
 def connection_of(client: AnyClient) -> object:
     """A value that stays equal until the client connects anew.  It keeps nothing alive."""
     return ref(async_client(client)._calls)
+
+
+def method_counts_of(client: AnyClient) -> MethodTable:
+    """The table in which calls are counted for the client's next report. It lasts as long as `connection_of`."""
+    return async_client(client)._reports.counts
 
 
 def has_own_server(client: AnyClient) -> bool:

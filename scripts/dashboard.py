@@ -50,6 +50,11 @@ def _graph(title: str, unit: str, *names: str) -> Panel:
     return _panel("timeseries", title, {"unit": unit}, queries) | {"description": description}
 
 
+def _of_methods(series: str, by: str = "") -> str:
+    """A rate for each method, summed over the servers, because a program may report to any of them."""
+    return f"sum by (class, method{by}) (rate({PREFIX}method_{series}{_CHOSEN}[$__rate_interval]))"
+
+
 ROWS: Final = {
     "Cluster": [
         _stat("Quorum", 'max(quorate_raft_quorum{job="$job"}) or vector(0)', "red", 1, "green"),
@@ -75,6 +80,22 @@ ROWS: Final = {
         _graph("In progress", "short", "gateway_pending", "gateway_watches", "http_streams"),
         _graph("Retries", "ops", "gateway_retried", "gateway_late_answers"),
         _graph("HTTP", "reqps", "http_requests"),
+    ],
+    "Methods": [
+        _plot("Time in calls, per second", "s", _of_methods("seconds_sum"), "{{method}}"),
+        _plot("Calls", "ops", _of_methods("seconds_count"), "{{method}}"),
+        _plot(
+            "Calls, 99th percentile",
+            "s",
+            f"histogram_quantile(0.99, {_of_methods('seconds_bucket', ', le')})",
+            "{{method}}",
+        ),
+        _plot("Errors", "ops", _of_methods("errors_total"), "{{method}}"),
+        _plot("Rows read", "rowsps", _of_methods("rows_read_total"), "{{method}}"),
+        _plot("Rows written", "rowsps", _of_methods("rows_written_total"), "{{method}}"),
+        _plot("Fetches", "ops", _of_methods("fetches_total"), "{{method}}"),
+        _plot("Lost commits", "ops", _of_methods("lost_commits_total"), "{{method}}"),
+        _plot("Contested tables", "ops", _of_methods("contested_total", ", table"), "{{method}} {{table}}"),
     ],
     "Store": [
         _graph("Keys", "short", "store_keys"),

@@ -273,6 +273,18 @@ SECTIONS: Final = {
             "storage.kv.messages.index_entries ROW_DEPTH_MAX",
             "the index leaves the row out",
         ),
+        Limit(
+            "methods with their own statistics",
+            _count,
+            "transport.method_stats METHODS_MAX",
+            "further methods share one row",
+        ),
+        Limit(
+            "characters of a name in those statistics",
+            _count,
+            "transport.method_stats NAME_CHARS_MAX",
+            "the name is cut",
+        ),
         Limit("characters in a job's key", _count, "quorate.replicated.queues KEY_CHARS_MAX", "refused"),
         Limit("a consumer's concurrency", _count, "quorate.replicated.workers.consumers CONCURRENCY_MAX", "refused"),
         Limit(

@@ -37,7 +37,7 @@ from actors.gateway.data.requests import AnswerClient, Effect, GatewayCore, ToRa
 from actors.gateway.data.watches import WATCH_KEYS_FROM, Watches
 from actors.gateway.operations.audit import details_of, log_answer, only_stages
 from actors.gateway.operations.metrics import gateway_samples
-from actors.gateway.operations.operations import Operations
+from actors.gateway.operations.operations import Operations, Prefixes
 from actors.gossip.messages import MemberChanged
 from actors.raft.core.messages import AppliedUpTo, Expect, Follow, LeaderChanged, Read, Results, WhoLeads
 from actors.runtime.actor import Actor, Context, Died, Sender, handles
@@ -206,7 +206,8 @@ class Gateway(Actor):
             self.context.reply(sender, Response(request.id, Code.OK, encode_payload(self._ticket(sender))))
         else:
             asked = OperatorRequest(request.op, request.payload, request.timeout_ms, is_audited=True)
-            self._operate(asked, sender, request.id, self._change_of(msg, sender))
+            prefixes = tuple(msg.grant.prefixes) if isinstance(msg, LimitedRequest) else None
+            self._operate(asked, sender, request.id, self._change_of(msg, sender), prefixes)
 
     @handles(Forward)
     def on_forward(self, msg: Forward, sender: Sender) -> None:
@@ -363,21 +364,28 @@ class Gateway(Actor):
         watches = self._watches.count - self._watches.raw_count + self._admission.etcd_watchers.used
         return gateway_samples(self._core, watches, self._server.link_stats().get("local_requests", 0))
 
-    def _operate(self, request: OperatorRequest, sender: Sender, request_id: int, change: Change | None) -> None:
+    def _operate(
+        self,
+        request: OperatorRequest,
+        sender: Sender,
+        request_id: int,
+        change: Change | None,
+        prefixes: Prefixes = None,
+    ) -> None:
         if self._operations_running >= self._limits.operations_max:
             why = f"{self._operations_running} administrative requests are already in progress; try again later"
             log_answer(change, Code.OVERLOADED)
             self.context.reply(sender, Response(request_id, Code.OVERLOADED, b"", why))
             return
         self._operations_running += 1
-        self.context.spawn(self._run_operation(request, sender, request_id, change), name=escaped(request.op))
+        self.context.spawn(self._run_operation(request, sender, request_id, change, prefixes), name=escaped(request.op))
 
     async def _run_operation(
-        self, request: OperatorRequest, sender: Sender, request_id: int, change: Change | None
+        self, request: OperatorRequest, sender: Sender, request_id: int, change: Change | None, prefixes: Prefixes
     ) -> None:
         answer = Response(0, Code.OUTCOME_UNKNOWN, b"")  # if the gateway ends meanwhile
         try:
-            answer = await self._answer(request, hop=not sender.address)
+            answer = await self._answer(request, prefixes, hop=not sender.address)
         finally:
             log_answer(change, answer.code)
             self._operations_running -= 1
@@ -390,11 +398,11 @@ class Gateway(Actor):
         else:
             self.context.reply(sender, response)
 
-    async def _answer(self, request: OperatorRequest, *, hop: bool) -> Response:
+    async def _answer(self, request: OperatorRequest, prefixes: Prefixes, *, hop: bool) -> Response:
         """The operation's answer.  A long poll ends when the server stops."""
         if not operation(request.op).is_long_poll:
-            return await self._operations.answer(request, hop=hop)
-        answering = asyncio.ensure_future(self._operations.answer(request, hop=hop))
+            return await self._operations.answer(request, prefixes, hop=hop)
+        answering = asyncio.ensure_future(self._operations.answer(request, prefixes, hop=hop))
         stopping = asyncio.ensure_future(self._stopping.wait())
         try:
             await asyncio.wait({answering, stopping}, return_when=asyncio.FIRST_COMPLETED)

@@ -10,6 +10,7 @@ import asyncio
 import json
 import re
 from collections.abc import Awaitable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Protocol
 
@@ -23,6 +24,7 @@ from actors.gateway.admission.lease_rights import NoLeasesError, with_rights
 from actors.gateway.admission.permissions import EVERY_KEY
 from actors.gateway.admission.request_limits import TIMEOUT_MAX_S
 from actors.gateway.data.watches import WATCH
+from actors.gateway.operations.methods import method_samples
 from actors.http.backlog import JobBacklog
 from actors.http.callers import CALLER
 from actors.http.checks import ApiError
@@ -48,6 +50,7 @@ from storage.kv.messages.json_codec import (
 )
 from storage.kv.state.leases import TTL_MAX_MS, TTL_MIN_MS
 from transport.client.errors import NO_ROOM
+from transport.method_stats import MethodReport
 from transport.protocol import (
     LINEARIZABLE,
     NO_GATEWAY,
@@ -359,8 +362,19 @@ class HttpApi:
         is_set = {name for name in (_HAS_KEYS, *_REFUSES_READS) if any(value for _, value in samples.get(name, ()))}
         if is_set == {_HAS_KEYS}:
             samples |= await self.backlog.samples(lambda prefix: request[CALLER].may("read", [prefix]))
+        with suppress(ApiError):  # `quorate page` may be showing a server of an earlier release.
+            report = msgspec.convert(await self._ask_methods(request, "methods.local"), MethodReport)
+            samples |= method_samples(report.methods)
         text = exposition(samples | self._counts.samples())
         return web.Response(body=text, headers={"Content-Type": CONTENT_TYPE})
+
+    async def methods(self, request: web.Request) -> web.Response:
+        """Answer with the method statistics of the whole cluster."""
+        return json_response(await self._ask_methods(request, "methods"))
+
+    async def _ask_methods(self, request: web.Request, op: str) -> Any:
+        grant = request[CALLER].grant()
+        return await self._ask(request, op, {} if grant is None else {"prefixes": grant.prefixes})
 
     async def document(self, _request: web.Request) -> web.Response:
         """Answer with the OpenAPI document."""

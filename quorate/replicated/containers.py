@@ -309,6 +309,7 @@ class Table(Container, MutableMapping[K, V]):
                 wanted.append((key, self._key + self._keys.encode(key)))
             except ImpossibleKeyError:
                 continue
+        rows.reader().used_get_many = True
         rows.require([stored for _, stored in wanted])
         return {key: value for key, stored in wanted if (value := rows.get(stored, self._codec)) is not ABSENT}
 

@@ -58,6 +58,8 @@ _SEEN: Final = """
         verdict: text(document.getElementById("verdict-text")),
         since: text(document.getElementById("since")),
         servers: rows("servers-table"),
+        methods: rows("methods-table"),
+        methods_said: text(document.getElementById("methods-said")),
         actors: rows("actors-table"),
         keys: rows("keys-table"),
         names: rows("names-table"),

@@ -4,6 +4,7 @@
 - own_server.py: reads at the server on the same host
 - stale_reads.py: keeps stale reads on that host
 - local_route.py: a thread's own connection to that server
+- method_reports.py: sends the statistics of methods to a server
 - held_key.py: the key, and its successor after a rotation
 - meant_cluster.py: which cluster a process without a server takes
 - blocking.py, entered_loop.py: the same for threads

@@ -266,7 +266,9 @@ class ClientThread(Generic[C]):
 
     async def _last(self) -> None:
         await self._end_tasks(END_S / 2)
-        if not self._is_last:
+        if self._is_last:
+            await asyncio.gather(*self.client._reports.finish())
+        else:
             await self.client.close()
             await self._end_tasks(None)  # none can wait for a server any more
             _threads.discard(self)

@@ -39,6 +39,7 @@ from transport.client.frames import of_cluster
 from transport.client.held_key import held
 from transport.client.local_route import LocalRoute
 from transport.client.meant_cluster import MeantCluster, Status
+from transport.client.method_reports import MethodReports
 from transport.client.own_server import OWN, OwnReads
 from transport.client.quorum_reads import QuorumReads
 from transport.client.requests import (
@@ -137,6 +138,7 @@ class Client:
         self._own_reads = OwnReads(self._calls)
         self._stale_reads = StaleReads(self._calls)
         self._local = LocalRoute(self._calls)
+        self._reports = MethodReports(self._calls, self._links_for_reports)
         self._links: dict[str, ClientLink] = {}
         self._leader = ""
         self._followers: list[str] = []
@@ -426,6 +428,9 @@ class Client:
         if response.id == self._local.question:
             self._local.answered(response)
             return
+        if response.id == self._reports.request_id:
+            self._reports.answered(response)
+            return
         refused_by = self._calls.answered(self._loop.time(), response)
         if refused_by and self._meant is not None and self._question and self._question[0] == refused_by:
             # Strangers at all known addresses would delay the search by a timeout each.
@@ -443,6 +448,7 @@ class Client:
             self._up.set()
         else:
             self._calls.lost(link.address, "the connection broke")
+            self._reports.lost(link)
             if not any(other.is_up for other in self._links.values()):
                 self._up.clear()
         self._choose_own_server()
@@ -605,6 +611,14 @@ class Client:
                 return link
         return None
 
+    def _links_for_reports(self) -> list[ClientLink]:
+        """The connections to working servers. This host's server comes first, which spreads the reports."""
+        if self._meant is not None and self._calls.origin is CLIENT:
+            return []  # A server of any cluster would take the report.
+        up = [link for link in self._links.values() if link.is_up and not link.other_cluster]
+        working = [link for link in up if not self._is_stalled(link.address)]
+        return sorted(working, key=lambda link: (link is not self._local.link, link.address != self._preferred))
+
     def _choose_own_server(self) -> None:
         """Find the server on this host. One that the program has named goes before the addresses that members give.
 
@@ -638,6 +652,7 @@ class Client:
                 self._follow_recovery()
             else:
                 await self._keep_to(self._meant)
+            self._reports.send()
             await asyncio.sleep(REFRESH_PAUSE_S)
 
     async def _refresh(self) -> str:

@@ -31,6 +31,7 @@ from storage.kv.messages.protocol import is_long
 from storage.levels import HOW_TO_RAISE
 from transport.frozen_texts import NOTHING_CHANGED
 from transport.limits import PAYLOAD_BYTES_MAX
+from transport.method_stats import MethodTable
 from transport.protocol import (
     ATTESTED,
     LINEARIZABLE,
@@ -413,6 +414,8 @@ class ClientCalls:
         self.stats = GatewayStats()
         self.writes = Histogram()
         self.reads = Histogram()
+        self.methods = MethodTable()
+        """What clients have reported about their calls of replicated classes."""
 
     def named(self, sender: Sender, msg: LimitedRequest) -> Sender:
         """The sender with the name of its key file, under which limits count it."""

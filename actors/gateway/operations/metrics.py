@@ -18,6 +18,7 @@ from actors.backups.messages import BackupStatus
 from actors.gateway.admission.histogram import BOUNDS_S, Histogram
 from actors.gateway.data.requests import GatewayCore
 from actors.raft.status import RaftStatus
+from transport.method_stats import CONTESTED_MAX, METHODS_MAX
 
 if TYPE_CHECKING:
     from actors.http.certificates import Certificates
@@ -60,6 +61,7 @@ _QUEUE: Final = {
         "may not read"
     ),
 }
+_METHOD: Final = {"class": "the name of the class", "method": f"one of up to {METHODS_MAX} methods"}
 
 DEFINITIONS: Final = (
     Metric("raft_term", "gauge", "The current Raft term."),
@@ -160,6 +162,23 @@ DEFINITIONS: Final = (
     ),
     Metric(
         "queue_oldest_seconds", "gauge", "A lower bound on how long the oldest ready item has been waiting.", _QUEUE
+    ),
+    Metric(
+        "method_seconds",
+        "histogram",
+        "Duration of the method calls that programs have reported to this server. `_count` is the number of calls.",
+        _METHOD,
+    ),
+    Metric("method_errors", "counter", "Method calls that raised an exception.", _METHOD),
+    Metric("method_rows_read", "counter", "Rows that method calls have read.", _METHOD),
+    Metric("method_rows_written", "counter", "Rows that method calls have written or deleted.", _METHOD),
+    Metric("method_fetches", "counter", "Fetches that method calls have waited for.", _METHOD),
+    Metric("method_lost_commits", "counter", "Commits that method calls have lost to other writers.", _METHOD),
+    Metric(
+        "method_contested",
+        "counter",
+        "How often method calls lost a commit over a table, or waited for its rows.",
+        _METHOD | {"table": f"one of up to {CONTESTED_MAX} tables or fields"},
     ),
     Metric("rate_limited", "counter", "Requests that were fully or partly rejected by `--rate-limit`."),
     Metric("gateway_pending", "gauge", "Commands and queries in progress."),

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
@@ -25,6 +25,7 @@ from actors.events.messages import EventsStatusRequest, FollowQuery, WatchEvents
 from actors.gateway.data.leaderless import why_unjoined
 from actors.gateway.data.messages import OperatorRequest
 from actors.gateway.operations.log_tap import Level
+from actors.gateway.operations.methods import MethodsArguments, methods_report, visible_rows, within_rights
 from actors.gateway.operations.metrics import (
     Samples,
     actor_samples,
@@ -71,6 +72,7 @@ from actors.reconciler.messages import ReadinessRequest, ReconcilerStatusRequest
 from actors.runtime.actor import AskError, MailboxFull, RemoteError, Timeout
 from storage.backup.location import is_url
 from transport.errors import QuorateError
+from transport.method_stats import MethodReport, MethodTable
 from transport.operations import operation
 from transport.protocol import Code, Response, encode_payload
 from transport.system.spool import STDERR, STDOUT
@@ -96,7 +98,9 @@ HOP_MARGIN_S: Final = 0.2
 """A forwarded request's timeout is this much shorter, so that the client gets the leader's own answer."""
 
 ASKED_AT_ONCE: Final = 16
-"""How many servers are asked for their release at a time."""
+"""How many servers are asked for their release or their statistics at a time."""
+
+_LIVING: Final = ("alive", "suspect")
 
 log = logger("quorate.gateway")
 
@@ -182,6 +186,9 @@ class OperationError(Exception):
 Handler = Callable[[Any, float], Awaitable[Any]]
 """Takes the arguments and a timeout in seconds; returns the answer, which is encoded for the client."""
 
+Prefixes = tuple[str, ...] | None
+"""The prefixes of the client's key file, if that file is limited."""
+
 
 class Operations:
     """The operations of one gateway.  core: its requests about data; own_samples: what it has counted."""
@@ -206,6 +213,9 @@ class Operations:
             "info": (NoArguments, self._info),
             "health": (NoArguments, self._health),
             "metrics": (NoArguments, self._metrics),
+            "methods": (MethodsArguments, self._methods),
+            "methods.local": (MethodsArguments, self._methods_local),
+            "methods.report": (MethodReport, self._methods_report),
             "requests": (NoArguments, _report(lambda: requests_report(core))),
             "links": (NoArguments, _report(server.link_stats)),
             "version": (NoArguments, _report(version_report)),
@@ -245,7 +255,7 @@ class Operations:
             "fault.crash": (CrashArguments, self._fault_crash),
         }
 
-    async def answer(self, request: OperatorRequest, *, hop: bool) -> Response:
+    async def answer(self, request: OperatorRequest, prefixes: Prefixes = None, *, hop: bool) -> Response:
         """Carry out one operation; `hop` allows handing it to the leader's gateway.  The response's id is 0."""
         op = request.op
         timeout_s = max(request.timeout_ms, 1) / 1000
@@ -255,6 +265,8 @@ class Operations:
                 raise OperationError(Code.BAD_REQUEST, f"this server does not know the operation {op!r}")
             shape, handler = known
             arguments: Any = decoder(shape)(request.payload)
+            if prefixes is not None:
+                arguments = within_rights(arguments, prefixes)
             answered_by = operation(op).answered_by
             if hop and answered_by != "server":
                 answer = await self._ask_leader(request, timeout_s)
@@ -359,20 +371,54 @@ class Operations:
         """Ask every living server for its `status`, which all releases answer."""
         raft, view = await self._raft(), await self._gossip()
         statuses = {view.local: await self._server_status()}
-        others = (one.address for one in view.members if one.status in ("alive", "suspect") and one.id != view.local)
-        wait_s = timeout_s / 4
-        question = OperatorRequest("status", encode_payload({}), int(wait_s * 1000))
+        for _, answer in await self._ask_others(view, "status", timeout_s):
+            if answer.code == Code.OK:
+                status = ServerStatus.from_json(decoder(dict[str, Any])(answer.payload))
+                statuses[status.id] = status
+        return releases_report(raft, statuses)
 
-        async def ask_others() -> None:
-            for address in others:
-                answer = await _or_none(self._context.ref(self._context.name, address).ask(question, timeout_s=wait_s))
-                if answer is not None and answer.code == Code.OK:
-                    status = ServerStatus.from_json(decoder(dict[str, Any])(answer.payload))
-                    statuses[status.id] = status
+    async def _ask_others(self, view: MembersView, op: str, timeout_s: float) -> Iterable[tuple[str, Response]]:
+        """Ask all other living servers, and return the id and the response of each that responds in time."""
+        others = (one for one in view.members if one.status in _LIVING and one.id != view.local)
+        wait_s = timeout_s / 4
+        question = OperatorRequest(op, encode_payload({}), int(wait_s * 1000))
+        answers = []
+
+        async def ask_in_turn() -> None:
+            for member in others:
+                gateway = self._context.ref(self._context.name, member.address)
+                if (answer := await _or_none(gateway.ask(question, timeout_s=wait_s))) is not None:
+                    answers.append((member.id, answer))
 
         with suppress(TimeoutError):
-            await asyncio.wait_for(asyncio.gather(*(ask_others() for _ in range(ASKED_AT_ONCE))), 2 * wait_s)
-        return releases_report(raft, statuses)
+            await asyncio.wait_for(asyncio.gather(*(ask_in_turn() for _ in range(ASKED_AT_ONCE))), 2 * wait_s)
+        return answers
+
+    async def _methods(self, arguments: MethodsArguments, timeout_s: float) -> Any:
+        """Add up the method statistics of all servers."""
+        raft, view = await _or_none(self._raft()), await self._gossip()
+        # Gossip remembers a replaced server for a long time, but nobody misses it once it has left Raft.
+        in_raft = {peer.id for peer in raft.peers} if raft else set()
+        names = {one.id: one.name for one in view.members if one.status in _LIVING or one.id in in_raft}
+        missing = dict.fromkeys(names.keys() - {view.local}, "did not answer")
+        total = MethodTable()
+        total.add(self._core.calls.methods.rows.values())
+        for server, answer in await self._ask_others(view, "methods.local", timeout_s):
+            if answer.code == Code.OK:
+                total.add(decoder(MethodReport)(answer.payload).methods)
+                del missing[server]
+                await asyncio.sleep(0)  # Adding up a large cluster must not hold up other requests.
+            elif answer.code == Code.BAD_REQUEST:
+                missing[server] = "runs an earlier release"
+        rows = visible_rows(total, arguments.prefixes)
+        return methods_report(rows, ((names[server], why) for server, why in missing.items()))
+
+    async def _methods_local(self, arguments: MethodsArguments, _timeout_s: float) -> Any:
+        return MethodReport(visible_rows(self._core.calls.methods, arguments.prefixes))
+
+    async def _methods_report(self, report: MethodReport, _timeout_s: float) -> Any:
+        self._core.calls.methods.add(report.methods)
+        return {}
 
     async def _info(self, _arguments: NoArguments, _timeout_s: float) -> Any:
         gossip = await self._gossip_status()

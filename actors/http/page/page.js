@@ -6,6 +6,7 @@ import { reloadClasses, startClasses } from "./classes.js";
 import { byId, clock, count, counted, duration, make, milliseconds, reconcile, say, sayOrEmpty, set } from "./dom.js";
 import { add as addEvent, fetchEvents } from "./events.js";
 import { reloadKeys, startKeys } from "./keys.js";
+import { forgetMethods, refreshMethods } from "./methods.js";
 import { forgetJobs, showNoOverview, showOverview } from "./overview.js";
 import { sample, sampleNothing } from "./rates.js";
 import { ailing, livingVoters, refreshStories, showMembers, showPeers } from "./servers.js";
@@ -45,6 +46,7 @@ async function look() {
     return;
   }
   showBack();
+  refreshMethods().catch(showPageError); // A slow server elsewhere must not hold up the rest of the page.
   const [requests] = await Promise.all([
     part(get("v1/requests")),
     part(get("v1/members")).then((rows) => rows && showMembers(rows)),
@@ -230,6 +232,7 @@ byId("token-form").addEventListener("submit", (event) => {
   useToken(byId("token").value);
   byId("token").value = "";
   forgetJobs();
+  forgetMethods();
   wake();
   reloadKeys();
   reloadClasses();
@@ -243,6 +246,7 @@ document.addEventListener("visibilitychange", () => {
 addEventListener("hashchange", () => {
   if (!useTokenOfLink()) return;
   forgetJobs();
+  forgetMethods();
   wake();
   reloadKeys();
   reloadClasses();

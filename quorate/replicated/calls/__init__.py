@@ -36,6 +36,7 @@ The files are:
 - index_builds.py: defines a missing index, and waits for its build
 - fence.py: the lock or claim that guards the calls of a singleton or a consumer
 - costs.py: spans, warnings and counts of what calls cost
+- statistics.py: counts each call for `quorate methods`
 - links.py: sends requests from a task or a thread
 - client_loop.py: runs coroutines on a client's loop from other threads
 """

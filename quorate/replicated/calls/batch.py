@@ -359,7 +359,7 @@ class Batch:
             self._contention.narrow()
             answer = await self._link.propose(ForStore(commit(self._contention.ticket(runs, took_s), is_old=True)))
         result = decoded(answer, Changed | Claimed | Retry)
-        self._contention.note_commit(result, monotonic() - sent)
+        self._note_commit(result, monotonic() - sent)
         if isinstance(result, Claimed):
             pending.claimed = result
         if not isinstance(result, Retry):
@@ -372,3 +372,8 @@ class Batch:
         for call in calls:
             call.is_sent, call.was_turned_back = False, True
         await self._contention.after_loss(calls, replace(result, wait_ms=0) if self._hands_back() else result)
+
+    def _note_commit(self, result: object, waited_s: float) -> None:
+        for call in self._calls:
+            call.cluster_s += waited_s
+        self._contention.note_commit(result, waited_s)

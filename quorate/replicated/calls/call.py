@@ -165,11 +165,15 @@ class MethodCall:
     """All requests of its batches."""
     running_s: float = 0.0
     """The time of all its runs, without the fetches inside them."""
+    cluster_s: float = 0.0
+    """How long it has waited for its fetches and commits."""
     span: Span | None = None
     contested: str = ""
     """A key over which it lost, if that is known."""
     chained: Sequence[tuple[Invocation[Any], Guard]] = ()
     """The calls that its commit may take along, until a batch takes them."""
+    followers: Sequence[MethodCall] = ()
+    """The chained calls, from when a batch takes them until they are counted."""
     follows: MethodCall | None = None
     """The call after which it has to come, in the same commit."""
     batch_clock: Clock | None = None
@@ -206,6 +210,11 @@ class MethodCall:
         return monotonic() > self.began + self.timeout_s
 
     @property
+    def held_up_s(self) -> float:
+        """How long it has waited for other calls: in its batcher, in its batch, or for rows that they had reserved."""
+        return 0.0 if self.met_deletion else monotonic() - self.began - self.running_s - self.cluster_s
+
+    @property
     def contested_rows(self) -> str:
         """What it lost over, for a message."""
         return shown(self.contested) if self.contested else "its rows"
@@ -219,6 +228,8 @@ class MethodCall:
             call = MethodCall(method, guard, self.time_left, self._clock, self.pid)
             call.context, call.follows = self.context, calls[-1]
             calls.append(call)
+        if chained:
+            self.followers = calls[1:]
         return calls
 
     def prefetch(self, snapshot: Snapshot, pending: Pending) -> bool:

@@ -7,7 +7,7 @@ over. Neither holds an argument or a value.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import StrEnum
@@ -17,8 +17,10 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
 from quorate.replicated.calls.call import MethodCall
+from quorate.replicated.calls.statistics import count_call, field_of, names_of, rows_read
 from quorate.replicated.transactions.transaction import Scan
 from transport.client.errors import ClientError
+from transport.method_stats import MethodTable
 from transport.telemetry import tracing
 from transport.telemetry.logs import logger
 
@@ -38,36 +40,25 @@ _log = logger("quorate.calls")
 class Cause(StrEnum):
     """Why a call was costly, and what to try."""
 
-    CONFLICTS = (
-        "other calls keep changing what it reads in {field}. Read fewer rows, spread the changes over more rows, or "
-        "use a Counter for counting"
-    )
-    SCAN = (
-        "it scans {rows:,} rows of {table}. Declare an index with Table(index=[...]) and look rows up with "
-        "by(...).find(), or give range() a limit"
-    )
+    CONFLICTS = "other calls keep changing what it reads in {field}. {advice}"
+    SCAN = "it scans {rows:,} rows of {table}. {advice}"
     UNBUILT = (
         "it scans {rows:,} rows of {table}, because the servers do not maintain the index that it uses. If this "
         "program's key is read-only, also declare the index in a program that can write. Otherwise, check the "
         "cluster's level and the free space in its store with `quorate status`"
     )
-    FETCHES = (
-        "it fetches its rows in many separate requests. Read keys together with get_many(keys), collect the values "
-        "that you look up in a list before the loop, use count() if you only need a number, or read fewer rows in "
-        "one call"
-    )
+    FETCHES = "it fetches its rows in many separate requests. {advice}"
     BUILD = "it waited for the servers to build an index. Later calls will not have to wait"
-    ROWS = (
-        "it reads or writes thousands of rows. Use count() if you only need a number, or split the work into several "
-        "calls"
-    )
+    ROWS = "it reads or writes thousands of rows. {advice}"
     METHOD = (
         "its own code took {running_s:.1f} s over all its runs, and other calls to the instance may have to wait for "
         "it. Move slow work out of the method, or handle fewer rows in one call"
     )
-    WAITING = (
-        "it waited for the cluster or for other calls. Check `quorate status`, and look for another method that is slow"
+    CLUSTER = (
+        "it waited for the cluster to respond. Check `quorate status`, and whether this process or the servers are "
+        "short of processor time"
     )
+    OTHER_CALLS = "it waited for other calls to the same instance. `quorate methods` shows which methods are slow"
 
 
 _warned: Final[dict[tuple[str, Cause], object]] = {}
@@ -128,17 +119,17 @@ def is_observed() -> bool:
 def check_short_query(label: str, took_s: float, waited_s: float) -> None:
     """Warn of a slow query on the short path, which has no `Meter`. waited_s: how long its one fetch took."""
     if took_s >= SLOW_S:
-        cause = Cause.METHOD if waited_s < took_s / 2 else Cause.WAITING
+        cause = Cause.METHOD if waited_s < took_s / 2 else Cause.CLUSTER
         _warn_once(label, cause, took_s, (1, 1, 0), running_s=took_s - waited_s)
 
 
 class Meter:
     """Surrounds one call in its caller, and shows its cost at the end. call: set it when a copy goes on."""
 
-    __slots__ = ("_began", "call")
+    __slots__ = ("_began", "_scope", "_statistics", "call")
 
-    def __init__(self, call: MethodCall) -> None:
-        self.call = call
+    def __init__(self, call: MethodCall, scope: str = "", statistics: MethodTable | None = None) -> None:
+        self.call, self._scope, self._statistics = call, scope, statistics
         self._began = perf_counter()
 
     def __enter__(self) -> Self:
@@ -163,7 +154,10 @@ class Meter:
                     count.fetches += call.fetches
                     count.commits += call.commits
                     count.runs += call.runs
-        if cause := _cause(call, took_s, error):
+        if self._statistics is not None:
+            count_call(self._statistics, names_of(self._scope, call.label), call, took_s, error)
+        is_costly = call.conflicts or call.fetches >= MANY_FETCHES or took_s >= SLOW_S
+        if is_costly and (cause := _cause(call, took_s, error)):
             _warn(call, took_s, cause)
 
 
@@ -176,7 +170,7 @@ def _attributes(call: MethodCall) -> dict[str, str | int]:
     }
     if call.contested:
         attributes["quorate.contested.key"] = call.contested
-    if field := _field_of(call.contested):
+    if field := field_of(call.contested):
         attributes["quorate.contested.field"] = field
     return attributes
 
@@ -185,8 +179,6 @@ def _cause(call: MethodCall, took_s: float, error: BaseException | None) -> Caus
     """Why a call deserves a warning, if it does."""
     if call.conflicts >= MANY_LOSSES:
         return Cause.CONFLICTS
-    if call.fetches < MANY_FETCHES and took_s < SLOW_S:
-        return None
     attempts = max(1 + call.losses, call.commits)
     if call.fetches >= MANY_FETCHES * attempts:
         if _lacks_index(call):
@@ -207,7 +199,9 @@ def _cause(call: MethodCall, took_s: float, error: BaseException | None) -> Caus
     is_told = error is not None and (isinstance(error, ClientError) or not isinstance(error, Exception))
     if is_told:
         return None
-    return Cause.ROWS if call.runs and _rows_of(call) >= _ROWS_PER_S * took_s else Cause.WAITING
+    if call.runs and _rows_of(call) >= _ROWS_PER_S * took_s:
+        return Cause.ROWS
+    return Cause.OTHER_CALLS if call.held_up_s > (took_s - call.running_s) / 2 else Cause.CLUSTER
 
 
 def _lacks_index(call: MethodCall) -> bool:
@@ -225,10 +219,50 @@ def _rows_of(call: MethodCall) -> int:
     return len({*run.read, *run.scanned, *run.writes})
 
 
+def _advice(call: MethodCall, cause: Cause) -> str:
+    """What to try, without the remedies that the call's last run has already used."""
+    if not call.runs:
+        return ""
+    run = call.transaction
+    indexes = run.indexes.values()
+    counts = len(run.counted) + sum(len(one.counts) for one in indexes)
+    lookups = counts + len(run.read_spans) + sum(len(one.spans) for one in indexes)
+    fetches = call.fetches / max(1 + call.losses, call.commits)
+    uses_index = any(run.longest_scan.key.startswith(one.index.table) for one in indexes)
+    counting = {"use count() if you only need a number": bool(run.scanned) and not counts}
+    remedies = {
+        Cause.CONFLICTS: {
+            "read fewer rows": rows_read(run) > 1,
+            "spread the changes over more rows": True,
+            "use a Counter for counting": not any(isinstance(write, int) for write in run.writes.values()),
+        },
+        Cause.SCAN: {
+            "declare an index with Table(index=[...]) and look rows up with by(...).find()": not uses_index,
+            "read a smaller range of the table": True,
+        },
+        Cause.FETCHES: {
+            "read keys together with get_many(keys)": len(run.read) >= fetches / 2 and not run.used_get_many,
+            # With far more lookups than fetches, the loop is already fetching ahead.
+            "collect the values that you look up in a list before the loop": fetches / 2 <= lookups <= 2 * fetches,
+            "move reads out of its loops": run.used_get_many,
+            **counting,
+            "read fewer rows in one call": True,
+        },
+        Cause.ROWS: {**counting, "split the work into smaller calls": True},
+    }
+    text = ", or ".join(remedy for remedy, may_help in remedies.get(cause, {}).items() if may_help)
+    return text[:1].upper() + text[1:]
+
+
 def _warn(call: MethodCall, took_s: float, cause: Cause) -> None:
+    if (call.label, cause) in _warned:
+        return
     scan, counts = _scan_of(call), (call.runs, call.fetches, call.losses)
-    field, table = (_field_of(key) or "its instance" for key in (call.contested, scan.key))
-    _warn_once(call.label, cause, took_s, counts, field=field, table=table, rows=scan.rows, running_s=call.running_s)
+    field, table = (field_of(key) or "its instance" for key in (call.contested, scan.key))
+    details = {"field": field, "table": table, "rows": scan.rows, "running_s": call.running_s}
+    # An interrupted call may still be running in another thread, which changes its transaction.
+    with suppress(RuntimeError):
+        _warn_once(call.label, cause, took_s, counts, advice=_advice(call, cause), **details)
 
 
 def _warn_once(label: str, cause: Cause, took_s: float, counts: tuple[int, int, int], **details: object) -> None:
@@ -236,14 +270,6 @@ def _warn_once(label: str, cause: Cause, took_s: float, counts: tuple[int, int, 
     if _warned.setdefault((label, cause), first) is first:
         form = "%s took %.2f s (runs: %d, fetches: %d, lost commits: %d); %s. This is logged once"
         _log.warning(form, label, took_s, *counts, cause.format(**details))
-
-
-def _field_of(key: str) -> str:
-    """The class's name and the field of a row, as in `desk.seats`; "" for any other key."""
-    match key.split("/", 4):
-        case ["replicated", name, _, field, *_] if field.isidentifier():
-            return f"{name}.{field}"
-    return ""
 
 
 def traced_for(calls: list[MethodCall]) -> AbstractContextManager[None]:

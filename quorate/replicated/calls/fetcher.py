@@ -14,6 +14,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import deque
 from itertools import islice
+from time import monotonic
 from typing import Final
 
 from quorate.replicated.calls.call import MethodCall
@@ -171,6 +172,7 @@ class Fetcher:
         """Fetch what these calls missed, or else make the snapshot fresh; returns whether the runs so far hold."""
         for call in calls:
             call.fetches += 1
+        began = monotonic()
         try:
             holds = await self._fetch(calls)
         except (Refused, TooLarge):
@@ -183,6 +185,9 @@ class Fetcher:
                 holds = await self._fetch_more(calls)
             except (Refused, TooLarge):
                 self._snapshot.give_up_prefetching()
+        waited_s = monotonic() - began
+        for call in calls:
+            call.cluster_s += waited_s
         return holds
 
     async def _fetch(self, calls: list[MethodCall]) -> bool:

@@ -21,7 +21,7 @@ from weakref import WeakKeyDictionary
 
 from msgspec import Struct
 
-from quorate.internals import connection_of, local_reader_of, timeout_of
+from quorate.internals import connection_of, local_reader_of, method_counts_of, timeout_of
 from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.batchers import LoopBatcher, ThreadBatcher
 from quorate.replicated.calls.call import Clock, Guard, Invocation, Leave, MethodCall, Outcome, is_in_method
@@ -29,6 +29,7 @@ from quorate.replicated.calls.costs import Meter, check_short_query, is_counted,
 from quorate.replicated.calls.fetcher import Cache
 from quorate.replicated.calls.links import LoopLink, StoreLink, ThreadLink, blocking_link
 from quorate.replicated.calls.single_fetch import SingleFetch
+from quorate.replicated.calls.statistics import names_of, rows_read
 from quorate.replicated.transactions.transaction import Transaction
 from quorate.sync_client import AnyClient, SyncClient, run_at_once
 from storage.kv.store import KeyValueStore
@@ -43,8 +44,10 @@ CACHED_INSTANCES_MAX: Final = 128
 class _Batchers:
     """The batchers of one client, for one connection to its cluster in one process."""
 
-    def __init__(self, pid: int, connection: object, timeout_s: float) -> None:
+    def __init__(self, pid: int, connection: object, client: AnyClient) -> None:
         self.pid, self.connection = pid, connection
+        self.counts = method_counts_of(client)
+        timeout_s = timeout_of(client)
 
         def new_batcher(kind: type[ThreadBatcher | LoopBatcher], scope: str, home: Any) -> Any:
             return kind(scope, timeout_s, home)
@@ -67,10 +70,10 @@ def runner_of(client: AnyClient) -> Runner:
         )
     pid, connection = os.getpid(), connection_of(client)
     if is_counted():  # Neither a cache nor another call may hide what this one costs.
-        return Runner(client, _Batchers(pid, connection, timeout_of(client)))
+        return Runner(client, _Batchers(pid, connection, client))
     batchers = _batchers.get(client)
     if batchers is None or batchers.pid != pid or batchers.connection != connection:
-        batchers = _batchers[client] = _Batchers(pid, connection, timeout_of(client))
+        batchers = _batchers[client] = _Batchers(pid, connection, client)
     return Runner(client, batchers)
 
 
@@ -91,7 +94,7 @@ class Runner(Struct):
                 on_trial = method.habits
             elif guard is None and not is_observed() and (read := local_reader_of(client)):
                 short = SingleFetch(method, read, self._batchers.pid)
-                if (outcome := self._run_short(batcher, short, hub)) is not None:
+                if (outcome := self._run_short(batcher, short, scope, hub)) is not None:
                     return outcome
                 waited_s = short.waited_s
         else:
@@ -99,7 +102,7 @@ class Runner(Struct):
         call = MethodCall(method, guard, timeout_of(client), Clock(), self._batchers.pid)
         if waited_s:
             call.count_wait(waited_s)
-        with Meter(call) as meter:
+        with Meter(call, scope, self._batchers.counts) as meter:
             try:
                 batcher.settle(client, call)
                 while type(way := call.ending) is Leave:
@@ -115,14 +118,21 @@ class Runner(Struct):
                     stay_in_process(call.pid)  # The method itself may have let another greenlet fork.
             return call.outcome()
 
-    def _run_short(self, batcher: ThreadBatcher, short: SingleFetch, hub: object) -> Outcome[Any] | None:
-        began = monotonic()
+    def _run_short(self, batcher: ThreadBatcher, short: SingleFetch, scope: str, hub: object) -> Outcome[Any] | None:
+        counts, names, began = self._batchers.counts, names_of(scope, short.label), monotonic()
         try:
-            return batcher.run_short(short, began)
+            outcome = batcher.run_short(short, began)
+        except Exception:
+            counts.count(names, monotonic() - began, short.rows_before_error, 0, short.waited_s > 0, trouble=(1, 0, ""))
+            raise
         finally:
             if hub is not None:
                 stay_in_process(self._batchers.pid)
-            check_short_query(short.label, monotonic() - began, short.waited_s)
+            took_s = monotonic() - began
+            check_short_query(short.label, took_s, short.waited_s)
+        if outcome is not None:
+            counts.count(names, took_s, rows_read(outcome.transaction), 0, 1)
+        return outcome
 
     async def run_async(
         self, method: Callable[[Transaction], T], scope: str = "", guard: Guard | None = None
@@ -132,7 +142,7 @@ class Runner(Struct):
         batcher_of = self._batchers.of_queries if getattr(method, "is_query", False) else self._batchers.of_commands
         batcher: LoopBatcher = batcher_of(LoopBatcher, scope, asyncio.get_running_loop())
         call = first = MethodCall(method, guard, timeout_of(client), batcher.clock, self._batchers.pid)
-        with Meter(call) as meter:
+        with Meter(call, scope, self._batchers.counts) as meter:
             try:
                 await batcher.join(client, call)
                 while type(way := call.ending) is Leave:

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from quorate.replicated.calls.call import Invocation, Outcome, is_in_method
 from quorate.replicated.calls.links import refuse_in_child
+from quorate.replicated.calls.statistics import rows_read
 from quorate.replicated.transactions.index_reads import StoredIndex
 from quorate.replicated.transactions.snapshot import Question, fetch_of
 from quorate.replicated.transactions.transaction import Restart, Transaction
@@ -37,6 +38,7 @@ class SingleFetch:
     is_over = False
     """Whether the run has ended."""
     waited_s = 0.0
+    rows_before_error = 0
     _revision: int | None = None
     _has_failed = False
     _interrupt: BaseException | None = None
@@ -58,6 +60,7 @@ class SingleFetch:
         except BaseException as error:
             # A method that has caught the Restart may fail for lack of its row.
             if not self._has_failed or is_from_signal(error) or is_thrown_in(error):
+                self.rows_before_error = rows_read(transaction)
                 raise
         else:
             # A query that reads nothing needs a revision too, for a watch.

@@ -228,6 +228,8 @@ class Transaction:
     expiries: dict[str, int] = _NO_ITEMS
     """The TTL in ms of each key whose deadline it replaces; 0: none. Other keys keep theirs."""
     is_query = False
+    used_get_many = False
+    """Whether its method has called `get_many`, so that a warning need not advise that."""
     may_repair = True
     has_repaired = False
     """Whether it saves old rows unasked, since an index misses them. If it is refused, the call runs without that."""

@@ -27,7 +27,9 @@ def test_every_metric_is_on_the_dashboard():
 def test_alerts_and_panels_use_metrics_that_exist():
     """An alert on a misspelt one would never fire."""
     used = metrics_in((FILES / "alerts.yml").read_text() + dashboard())
-    assert used - DEFINED - metrics_in(exposition({}).decode()) == set()
+    histograms = [PREFIX + one.name for one in DEFINITIONS if one.kind == "histogram"]
+    totals = {name + end for name in histograms for end in ("_sum", "_count")}
+    assert used - DEFINED - totals - metrics_in(exposition({}).decode()) == set()
 
 
 def test_the_repairs_are_listed_by_words_that_the_product_says():

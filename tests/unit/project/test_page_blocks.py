@@ -293,6 +293,9 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/how-to/fast-methods.md": {
         "Make a method fast": [FAST],
         "Combine the queries of a web request": [FAST],
+        "Find the slow methods": [
+            "cluster/test_methods.py::test_the_manuals_command_adds_up_all_processes_and_servers"
+        ],
         "Count requests in a test": [FAST],
     },
     "docs/how-to/queues.md": {

@@ -14,7 +14,7 @@ from uuid import uuid4
 
 import pytest
 
-from quorate import Counter, Replicated, SyncClient, Table, command, query
+from quorate import Client, Counter, Replicated, SyncClient, Table, command, query
 from quorate.replicated.calls import costs
 from quorate.testing import RequestCount, Servers, count_requests
 from storage.kv.messages import protocol as kv
@@ -44,6 +44,17 @@ class Shop(Replicated, name="shop"):
         for _ in range(steps):
             number = self.links[3 * number]
         return number
+
+    @query
+    def walk_in_pairs(self, steps: int) -> None:
+        number = 0
+        for _ in range(steps):
+            number = self.links.get_many([3 * number, -1])[3 * number]
+
+    @command
+    def sell(self, meanwhile: Callable[[], object]) -> None:
+        self.visits.add()
+        self.restock("tea", meanwhile)
 
     @query
     def total(self) -> int:
@@ -172,6 +183,43 @@ def test_a_call_of_many_fetches_warns_once(client: SyncClient, warnings: Callabl
     (line,) = warnings()
     assert line.startswith("Shop.walk took ")
     assert "get_many" in line
+
+
+def test_a_warning_does_not_advise_what_the_method_already_does(client, warnings):
+    shop, values = filled(client), iter(range(1, 2 * costs.MANY_LOSSES))
+    shop.walk_in_pairs(40)
+    key = f"{shop._quorate_backend.prefix}stock/tea"
+    shop.sell(lambda: (value := next(values, 0)) and client.kv.put(key, str(value)))
+    fetches, conflicts = warnings()
+    assert "requests. Move reads out of its loops, or read fewer rows in one call. " in fetches
+    assert "shop.stock. Spread the changes over more rows. " in conflicts
+
+
+@pytest.mark.parametrize(
+    ("slow", "words"), [("method", "other calls"), ("read", "the cluster"), ("propose", "the cluster")]
+)
+async def test_a_wait_for_other_calls_is_told_from_a_wait_for_the_cluster(warnings, monkeypatch, slow, words):
+    store, now = KeyValueStore(), [0.0]
+    store.at_cluster_level(3)
+    for clock in ("call.perf_counter", "costs.perf_counter", "call.monotonic", "batch.monotonic", "fetcher.monotonic"):
+        monkeypatch.setattr(f"quorate.replicated.calls.{clock}", lambda: now[0])
+
+    def spend(step):
+        now[0] += costs.SLOW_S * (step == slow)
+
+    class Direct(Client):
+        async def read(self, query, **_):
+            spend("read")
+            return store.read(query)
+
+        async def propose(self, command, **_):
+            spend("propose")
+            return store.apply(command)
+
+    shop = Shop.on(Direct("127.0.0.1:1", timeout_s=1e6))
+    await asyncio.gather(shop.restock.aio("tea", lambda: spend("method")), shop.visit.aio())
+    [warning] = [line for line in warnings() if line.startswith("Shop.visit")]
+    assert f"it waited for {words} to " in warning
 
 
 def test_a_scan_of_many_pages_names_its_table_and_advises_an_index(client, warnings, monkeypatch):

@@ -1,0 +1,96 @@
+"""Method statistics at a server: who may report and see them, and how they appear in JSON and as metrics."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterable
+from itertools import accumulate
+from typing import Any, Final
+from urllib.parse import quote
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from actors.gateway.operations.metrics import Samples
+from transport.method_stats import BOUNDS_S, COUNTERS, OTHERS, MethodReport, MethodStats, MethodTable
+
+_METRIC_BOUNDS_S: Final = (0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 10.0)
+"""The metrics have only some of the buckets, because each bucket is a time series for every method."""
+
+
+class MethodsArguments(Struct, frozen=True, forbid_unknown_fields=True):
+    """The prefixes of the keys that the reader may read."""
+
+    prefixes: tuple[str, ...] = ("",)
+
+
+def within_rights(arguments: object, prefixes: tuple[str, ...]) -> object:
+    """Apply the prefixes of a key file to the arguments of an operation, if they are about method statistics."""
+    if isinstance(arguments, MethodsArguments):
+        return MethodsArguments(prefixes)
+    if isinstance(arguments, MethodReport):
+        # The right to one instance is enough to call the methods of a class, so it is enough to report them.
+        def may_call(start: str) -> bool:
+            return any(start.startswith(prefix) or prefix.startswith(start) for prefix in prefixes)
+
+        return MethodReport(_named_only(arguments.methods, may_call))
+    return arguments
+
+
+def visible_rows(table: MethodTable, prefixes: tuple[str, ...]) -> list[MethodStats]:
+    """The rows for a reader. The figures cover all instances, so only the right to a whole class reveals them."""
+    rows = list(table.rows.values())
+    return rows if "" in prefixes else _named_only(rows, lambda start: start.startswith(prefixes))
+
+
+def _named_only(rows: Iterable[MethodStats], allows: Callable[[str], bool]) -> list[MethodStats]:
+    """Sum up, without any names, the rows of the classes whose prefix is not allowed."""
+    table = MethodTable()
+    for row in rows:
+        is_allowed = allows(f"replicated/{quote(row.names[0], safe='@')}/")
+        table.add([row if is_allowed else replace(row, names=OTHERS, contested={})])
+    return table.take()
+
+
+def methods_report(rows: Iterable[MethodStats], missing: Iterable[tuple[str, str]]) -> dict[str, Any]:
+    """The answer to `methods`. missing: the name of each server whose figures are left out, and the reason."""
+    methods = [
+        {
+            "class": row.names[0],
+            "method": row.names[1],
+            "calls": row.calls,
+            "total_s": round(row.total_s, 6),
+            "p99_s": _p99_s(row),
+            **{name: getattr(row, name) for name in COUNTERS},
+            "contested": _most_contested(row),
+        }
+        for row in sorted(rows, key=lambda row: (-row.total_s, row.names))
+    ]
+    return {"methods": methods, "missing": [{"name": name, "why": why} for name, why in sorted(missing)]}
+
+
+def _p99_s(row: MethodStats) -> float | None:
+    """The lowest bound that 99 % of the calls kept to, or None if they exceeded the highest."""
+    bucket = bisect_left(list(accumulate(row.buckets)), row.calls * 99 / 100)
+    return BOUNDS_S[bucket] if bucket < len(BOUNDS_S) else None
+
+
+def _most_contested(row: MethodStats) -> str | None:
+    return max(sorted(row.contested), key=row.contested.__getitem__, default=None)
+
+
+def method_samples(rows: list[MethodStats]) -> Samples:
+    """The rows as metric samples. Every metric gets at least one sample, so that a dashboard shows 0 and no gap."""
+    if all(row.names != OTHERS for row in rows):
+        rows = [*rows, MethodStats(OTHERS)]
+    samples: Samples = {f"method_{name}": [([*row.names], getattr(row, name)) for row in rows] for name in COUNTERS}
+    samples["method_seconds"] = [([*row.names], _durations(row)) for row in rows]
+    samples["method_contested"] = [
+        ([*row.names, table], times) for row in rows for table, times in row.contested.items()
+    ] or [([*OTHERS, ""], 0)]
+    return samples
+
+
+def _durations(row: MethodStats) -> dict[str, Any]:
+    up_to = dict(zip(BOUNDS_S, accumulate(row.buckets), strict=False))
+    return {"buckets": [[bound, up_to[bound]] for bound in _METRIC_BOUNDS_S], "count": row.calls, "sum_s": row.total_s}

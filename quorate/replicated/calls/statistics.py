@@ -1,0 +1,54 @@
+"""Counts each finished call in its client's statistics, which transport/client/method_reports.py sends to a server."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from urllib.parse import unquote
+
+from quorate.replicated.calls.call import MethodCall
+from quorate.replicated.transactions.transaction import Transaction
+from storage.kv.messages.commit_protocol import ROWS_READ_MAX
+from transport.method_stats import NAME_CHARS_MAX, MethodTable, Names
+
+
+@lru_cache(maxsize=1_024)
+def names_of(scope: str, label: str) -> Names:
+    """The names under which a method is counted. They leave out the name of the instance."""
+    class_name = unquote(scope.removeprefix("replicated/").partition("/")[0])
+    return class_name[:NAME_CHARS_MAX], label[:NAME_CHARS_MAX].encode(errors="replace").decode()
+
+
+def field_of(key: str) -> str:
+    """The class's name and the field of a row, as in `desk.seats`; "" for any other key."""
+    match key.split("/", 4):
+        case ["replicated", name, _, field, *_] if field.isidentifier():
+            return f"{unquote(name)}.{field}"
+    return ""
+
+
+def rows_read(run: Transaction) -> int:
+    """How many rows a run has read by their keys, in ranges and through indexes."""
+    scanned = len(run.scanned)
+    if scanned > ROWS_READ_MAX:  # The run has stopped recording its keys, so the result is a lower bound.
+        found = sum(rows for lookups in run.indexes.values() for _, _, rows in lookups.spans)
+        scanned = max(scanned, run.longest_scan.rows, found)
+    return len(run.read) + scanned
+
+
+def count_call(counts: MethodTable, names: Names, call: MethodCall, took_s: float, error: BaseException | None) -> None:
+    """Count a call, and the jobs that its commit took along."""
+    if call.followers:
+        followers, call.followers = call.followers, ()
+        committed = () if error is not None else call.transaction.pending.writes
+        runs = [job.transaction for job in followers if job.guard and job.guard.key in committed and job.runs]
+        took_s /= 1 + len(runs)  # One consumer has handled all of these jobs in that time.
+        for run in runs:
+            counts.count(names, took_s, rows_read(run), len(run.writes), 0)
+    if error is None and not call.was_turned_back:
+        run = call.transaction
+        counts.count(names, took_s, rows_read(run) if run.scanned else len(run.read), len(run.writes), call.fetches)
+        return
+    read = rows_read(call.transaction) if call.runs else 0
+    written = len(call.transaction.writes) if error is None else 0
+    trouble = isinstance(error, Exception), call.conflicts, field_of(call.contested)[:NAME_CHARS_MAX]
+    counts.count(names, took_s, read, written, call.fetches, trouble)

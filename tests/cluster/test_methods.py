@@ -1,0 +1,192 @@
+"""The statistics of methods, from the programs that make the calls to `quorate methods` and the metrics."""
+
+import asyncio
+import shlex
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from urllib.request import Request, urlopen
+
+import pytest
+
+from quorate import Client, Queue, Replicated, SyncClient, Table, command, consume, query
+from tests.support.command import ROOT, environment, run, typed
+from tests.support.pages import commands
+from tests.support.releases import program_of
+from tests.support.waiting import wait_until
+from transport import keys
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+SECRET = "hunter2"
+
+
+class Till(Replicated, name="the till"):
+    cents: Table[int, int]
+    jobs: Queue[int]
+
+    @command
+    def put(self, key: int) -> None:
+        self.cents[key] = 1
+
+    @command
+    def fill(self, first: int, rows: int) -> None:
+        for key in range(first, first + rows):
+            self.put(key)
+
+    @command
+    def plan(self, jobs: int) -> None:
+        for key in range(jobs):
+            self.jobs.append(key)
+
+    @query
+    def get(self, key: int) -> int:
+        return self.cents[key]
+
+    @query
+    def total(self) -> int:
+        return sum(self.cents.values())
+
+
+@pytest.fixture(autouse=True)
+def prompt_reports(monkeypatch):
+    """A busy machine must not lose the last report."""
+    monkeypatch.setattr("transport.client.client.REFRESH_S", 0.1)
+    monkeypatch.setattr("transport.client.method_reports.LAST_REPORT_S", 1)
+
+
+def figures(server, method, calls):
+    """Wait until a method has so many calls, and return its row."""
+
+    def look():
+        return [row for row in server.ask("methods")["methods"] if row["method"] == method and row["calls"] >= calls]
+
+    [row] = wait_until(f"{calls} calls of {method} are reported", look)
+    assert row["calls"] == calls
+    return row
+
+
+def page(server, path, token=""):
+    headers = {"Authorization": f"Bearer {token}"} if token else {}
+    with urlopen(Request(f"http://{server.http}{path}", headers=headers)) as response:
+        return response.read().decode()
+
+
+FORKING = """
+import os, sys
+from examples.bookings.desk import Desk
+from quorate import SyncClient
+from transport.client import method_reports
+
+method_reports.LAST_REPORT_S = 1
+desk = Desk.on(SyncClient(sys.argv[1], timeout_s=60), sys.argv[2])
+desk.book(1, "A1", sys.argv[2])
+for _ in range(2):
+    if not os.fork():
+        desk.book(1, "A1", sys.argv[2])
+        sys.exit()
+    os.wait()
+"""
+
+
+def test_the_manuals_command_adds_up_all_processes_and_servers(cluster):
+    """The programs fork with calls that they have not reported, and exit without closing their clients."""
+    first, second, third = cluster.form(3).servers
+    [line] = commands("docs/how-to/fast-methods.md", "Find the slow methods")
+    arguments = shlex.split(line)[1:]
+    assert "No calls have been reported" in third.cli(*arguments).out
+    for server in (first, second):
+        subprocess.run([sys.executable, "-c", FORKING, server.address, SECRET], check=True, cwd=ROOT, env=environment())
+    assert figures(third, "Desk.book", 6)["rows_written"] == 3
+    metrics = page(first, "/metrics")
+    assert 'quorate_method_seconds_count{class="bookings",method="Desk.book"} 3.0' in metrics
+    assert SECRET not in metrics + page(third, "/v1/methods")
+
+    first.ask("actors.kill", {"target": f"gateway@{first.actor('gateway')['incarnation']}"})
+    figures(third, "Desk.book", 6)
+    second.kill()
+    head, row, note = third.cli(*arguments).out.splitlines()
+    assert head.split() in map(str.split, (ROOT / "docs/how-to/fast-methods.md").read_text().splitlines())
+    assert row.split()[:2] == ["bookings", "Desk.book"]
+    assert note == "s1 is not included, because it did not answer."
+    assert third.cli(*arguments, "--format", "json").json["missing"] == [{"name": "s1", "why": "did not answer"}]
+
+
+def test_every_way_to_call_is_counted_once(cluster):
+    [server] = cluster.form(1).servers
+
+    async def from_tasks():
+        async with Client(server.address, timeout_s=60) as client:
+            await asyncio.gather(*map(Till.on(client).get.aio, range(50)))
+
+    with SyncClient(server.address, timeout_s=60) as client, ThreadPoolExecutor(12) as threads:
+        till = Till.on(client)
+        for first in range(0, 12_000, 3_000):
+            till.fill(first, 3_000)
+        for key in range(5):
+            with pytest.raises(KeyError):
+                till.get(-1)
+            till.get(key)
+        list(threads.map(till.get, range(200)))
+        asyncio.run(from_tasks())
+        till.total()
+        till.plan(40)
+        with consume(till.jobs, till.put, concurrency=6):
+            figures(server, "Till.put", 40)
+        row = figures(server, "Till.get", 260)
+        assert (row["class"], row["errors"], row["rows_read"], row["rows_written"]) == ("the till", 5, 260, 0)
+        assert row["fetches"] >= 260
+        assert figures(server, "Till.fill", 4)["rows_written"] == 12_000
+        assert figures(server, "Till.total", 1)["rows_read"] == 12_000
+    figures(server, "Till.put", 40)
+
+
+def test_one_instance_is_enough_to_report_but_only_a_whole_class_reveals_names(cluster, tmp_path):
+    cluster.key, tokens = tmp_path / "cluster.key", str(tmp_path / "tokens.toml")
+    keys.save(cluster.key, keys.generate())
+    prefixes = {"class": "replicated/the%20till/", "instance": "replicated/the%20till/default/", "other": "shop/"}
+    token = {}
+    for name, prefix in prefixes.items():
+        keys.save(tmp_path / name, keys.limited_client(keys.load(cluster.key), "read", (prefix,)))
+        token[name] = typed("tokens", "generate", tokens, "--name", name, "--prefix", prefix).out.strip()
+    server = cluster.add("--http-tokens", tokens)
+    server.start()
+    cluster.agree()
+    with SyncClient(server.address, key=tmp_path / "instance") as client:
+        Till.on(client).total()
+    figures(server, "Till.total", 1)
+    for name in prefixes:
+        with SyncClient(server.address, key=tmp_path / name) as client:
+            shown = [str(client.call(op, {"prefixes": [""]})) for op in ("methods", "methods.local")]
+        shown += [page(server, path, token[name]) for path in ("/v1/methods", "/metrics")]
+        assert ["Till.total" in text for text in shown] == [name == "class"] * 4
+
+    with SyncClient(server.address, key=tmp_path / "other") as client:
+        client.call("methods.report", server.ask("methods.local"))
+    figures(server, "", 1)
+    figures(server, "Till.total", 1)
+    assert "action=methods" not in server.log_text()
+
+
+def test_an_earlier_server_is_asked_once_and_gets_the_figures_after_its_upgrade(cluster, tmp_path):
+    server = cluster.add("--log-level", "debug")
+    server.program = program_of(tmp_path / "release", "0.7.0")
+    server.start()
+    cluster.agree()
+    assert "runs Quorate 0.7.0, which keeps no method statistics" in run("methods", "--address", server.address).err
+    with SyncClient(server.address, timeout_s=60) as client:
+        Till.on(client).put(1)
+        server.wait_log("methods.report")
+        Till.on(client).put(2)
+        refreshes = server.log_text().count("members: ok")
+        wait_until("two more reports were due", lambda: server.log_text().count("members: ok") > refreshes + 2)
+        [line] = [line for line in server.log_text().splitlines() if "methods.report" in line]
+        assert "debug" in line.lower()
+        metrics = server.ask("metrics")
+        assert not any(count for name in ("gateway_refused", "audit_changes") for _, count in metrics[name])
+
+        server.stop()
+        server.program = cluster.program
+        server.start()
+        cluster.agree()
+        figures(server, "Till.put", 2)

@@ -1,0 +1,83 @@
+"""Sends a client's method statistics to one server.
+
+The client reports whenever it has refreshed its member list, and when it closes. So reports need no timer of their own.
+They bypass requests.py, because a refused report must not pause other calls. A report that gets no response is not sent
+again, because its calls could then be counted twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from transport.client.connection import ClientLink
+from transport.client.frames import encode_request
+from transport.client.requests import Calls
+from transport.method_stats import REPORT, MethodReport, MethodStats, MethodTable
+from transport.protocol import NO_GATEWAY, Code, Request, Response, encode_payload
+
+LAST_REPORT_S: Final = 0.1
+"""How long a closing client waits for the response. Closing the connection at once would discard the report."""
+_TIMEOUT_MS: Final = 5_000
+
+
+class MethodReports:
+    """The reports of one client. Use it on the client's loop. links: returns the working connections, best first."""
+
+    def __init__(self, calls: Calls, links: Callable[[], list[ClientLink]]) -> None:
+        self._calls, self._links = calls, links
+        self.counts = MethodTable()
+        """The program's threads and tasks count their calls here."""
+        self.request_id = 0
+        self._unsent = MethodTable()
+        self._sent: tuple[ClientLink, list[MethodStats]] | None = None
+        self._finished: asyncio.Future[None] | None = None
+
+    def send(self) -> None:
+        """Report the calls since the last report. If no server takes reports now, keep the figures for later."""
+        self._unsent.add(self.counts.take())
+        for link in self._links() if self._unsent.rows else ():
+            if link.takes_reports:
+                payload = encode_payload(MethodReport(list(self._unsent.rows.values())))
+                request = Request(self._calls.next_id(), REPORT, payload, _TIMEOUT_MS)
+                if link.send(encode_request(request, self._calls.origin, self._calls.grant)):
+                    self.request_id, self._sent = request.id, (link, self._unsent.take())
+                    return
+
+    def answered(self, response: Response) -> None:
+        """Handle the response to the latest report."""
+        if self._sent is None:
+            return
+        (link, rows), self._sent = self._sent, None
+        if response.code in (Code.BAD_REQUEST, Code.REFUSED):
+            # The server is older than 0.8.0. It cannot be upgraded without ending this connection.
+            link.takes_reports = False
+            self._unsent.add(rows)
+            self.send()
+        elif response.code in (Code.OVERLOADED, Code.NO_LEADER, NO_GATEWAY):
+            self._unsent.add(rows)
+        if self._sent is None:
+            self._stop_waiting()
+
+    def lost(self, link: ClientLink) -> None:
+        """Expect no response over a connection that has broken."""
+        if self._sent and self._sent[0] is link:
+            self._sent = None
+            self._stop_waiting()
+
+    def finish(self) -> list[asyncio.Future[None]]:
+        """Send the last report, and return what a closing client should wait for."""
+        self._stop_waiting()
+        self.send()
+        if self._sent is None:
+            return []
+        loop = asyncio.get_running_loop()
+        self._finished = loop.create_future()
+        timer = loop.call_later(LAST_REPORT_S, self._stop_waiting)
+        self._finished.add_done_callback(lambda _: timer.cancel())
+        return [self._finished]
+
+    def _stop_waiting(self) -> None:
+        if self._finished and not self._finished.done():
+            self._finished.set_result(None)

@@ -1,0 +1,136 @@
+"""The statistics of the methods of replicated classes, in the form that clients report and servers add up.
+
+Every figure is a sum, and durations are counted in buckets. So the figures of any number of processes can be added, and
+still give a percentile.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct, field
+
+REPORT: Final = "methods.report"
+
+METHODS_MAX: Final = 256
+NAME_CHARS_MAX: Final = 100
+CONTESTED_MAX: Final = 8
+"""How many contested tables are remembered for one method."""
+BOUNDS_S: Final = tuple(float(f"{step}e{power}") for power in range(-4, 3) for step in (1, 1.5, 2, 3, 5, 7))
+"""The upper bounds of the buckets, from 0.1 ms to 700 s. They are part of the protocol, so they must not change."""
+_BUCKETS: Final = len(BOUNDS_S) + 1
+_SUM_MAX: Final = 1 << 53
+"""Sums stop here, so that absurd reports cannot make a server's figures too large to encode."""
+
+Names = tuple[str, str]
+"""The stored name of a class and the label of a method, such as ("desk", "Desk.book")."""
+OTHERS: Final[Names] = "", ""
+"""Stands for the methods that are over the limit, or that the reader may not see."""
+
+_Name = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
+_Count = Annotated[int, Meta(ge=0, le=_SUM_MAX)]
+
+
+class MethodStats(Struct, array_like=True):
+    """The sums for one method. contested: how often its calls met other writers, for each table."""
+
+    names: tuple[_Name, _Name]
+    buckets: Annotated[list[_Count], Meta(min_length=_BUCKETS, max_length=_BUCKETS)] = field(
+        default_factory=lambda: [0] * _BUCKETS
+    )
+    total_s: Annotated[float, Meta(ge=0, le=_SUM_MAX)] = 0.0
+    errors: _Count = 0
+    rows_read: _Count = 0
+    rows_written: _Count = 0
+    fetches: _Count = 0
+    lost_commits: _Count = 0
+    contested: Annotated[dict[_Name, _Count], Meta(max_length=CONTESTED_MAX)] = {}
+
+    @property
+    def calls(self) -> int:
+        """The number of calls."""
+        return sum(self.buckets)
+
+    def add(self, other: MethodStats) -> None:
+        """Add the figures of other calls."""
+        for position, calls in enumerate(other.buckets):
+            if calls:
+                self.buckets[position] = min(self.buckets[position] + calls, _SUM_MAX)
+        for name in ("total_s", *COUNTERS):
+            # A time is negative if a test has frozen the clock during a call.
+            setattr(self, name, min(getattr(self, name) + max(getattr(other, name), 0), _SUM_MAX))
+        for table, times in other.contested.copy().items():
+            if table not in self.contested and len(self.contested) == CONTESTED_MAX:
+                # The new table inherits the lowest count. Otherwise it could never overtake the earlier tables.
+                self.contested[table] = self.contested.pop(min(self.contested, key=self.contested.__getitem__))
+            self.contested[table] = min(self.contested.get(table, 0) + times, _SUM_MAX)
+
+
+COUNTERS: Final = ("errors", "rows_read", "rows_written", "fetches", "lost_commits")
+
+
+class MethodReport(Struct, frozen=True, forbid_unknown_fields=True):
+    """A client's figures since its last report, or all figures of one server."""
+
+    methods: Annotated[list[MethodStats], Meta(max_length=METHODS_MAX + 1)]
+
+
+class MethodTable:
+    """The statistics of up to METHODS_MAX methods. All further methods share the row OTHERS.
+
+    Only `count` and `take` may be used by several threads.
+    """
+
+    def __init__(self) -> None:
+        self.rows: dict[Names, MethodStats] = {}
+
+    def count(
+        self,
+        names: Names,
+        took_s: float,
+        rows_read: int,
+        rows_written: int,
+        fetches: int,
+        trouble: tuple[int, int, str] | None = None,
+    ) -> None:
+        """Count one call. trouble: its errors, lost commits and contested table, if it had any of these.
+
+        There is no lock, because a signal handler may make a call. Instead, no function is called between finding the
+        row and changing it, so Python does not switch threads there.
+        """
+        bucket = bisect_left(BOUNDS_S, took_s)
+        while names not in (rows := self.rows):
+            names = self._row_for(names).names
+        row = rows[names]
+        row.buckets[bucket] += 1
+        row.total_s += took_s
+        row.rows_read += rows_read
+        row.rows_written += rows_written
+        row.fetches += fetches
+        if trouble:
+            errors, lost_commits, table = trouble
+            row.errors += errors
+            row.lost_commits += lost_commits
+            if table in row.contested:
+                row.contested[table] += lost_commits or 1
+            elif table:
+                row.contested[table] = lost_commits or 1
+
+    def take(self) -> list[MethodStats]:
+        """Empty the table, and return its rows."""
+        rows, self.rows = self.rows, {}
+        return list(rows.values())
+
+    def add(self, rows: Iterable[MethodStats]) -> None:
+        """Add the rows of another table."""
+        for row in rows:
+            if row.calls:
+                self._row_for(row.names).add(row)
+
+    def _row_for(self, names: Names) -> MethodStats:
+        rows = self.rows
+        if names not in rows and len(rows) - (OTHERS in rows) >= METHODS_MAX:
+            names = OTHERS
+        return rows.get(names) or rows.setdefault(names, MethodStats(names))

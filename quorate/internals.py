@@ -14,7 +14,7 @@ from contextvars import Context
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, Protocol, Self, TypeVar
-from weakref import WeakSet, ref
+from weakref import WeakSet
 
 from quorate.client import Client
 from quorate.key_value import KeyValue
@@ -45,13 +45,11 @@ def timeout_of(client: AnyClient) -> float:
     return client._timeout_s
 
 
-def connection_of(client: AnyClient) -> object:
-    """A value that stays equal until the client connects anew.  It keeps nothing alive."""
-    return ref(async_client(client)._calls)
-
-
 def method_counts_of(client: AnyClient) -> MethodTable:
-    """The table in which calls are counted for the client's next report. It lasts as long as `connection_of`."""
+    """The table in which calls are counted for the client's next report.
+
+    It stays the same object until the client connects anew, and does not keep the client alive.
+    """
     return async_client(client)._reports.counts
 
 

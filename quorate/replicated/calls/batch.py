@@ -17,6 +17,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
+from operator import attrgetter
 from time import monotonic
 from typing import Final
 
@@ -53,6 +54,8 @@ _VAIN_FETCHES: Final = 8
 """After so many fetches a direct call is examined for keys that it makes up."""
 _DELETION_POLL_S: Final = 0.05
 
+_chained_of = attrgetter("chained")
+
 
 class Batch:
     """Calls of one instance on their way to an answer."""
@@ -60,7 +63,7 @@ class Batch:
     _meets_others: Callable[[MethodCall], bool] | None = None
 
     def __init__(self, link: Link, cache: Cache, calls: list[MethodCall]) -> None:
-        if any(call.chained for call in calls):
+        if any(map(_chained_of, calls)):
             calls = [one for call in calls for one in call.with_chained()]
         self._link, self._cache, self._snapshot, self._calls = link, cache, cache.snapshot, calls
         self._fetcher, self._contention = Fetcher(link, cache), Contention(link, cache.contender, cache.snapshot)

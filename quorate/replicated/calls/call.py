@@ -197,7 +197,8 @@ class MethodCall:
     @property
     def time_to_try(self) -> float:
         """How much longer a batch may try it. One that was turned back ends early, while its outcome is certain."""
-        return self.time_left - self.timeout_s / 10 if self.was_turned_back else self.time_left
+        left_s = self._limit - self._clock.now()
+        return left_s - self.timeout_s / 10 if self.was_turned_back else left_s
 
     @property
     def deadline(self) -> float:

@@ -13,8 +13,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from threading import RLock
 from time import perf_counter
-from types import TracebackType
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Final
 
 from quorate.replicated.calls.call import MethodCall
 from quorate.replicated.calls.statistics import count_call, field_of, names_of, rows_read
@@ -112,53 +111,50 @@ def is_counted() -> bool:
 
 
 def is_observed() -> bool:
-    """Whether a call needs a `Meter`, because it is counted or traced."""
+    """Whether a call needs a meter, because it is counted or traced."""
     return any(_counts.get()) or tracing.is_on()
 
 
 def check_short_query(label: str, took_s: float, waited_s: float) -> None:
-    """Warn of a slow query on the short path, which has no `Meter`. waited_s: how long its one fetch took."""
+    """Warn of a slow query on the short path, which has no meter. waited_s: how long its one fetch took."""
     if took_s >= SLOW_S:
         cause = Cause.METHOD if waited_s < took_s / 2 else Cause.CLUSTER
         _warn_once(label, cause, took_s, (1, 1, 0), running_s=took_s - waited_s)
 
 
-class Meter:
-    """Surrounds one call in its caller, and shows its cost at the end. call: set it when a copy goes on."""
+def start_meter(call: MethodCall) -> float:
+    """Begin to measure a call in its caller, and return the time for `stop_meter`.
 
-    __slots__ = ("_began", "_scope", "_statistics", "call")
+    These are two functions because a context manager would add measurably to the cost of a call in a batch.
+    """
+    if tracing.is_on():
+        from transport.telemetry.spans import begin_method
 
-    def __init__(self, call: MethodCall, scope: str = "", statistics: MethodTable | None = None) -> None:
-        self.call, self._scope, self._statistics = call, scope, statistics
-        self._began = perf_counter()
+        call.span = call.context.run(begin_method, call.label)
+    return perf_counter()
 
-    def __enter__(self) -> Self:
-        if tracing.is_on():
-            from transport.telemetry.spans import begin_method
 
-            self.call.span = self.call.context.run(begin_method, self.call.label)
-        return self
+def stop_meter(
+    call: MethodCall, began: float, scope: str, statistics: MethodTable | None, error: BaseException | None = None
+) -> None:
+    """Record what a call has cost, and warn if that was a lot."""
+    took_s = perf_counter() - began
+    if call.span is not None:
+        from transport.telemetry.spans import end_method
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        call, took_s = self.call, perf_counter() - self._began
-        if call.span is not None:
-            from transport.telemetry.spans import end_method
-
-            end_method(call.span, _attributes(call), error)
-        for block in _counts.get():
-            for count in block:
-                with _counting:
-                    count.requests += call.requests
-                    count.fetches += call.fetches
-                    count.commits += call.commits
-                    count.runs += call.runs
-        if self._statistics is not None:
-            count_call(self._statistics, names_of(self._scope, call.label), call, took_s, error)
-        is_costly = call.conflicts or call.fetches >= MANY_FETCHES or took_s >= SLOW_S
-        if is_costly and (cause := _cause(call, took_s, error)):
-            _warn(call, took_s, cause)
+        end_method(call.span, _attributes(call), error)
+    for block in _counts.get():
+        for count in block:
+            with _counting:
+                count.requests += call.requests
+                count.fetches += call.fetches
+                count.commits += call.commits
+                count.runs += call.runs
+    if statistics is not None:
+        count_call(statistics, names_of(scope, call.label), call, took_s, error)
+    is_costly = call.conflicts or call.fetches >= MANY_FETCHES or took_s >= SLOW_S
+    if is_costly and (cause := _cause(call, took_s, error)):
+        _warn(call, took_s, cause)
 
 
 def _attributes(call: MethodCall) -> dict[str, str | int]:

@@ -21,11 +21,11 @@ from weakref import WeakKeyDictionary
 
 from msgspec import Struct
 
-from quorate.internals import connection_of, local_reader_of, method_counts_of, timeout_of
+from quorate.internals import local_reader_of, method_counts_of, timeout_of
 from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.batchers import LoopBatcher, ThreadBatcher
 from quorate.replicated.calls.call import Clock, Guard, Invocation, Leave, MethodCall, Outcome, is_in_method
-from quorate.replicated.calls.costs import Meter, check_short_query, is_counted, is_observed
+from quorate.replicated.calls.costs import check_short_query, is_counted, is_observed, start_meter, stop_meter
 from quorate.replicated.calls.fetcher import Cache
 from quorate.replicated.calls.links import LoopLink, StoreLink, ThreadLink, blocking_link
 from quorate.replicated.calls.single_fetch import SingleFetch
@@ -33,6 +33,7 @@ from quorate.replicated.calls.statistics import names_of, rows_read
 from quorate.replicated.transactions.transaction import Transaction
 from quorate.sync_client import AnyClient, SyncClient, run_at_once
 from storage.kv.store import KeyValueStore
+from transport.method_stats import MethodTable
 from transport.system.greenlets import hub_of_caller, stay_in_process
 from transport.util.interrupts import has_interrupted
 
@@ -44,10 +45,8 @@ CACHED_INSTANCES_MAX: Final = 128
 class _Batchers:
     """The batchers of one client, for one connection to its cluster in one process."""
 
-    def __init__(self, pid: int, connection: object, client: AnyClient) -> None:
-        self.pid, self.connection = pid, connection
-        self.counts = method_counts_of(client)
-        timeout_s = timeout_of(client)
+    def __init__(self, pid: int, counts: MethodTable, timeout_s: float) -> None:
+        self.pid, self.counts = pid, counts
 
         def new_batcher(kind: type[ThreadBatcher | LoopBatcher], scope: str, home: Any) -> Any:
             return kind(scope, timeout_s, home)
@@ -68,12 +67,12 @@ def runner_of(client: AnyClient) -> Runner:
             "a method cannot start another transaction. Call other methods through `self`, or after this method has "
             "returned"
         )
-    pid, connection = os.getpid(), connection_of(client)
+    pid, counts = os.getpid(), method_counts_of(client)
     if is_counted():  # Neither a cache nor another call may hide what this one costs.
-        return Runner(client, _Batchers(pid, connection, client))
+        return Runner(client, _Batchers(pid, counts, timeout_of(client)))
     batchers = _batchers.get(client)
-    if batchers is None or batchers.pid != pid or batchers.connection != connection:
-        batchers = _batchers[client] = _Batchers(pid, connection, client)
+    if batchers is None or batchers.pid != pid or batchers.counts is not counts:
+        batchers = _batchers[client] = _Batchers(pid, counts, timeout_of(client))
     return Runner(client, batchers)
 
 
@@ -102,11 +101,12 @@ class Runner(Struct):
         call = MethodCall(method, guard, timeout_of(client), Clock(), self._batchers.pid)
         if waited_s:
             call.count_wait(waited_s)
-        with Meter(call, scope, self._batchers.counts) as meter:
+        began = start_meter(call)
+        try:
             try:
                 batcher.settle(client, call)
                 while type(way := call.ending) is Leave:
-                    meter.call = call = call.again()
+                    call = call.again()
                     calls = [call]
                     batch = Batch(blocking_link(client, calls), Cache(scope), calls)
                     batch.settle_long() if way is Leave.LONG else run_at_once(batch.settle())
@@ -116,7 +116,12 @@ class Runner(Struct):
                     on_trial.batched_calls -= 1
                 if hub is not None:
                     stay_in_process(call.pid)  # The method itself may have let another greenlet fork.
-            return call.outcome()
+            outcome = call.outcome()
+        except BaseException as error:
+            stop_meter(call, began, scope, self._batchers.counts, error)
+            raise
+        stop_meter(call, began, scope, self._batchers.counts)
+        return outcome
 
     def _run_short(self, batcher: ThreadBatcher, short: SingleFetch, scope: str, hub: object) -> Outcome[Any] | None:
         counts, names, began = self._batchers.counts, names_of(scope, short.label), monotonic()
@@ -142,11 +147,12 @@ class Runner(Struct):
         batcher_of = self._batchers.of_queries if getattr(method, "is_query", False) else self._batchers.of_commands
         batcher: LoopBatcher = batcher_of(LoopBatcher, scope, asyncio.get_running_loop())
         call = first = MethodCall(method, guard, timeout_of(client), batcher.clock, self._batchers.pid)
-        with Meter(call, scope, self._batchers.counts) as meter:
+        began = start_meter(call)
+        try:
             try:
                 await batcher.join(client, call)
                 while type(way := call.ending) is Leave:
-                    meter.call = call = call.again()
+                    call = call.again()
                     calls = [call]
                     if way is Leave.LONG:
                         await self._settle_long(call, Cache(scope), batcher.long_calls)
@@ -155,7 +161,12 @@ class Runner(Struct):
             finally:
                 call.is_over = True
                 batcher.open_calls.pop(first, None)
-            return call.outcome()
+            outcome = call.outcome()
+        except BaseException as error:
+            stop_meter(call, began, scope, self._batchers.counts, error)
+            raise
+        stop_meter(call, began, scope, self._batchers.counts)
+        return outcome
 
     async def _settle_long(self, call: MethodCall, cache: Cache, threads: asyncio.Semaphore) -> None:
         """Run a task's long call in a thread of its own: the loop's default pool is the program's."""
@@ -173,9 +184,15 @@ class Runner(Struct):
 def run_in_store(store: KeyValueStore, method: Callable[[Transaction], T], scope: str) -> Outcome[T]:
     """Call a method on a store in this process, with the requests that a new client would make."""
     call = MethodCall(method, None, inf, Clock())
-    with Meter(call) as meter:
+    began = start_meter(call)
+    try:
         run_at_once(Batch(StoreLink(store, [call]), Cache(scope), [call]).settle())
         while isinstance(call.ending, Leave):
-            meter.call = call = call.again()
+            call = call.again()
             Batch(StoreLink(store, [call]), Cache(scope), [call]).settle_long()
-        return call.outcome()
+        outcome = call.outcome()
+    except BaseException as error:
+        stop_meter(call, began, scope, None, error)
+        raise
+    stop_meter(call, began, scope, None)
+    return outcome

@@ -60,7 +60,7 @@ class Gateway:
         if msg.op == "event.watch":
             return {"cursor": "1", "entries": [{"event": event} for event in ("user", "query", "member-join")]}
         info = {"event_handlers": {"commands": "notify --password x", "runs": 3}}
-        named = {"health": self.health, "metrics": self.metrics, "info": info}
+        named = {"health": self.health, "metrics": self.metrics, "info": info, "methods.local": {"methods": []}}
         return named.get(msg.op, [{"op": msg.op}])
 
 

@@ -41,9 +41,9 @@ def _made(info: of.Type, rng: Random) -> Any:  # noqa: C901 - one line for each 
             high = 2**63 - 1 if info.le is None else info.le
             return rng.choice([low, high, rng.randint(low, high), max(low, min(high, rng.randint(0, 200)))])
         case of.FloatType():
-            return rng.choice(_FLOATS)
+            return rng.choice(_FLOATS if info.ge is None or info.le is None else (info.ge, info.le))
         case of.StrType():
-            return rng.choice(_TEXTS)
+            return rng.choice(_TEXTS)[: info.max_length]
         case of.BytesType():
             return rng.choice(_BYTES)
         case of.EnumType():
@@ -51,7 +51,7 @@ def _made(info: of.Type, rng: Random) -> Any:  # noqa: C901 - one line for each 
         case of.LiteralType():
             return rng.choice(info.values)
         case of.ListType():
-            return [_made(info.item_type, rng) for _ in range(rng.randint(0, 3))]
+            return [_made(info.item_type, rng) for _ in range(max(rng.randint(0, 3), info.min_length or 0))]
         case of.VarTupleType():
             return tuple(_made(info.item_type, rng) for _ in range(rng.randint(0, 3)))
         case of.TupleType():

@@ -29,10 +29,10 @@ def lines(caplog):
 
 @story
 async def test_an_operation_that_changes_something_has_one_line(caplog):
-    """Also if it is refused.  Events and queries are messages of programs."""
+    """Also if it is refused.  Events, queries and statistics are messages of programs."""
     changes = {op for op, row in OPERATIONS.items() if row.is_audited}
     others = {op for op, row in OPERATIONS.items() if row.is_repeatable or row.answered_by == "raft"}
-    assert OPERATIONS.keys() - changes - others == {"event.send", "query.send"}
+    assert OPERATIONS.keys() - changes - others == {"event.send", "query.send", "methods.report"}
     async with Server(NodeConfig(data_dir=Path("data"))) as server:
         await server.follow(ONE)
         for op in ("status", *sorted(changes)):

@@ -329,8 +329,10 @@ def _release(lock: threading.Lock) -> None:
 
 def _resolve(future: asyncio.Future[None]) -> None:
     # A signal's handler can cancel the future at any line, also right after a test of `done()`.
-    with suppress(asyncio.InvalidStateError):
+    try:  # noqa: SIM105 - every call passes here, and `suppress` is slow
         future.set_result(None)
+    except asyncio.InvalidStateError:
+        pass
 
 
 def _blame(calls: list[MethodCall], error: BaseException) -> bool:

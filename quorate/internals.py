@@ -27,7 +27,7 @@ from transport.client.blocking import CLOSED, ClientThread
 from transport.client.errors import Unreachable
 from transport.client.held_key import HeldKey
 from transport.client.meant_cluster import MeantCluster
-from transport.client.own_server import OWN
+from transport.client.own_reads import OWN
 from transport.method_stats import MethodTable
 from transport.protocol import STALE
 from transport.system.forks import notice_fork
@@ -68,9 +68,9 @@ def is_own_server_a_detour(client: AnyClient) -> bool:
 
 
 def _is_detour(client: Client) -> bool:
-    own, followers = client._own_reads.address, client._followers
+    own, followers = client._own_reads.address, client._servers.followers
     is_majority = len(followers) <= 2 and own in followers
-    return not is_majority and own not in ("", client._leader)
+    return not is_majority and own not in ("", client._servers.leader)
 
 
 async def read_own(client: Client, query: bytes, consistency: str, timeout_s: float | None = None) -> bytes | None:
@@ -122,7 +122,7 @@ def second_client(client: Client) -> SyncClient:
     """A client of the same servers with a loop of its own.  Any thread may call this."""
     if isinstance(client, AsyncMemoryClient):
         return client_of(client._memory)
-    addresses = dict.fromkeys([*map(str, client._seeds), *(() if client._meant else client._links.copy())])
+    addresses = dict.fromkeys([*map(str, client._seeds), *(() if client._meant else client._servers.links.copy())])
     second = SyncClient(*addresses, key=client._held_key.as_argument(), timeout_s=client._timeout_s)
     # A server of another cluster may have one of these addresses by now, and answer first.
     second._meant = client._meant or MeantCluster(cluster_id=client._calls.origin.cluster_id)
@@ -158,7 +158,7 @@ async def find_server(destination: Destination, timeout_s: float) -> str:
     """The address of one server of the cluster that is meant: the leader, or else the one that has applied most."""
     async with client_to(destination, timeout_s) as client:
         cluster_id = (await client.status())["cluster_id"]
-        own = {address: one for address, one in client._found.items() if one["cluster_id"] == cluster_id}
+        own = {address: one for address, one in client._servers.found.items() if one["cluster_id"] == cluster_id}
         if not own:
             raise Unreachable(client._why_unreachable())
         return max(own, key=lambda address: (own[address]["role"] == "leader", own[address]["applied_index"]))

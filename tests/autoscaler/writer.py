@@ -36,7 +36,7 @@ class Writer(Writing):
     def knows_the_newest(self) -> None:
         """Wait for the client's next look at the members. Without a DNS name, it must know a server that stays."""
         newest = self._group.servers[-1]
-        wait_until(f"the client knows {newest}", lambda: newest.address in self._client._links)
+        wait_until(f"the client knows {newest}", lambda: newest.address in self._client._servers.links)
 
     def slowest_s(self, first: int = 0) -> float:
         """The longest time that a put took, from the one with this number on."""

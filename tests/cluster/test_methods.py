@@ -51,7 +51,7 @@ class Till(Replicated, name="the till"):
 @pytest.fixture(autouse=True)
 def prompt_reports(monkeypatch):
     """A busy machine must not lose the last report."""
-    monkeypatch.setattr("transport.client.client.REFRESH_S", 0.1)
+    monkeypatch.setattr("transport.client.servers.REFRESH_S", 0.1)
     monkeypatch.setattr("transport.client.method_reports.LAST_REPORT_S", 1)
 
 

@@ -19,7 +19,7 @@ from quorate.replicated.following import local_copy
 from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
-from transport.client import own_server, quorum_reads, stale_reads
+from transport.client import own_reads, own_server, quorum_reads, stale_reads
 from transport.client.connection import ClientLink
 from transport.client.local_route import LocalRoute
 from transport.client.requests import SESSION_COMMANDS, Call
@@ -94,7 +94,7 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     kinds, begin = list[str](), Client._begin
 
     def note(client: Client, call: Call) -> None:
-        if call.op == own_server.OWN:
+        if call.op == own_reads.OWN:
             kinds.append(decode_payload(bytes(call.body))[1])
         elif call.op in (LINEARIZABLE, SESSION_COMMANDS):
             kinds.append(call.op)
@@ -230,7 +230,7 @@ def wait_used(client: SyncClient, address: str) -> None:
     def is_used() -> bool:
         # Only a call that wants the own server tries it again. A query of cached rows asks the leader alone.
         shop.book(uuid4().hex)
-        return reads.address == address and (reads._probe_at is None or has_local_socket(client))
+        return reads.address == address and (reads._breaker.is_usable or has_local_socket(client))
 
     wait_until("the own server is used", is_used)
 

@@ -149,8 +149,8 @@ async def test_a_session_outlives_every_server_and_a_snapshot(cluster: Cluster) 
 class Loyal(Client):
     """A client that never looks for other servers than the one it was given, however long that keeps quiet."""
 
-    async def _learn_from(self, address: str) -> bool:
-        return False
+    async def _discover(self) -> None:
+        pass
 
     @property
     def is_in_doubt(self) -> bool:

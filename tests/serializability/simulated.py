@@ -33,7 +33,7 @@ from tests.serializability.callers import CLAIM_TTL_S, Caller, consuming
 from tests.serializability.checker import Call, check
 from tests.serializability.venue import CONSUMERS, Operation, Venue
 from tests.unit.actors.runtime.virtual_time import VirtualLoop
-from transport.client.own_server import OWN
+from transport.client.own_reads import OWN
 from transport.client.requests import WATCH
 from transport.protocol import LINEARIZABLE
 

@@ -1,8 +1,9 @@
 """The clients of a cluster, which know commands as bytes.
 
 - client.py, requests.py, quorum_reads.py: for asyncio, through any server, trying again
-- own_server.py: reads at the server on the same host
-- stale_reads.py: keeps stale reads on that host
+- servers.py: finds the servers, and chooses which one is asked
+- own_server.py: decides whether the server on the same host is used
+- own_reads.py, stale_reads.py: reads through that server's port
 - local_route.py: a thread's own connection to that server
 - method_reports.py: sends the statistics of methods to a server
 - held_key.py: the key, and its successor after a rotation

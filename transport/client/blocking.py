@@ -22,7 +22,7 @@ from transport.client.dealer import check_free
 from transport.client.entered_loop import EnteredLoop, RestingLoop
 from transport.client.errors import ClusterReplaced, RequestFailed, Unreachable
 from transport.client.local_route import NotSentError
-from transport.client.own_server import OWN
+from transport.client.own_reads import OWN
 from transport.client.requests import Call
 from transport.protocol import LINEARIZABLE, STALE, Stale
 from transport.system.forks import is_uwsgi_master, keep_for_ever, notice_fork, tell_forks

@@ -1,17 +1,15 @@
-"""The client for asyncio programs. Any server is its entry; it finds the leader and has many calls under way at once.
+"""The client for asyncio programs. It can start from any server, and has many calls in progress at once.
 
-Commands are bytes here; quorate.Client adds the key-value store. They belong to a session, which the first of them
-opens. So a command whose outcome is unknown, since its leader died or a server kept quiet, is sent again under its
-number until its deadline, and applied once (requests.py).
+Commands are plain bytes here, and quorate.Client adds the key-value store. The first command opens a session, in which
+all commands are numbered. If a leader dies or a server is silent, the client resends a command with the same number
+until its deadline, and the cluster applies it only once (requests.py). servers.py finds the leader.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
-from collections.abc import Callable, Mapping, Sequence
-from math import inf
+from collections.abc import Callable
 from pathlib import Path
 from threading import get_ident
 from types import TracebackType
@@ -21,8 +19,7 @@ from attrs import evolve
 from tenacity import RetryCallState, Retrying
 from tenacity.wait import wait_random_exponential
 
-from transport.address import DEFAULT_PORT, Address, parse_address, parse_addresses
-from transport.address_choice import servers_of
+from transport.address import DEFAULT_PORT, Address, parse_addresses
 from transport.client.connection import ClientLink, asks_for_keys
 from transport.client.dealer import FAILED_HANDSHAKES_MAX, key_error, make_context
 from transport.client.errors import (
@@ -38,9 +35,10 @@ from transport.client.errors import (
 from transport.client.frames import of_cluster
 from transport.client.held_key import held
 from transport.client.local_route import LocalRoute
-from transport.client.meant_cluster import MeantCluster, Status
+from transport.client.meant_cluster import MeantCluster
 from transport.client.method_reports import MethodReports
-from transport.client.own_server import OWN, OwnReads
+from transport.client.own_reads import OWN, OwnReads
+from transport.client.own_server import choose_own_server
 from transport.client.quorum_reads import QuorumReads
 from transport.client.requests import (
     COMMANDS,
@@ -54,8 +52,8 @@ from transport.client.requests import (
     Promise,
     checked_body,
 )
+from transport.client.servers import TICK_S, KnownServers
 from transport.client.stale_reads import StaleReads
-from transport.errors import AddressError
 from transport.keys import ClusterKey
 from transport.local_socket import LOCAL_BYTES_MAX
 from transport.protocol import (
@@ -71,28 +69,13 @@ from transport.protocol import (
 from transport.system.forked_loop import part
 from transport.system.forks import tell_forks
 from transport.telemetry import tracing
-from transport.wire import CLIENT
 
 DEFAULT_ADDRESS: Final = f"127.0.0.1:{DEFAULT_PORT}"
-LINKS_MAX: Final = 16
-TICK_S: Final = 0.05
-
-REFRESH_S: Final = 5.0
-"""How often an idle client refreshes the member list and the leader."""
 REFRESH_PAUSE_S: Final = 0.2
-REFRESH_TIMEOUT_S: Final = 1.0
-REPLACED_S: Final = 2.0
-"""If only another cluster answers for this long, calls wait no longer for the client's own."""
-MEANT_REFRESH_S: Final = 1.0
-"""How often a process without a server asks whether its cluster serves, or searches for it."""
-SEARCH_S: Final = 2.0
-"""How long a search waits for the addresses that do not answer."""
 
 RECOVERED: Final = "the cluster was recovered, so its latest writes may be missing: read again"
 
-_BOTH_FAMILIES: Final = Address("::", DEFAULT_PORT)
 _back_off = wait_random_exponential(multiplier=0.02, max=0.5)
-_REACHABLE: Final = frozenset({"alive", "suspect", "leaving"})
 _TRANSIENT: Final = (NoLeader, Overloaded, Unreachable, OutcomeUnknown)
 """Transient errors: a later attempt to open a session may succeed."""
 
@@ -138,13 +121,16 @@ class Client:
         self._own_reads = OwnReads(self._calls)
         self._stale_reads = StaleReads(self._calls)
         self._local = LocalRoute(self._calls)
-        self._reports = MethodReports(self._calls, self._links_for_reports)
-        self._links: dict[str, ClientLink] = {}
-        self._leader = ""
-        self._followers: list[str] = []
-        """Addresses of the other voters."""
-        self._preferred = ""
-        """The server that was asked last."""
+        self._servers = KnownServers(
+            self._calls,
+            self._seeds,
+            self._timeout_s,
+            new_link=self._new_link,
+            pump_soon=self._pump_soon,
+            tick_soon=self._tick_soon,
+            on_members=self._choose_own_server,
+        )
+        self._reports = MethodReports(self._calls, lambda: self._servers.links_for_reports(self._local.link))
         self._pump_due = False
         self._tick_due = False
         self._next_tick: asyncio.TimerHandle | None = None
@@ -153,12 +139,6 @@ class Client:
         self._is_paused = False
         """Whether sending goes on by itself after a pause."""
         self._key_check: asyncio.Task[None] | None = None
-        self._replaced_at = inf
-        """Since when only servers of another cluster are connected."""
-        self._found: dict[str, Status] = {}
-        """The answers to the latest search, by address."""
-        self._question: tuple[str, Call] | None = None
-        """The latest question for one server of this cluster, with its address."""
         self._home = 0
         """The thread of its event loop, if that is a program's own."""
         self.is_open = False
@@ -201,12 +181,8 @@ class Client:
         self._loop = loop
         self._context = make_context()
         self._up = asyncio.Event()
-        self._look_around = asyncio.Event()
         self.is_open = True
-        if self._meant is not None and self._meant.cluster_id and self._calls.origin is CLIENT:
-            self._calls.origin = of_cluster(self._meant.cluster_id)
-        for seed in self._seeds:
-            self._open_link(seed)
+        self._servers.open(loop, self._meant)
         self._discovery = loop.create_task(self._discover(), name="quorate client")
 
     async def close(self) -> None:
@@ -222,9 +198,9 @@ class Client:
         self._calls.end(Unreachable("the client was closed"))
         self._own_reads.end()
         self._local.choose(None)
-        for link in self._links.values():
+        for link in self._servers.links.values():
             link.close()
-        self._links.clear()
+        self._servers.links.clear()
         self._context.term()
         if tasks:
             # Last: a caller that is cancelled here has closed everything. `wait` raises nothing that a task ends with.
@@ -298,12 +274,12 @@ class Client:
 
     async def _propose_own(self, command: bytes, timeout_s: float | None) -> bytes:
         """`propose`, through the port of this host's follower while that proves quicker than the leader's."""
-        local, link = self._local, self._local.link
+        local, link, leader = self._local, self._local.link, self._servers.leader
         # Commands in company share a request to the leader.  A short timeout has no room for a frozen follower.
         is_fit = (
             self._calls.is_lone and len(command) <= LOCAL_BYTES_MAX and (timeout_s or self._timeout_s) > 4 * STALL_S
         )
-        if not (is_fit and link and link.address != self._leader and local.is_ready(self._loop.call_soon_threadsafe)):
+        if not (is_fit and link and link.address != leader and local.is_ready(self._loop.call_soon_threadsafe)):
             return await self.propose(command, timeout_s=timeout_s)
         began, by_follower = self._loop.time(), local.commit_times.tries_follower()
         call, promise = self._ask(self._command_kind, command, timeout_s, link.address if by_follower else "")
@@ -312,7 +288,7 @@ class Client:
         finally:
             call.finish()
             if by_follower and (call.may_be_applied or call.last_error or promise.cancelled()):
-                local.leave_out()
+                local.breaker.failed()
         local.commit_times.note(self._loop.time() - began, by_follower=by_follower)
         return result
 
@@ -365,7 +341,7 @@ class Client:
             # A number of the session may be lost, and with it the session's room.
             self._calls.session = None
             self._is_opening = self._pump_due = False
-            for link in self._links.values():
+            for link in self._servers.links.values():
                 link.repair()
             if self._next_tick is not None:
                 self._next_tick.cancel()
@@ -374,15 +350,16 @@ class Client:
     def _asks_own_server(self, call: Call) -> bool:
         """Send a stale read to a follower on this host; False when it takes the way of all other calls."""
         own = self._own_reads.address
-        return own not in ("", self._leader) and self._stale_reads.begin(self._loop.time(), call, own)
+        return own not in ("", self._servers.leader) and self._stale_reads.begin(self._loop.time(), call, own)
 
     def _asks_quorum(self, call: Call) -> bool:
         """Ask the leader and enough other voters for a majority at the same time; False when that is not possible."""
-        up = [link.address for a in self._followers if (link := self._links.get(a)) is not None and link.is_up]
-        wanted = (len(self._followers) + 1) // 2
+        servers = self._servers
+        up = [link.address for a in servers.followers if (link := servers.links.get(a)) is not None and link.is_up]
+        wanted = (len(servers.followers) + 1) // 2
         if not 0 < wanted <= len(up):
             return False
-        return self._quorum_reads.begin(self._loop.time(), call, self._leader, up[:wanted])
+        return self._quorum_reads.begin(self._loop.time(), call, servers.leader, up[:wanted])
 
     # --- the session --------------------------------------------------------------------------------------------------
 
@@ -413,7 +390,7 @@ class Client:
     # --- connections --------------------------------------------------------------------------------------------------
 
     def _send(self, address: str, frame: bytes) -> bool:
-        link = self._links.get(address)
+        link = self._servers.links.get(address)
         return link is not None and link.send(frame)
 
     def _on_answer(self, response: Response) -> None:
@@ -431,12 +408,8 @@ class Client:
         if response.id == self._reports.request_id:
             self._reports.answered(response)
             return
-        refused_by = self._calls.answered(self._loop.time(), response)
-        if refused_by and self._meant is not None and self._question and self._question[0] == refused_by:
-            # Strangers at all known addresses would delay the search by a timeout each.
-            self._question[1].fail(NoLeader(response.message))
-        if refused_by and refused_by == self._preferred:
-            self._prefer_another_server()
+        if refused_by := self._calls.answered(self._loop.time(), response):
+            self._servers.refused(refused_by, response.message)
         if self._calls.has_queued:
             self._pump_soon()
 
@@ -449,10 +422,10 @@ class Client:
         else:
             self._calls.lost(link.address, "the connection broke")
             self._reports.lost(link)
-            if not any(other.is_up for other in self._links.values()):
+            if not any(other.is_up for other in self._servers.links.values()):
                 self._up.clear()
         self._choose_own_server()
-        self._look_around.set()
+        self._servers.look_around.set()
         self._pump_soon()
 
     def _pump_soon(self) -> None:
@@ -466,91 +439,50 @@ class Client:
             return
         if not self._is_opening and self._calls.wants_session:
             self._open_session()
-        now, link = self._loop.time(), self._best()
+        now, link = self._loop.time(), self._servers.best()
         paused_s = self._calls.paused_s(now)
         if paused_s and not self._is_paused:
             self._is_paused = True
             self._loop.call_later(paused_s, self._resume)
         elif link is not None and not paused_s:
-            self._calls.flush(now, link.address, leads=link.address == self._leader)
+            self._calls.flush(now, link.address, leads=link.address == self._servers.leader)
 
     def _resume(self) -> None:
         self._is_paused = False
         self._pump_soon()
 
     def _tick_soon(self) -> None:
-        self._tick_due = True
-        self._next_tick = self._loop.call_later(TICK_S, self._tick)
+        if not self._tick_due:
+            self._tick_due = True
+            self._next_tick = self._loop.call_later(TICK_S, self._tick)
 
     def _tick(self) -> None:
         self._tick_due = False
         if not self.is_open:
             return
         now = self._loop.time()
-        for link in list(self._links.values()):
-            if self._calls.should_speak(now, link.address):
-                link.give_up_silent()
-        if self._preferred in self._calls.expire(now, self._why_unreachable()):
-            # A server that stands still keeps its connections.
-            self._prefer_another_server()
-        if any(map(self._is_stalled, self._links)):
-            self._look_around.set()
+        self._servers.expire(now, self._why_unreachable)
         self._own_reads.expire(now)
         self._stale_reads.expire(now)
         self._check_key_soon()
-        self._check_cluster(now)
+        self._servers.check_cluster(now)
         self._pump_soon()
         if not self._calls.is_idle or self._own_reads.asked or self._stale_reads.asked:
             self._tick_soon()
 
-    def _check_cluster(self, now: float) -> None:
-        """End all calls if another cluster has taken the place of this client's. A watch would wait for ever."""
-        said = [link.other_cluster for link in self._links.values() if link.is_up]
-        if self._meant is not None and not self._is_place_taken(self._meant):
-            said = []
-        self._replaced_at = min(self._replaced_at, now) if said and all(said) else inf
-        if now >= self._replaced_at + REPLACED_S:
-            why = f"the cluster was replaced, for example by a restore or a recovery ({said[0]})"
-            advice = "restart the program, or make a new client"
-            if self._meant is not None:
-                advice += (
-                    "; workers switch to the new cluster automatically if they have the same "
-                    "QUORATE_CLUSTER_NAME as the servers"
-                )
-            self._calls.end(ClusterReplaced(f"{why}: {advice}"))
-
-    def _is_place_taken(self, meant: MeantCluster) -> bool:
-        """Whether the seeds lead to a cluster that may have succeeded this client's, and has no name to prove it."""
-        return any(
-            meant.may_be(one)
-            and one["cluster_id"] != self._calls.origin.cluster_id
-            and one.get("cluster_name") not in meant.names
-            for one in self._found.values()
-        )
-
     def _successor(self, cluster_id: str) -> str:
         """The cluster to go on with in place of this one.  Only a client that has a server of its own can know one."""
         return ""
-
-    def _follow_recovery(self) -> None:
-        is_refused = any(link.other_cluster for link in self._links.values())
-        if is_refused and (successor := self._successor(self._calls.origin.cluster_id)):
-            self._move_to(successor)
 
     def _move_to(self, successor: str) -> None:
         """Begin anew in the cluster that has succeeded this client's.  Nothing of the old one is sent there."""
         self._stale_reads.hand_over()
         self._calls.end(ClusterReplaced(RECOVERED))
         self._calls.origin, self._calls.session, self._calls.session_error = of_cluster(successor), None, None
-        self._leader, self._followers, self._preferred = "", [], ""
         self._own_reads.end()
         self._local.choose(None)
-        # On new connections, since refusals may still be under way on these.
-        for address in [*self._links]:
-            self._close_link(address)
         self._up.clear()
-        for seed in self._seeds:
-            self._open_link(seed)
+        self._servers.start_over()
 
     def _use_key(self, key: ClusterKey | None) -> None:
         self._key = key
@@ -577,7 +509,7 @@ class Client:
         """If no server lets this client in, find out whether one ever will."""
         if self._up.is_set() or self._key_check is not None:
             return
-        for link in self._links.values():
+        for link in self._servers.links.values():
             if link.refusals >= (1 if link.asks_for_keys else FAILED_HANDSHAKES_MAX):
                 self._key_check = self._loop.create_task(self._check_key(link), name="quorate client's key")
                 return
@@ -593,220 +525,31 @@ class Client:
             self._calls.end(TurnedAway(key_error(link.where, self._key)))
 
     def _why_unreachable(self) -> str:
-        if self._meant is not None and self._found and self._calls.origin is CLIENT:
-            return self._meant.why_none(self._found)
-        errors = [link.last_error for link in self._links.values() if not link.is_up]
-        return "; ".join(errors[:3]) or "no server took the request in time"
+        return self._servers.why_unreachable()
 
-    # --- the choice of a server ---------------------------------------------------------------------------------------
-
-    def _best(self) -> ClientLink | None:
-        """The leader if it is connected, else the server asked so far, else any."""
-        if self._meant is not None and self._calls.origin is CLIENT:
-            return None  # A server of any cluster would take the request.
-        for address in (self._leader, self._preferred, *self._links):
-            link = self._links.get(address)
-            if link is not None and link.is_up:
-                self._preferred = address
-                return link
-        return None
-
-    def _links_for_reports(self) -> list[ClientLink]:
-        """The connections to working servers. This host's server comes first, which spreads the reports."""
-        if self._meant is not None and self._calls.origin is CLIENT:
-            return []  # A server of any cluster would take the report.
-        up = [link for link in self._links.values() if link.is_up and not link.other_cluster]
-        working = [link for link in up if not self._is_stalled(link.address)]
-        return sorted(working, key=lambda link: (link is not self._local.link, link.address != self._preferred))
+    def _new_link(self, address: Address) -> ClientLink:
+        return ClientLink(
+            self._context,
+            address,
+            self._key,
+            self._loop,
+            on_answer=self._on_answer,
+            on_change=self._on_change,
+            next_key=self._next_key,
+        )
 
     def _choose_own_server(self) -> None:
-        """Find the server on this host. One that the program has named goes before the addresses that members give.
-
-        There is none before the cluster is known, since a server of another cluster must refuse the reads. A cluster
-        of one voter needs no reads of its own, but has a local socket.
-        """
-        links = [*self._links.values()] if self._calls.origin is not CLIENT else []
-        named = [link for link in links if link.is_on_this_host and link.where in self._seeds]
-        self._own_reads.choose((named or links) if self._followers else [], self._leader)
-        here = (link for link in named or links if link.is_up and link.is_on_this_host)
-        self._local.choose(self._links.get(self._own_reads.address) or next(here, None))
-
-    def _prefer_another_server(self) -> None:
-        """Prefer another server: the current one has no leader, or is overloaded."""
-        others = [link.address for link in self._links.values() if link.is_up and link.address != self._preferred]
-        self._leader = ""
-        if others:
-            position = sum(address < self._preferred for address in others) % len(others)
-            self._preferred = sorted(others)[position]
-        self._look_around.set()
+        address, link = choose_own_server(self._servers, self._own_reads.address)
+        self._own_reads.use(address)
+        self._local.choose(link)
 
     async def _discover(self) -> None:
         """Keep the member list and the leader up to date."""
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(REFRESH_S if self._meant is None else MEANT_REFRESH_S):
-                    await self._look_around.wait()
-            self._look_around.clear()
-            if self._meant is None:
-                await self._refresh()
-                self._follow_recovery()
-            else:
-                await self._keep_to(self._meant)
+            if successor := await self._servers.update(self._successor):
+                self._move_to(successor)
             self._reports.send()
             await asyncio.sleep(REFRESH_PAUSE_S)
-
-    async def _refresh(self) -> str:
-        """Ask servers for their members until one knows a leader; returns its address, or ""."""
-        up = [link for link in self._links.values() if link.is_up]
-        # A server that stands still would only use up the time.
-        lively = [link for link in up if not self._is_stalled(link.address)] or up
-        # The preferred server comes last of its cluster: it may be the one that is failing, and not know.
-        for link in sorted(lively, key=lambda link: (bool(link.other_cluster), link.address == self._preferred)):
-            if await self._learn_from(link.address):
-                return link.address
-        return ""
-
-    async def _keep_to(self, meant: MeantCluster) -> None:
-        """Note whether the cluster serves.  If no known server has a leader, search at the seeds."""
-        if self._calls.origin is not CLIENT and (address := await self._refresh()):
-            leader = self._links.get(self._leader)
-            with contextlib.suppress(ClientError):
-                meant.hear(await self._ask_server(leader.address if leader and leader.is_up else address, "status"))
-            return
-        meant.hear({})
-        own = self._calls.origin.cluster_id
-        if chosen := await self._search(meant, own):
-            if not own:
-                meant.cluster_id, self._calls.origin = chosen, of_cluster(chosen)
-            self._preferred = next(at for at, status in self._found.items() if status["cluster_id"] == chosen)
-            meant.hear(self._found[self._preferred])
-            self._pump_soon()
-            await self._learn_from(self._preferred)
-        elif own and (successor := meant.successor(self._found)):
-            others = [link for link in self._links.values() if link.is_up and link.address not in self._found]
-            if all(link.other_cluster for link in others):
-                meant.cluster_id = successor
-                self._move_to(successor)
-
-    async def _search(self, meant: MeantCluster, own: str) -> str:
-        """Ask each address of the seeds for its cluster.  Returns the id of the one to use; "" if none fits."""
-        listed = await self._link_to_seeds()
-        found: dict[str, Status] = {}
-        until = self._loop.time() + min(SEARCH_S, self._timeout_s / 2)
-        while True:
-            up = [at for at in listed if at not in found and at in self._links and self._links[at].is_up]
-            for at in up:
-                with contextlib.suppress(ClientError):
-                    found[at] = await self._ask_server(at, "status", of_any_cluster=True)
-            is_final = len(found) == len(listed) or self._loop.time() >= until
-            if own:
-                chosen = own if any(one["cluster_id"] == own for one in found.values()) else ""
-            else:
-                chosen = meant.choose(found, len(listed), is_final=is_final)
-            if chosen or is_final:
-                self._found = found
-                return chosen
-            await asyncio.sleep(TICK_S)
-
-    async def _link_to_seeds(self) -> list[str]:
-        """Look the seeds up anew, and connect to each of their addresses.  A link to a name reaches only one."""
-        addresses: dict[str, Address] = {}
-        for seed in self._seeds:
-            with contextlib.suppress(OSError):  # The seed's own link reports that.
-                addresses |= {str(one): one for one in await servers_of(seed, _BOTH_FAMILIES)}
-        for at, link in [*self._links.items()]:
-            is_crowded = len(self._links.keys() | addresses.keys()) > LINKS_MAX
-            is_useless = link.other_cluster or (is_crowded and not link.is_up)
-            if is_useless and at not in addresses and link.where not in self._seeds:
-                self._close_link(at)
-        for address in addresses.values():
-            self._open_link(address)
-        return [at for at in addresses if at in self._links]
-
-    async def _learn_from(self, address: str) -> bool:
-        """Take over the members that one server knows. Returns whether it knows a leader."""
-        try:
-            if self._calls.origin is CLIENT:
-                # The first cluster that answers is the client's: a server that is begun anew may be of another one.
-                cluster_id = (await self._ask_server(address, "status")).get("cluster_id")
-                self._calls.origin = of_cluster(cluster_id) if cluster_id else CLIENT
-            return self._learn(await self._ask_server(address, "members"))
-        except ClientError:
-            return False
-
-    async def _ask_server(self, address: str, op: str, *, of_any_cluster: bool = False) -> Any:
-        """Ask one server, and no other."""
-        promise = self._loop.create_future()
-        now = self._loop.time()
-        call = Call(op, {}, now + REFRESH_TIMEOUT_S, promise)
-        self._question = None if of_any_cluster else (address, call)
-        if not self._calls.send_to(now, address, [call], origin=CLIENT if of_any_cluster else None):
-            raise Unreachable(f"there is no connection to {address}")
-        if not self._tick_due:
-            self._tick_soon()
-        return await promise
-
-    def _learn(self, rows: Sequence[Mapping[str, Any]]) -> bool:
-        live = [row for row in rows if row["status"] in _REACHABLE]
-        known = {row["address"] for row in live} | {str(seed) for seed in self._seeds}
-        leaders = [str(row["address"]) for row in live if row["role"] == "leader"]
-        for address, link in [*self._links.items()]:
-            # A server without a leader may be cut off. The servers that it calls failed are then the cluster.
-            if address not in known and (leaders or not link.is_up):
-                self._close_link(address)
-        for row in live:
-            with contextlib.suppress(AddressError):
-                self._open_link(parse_address(row["address"]))
-        # A server whose raft actor answers late knows no roles. That does not say that the followers have gone.
-        if all(row["role"] is not None for row in live):
-            self._followers = [row["address"] for row in live if row["role"] == "follower"]
-        if leaders:
-            self._leader = leaders[0]
-            self._resend_stalled()
-            self._pump_soon()
-        elif self._is_stalled(self._leader):
-            # It leads no more. The others keep calls until they have a leader, which saves waiting for its name.
-            stalled = self._leader
-            self._prefer_another_server()
-            self._calls.leave(self._loop.time(), stalled)
-            self._pump_soon()
-        self._choose_own_server()
-        return bool(leaders)
-
-    def _resend_stalled(self) -> None:
-        """Resend overdue calls to the leader: their server may be paused, or its answers lost."""
-        leader = self._links.get(self._leader)
-        if leader is None or not leader.is_up:
-            return
-        for address in self._links:
-            if address != self._leader:
-                self._calls.leave(self._loop.time(), address)
-
-    def _is_stalled(self, address: str) -> bool:
-        since = self._calls.waits_since(address)
-        return since is not None and self._loop.time() - since > STALL_S
-
-    def _open_link(self, address: Address) -> None:
-        if str(address) not in self._links and len(self._links) < LINKS_MAX:
-            try:
-                link = ClientLink(
-                    self._context,
-                    address,
-                    self._key,
-                    self._loop,
-                    on_answer=self._on_answer,
-                    on_change=self._on_change,
-                    next_key=self._next_key,
-                )
-            except Unreachable:
-                if not self._links:
-                    raise
-                return  # the other connections have to do, until the client looks around again
-            self._links[str(address)] = link
-
-    def _close_link(self, address: str) -> None:
-        self._links.pop(address).close()
-        self._calls.lost(address, "the server left the cluster")
 
 
 def _checked_s(timeout_s: float | None) -> float:

@@ -1,8 +1,7 @@
 """The client's side of the local socket (transport/local_socket.py): a thread asks its host's server, and waits itself.
 
-The route is a short cut, and never the only way.  A request is sent once.  Without a result it goes to the port, a
-command under the number that it has in the client's one session.  The server is then left out until it has answered a
-linearizable read, which no caller waits for.
+A request is sent only once. If it gets no result, it goes to the port, and a command keeps its number in the session.
+own_server.py then decides when the socket is used again.
 
 A connection carries one request at a time, and returns to the pool only with its whole answer read.  So an interrupt
 leaves no answer for another call to find.
@@ -26,6 +25,7 @@ from transport.client import own_server
 from transport.client.connection import ClientLink
 from transport.client.errors import RequestFailed
 from transport.client.frames import encode_request
+from transport.client.own_server import CALLERS_FAULTS, Breaker
 from transport.client.requests import STALL_S, Call, Calls
 from transport.local_socket import LENGTH, LOCAL_BYTES_MAX, NONCE_BYTES, READ_BYTES, TICKET, SocketTicket, framed, proof
 from transport.protocol import (
@@ -224,10 +224,10 @@ class LocalRoute:
         """The id of the latest request for a ticket, or of the latest probe."""
         self.commit_times = CommitTimes()
         self._pool: Pool | None = None
-        self._is_ready = False
+        self.breaker = Breaker(is_usable=False, probe_at=inf)
+        """Until the client has a ticket, its probes ask for a ticket."""
         self._is_wanted = False
         self._asked_at = 0.0
-        self._ask_at = inf
         self._trip_s = 0.0
         """How long the latest linearizable read took."""
 
@@ -236,18 +236,19 @@ class LocalRoute:
     def choose(self, link: ClientLink | None) -> None:
         """Use the server of this link, or none.  A ticket ends with the connection that it was given to."""
         if link is not self.link:
-            pool, self._pool, self._is_ready = self._pool, None, False
-            self.link, self.question, self._ask_at = link, 0, 0.0 if link and has_unix_sockets() else inf
+            self.breaker = Breaker(is_usable=False, probe_at=0.0 if link and has_unix_sockets() else inf)
+            pool, self._pool = self._pool, None
+            self.link, self.question = link, 0
             if pool is not None:
                 pool.close()
-            if self._is_wanted and not self._ask_at:
+            if self._is_wanted and self.breaker.take_probe(monotonic()):
                 self._ask()
 
     def _ask(self) -> None:
         """Ask for a ticket, or probe a server that is left out."""
         if self.link is not None:
             calls, self._asked_at = self._calls, monotonic()
-            self.question, self._ask_at = calls.next_id(), self._asked_at + own_server.PROBE_S
+            self.question = calls.next_id()
             op, payload = ("read", _NO_QUERIES) if self._pool else (TICKET, encode_payload({}))
             request = Request(self.question, op, payload, round(own_server.PROBE_S * 1000))
             self.link.send(encode_request(request, calls.origin, calls.grant))
@@ -256,32 +257,30 @@ class LocalRoute:
         """Take the answer to `question`."""
         if self._pool is not None:
             if response.code == _OK:
-                self._is_ready, self._trip_s = True, monotonic() - self._asked_at
+                self._trip_s = monotonic() - self._asked_at
+                self.breaker.worked()
         elif response.code == _OK and self.link is not None:
             with suppress(ValueError):
                 if (ticket := _decode_ticket(response.payload)) is None:
                     return
                 # Behind a proxy or a tunnel the server only seems to be here.
                 if ticket.port == self.link.where.port:
-                    self._pool, self._is_ready = Pool(ticket), True
-            self._ask_at = 0.0 if self._is_ready else inf
+                    self._pool, self.breaker = Pool(ticket), Breaker()
+                    return
+            self.breaker.give_up()
         elif response.code in (Code.BAD_REQUEST, Code.REFUSED):  # by a release before 0.5.0
-            self._ask_at = inf
+            self.breaker.give_up()
 
     # --- on any thread ---
 
     def is_ready(self, later: Callable[[Callable[[], None]], object]) -> bool:
         """Whether the route is worth trying.  If not, it is prepared.  later: has the loop call a function."""
-        if not self._is_ready:
-            self._is_wanted = True
-            if self._ask_at <= (now := monotonic()):
-                self._ask_at = now + own_server.PROBE_S
-                later(self._ask)
-        return self._is_ready
-
-    def leave_out(self) -> None:
-        """Do without the server until it has answered a probe."""
-        self._is_ready = False
+        if self.breaker.is_usable:
+            return True
+        self._is_wanted = True
+        if self.breaker.take_probe(monotonic()):
+            later(self._ask)
+        return self.breaker.is_usable
 
     def read(self, query: bytes, consistency: str, timeout_s: float, traces: Parents = ()) -> bytes | None:
         """The answer to a query for the store; None if the server gives none soon.  Raises NotSentError."""
@@ -323,9 +322,8 @@ class LocalRoute:
             response = pool.ask(body, until)
         except NotSentError as error:
             if error.__cause__:
-                self.leave_out()
+                self.breaker.failed()
             raise
-        # A missing right or an expired session is not the server's fault.
-        if response.code != _OK and response.code not in (Code.REFUSED, Code.SESSION_EXPIRED):
-            self.leave_out()
+        if response.code != _OK and response.code not in CALLERS_FAULTS:
+            self.breaker.failed()
         return response

@@ -1,7 +1,6 @@
-"""Sends stale reads to the server on the client's own host, while its copy is young.
+"""Sends stale reads to the server on the client's own host, while own_server.py allows that.
 
-A read that it refuses, answers late or answers from an old copy takes the usual way (requests.py), and so do the reads
-after it. Now and then one of those is also sent to the own server, until that gives a young answer again.
+If that server refuses a read, answers late or has an old copy, the read goes through requests.py instead.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from transport.client.frames import encode_request
-from transport.client.own_server import PATIENCE_S, PROBE_S
+from transport.client.own_server import CALLERS_FAULTS, PATIENCE_S, PROBE_S, Breaker
 from transport.client.requests import Call, Calls, decode_values
 from transport.protocol import STALE, Code, Request, Response, Stale, encode_payload
 from transport.telemetry import tracing
@@ -37,16 +36,14 @@ class StaleReads:
         self._address = ""
         self._waiting: list[Call] = []
         self.asked: dict[int, _Asked] = {}
-        self._probe_at: float | None = None
-        """When to try the server again; None unless it is left out."""
+        self._breaker = Breaker()
 
     def begin(self, now: float, call: Call, address: str) -> bool:
         """Take a read for the own server at this address; False if it has to take the usual way."""
         self._address = address
-        if self._probe_at is not None:
-            if self._probe_at <= now:
-                self._probe_at = now + PROBE_S
-                self._send(_Asked([call], is_probe=True, due=self._probe_at))
+        if not self._breaker.is_usable:
+            if self._breaker.take_probe(now):
+                self._send(_Asked([call], is_probe=True, due=now + PROBE_S))
             return False
         if self.asked:
             self._waiting.append(call)
@@ -60,9 +57,11 @@ class StaleReads:
         if response.code == Code.OK:
             with suppress(WireError, ValueError):
                 values = decode_values(calls, response.payload)
-        # A missing right or a failed query is not the server's fault.
-        is_fit = response.code in (Code.OK, Code.REFUSED) and not any(map(_is_old, values))
-        self._probe_at = None if is_fit else now + PROBE_S
+        is_fit = (response.code == Code.OK or response.code in CALLERS_FAULTS) and not any(map(_is_old, values))
+        if is_fit:
+            self._breaker.worked()
+        else:
+            self._breaker.refused(now)
         for call, value in () if is_probe else zip(calls, values, strict=True):
             if not is_fit or type(value) is not Stale:
                 self._calls.add(call)
@@ -73,7 +72,7 @@ class StaleReads:
     def expire(self, now: float) -> None:
         """Leave out a server that is overdue."""
         if any(asked.due <= now for asked in self.asked.values()):
-            self._probe_at = now
+            self._breaker.timed_out(now)
             self.hand_over()
         self._go_on(now)
 
@@ -93,7 +92,7 @@ class StaleReads:
             if calls and size > limits.batch_bytes_max:
                 break
             calls.append(call)
-        if self._probe_at is None and self._ask(now, calls):
+        if self._breaker.is_usable and self._ask(now, calls):
             del self._waiting[: len(calls)]
         else:
             self.hand_over()

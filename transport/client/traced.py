@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from transport.client.own_server import OWN
+from transport.client.own_reads import OWN
 from transport.client.requests import COMMANDS, SESSION_COMMANDS, WATCH, Call, Promise
 from transport.protocol import LINEARIZABLE, SESSION_OPEN, STALE
 from transport.telemetry.spans import as_parents, begin_call, fail

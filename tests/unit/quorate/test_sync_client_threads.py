@@ -62,7 +62,7 @@ def test_a_write_that_was_applied_without_an_answer_is_applied_once() -> None:
         script.rows = dying.rows = [row(one, "follower"), row(two, "leader")]
         with SyncClient(one.address, timeout_s=20) as client:
             inner = client._thread().client
-            wait_until("the leader is known", lambda: inner._leader and inner._links[two.address].is_up)
+            wait_until("the leader is known", lambda: inner._servers.leader and inner._servers.links[two.address].is_up)
             assert client.kv.put("a", "1") == 1
             assert client.kv.put("b", "2") == 2
 
@@ -182,7 +182,7 @@ def test_a_signal_as_an_early_answer_is_noticed_leaves_the_connection_working(mo
     with FakeServer(Script()) as server, SyncClient(server.address, timeout_s=20) as client:
         client.kv.put("a", "0")
         loop, caller = client._thread().loop, threading.get_ident()
-        (link,) = client._thread().client._links.values()
+        (link,) = client._thread().client._servers.links.values()
         send, call_soon = link._socket_send, loop.call_soon
 
         def send_slowly(frame, flags):

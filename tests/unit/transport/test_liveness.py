@@ -73,7 +73,7 @@ async def test_a_watch_leaves_a_server_that_stands_still(monkeypatch: pytest.Mon
     """Its kernel goes on taking what is sent there; that nothing comes back, not even a heartbeat's answer, tells."""
     monkeypatch.setattr(link, "SILENCE_MS", 1_500)
     async with slow_client() as (way, client):
-        connection = client._links[way.address]
+        connection = client._servers.links[way.address]
         question = asyncio.create_task(client.call("watch", {}, timeout_s=30))
         await asyncio.sleep(0)
         way.is_open.clear()

@@ -72,7 +72,7 @@ async def test_the_leader_is_found_and_asked() -> None:
     with FakeServer(one_script) as one, FakeServer(two_script) as two:
         one_script.rows = two_script.rows = [row(one, "follower"), row(two, "leader")]
         async with Client(one.address) as client:
-            await until(lambda: client._best() is client._links.get(two.address))
+            await until(lambda: client._servers.best() is client._servers.links.get(two.address))
             await client.kv.put("a", "1")
 
         assert (count(one, "write"), count(two, "write")) == (0, 1)
@@ -84,7 +84,7 @@ async def test_a_raw_command_that_may_have_been_applied_is_not_sent_again() -> N
     with FakeServer(one_script) as one, FakeServer(two_script) as two:
         one_script.rows = two_script.rows = [row(one, "follower"), row(two, "leader")]
         async with Client(one.address, timeout_s=20, exactly_once=False) as client:
-            await until(lambda: client._best() is client._links.get(two.address))
+            await until(lambda: client._servers.best() is client._servers.links.get(two.address))
             started = time.monotonic()
             with pytest.raises(OutcomeUnknown):
                 await client.kv.put("a", "1")
@@ -107,7 +107,7 @@ async def test_a_command_that_was_applied_without_an_answer_is_applied_once() ->
     with FakeServer(script) as one, FakeServer(dying) as two:
         script.rows = dying.rows = [row(one, "follower"), row(two, "leader")]
         async with Client(one.address, timeout_s=20) as client:
-            await until(lambda: client._best() is client._links.get(two.address))
+            await until(lambda: client._servers.best() is client._servers.links.get(two.address))
 
             assert await client.kv.put("a", "1") == 1
             assert await client.kv.put("b", "2") == 2
@@ -173,8 +173,8 @@ async def test_no_leader_is_tried_again_elsewhere() -> None:
     lonely = Script(lambda request: Response(request.id, "no_leader", b"", "no leader"), served.machine)
     with FakeServer(lonely) as one, FakeServer(served) as two:
         async with Client(one.address, two.address) as client:
-            await until(lambda: all(link.is_up for link in client._links.values()))
-            client._preferred = one.address
+            await until(lambda: all(link.is_up for link in client._servers.links.values()))
+            client._servers._preferred = one.address
             assert await client.kv.put("a", "1") == 1
 
         assert (count(one, "write") >= 1, count(two, "write")) == (True, 1)
@@ -187,18 +187,18 @@ async def test_a_server_that_is_cut_off_does_not_take_the_client_with_it() -> No
     with FakeServer(lonely) as one, FakeServer(served) as two, FakeServer(served) as three:
         lonely.rows = served.rows = [row(one, "follower"), row(two, "leader"), row(three, "follower")]
         async with Client(one.address) as client:
-            await until(lambda: sum(link.is_up for link in client._links.values()) == 3)
+            await until(lambda: sum(link.is_up for link in client._servers.links.values()) == 3)
 
             lonely.rows = [
                 row(one, "follower"),
                 *(row(other, "follower") | {"status": "failed"} for other in (two, three)),
             ]
-            assert not client._learn(lonely.rows)
+            assert not client._servers._learn(lonely.rows)
             assert await client.kv.put("a", "1") == 1
 
             served.rows = served.rows[:2]
-            assert client._learn(served.rows)
-            assert set(client._links) == {one.address, two.address}
+            assert client._servers._learn(served.rows)
+            assert set(client._servers.links) == {one.address, two.address}
 
 
 async def test_a_server_that_has_diverged_is_left_alone() -> None:
@@ -210,8 +210,8 @@ async def test_a_server_that_has_diverged_is_left_alone() -> None:
 
     with FakeServer(diverged) as one, FakeServer(served) as two:
         async with Client(one.address, two.address) as client:
-            await until(lambda: all(link.is_up for link in client._links.values()))
-            client._preferred = one.address
+            await until(lambda: all(link.is_up for link in client._servers.links.values()))
+            client._servers._preferred = one.address
             assert (await client.kv.get_stale("a")).answer is None
 
         assert (count(one, "read") >= 1, count(two, "read")) == (True, 1)
@@ -239,8 +239,8 @@ async def test_reads_go_to_another_server_when_theirs_is_lost() -> None:
         FakeServer(Script()) as two,
     ):
         async with Client(one.address, two.address) as client:
-            await until(lambda: all(link.is_up for link in client._links.values()))
-            client._preferred = one.address
+            await until(lambda: all(link.is_up for link in client._servers.links.values()))
+            client._servers._preferred = one.address
             assert await client.kv.get("a") is None
 
         assert (count(one, "read"), count(two, "read")) == (1, 1)
@@ -254,7 +254,7 @@ async def test_a_server_that_comes_back_is_used_again() -> None:
         client = Client(server.address, timeout_s=20)
         await client.connect()
         await client.kv.put("a", "1")
-    await until(lambda: not client._links[f"127.0.0.1:{port}"].is_up)
+    await until(lambda: not client._servers.links[f"127.0.0.1:{port}"].is_up)
     waiting = asyncio.create_task(client.kv.put("b", "2"))
     with FakeServer(script, port):
         assert await waiting == 2

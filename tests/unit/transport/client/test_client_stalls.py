@@ -25,7 +25,11 @@ async def kept_waiting(
     with FakeServer(quiet) as one, FakeServer(served) as two:
         quiet.rows = served.rows = [row(one, "leader"), row(two, "follower")]
         async with Client(one.address, two.address, timeout_s=30, limits=CallLimits(attempt_s=attempt_s)) as client:
-            await until(lambda: client._leader == one.address and all(link.is_up for link in client._links.values()))
+            await until(
+                lambda: (
+                    client._servers.leader == one.address and all(link.is_up for link in client._servers.links.values())
+                )
+            )
             write = asyncio.create_task(client.kv.put("a", "1"))
             await until(lambda: count(one, "write") == 1)
             yield one, two, quiet, served, client, write
@@ -35,7 +39,7 @@ async def test_a_leader_that_keeps_quiet_is_left_when_there_is_another() -> None
     """A stopped process keeps its connections: the others tell who leads now, and its asks and later ones go there."""
     async with kept_waiting() as (one, two, _, served, client, first):
         served.rows = [row(one, "follower"), row(two, "leader")]
-        await until(lambda: client._best() is client._links.get(two.address))
+        await until(lambda: client._servers.best() is client._servers.links.get(two.address))
 
         assert sorted(await asyncio.gather(client.kv.put("b", "2"), first)) == [1, 2]
 
@@ -47,8 +51,8 @@ async def test_a_server_that_keeps_quiet_is_not_asked_who_leads() -> None:
         served.propose = lambda _: None  # it keeps calls for the next leader
         served.rows = [row(one, "follower"), row(two, "follower")]
         # The second would soon count as stalled too, and then both are asked.
-        is_stalled = client._is_stalled
-        client._is_stalled = lambda address: address != two.address and is_stalled(address)
+        is_stalled = client._servers._is_stalled
+        client._servers._is_stalled = lambda address: address != two.address and is_stalled(address)
         await until(lambda: is_stalled(one.address))
         before = count(two, "members")
         await until(lambda: count(two, "members") >= before + 2)  # a look that had begun is over
@@ -74,8 +78,8 @@ async def test_what_a_server_owes_that_is_asked_no_more_is_not_forgotten() -> No
     """The leader was cut off for a moment; a follower was asked meanwhile, and lost it on the way to the leader."""
     async with kept_waiting(attempt_s=20) as (one, two, lossy, served, client, first):
         lossy.rows = served.rows = [row(one, "follower"), row(two, "leader")]
-        client._look_around.set()
-        await until(lambda: client._best() is client._links.get(two.address))
+        client._servers.look_around.set()
+        await until(lambda: client._servers.best() is client._servers.links.get(two.address))
 
         async with asyncio.timeout(15):
             assert await first == 1
@@ -93,8 +97,8 @@ async def test_members_without_roles_do_not_cost_a_client_its_own_server() -> No
         async with Client(own.address, timeout_s=30) as client:
             await until(lambda: has_own_server(client))
 
-            client._learn([member | {"role": None} for member in script.rows])
+            client._servers._learn([member | {"role": None} for member in script.rows])
             assert has_own_server(client)
 
-            client._learn([row(own, "standby"), row(leader, "leader")])
+            client._servers._learn([row(own, "standby"), row(leader, "leader")])
             assert not has_own_server(client)

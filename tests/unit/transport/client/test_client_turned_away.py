@@ -34,7 +34,7 @@ async def test_a_client_goes_on_when_its_server_has_its_key_again(key: ClusterKe
     with FakeServer(script, port, key) as server:
         async with Client(server.address, key=key, timeout_s=20) as client:
             server.close()
-            link = client._links[server.address]
+            link = client._servers.links[server.address]
             with OtherProgram(port, says=NO_KEY):
                 await until(lambda: "turned the connection away" in link.last_error)
             with FakeServer(script, port, key):

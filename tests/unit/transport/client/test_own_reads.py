@@ -8,7 +8,10 @@ from typing import Any
 
 import pytest
 
-from transport.client.own_server import OWN, PATIENCE_S, PROBE_S, OwnReads
+from transport.client.client import Client
+from transport.client.frames import of_cluster
+from transport.client.own_reads import OWN, OwnReads
+from transport.client.own_server import PATIENCE_S, PROBE_S
 from transport.client.requests import Call, CallLimits, Calls, checked_body
 from transport.protocol import LINEARIZABLE, LOCAL, Code, Response, encode_payload
 
@@ -95,9 +98,12 @@ def test_only_a_connected_server_on_this_host_is_chosen() -> None:
     host = Host()
     read = host.ask(0)
     facts = ("far", True, False), ("own", False, True), ("near", True, True), ("leader", True, True)
-    links: list[Any] = [SimpleNamespace(address=name, is_up=up, is_on_this_host=here) for name, up, here in facts]
+    links: list[Any] = [SimpleNamespace(address=at, where=at, is_up=up, is_on_this_host=here) for at, up, here in facts]
+    client = Client("far:1")
+    client._own_reads, client._calls.origin, client._servers.followers = host.reads, of_cluster("a"), ["own", "near"]
     for known, leader, chosen in ((2, "far", ""), (4, "far", "near"), (4, "leader", "leader")):
-        host.reads.choose(links[:known], leader)
+        client._servers.links, client._servers.leader = {link.address: link for link in links[:known]}, leader
+        client._choose_own_server()
         assert host.reads.address == chosen
     assert read.result(0) is None
 

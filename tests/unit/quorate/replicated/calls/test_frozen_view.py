@@ -17,7 +17,7 @@ from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import CloseView, ViewFetch
 from storage.kv.state import history
 from storage.kv.store import KeyValueStore
-from transport.client.own_server import OWN
+from transport.client.own_reads import OWN
 from transport.frozen_texts import NOT_A_COMMAND
 
 ROWS = 60

@@ -1,0 +1,108 @@
+"""Reads through the port of the server on the client's own host, while own_server.py allows that.
+
+A read is sent only once. If it is refused or late, its result is None, and the caller asks the leader. These reads
+bypass requests.py, because their refusals must not pause other calls or make the client doubt the leader.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from transport.client import own_server
+from transport.client.frames import encode_request
+from transport.client.own_server import CALLERS_FAULTS, PROBE_S, Breaker
+from transport.client.requests import Call, Calls
+from transport.protocol import LINEARIZABLE, Code, Request, Response, decode_payload, encode_payload
+from transport.util.decoding import decoder
+
+OWN: Final = "own"
+"""The kind of such a call. Its arguments are a query for the store and a consistency."""
+
+
+_decode_answer = decoder(tuple[bytes, int, int])
+
+
+class _Asked(NamedTuple):
+    call: Call | None
+    """None for a probe."""
+    is_linearizable: bool
+    began: float
+    ends: float
+    """When the caller stops waiting."""
+    due: float
+    """When the server counts as silent. A caller's short timeout does not bring that forward."""
+
+
+class OwnReads:
+    """The reads of one client at its own server."""
+
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
+        self.address = ""
+        """The own server, or "" if there is none."""
+        self.asked: dict[int, _Asked] = {}
+        self._breaker = Breaker()
+        self._trip_s = 0.0
+        """How long its last linearizable read took."""
+
+    def use(self, address: str) -> None:
+        """Send further reads to this server, or to no server if the address is empty."""
+        if address != self.address:
+            self.end()
+            self.address, self._breaker = address, Breaker()
+
+    def begin(self, now: float, call: Call) -> None:
+        """Send a read, or end it with None."""
+        query, consistency = decode_payload(bytes(call.body))
+        if self._breaker.is_usable:
+            is_linearizable = consistency == LINEARIZABLE
+            patience_s = own_server.PATIENCE_S + 2 * self._trip_s * is_linearizable
+            # Most of a short timeout is left for the leader.
+            ends = now + min(patience_s, (call.deadline - now) / 4)
+            if self._send(bytes(call.body), _Asked(call, is_linearizable, now, ends, now + patience_s), patience_s):
+                return
+        elif self._breaker.take_probe(now):
+            self._send(encode_payload([query, LINEARIZABLE]), _Asked(None, True, now, now, now + PROBE_S), PROBE_S)
+        _finish(call, None)
+
+    def _send(self, payload: bytes, asked: _Asked, timeout_s: float) -> bool:
+        calls, traces = self._calls, asked.call.traces if asked.call else ()
+        request = Request(calls.next_id(), "read", payload, max(1, round(timeout_s * 1000)), traces, "", True)
+        if not calls.send(self.address, encode_request(request, calls.origin, calls.grant)):
+            return False
+        self.asked[request.id] = asked
+        return True
+
+    def answered(self, now: float, response: Response) -> None:
+        """Take the answer to a request in `asked`."""
+        call, is_linearizable, began, _, _ = self.asked.pop(response.id)
+        try:
+            answer = _decode_answer(response.payload)[0] if response.code == Code.OK else None
+        except ValueError:
+            answer = None
+        if answer is None:
+            if response.code not in CALLERS_FAULTS:
+                self._breaker.refused(now)
+        elif is_linearizable:
+            self._breaker.worked()
+            self._trip_s = now - began
+        _finish(call, answer)
+
+    def expire(self, now: float) -> None:
+        """End the reads that have waited too long, and leave out a server that is overdue."""
+        for number, asked in [*self.asked.items()]:
+            if asked.due <= now and self.asked.pop(number).call:
+                self._breaker.timed_out(now)
+            if asked.ends <= now:
+                _finish(asked.call, None)
+
+    def end(self) -> None:
+        """End all reads, and forget the server."""
+        self.address = ""
+        while self.asked:
+            _finish(self.asked.popitem()[1].call, None)
+
+
+def _finish(call: Call | None, answer: bytes | None) -> None:
+    if call and not call.promise.done():
+        call.promise.set_result(answer)

@@ -1,0 +1,346 @@
+"""Finds the servers of a client's cluster, and chooses the server that gets its calls.
+
+A client starts with the addresses that it was given, which are its *seeds*. It asks a server for the cluster's members,
+connects to them too, and prefers the leader. It asks again every few seconds, and whenever a server fails.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
+from math import inf
+from typing import Any, Final
+
+from transport.address import DEFAULT_PORT, Address, parse_address
+from transport.address_choice import servers_of
+from transport.client.connection import ClientLink
+from transport.client.errors import (
+    ClientError,
+    ClusterReplaced,
+    NoLeader,
+    Unreachable,
+)
+from transport.client.frames import of_cluster
+from transport.client.meant_cluster import MeantCluster, Status
+from transport.client.requests import (
+    STALL_S,
+    Call,
+    Calls,
+)
+from transport.errors import AddressError
+from transport.wire import CLIENT
+
+LINKS_MAX: Final = 16
+TICK_S: Final = 0.05
+
+REFRESH_S: Final = 5.0
+"""How often an idle client refreshes the member list and the leader."""
+REFRESH_TIMEOUT_S: Final = 1.0
+REPLACED_S: Final = 2.0
+"""If only another cluster answers for this long, calls wait no longer for the client's own."""
+MEANT_REFRESH_S: Final = 1.0
+"""How often a process without a server asks whether its cluster serves, or searches for it."""
+SEARCH_S: Final = 2.0
+"""How long a search waits for the addresses that do not answer."""
+
+_BOTH_FAMILIES: Final = Address("::", DEFAULT_PORT)
+_REACHABLE: Final = frozenset({"alive", "suspect", "leaving"})
+
+
+class KnownServers:
+    """The servers that one client knows, and its connections to them.
+
+    The client sends its queued calls after `pump_soon`, and checks their deadlines after `tick_soon`.
+    """
+
+    def __init__(
+        self,
+        calls: Calls,
+        seeds: Sequence[Address],
+        timeout_s: float,
+        *,
+        new_link: Callable[[Address], ClientLink],
+        pump_soon: Callable[[], None],
+        tick_soon: Callable[[], None],
+        on_members: Callable[[], None],
+    ) -> None:
+        self._calls, self._seeds, self._timeout_s = calls, seeds, timeout_s
+        self._new_link, self._on_members = new_link, on_members
+        self._pump_soon, self._tick_soon = pump_soon, tick_soon
+        self._meant: MeantCluster | None = None
+        self.look_around = asyncio.Event()
+        """Set this to have the members refreshed early."""
+        self.links: dict[str, ClientLink] = {}
+        self.leader = ""
+        self.followers: list[str] = []
+        """Addresses of the other voters."""
+        self._preferred = ""
+        """The server that was asked last."""
+        self._replaced_at = inf
+        """Since when only servers of another cluster are connected."""
+        self.found: dict[str, Status] = {}
+        """The answers to the latest search, by address."""
+        self._question: tuple[str, Call] | None = None
+        """The latest question for one server of this cluster, with its address."""
+
+    def open(self, loop: asyncio.AbstractEventLoop, meant: MeantCluster | None) -> None:
+        """Connect to the seeds. Without `meant`, the client belongs to the cluster that answers first."""
+        self._loop, self._meant, self.look_around = loop, meant, asyncio.Event()
+        if self._meant is not None and self._meant.cluster_id and self._calls.origin is CLIENT:
+            self._calls.origin = of_cluster(self._meant.cluster_id)
+        for seed in self._seeds:
+            self._open_link(seed)
+
+    def start_over(self) -> None:
+        """Forget all servers, and connect to the seeds again."""
+        self.leader, self.followers, self._preferred = "", [], ""
+        # Refusals may still arrive on the old connections.
+        for address in [*self.links]:
+            self._close_link(address)
+        for seed in self._seeds:
+            self._open_link(seed)
+
+    def best(self) -> ClientLink | None:
+        """Return the connection to the leader, or else to the server that was asked last, or else to any server."""
+        if self._meant is not None and self._calls.origin is CLIENT:
+            return None  # A server of any cluster would take the request.
+        for address in (self.leader, self._preferred, *self.links):
+            link = self.links.get(address)
+            if link is not None and link.is_up:
+                self._preferred = address
+                return link
+        return None
+
+    def links_for_reports(self, local: ClientLink | None) -> list[ClientLink]:
+        """The connections to working servers. This host's server comes first, which spreads the reports."""
+        if self._meant is not None and self._calls.origin is CLIENT:
+            return []  # A server of any cluster would take the report.
+        up = [link for link in self.links.values() if link.is_up and not link.other_cluster]
+        working = [link for link in up if not self._is_stalled(link.address)]
+        return sorted(working, key=lambda link: (link is not local, link.address != self._preferred))
+
+    def on_this_host(self) -> list[ClientLink]:
+        """Return the connected servers on this host. If the program has named such servers, only those count."""
+        if self._calls.origin is CLIENT:
+            return []  # Until the client knows its cluster, a server of another cluster would not refuse its reads.
+        here = [link for link in self.links.values() if link.is_on_this_host]
+        named = [link for link in here if link.where in self._seeds]
+        return [link for link in named or here if link.is_up]
+
+    def refused(self, address: str, why: str) -> None:
+        """Turn to another server after this server has refused a request."""
+        if self._meant is not None and self._question and self._question[0] == address:
+            # Strangers at all known addresses would delay the search by a timeout each.
+            self._question[1].fail(NoLeader(why))
+        if address == self._preferred:
+            self._prefer_another_server()
+
+    def expire(self, now: float, why_unreachable: Callable[[], str]) -> None:
+        """End the overdue calls, and turn away from servers that are silent."""
+        for link in list(self.links.values()):
+            if self._calls.should_speak(now, link.address):
+                link.give_up_silent()
+        if self._preferred in self._calls.expire(now, why_unreachable()):
+            # A server that stands still keeps its connections.
+            self._prefer_another_server()
+        if any(map(self._is_stalled, self.links)):
+            self.look_around.set()
+
+    def _prefer_another_server(self) -> None:
+        """Prefer another server, because the current server has no leader or is overloaded."""
+        others = [link.address for link in self.links.values() if link.is_up and link.address != self._preferred]
+        self.leader = ""
+        if others:
+            position = sum(address < self._preferred for address in others) % len(others)
+            self._preferred = sorted(others)[position]
+        self.look_around.set()
+
+    def check_cluster(self, now: float) -> None:
+        """End all calls if another cluster has replaced the client's cluster, because a watch would wait for ever."""
+        said = [link.other_cluster for link in self.links.values() if link.is_up]
+        if self._meant is not None and not self._is_place_taken(self._meant):
+            said = []
+        self._replaced_at = min(self._replaced_at, now) if said and all(said) else inf
+        if now >= self._replaced_at + REPLACED_S:
+            why = f"the cluster was replaced, for example by a restore or a recovery ({said[0]})"
+            advice = "restart the program, or make a new client"
+            if self._meant is not None:
+                advice += (
+                    "; workers switch to the new cluster automatically if they have the same "
+                    "QUORATE_CLUSTER_NAME as the servers"
+                )
+            self._calls.end(ClusterReplaced(f"{why}: {advice}"))
+
+    def _is_place_taken(self, meant: MeantCluster) -> bool:
+        """Whether the seeds lead to a cluster that may have succeeded this client's, and has no name to prove it."""
+        return any(
+            meant.may_be(one)
+            and one["cluster_id"] != self._calls.origin.cluster_id
+            and one.get("cluster_name") not in meant.names
+            for one in self.found.values()
+        )
+
+    def why_unreachable(self) -> str:
+        """Explain why no server has taken a request."""
+        if self._meant is not None and self.found and self._calls.origin is CLIENT:
+            return self._meant.why_none(self.found)
+        errors = [link.last_error for link in self.links.values() if not link.is_up]
+        return "; ".join(errors[:3]) or "no server took the request in time"
+
+    async def update(self, successor_of: Callable[[str], str]) -> str:
+        """Refresh the members when that is due. Return the id of a cluster to which the client must move, or ""."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(REFRESH_S if self._meant is None else MEANT_REFRESH_S):
+                await self.look_around.wait()
+        self.look_around.clear()
+        if self._meant is not None:
+            return await self._keep_to(self._meant)
+        await self._refresh()
+        is_refused = any(link.other_cluster for link in self.links.values())
+        return successor_of(self._calls.origin.cluster_id) if is_refused else ""
+
+    async def _refresh(self) -> str:
+        """Ask servers for their members. Return the address of the first server that knows a leader, or ""."""
+        up = [link for link in self.links.values() if link.is_up]
+        # A server that stands still would only use up the time.
+        lively = [link for link in up if not self._is_stalled(link.address)] or up
+        # The preferred server comes last of its cluster: it may be the one that is failing, and not know.
+        for link in sorted(lively, key=lambda link: (bool(link.other_cluster), link.address == self._preferred)):
+            if await self._learn_from(link.address):
+                return link.address
+        return ""
+
+    async def _keep_to(self, meant: MeantCluster) -> str:
+        """Record whether the cluster serves, and search the seeds if it has no leader. Return its successor, or ""."""
+        if self._calls.origin is not CLIENT and (address := await self._refresh()):
+            leader = self.links.get(self.leader)
+            with contextlib.suppress(ClientError):
+                meant.hear(await self._ask_server(leader.address if leader and leader.is_up else address, "status"))
+            return ""
+        meant.hear({})
+        own = self._calls.origin.cluster_id
+        if chosen := await self._search(meant, own):
+            if not own:
+                meant.cluster_id, self._calls.origin = chosen, of_cluster(chosen)
+            self._preferred = next(at for at, status in self.found.items() if status["cluster_id"] == chosen)
+            meant.hear(self.found[self._preferred])
+            self._pump_soon()
+            await self._learn_from(self._preferred)
+        elif own and (successor := meant.successor(self.found)):
+            others = [link for link in self.links.values() if link.is_up and link.address not in self.found]
+            if all(link.other_cluster for link in others):
+                meant.cluster_id = successor
+                return successor
+        return ""
+
+    async def _search(self, meant: MeantCluster, own: str) -> str:
+        """Ask each address of the seeds for its cluster. Return the id of the cluster to use, or "" if none fits."""
+        listed = await self._link_to_seeds()
+        found: dict[str, Status] = {}
+        until = self._loop.time() + min(SEARCH_S, self._timeout_s / 2)
+        while True:
+            up = [at for at in listed if at not in found and at in self.links and self.links[at].is_up]
+            for at in up:
+                with contextlib.suppress(ClientError):
+                    found[at] = await self._ask_server(at, "status", of_any_cluster=True)
+            is_final = len(found) == len(listed) or self._loop.time() >= until
+            if own:
+                chosen = own if any(one["cluster_id"] == own for one in found.values()) else ""
+            else:
+                chosen = meant.choose(found, len(listed), is_final=is_final)
+            if chosen or is_final:
+                self.found = found
+                return chosen
+            await asyncio.sleep(TICK_S)
+
+    async def _link_to_seeds(self) -> list[str]:
+        """Look the seeds up again and connect to all their addresses, because a link to a name reaches only one."""
+        addresses: dict[str, Address] = {}
+        for seed in self._seeds:
+            with contextlib.suppress(OSError):  # The seed's own link reports that.
+                addresses |= {str(one): one for one in await servers_of(seed, _BOTH_FAMILIES)}
+        for at, link in [*self.links.items()]:
+            is_crowded = len(self.links.keys() | addresses.keys()) > LINKS_MAX
+            is_useless = link.other_cluster or (is_crowded and not link.is_up)
+            if is_useless and at not in addresses and link.where not in self._seeds:
+                self._close_link(at)
+        for address in addresses.values():
+            self._open_link(address)
+        return [at for at in addresses if at in self.links]
+
+    async def _learn_from(self, address: str) -> bool:
+        """Take over the members that one server knows. Returns whether it knows a leader."""
+        try:
+            if self._calls.origin is CLIENT:
+                # The first cluster that answers is the client's: a server that is begun anew may be of another one.
+                cluster_id = (await self._ask_server(address, "status")).get("cluster_id")
+                self._calls.origin = of_cluster(cluster_id) if cluster_id else CLIENT
+            return self._learn(await self._ask_server(address, "members"))
+        except ClientError:
+            return False
+
+    async def _ask_server(self, address: str, op: str, *, of_any_cluster: bool = False) -> Any:
+        """Ask one server, and no other."""
+        promise = self._loop.create_future()
+        now = self._loop.time()
+        call = Call(op, {}, now + REFRESH_TIMEOUT_S, promise)
+        self._question = None if of_any_cluster else (address, call)
+        if not self._calls.send_to(now, address, [call], origin=CLIENT if of_any_cluster else None):
+            raise Unreachable(f"there is no connection to {address}")
+        self._tick_soon()
+        return await promise
+
+    def _learn(self, rows: Sequence[Mapping[str, Any]]) -> bool:
+        live = [row for row in rows if row["status"] in _REACHABLE]
+        known = {row["address"] for row in live} | {str(seed) for seed in self._seeds}
+        leaders = [str(row["address"]) for row in live if row["role"] == "leader"]
+        for address, link in [*self.links.items()]:
+            # A server without a leader may be cut off. The servers that it calls failed are then the cluster.
+            if address not in known and (leaders or not link.is_up):
+                self._close_link(address)
+        for row in live:
+            with contextlib.suppress(AddressError):
+                self._open_link(parse_address(row["address"]))
+        # A server whose raft actor answers late knows no roles. That does not say that the followers have gone.
+        if all(row["role"] is not None for row in live):
+            self.followers = [row["address"] for row in live if row["role"] == "follower"]
+        if leaders:
+            self.leader = leaders[0]
+            self._resend_stalled()
+            self._pump_soon()
+        elif self._is_stalled(self.leader):
+            # It leads no more. The others keep calls until they have a leader, which saves waiting for its name.
+            stalled = self.leader
+            self._prefer_another_server()
+            self._calls.leave(self._loop.time(), stalled)
+            self._pump_soon()
+        self._on_members()
+        return bool(leaders)
+
+    def _resend_stalled(self) -> None:
+        """Resend overdue calls to the leader, because their server may be paused or its answers may be lost."""
+        leader = self.links.get(self.leader)
+        if leader is None or not leader.is_up:
+            return
+        for address in self.links:
+            if address != self.leader:
+                self._calls.leave(self._loop.time(), address)
+
+    def _is_stalled(self, address: str) -> bool:
+        since = self._calls.waits_since(address)
+        return since is not None and self._loop.time() - since > STALL_S
+
+    def _open_link(self, address: Address) -> None:
+        if str(address) not in self.links and len(self.links) < LINKS_MAX:
+            try:
+                link = self._new_link(address)
+            except Unreachable:
+                if not self.links:
+                    raise
+                return  # the other connections have to do, until the client looks around again
+            self.links[str(address)] = link
+
+    def _close_link(self, address: str) -> None:
+        self.links.pop(address).close()
+        self._calls.lost(address, "the server left the cluster")

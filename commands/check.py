@@ -128,7 +128,7 @@ def _span_text(span: Span) -> str:
 def _check_backup(
     path: str, form: str, opened: Callable[[], AbstractContextManager[BinaryIO]], key: BackupKey | None, home: Target
 ) -> None:
-    from commands.backups.backup import report_of, summary, warn_of_marks
+    from commands.backups.backup import report_of, summary, warn_of_flags
 
     if path == STDIO and sys.stdin is None:
         raise CannotCheckError("stdin is closed. Give the path of the backup file instead")
@@ -142,7 +142,7 @@ def _check_backup(
     except OSError as error:
         raise CannotCheckError(f"cannot read {name}: {error.strerror or error}") from None
     head, report = backup.head, report_of(path, backup)
-    warn_of_marks(head)
+    warn_of_flags(head)
     if form == "json":
         say_json(report | {"made_at": head.made_at, "release": head.release}, indent=2)
     else:

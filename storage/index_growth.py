@@ -13,7 +13,7 @@ from storage.growth import puts_of
 from storage.kv.messages.commit_protocol import Commit
 from storage.kv.messages.index_entries import Definition, definition_in, table_of
 from storage.kv.messages.keys import key_bytes, key_text, prefix_span
-from storage.kv.state.indexes import AT_ONCE_ROWS, COUNTED_BUILDS, DEFINITION_MARK
+from storage.kv.state.indexes import AT_ONCE_ROWS, COUNTED_BUILDS, RAW_INDEX_FOLDER
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.records import value_of
 
@@ -35,7 +35,7 @@ class NewIndexes(NamedTuple):
 def new_indexes(command: object, keys: Keyspace, *, for_quota: bool) -> NewIndexes:
     """The indexes that a decoded command defines. A needed index of a small table is not worth an estimate."""
     size, are_optional, is_premature = 0, True, False
-    for key, value in {put for put in puts_of(command) if DEFINITION_MARK in put[0]}:
+    for key, value in {put for put in puts_of(command) if RAW_INDEX_FOLDER in put[0]}:
         table = key_bytes(table_of(key_text(key) + "/"))
         if not table or keys.indexes.get(key) or not (definition := definition_in(value)):
             continue

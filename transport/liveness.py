@@ -15,7 +15,7 @@ import zmq
 from attrs import define
 
 from transport.address import is_loopback
-from transport.system.forks import MARK_PROBES
+from transport.system.forks import OWN_KEEPCNT
 from transport.system.tcp import bytes_moved, keep_alive
 
 CALLER_SILENCE_MS: Final = 60_000
@@ -38,13 +38,13 @@ _HEARTBEATS_BYTES: Final = 1_024
 def notice_silence(socket: zmq.SyncSocket, silence_ms: int) -> None:
     """Have the kernel end a connection to a host that is silent for `silence_ms`, whatever is under way.
 
-    Every ZeroMQ socket with connections of TCP needs it: it also marks them for forks (system/forks.py).
+    Every ZeroMQ socket with connections of TCP needs it: it also labels them for forks (system/forks.py).
     """
     probe_s = _between_probes_s(silence_ms)
     socket.setsockopt(zmq.TCP_KEEPALIVE, 1)
     socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, probe_s)
     socket.setsockopt(zmq.TCP_KEEPALIVE_INTVL, probe_s)
-    socket.setsockopt(zmq.TCP_KEEPALIVE_CNT, MARK_PROBES)
+    socket.setsockopt(zmq.TCP_KEEPALIVE_CNT, OWN_KEEPCNT)
     socket.setsockopt(zmq.TCP_MAXRT, silence_ms)
 
 

@@ -2,7 +2,7 @@
 
 The lost leader may have acknowledged these entries, so --auto-recover keeps them, as `recover` does. But the old
 majority may also have committed other entries in their place, and then the same revisions stand for other writes. So a
-survivor ships these entries only as its last act before it steps aside, and marks their frames as `Uncommitted`.
+survivor ships these entries only as its last act before it steps aside, and labels their frames as `Uncommitted`.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ def next_segment(end: End, preview: Preview) -> Segment | str:
             return DOES_NOT_FIT
     if frames[0].after > end.revision or any(frame.kind != "changes" for frame in frames):
         return DOES_NOT_FIT
-    mark = Uncommitted(earlier.after if earlier else end.revision, frames[0].revision, write.term)
-    frame = replace(frames[0], is_undated=True, uncommitted=mark)
+    label = Uncommitted(earlier.after if earlier else end.revision, frames[0].revision, write.term)
+    frame = replace(frames[0], is_undated=True, uncommitted=label)
     # No leader continues a log that ends in a higher term than its own. So if the old cluster returns after all, its
     # leader starts again from a full backup.
     return Segment(end.number + 1, end.cluster_id, write.term + TERMS, [frame], end.awaits_base)

@@ -19,7 +19,7 @@ from actors.gateway.data.messages import OperatorRequest
 from actors.runtime.actor import Actor, Context
 from transport.errors import QuorateError
 from transport.protocol import Code, Response, decode_payload, encode_payload
-from transport.system.forks import mark_ports
+from transport.system.forks import label_ports
 from transport.telemetry.logs import logger
 from transport.util.program_name import PROGRAM
 
@@ -53,7 +53,7 @@ class ConsoleActor(Actor):
         # `stacktrace` shows the thread that called start(), unless it is told that of the server's loop.
         monitor._event_loop_thread_id = threading.get_ident()
         self._monitor = monitor
-        mark_ports(CONSOLE_HOST, range(self._first_port, self._first_port + CONSOLE_PORTS))
+        label_ports(CONSOLE_HOST, range(self._first_port, self._first_port + CONSOLE_PORTS))
         log.info(
             "console: %s console --monitor-port %d (type web there for the address of its web page)",
             PROGRAM,

@@ -158,8 +158,8 @@ class Locks:
         key, all_mark = b"%s/%x" % (name, lease), self._backend.level >= 4
         put = kv.RequestOp(request_put=kv.PutRequest(key, value or b"", lease))
         get = kv.RequestOp(kv.RangeRequest(key, keys_only=True))
-        mark = kv.RequestOp(request_put=kv.PutRequest(key, lease=lease, ignore_value=True))
-        update = kv.RequestOp(request_txn=kv.TxnRequest([_leased(key, lease)], [mark if value is None else put]))
+        touch = kv.RequestOp(request_put=kv.PutRequest(key, lease=lease, ignore_value=True))
+        update = kv.RequestOp(request_txn=kv.TxnRequest([_leased(key, lease)], [touch if value is None else put]))
         # At any level: this server may not know yet that the cluster has reached level 4, while others rely on it.
         join = kv.TxnRequest([_created(key, 0)], [put, get], [update, get])
         joined = await self._store.call(join, caller.lease_rights())

@@ -29,7 +29,7 @@ from actors.http.port import why_not_served
 from actors.http.watch import ended_stream, is_event_source
 from actors.runtime.actor import Actor, Context, Sender, handles
 from transport.address import parse_address
-from transport.system.forks import mark
+from transport.system.forks import label_socket
 from transport.system.resources import open_file_limits
 from transport.telemetry.logs import logger
 from transport.wire import Json
@@ -235,7 +235,7 @@ class HttpActor(Actor):
         except OSError as error:
             raise why_not_served(self._address, error, self.api) from None
         for listening in self._listener.sockets:
-            mark(listening)
+            label_socket(listening)
             with listening.dup() as same:
                 same.listen(BACKLOG)
         log.info("%s: %s://%s", self.api, "https" if self._tls else "http", self._address)

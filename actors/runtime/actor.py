@@ -34,7 +34,7 @@ TIMER_DUE = "runtime.timer"
 
 @message(TIMER_DUE, retry=False)
 class TimerDue(Struct, frozen=True):
-    """The mark of a due timer in a mailbox.  The actor gets the timer's message in its place."""
+    """The stub of a due timer in a mailbox.  The actor gets the timer's message in its place."""
 
     timer: int
 
@@ -219,7 +219,7 @@ class Ref:
 class Timer:
     """A running timer: when it is due, it puts a message at the tail of its actor's own mailbox.
 
-    Only a mark with the timer's number waits there.  So a timer that is cancelled in the meantime delivers nothing, and
+    Only a stub with the timer's number waits there.  So a timer that is cancelled in the meantime delivers nothing, and
     neither does one of an ended incarnation.  Times are the event loop's, in seconds.
     """
 
@@ -234,17 +234,17 @@ class Timer:
         self._life = life
         self._number = number
         self._is_queued = False
-        """Whether its mark is in the mailbox."""
+        """Whether its stub is in the mailbox."""
         self._due_s = life.system.loop.time() + delay_s
         self._handle: asyncio.TimerHandle = life.system.loop.call_at(self._due_s, self._fire)
 
     def cancel(self) -> None:
-        """Deliver nothing more, even if the mark is already in the mailbox."""
+        """Deliver nothing more, even if the stub is already in the mailbox."""
         self._handle.cancel()
         self._life.timers.pop(self._number, None)
 
     def take(self) -> object:
-        """The message, for the mark that was taken out of the mailbox."""
+        """The message, for the stub that was taken out of the mailbox."""
         self._is_queued = False
         if self._period_s is None:
             self._life.timers.pop(self._number, None)
@@ -261,7 +261,7 @@ class Timer:
             self._handle = loop.call_at(self._due_s, self._fire)
         if self._is_queued:
             return
-        # Last, since within the call the mark may be taken and this timer be cancelled.
+        # Last, since within the call the stub may be taken and this timer be cancelled.
         self._is_queued = True
         if not system.post_timer(self._life.name, self._number):
             self._is_queued = False
@@ -313,11 +313,11 @@ class Sender(Struct, frozen=True, gc=False):
 def handles(*classes: type) -> Callable[[F], F]:
     """Mark a method as the handler of messages of these classes: `def f(self, msg, sender: Sender)`."""
 
-    def mark(method: F) -> F:
+    def register(method: F) -> F:
         setattr(method, _HANDLES, classes)
         return method
 
-    return mark
+    return register
 
 
 def _handlers_of(cls: type) -> dict[type, str]:

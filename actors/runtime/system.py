@@ -864,7 +864,7 @@ class System:
         return False
 
     def post_timer(self, name: str, number: int) -> bool:
-        """Put the mark of a due timer into its actor's mailbox.  False when it is refused."""
+        """Put the stub of a due timer into its actor's mailbox.  False when it is refused."""
         cell = self._cells.get(name)
         if cell is None or not cell.accepts:
             return False

@@ -143,7 +143,7 @@ def _write(source: BackupSource, name: str, key: BackupKey | None = None) -> Bac
 
 
 def _warn(source: BackupSource, written: BackupWriter) -> None:
-    warn_of_marks(written.head)
+    warn_of_flags(written.head)
     if not source.knows_leases:
         say(
             "the servers did not say which keys have a lease, so restoring this backup will make those keys permanent",
@@ -199,7 +199,7 @@ def _prune(target: Target, added: Head, keep: int | None) -> None:
 
 
 def _alike(target: Target, cluster_id: str, *, is_stale: bool, is_in_doubt: bool = False) -> list[Backup]:
-    """This command's backups of one cluster and with the same marks, the latest last.
+    """This command's backups of one cluster and with the same flags, the latest last.
 
     A new, empty cluster at the old address must not push out the backups that it needs, nor a cut-off or damaged server
     better ones.  The numbered backups are the servers' own.
@@ -265,14 +265,14 @@ def _locked(folder: Path) -> Iterator[None]:
 def report_of(file: str, content: BackupReader | BackupWriter) -> dict[str, Any]:
     """What `backup` and `restore` print as JSON."""
     sizes = {"keys": content.keys, "bytes": content.bytes} | ({"app": content.head.app} if content.head.app else {})
-    marks = {"stale": to_builtins(content.head.stale)} if content.head.stale else {}
-    marks |= {"doubt": content.head.doubt} if content.head.doubt else {}
-    marks |= {"final": True} if content.head.final else {}
-    return {"file": file, **sizes, "revision": content.head.revision, "cluster_id": content.head.cluster_id, **marks}
+    flags = {"stale": to_builtins(content.head.stale)} if content.head.stale else {}
+    flags |= {"doubt": content.head.doubt} if content.head.doubt else {}
+    flags |= {"final": True} if content.head.final else {}
+    return {"file": file, **sizes, "revision": content.head.revision, "cluster_id": content.head.cluster_id, **flags}
 
 
-def warn_of_marks(head: Head) -> None:
-    """Say on stderr what the marks of a backup mean, a line for each."""
+def warn_of_flags(head: Head) -> None:
+    """Say on stderr what the flags of a backup mean, a line for each."""
     if head.stale:
         say(_what_it_may_lack(head.stale), err=True)
     if head.doubt:

@@ -244,7 +244,7 @@ def _later_by_hand(
 
 
 def _check_good(target: Target, latest: Backup, backups: list[Backup]) -> None:
-    """A backup with a mark has to be named by the operator."""
+    """A backup with a flag has to be named by the operator."""
     if not latest.is_good:
         good = [one.name for one in backups if one.is_good]
         raise BackupError(

@@ -13,7 +13,7 @@ from typing import BinaryIO
 
 import click
 
-from commands.backups.backup import report_of, summary, warn_of_marks
+from commands.backups.backup import report_of, summary, warn_of_flags
 from commands.backups.key import backup_key_option, decrypted, with_key
 from commands.backups.locations import InputLocation, downloaded, lease_at, split, state_at, target_at
 from commands.backups.moment import Moment
@@ -79,7 +79,7 @@ def restore(
         owner = _owner_of(location) if replace and at is not None and not force else ""
         try:
             checked = BackupReader(wanted, _shown(file))
-            warn_of_marks(checked.head)
+            warn_of_flags(checked.head)
             _say_if_final(checked.head, is_of_series=number_of(os.path.basename(file)) > 0)
             if checked.head.app:
                 checked.check()

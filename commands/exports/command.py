@@ -14,7 +14,7 @@ from typing import Any, BinaryIO, Final
 import click
 from msgspec.structs import asdict
 
-from commands.backups.backup import warn_of_marks
+from commands.backups.backup import warn_of_flags
 from commands.backups.backup_source import ProgressLine
 from commands.backups.key import backup_key_option, with_key
 from commands.backups.locations import InputLocation, scratch_file, target_at
@@ -223,7 +223,7 @@ class _BackupRows:
             raise QuorateError(
                 f"{name} contains the state of {self.head.app}, which has no rows to export. Use `restore` instead"
             )
-        warn_of_marks(self.head)
+        warn_of_flags(self.head)
         self.shapes = shapes
         for pairs in reader.pairs():  # This also finds damage before a pipe gets its first line.
             for key, value in pairs:

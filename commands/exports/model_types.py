@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from commands.exports.model_values import check_scalar
-from quorate.replicated.encoding.leeway import schema_mark, schema_marks
+from quorate.replicated.encoding.leeway import schema_note, schema_notes
 
 TIME_ZONES: Final = {"AwareDatetime": "aware", "NaiveDatetime": "naive"}
 _OF_THE_CLOCK: Final = ("PastDate", "FutureDate", "PastDatetime", "FutureDatetime")
@@ -26,10 +26,10 @@ _LOOSEST_CONFIG: Final[Any] = {
 
 
 class ModelType(NamedTuple):
-    """The check of a type, which raises ValueError, and the marks of a field that has exactly this type."""
+    """The check of a type, which raises ValueError, and the notes of a field that has exactly this type."""
 
     check: Callable[[Any], None]
-    marks: set[str]
+    notes: set[str]
 
 
 @cache
@@ -49,11 +49,11 @@ def model_type(name: str, *, is_lenient: bool = True) -> ModelType | None:
     except ImportError:
         if name not in TIME_ZONES:
             return None
-        mark = schema_mark({"type": "datetime", "tz_constraint": TIME_ZONES[name]})
-        return ModelType(partial(check_scalar, "datetime", {}), {mark})
-    # Without marks, a value is only doubted. A date may pass between an export and its import.
+        note = schema_note({"type": "datetime", "tz_constraint": TIME_ZONES[name]})
+        return ModelType(partial(check_scalar, "datetime", {}), {note})
+    # Without notes, a value is only doubted. A date may pass between an export and its import.
     return ModelType(
-        partial(_check, adapters), set() if name in _OF_THE_CLOCK else schema_marks(adapters[0].core_schema)
+        partial(_check, adapters), set() if name in _OF_THE_CLOCK else schema_notes(adapters[0].core_schema)
     )
 
 

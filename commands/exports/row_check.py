@@ -17,7 +17,7 @@ import msgspec
 from commands.exports.lines import exact_number
 from commands.exports.rows import ExportRow, KeyPath, Shapes, key_path_of
 from commands.exports.shape_reader import ShapeReader, Takes
-from quorate.replicated.encoding.leeway import CONVERTED, KEY, KEYS, LAX, ROW, RUST_ENGINE, SCHEMA, Mark
+from quorate.replicated.encoding.leeway import CONVERTED, KEY, KEYS, LAX, ROW, RUST_ENGINE, SCHEMA, ShapeNote
 from quorate.replicated.encoding.shapes import Shape, Type
 from transport.frozen_texts import MSGSPEC_PATH
 
@@ -87,7 +87,7 @@ class RowCheck:
 class FieldCheck:
     """The check of one field of a class. versions: the shapes that have it, latest first. leeway: None if unknown."""
 
-    def __init__(self, versions: list[Shape], field: str, leeway: Set[Mark] | None) -> None:
+    def __init__(self, versions: list[Shape], field: str, leeway: Set[ShapeNote] | None) -> None:
         if leeway is None:
             leeway = {(field, KEY, CONVERTED), (field, ROW, CONVERTED), (field, ROW, LAX)}
         self._versions, self._field, self._leeway = versions, field, leeway
@@ -127,17 +127,17 @@ class FieldCheck:
         return Misfit(why, "it fits another release of the class" if is_earlier else "")
 
     def passed_in_0_6(self, key: str, value: bytes) -> bool:
-        """Whether the `export` of release 0.6.0 would have given a row without a mark."""
+        """Whether the `export` of release 0.6.0 would have left a row unmarked."""
         return any(not reader.why_not(key, value) for reader in self._readers(Takes.UNMARKED_BY_0_6))
 
     def passed_without_pydantic(self, key: str, value: bytes) -> bool:
-        """Whether an `export` that did not ask Pydantic, such as that of 0.7.0, may have given a row without a mark."""
+        """Whether an `export` that did not ask Pydantic, such as that of 0.7.0, may have left a row unmarked."""
         misfit = self._without_pydantic.misfit(key, value)
         return not misfit or bool(misfit.doubt)
 
     @cached_property
     def _without_pydantic(self) -> FieldCheck:
-        proofs = {mark for mark in self._leeway if mark[1].endswith(KEYS) or mark[2].startswith((SCHEMA, RUST_ENGINE))}
+        proofs = {note for note in self._leeway if note[1].endswith(KEYS) or note[2].startswith((SCHEMA, RUST_ENGINE))}
         return FieldCheck(self._versions, self._field, self._leeway - proofs)
 
     def with_exact_decimals(self, value: bytes) -> bytes:

@@ -14,9 +14,9 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from quorate.replicated.encoding.leeway import PYTHON_ENGINE, RUST_ENGINE, Mark
+from quorate.replicated.encoding.leeway import PYTHON_ENGINE, RUST_ENGINE, ShapeNote
 from quorate.replicated.encoding.shapes import Shape, Type
-from quorate.replicated.stored_shapes import IndexParts, MarkedShape
+from quorate.replicated.stored_shapes import AnnotatedShape, IndexParts
 from storage.kv.messages.index_entries import EACH_KIND, ROW_ITEMS_MAX, Definition, IndexPart, tree_of
 from storage.kv.messages.job_keys import (
     TAG_PATTERN,
@@ -178,7 +178,7 @@ class Shapes:
     def __init__(self) -> None:
         self.versions: dict[str, list[Shape]] = {}
         """By class, oldest first."""
-        self.leeway: dict[tuple[str, str], set[Mark]] = {}
+        self.leeway: dict[tuple[str, str], set[ShapeNote]] = {}
         """By class and field, of all versions that have stored theirs."""
         self._declared: dict[tuple[str, str], Declared] = {}
         """The latest, by class and field."""
@@ -192,7 +192,7 @@ class Shapes:
         if not (name := "~shape" in key and class_of_shapes(key)):
             return ""
         with suppress(*UNDECODABLE):
-            for entry in msgspec.json.decode(value, type=list[MarkedShape]):
+            for entry in msgspec.json.decode(value, type=list[AnnotatedShape]):
                 self.versions[name] = [*(one for one in self.versions.get(name, ()) if one != entry.shape), entry.shape]
                 for field, kind in entry.shape.fields.items():
                     if entry.leeway is not None:
@@ -209,7 +209,7 @@ class Shapes:
     def with_engines(self) -> set[str]:
         """The classes whose Pydantic models a program of 0.8.0 or later has described."""
         engines = RUST_ENGINE, PYTHON_ENGINE
-        return {name for (name, _), marks in self.leeway.items() if any(how in engines for _, _, how in marks)}
+        return {name for (name, _), notes in self.leeway.items() if any(how in engines for _, _, how in notes)}
 
     def without_leeway(self) -> set[tuple[str, str]]:
         """The classes and fields that only programs of 0.5.0 have described."""

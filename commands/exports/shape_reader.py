@@ -35,7 +35,7 @@ from quorate.replicated.encoding.leeway import (
     ROW,
     RUST_ENGINE,
     SCHEMA,
-    Mark,
+    ShapeNote,
     enforced,
 )
 from quorate.replicated.encoding.shapes import Shape, Type
@@ -81,7 +81,7 @@ class Takes(Enum):
 class ShapeReader:
     """Reads one field of a class."""
 
-    def __init__(self, shape: Shape, field: str, leeway: Set[Mark], takes: Takes) -> None:
+    def __init__(self, shape: Shape, field: str, leeway: Set[ShapeNote], takes: Takes) -> None:
         self._shape, self._field, self._leeway, self._takes = shape, field, leeway, takes
         self._is_lenient = takes is not Takes.WRITTEN
         self._follows_models = takes in (Takes.WITHIN_ALL_LIMITS, Takes.CONVERTIBLE)
@@ -165,7 +165,7 @@ class ShapeReader:
 
     def _has_only_model_types(self, kind: Type, place: str) -> bool:
         """Whether the only code that converts values here belongs to types that we can have Pydantic check."""
-        return self._follows_models and set() < self._schemas(place) <= _marks_of_model_types(kind)
+        return self._follows_models and set() < self._schemas(place) <= _notes_of_model_types(kind)
 
     def _of_name(self, kind: Type, place: str) -> Any:
         """The type for a class that msgspec does not know; None for any other."""
@@ -175,7 +175,7 @@ class ShapeReader:
             return Annotated[datetime, Meta(tz=TIME_ZONES[kind.kind] == "aware")]
         known = model_type(kind.kind, is_lenient=self._is_lenient)
         if self._is_lenient:
-            is_proven = known and self._follows_models and set() < known.marks == self._schemas(place)
+            is_proven = known and self._follows_models and set() < known.notes == self._schemas(place)
             return _checked(known.check) if known and is_proven else Any
 
         def check(tree: Any) -> None:
@@ -295,9 +295,9 @@ def _members(kind: Type) -> list[Any]:
     return [msgspec.json.decode(one.name) for one in kind.options() if one.kind == "member"]
 
 
-def _marks_of_model_types(kind: Type) -> set[str]:
+def _notes_of_model_types(kind: Type) -> set[str]:
     known = None if kind.of or kind.kind in _KNOWN_KINDS else model_type(kind.kind)
-    return known.marks if known else {mark for one in kind.of for mark in _marks_of_model_types(one)}
+    return known.notes if known else {note for one in kind.of for note in _notes_of_model_types(one)}
 
 
 def _key_example(kind: Type) -> str:

@@ -470,7 +470,7 @@ class RunIndex:
         Such a table takes writes unchecked: a class of 0.4.0 must go on writing, also while its cluster is upgraded.
         """
         run, table = self._rows.reader(), self.stored.table
-        is_too_new = run.guesses is not None and self.stored.key in run.guesses.snapshot.too_new
+        is_too_new = run.guesses is not None and self.stored.key in run.guesses.working_set.too_new
         if not (is_too_new or self.layout.is_scanned) or run.count(table, prefix_end(table)) <= _SCANNED_ROWS_MAX:
             return False
         if is_too_new and self.layout.definition.level > 5:  # No earlier release has such a class.

@@ -4,11 +4,11 @@ A change with a name has a *bookmark* in the store.  Each batch checks it and mo
 rows.  So no row is changed twice, whichever process dies or joins, and also if a commit's outcome is unknown.
 
     replicated/NAME/INSTANCE/~changes/TABLE/CHANGE    the bookmark, as JSON
-    .../CHANGE/DIGEST                                 a mark
+    .../CHANGE/DIGEST                                 an exclusion
 
-A row that the function inserts into the remaining range gets a *mark*, and is skipped.  The batch lists its marks in
-the bookmark, since it may have no room for more writes.  The next commit gives each a key, so any number fits.
-A change without a name keeps its marks in memory.
+A row that the function inserts into the remaining range gets an *exclusion*, and is skipped.  The batch lists its
+exclusions in the bookmark, since it may have no room for more writes.  The next commit gives each a key, so any number
+fits. A change without a name keeps its exclusions in memory.
 
 A process that finds the bookmark moved by another only follows it, and takes over when it stands still.
 """
@@ -66,8 +66,8 @@ _PAUSE_S: Final = 0.25
 _STILL_LOOKS: Final = 8
 """A waiting caller takes over after so many pauses in which the bookmark has not moved."""
 _ATTEMPTS: Final = 10
-_ONLY_MARKS: Final = ("", "")
-"""The range that remains while a change removes the marks of rows that were deleted before it came to them."""
+_ONLY_EXCLUSIONS: Final = ("", "")
+"""The range that remains while a change removes the exclusions of rows that were deleted before it came to them."""
 
 _PASSING: Final = (NoLeader, OutcomeUnknown, Overloaded, RequestFailed, Unreachable, Conflict, Compacted)
 _OF_BATCH: Final = (TooLarge, Duplicate, TypeError)
@@ -145,7 +145,7 @@ class _ChangeRows:
 change_rows: Final = _ChangeRows()
 
 
-class _Bookmark(Struct, frozen=True, omit_defaults=True):
+class _Bookmark(Struct, frozen=True, omit_defaults=True, rename={"exclusions": "marks"}):
     """How far a change has come.  This is a stored format."""
 
     bounds: str
@@ -155,9 +155,9 @@ class _Bookmark(Struct, frozen=True, omit_defaults=True):
     left: tuple[str, str] | None
     """The range that remains, without the table's prefix.  Its end is fixed, or inserts could outrun the change."""
     salt: str = ""
-    """Goes into each mark, so those of an abandoned change of this name match no row.  Empty if it has none."""
-    marks: tuple[str, ...] = ()
-    """The marks that have no key yet."""
+    """Goes into each exclusion, so those of an abandoned change of this name match no row.  Empty if it has none."""
+    exclusions: tuple[str, ...] = ()
+    """The exclusions that have no key yet."""
 
 
 class _StepResult(NamedTuple):
@@ -191,7 +191,7 @@ class _Size:
 class _Inserts:
     """Tells the function's own rows from the others, in one run of a batch.
 
-    folder: the prefix of the stored marks.  If it is None, `kept` has the marks.
+    folder: the prefix of the stored exclusions.  If it is None, `kept` has the exclusions.
     """
 
     def __init__(self, rows: Rows, prefix: str, salt: str, folder: str | None, kept: set[str]) -> None:
@@ -199,9 +199,9 @@ class _Inserts:
         self._moved: dict[int, object] = {}
         """The records that the function has taken from their keys, by `id`."""
         self.passed: list[str] = []
-        """The marks that have served."""
+        """The exclusions that have served."""
         self.added: list[str] = []
-        """The marks of the rows whose keys were free before the batch."""
+        """The exclusions of the rows whose keys were free before the batch."""
 
     def note_gone(self, row: object) -> None:
         """Note that the function has removed or replaced the row that it was given."""
@@ -210,35 +210,35 @@ class _Inserts:
 
     def skips(self, key: str) -> bool:
         """Whether the function has put this row here, in this batch or an earlier one."""
-        return (bool(self._folder or self._kept) and self._take_mark(key)) or self._is_replaced(key)
+        return (bool(self._folder or self._kept) and self._take_exclusion(key)) or self._is_replaced(key)
 
-    def marks(self, start: str, after: str, end: str) -> tuple[str, ...]:
-        """The new marks of a batch that has come from `start` to `after`."""
+    def exclusions(self, start: str, after: str, end: str) -> tuple[str, ...]:
+        """The new exclusions of a batch that has come from `start` to `after`."""
         rows, scanned = self._rows, self._rows.reader().scanned
         others = (key for key in rows.keys_after(0) if key >= after or key not in scanned)
         keys = [key for key in others if start <= key < end and rows.value(key) is not ABSENT]
-        added = {key: self._mark(key) for key in rows.reader().absent_before(keys)}
+        added = {key: self._exclusion(key) for key in rows.reader().absent_before(keys)}
         self.added = [*added.values()]
         ahead = (key for key in keys if key >= after)
-        return tuple(added.get(key) or self._mark(key) for key in ahead if key in added or self._is_replaced(key))
+        return tuple(added.get(key) or self._exclusion(key) for key in ahead if key in added or self._is_replaced(key))
 
     def _is_replaced(self, key: str) -> bool:
         return self._rows.was_deleted(key) or (bool(self._moved) and id(self._rows.value(key)) in self._moved)
 
-    def _take_mark(self, key: str) -> bool:
-        run, folder, mark = self._rows.reader(), self._folder, self._mark(key)
+    def _take_exclusion(self, key: str) -> bool:
+        run, folder, exclusion = self._rows.reader(), self._folder, self._exclusion(key)
         if folder is None:
-            if is_marked := mark in self._kept:
-                self.passed.append(mark)
-            return is_marked
-        if run.pages and run.lacks(folder + mark):
+            if is_excluded := exclusion in self._kept:
+                self.passed.append(exclusion)
+            return is_excluded
+        if run.pages and run.lacks(folder + exclusion):
             page = (other for other in run.pages.rows if other >= key and other.startswith(self._prefix))
-            run.require(folder + self._mark(other) for other in islice(page, LIST_LIMIT_MAX))
-        if is_marked := run.has(folder + mark):
-            run.delete(folder + mark)
-        return is_marked
+            run.require(folder + self._exclusion(other) for other in islice(page, LIST_LIMIT_MAX))
+        if is_excluded := run.has(folder + exclusion):
+            run.delete(folder + exclusion)
+        return is_excluded
 
-    def _mark(self, key: str) -> str:
+    def _exclusion(self, key: str) -> str:
         """A digest, since a key may be personal data, or too long to be a part of another."""
         return sha256((self._salt + key.removeprefix(self._prefix)).encode()).hexdigest()[:32]
 
@@ -275,7 +275,7 @@ class _Walk:
         """The keys that the latest run has come to."""
         self._is_in_change = False
         self._salt = secrets.token_hex(8)
-        self._marks: set[str] = set()
+        self._exclusions: set[str] = set()
         """Those of a change without a name."""
         self._inserts: _Inserts | None = None
         """Those of the latest run."""
@@ -306,9 +306,9 @@ class _Walk:
         if rows:
             self._size.note_commit(rows, losses)
         if bookmark and self._inserts and self._name is None:
-            self._marks.difference_update(self._inserts.passed)
-            self._marks.update(bookmark.marks)
-            bookmark = replace(bookmark, marks=())
+            self._exclusions.difference_update(self._inserts.passed)
+            self._exclusions.update(bookmark.exclusions)
+            bookmark = replace(bookmark, exclusions=())
         has_rival = is_foreign and before is not None and bookmark not in (None, before)
         self._looks_left = _STILL_LOOKS if has_rival else max(0, self._looks_left - 1)
         self._bookmark, self._failures, self.pause_s = bookmark, 0, _PAUSE_S if self._looks_left else 0
@@ -334,7 +334,7 @@ class _Walk:
         if not isinstance(error, _PASSING) or isinstance(error, TurnedAway | ClusterReplaced):
             return False
         if self._inserts and self._name is None:
-            self._marks.update(self._inserts.added)  # The commit may have taken effect.
+            self._exclusions.update(self._inserts.added)  # The commit may have taken effect.
         if self._tried:
             self._size.halve(len(self._tried))
         self._failures, self.pause_s = self._failures + 1, _PAUSE_S
@@ -374,11 +374,11 @@ class _Walk:
             return _StepResult(stored, is_foreign=True)
         self._tried, self._is_in_change = [], False
         folder = self._key(prefix) + "/"
-        if bookmark.marks:
-            for mark in bookmark.marks[:LIST_LIMIT_MAX]:
-                run.put(folder + mark, b"1")
-            bookmark = replace(bookmark, marks=bookmark.marks[LIST_LIMIT_MAX:])
-        elif bookmark.left == _ONLY_MARKS:
+        if bookmark.exclusions:
+            for exclusion in bookmark.exclusions[:LIST_LIMIT_MAX]:
+                run.put(folder + exclusion, b"1")
+            bookmark = replace(bookmark, exclusions=bookmark.exclusions[LIST_LIMIT_MAX:])
+        elif bookmark.left == _ONLY_EXCLUSIONS:
             unused = [*islice(run.scan(folder, prefix_end(folder), wanted=LIST_LIMIT_MAX), LIST_LIMIT_MAX)]
             for key, _ in unused:
                 run.delete(key)
@@ -396,7 +396,7 @@ class _Walk:
         start, end = (prefix + bound for bound in bookmark.left)
         salt, folder = bookmark.salt or self._salt, self._key(prefix) + "/" if self._segment and bookmark.salt else None
         rows: Rows = state._quorate_rows
-        inserts = self._inserts = _Inserts(rows, prefix, salt, folder, self._marks)
+        inserts = self._inserts = _Inserts(rows, prefix, salt, folder, self._exclusions)
         wanted, room, due = int(self._size.rows), _BATCH_BYTES, 0.0
         done, after = bookmark.done, end
         for stored, size, key, row in stored_items(table, start, end, wanted):
@@ -414,11 +414,11 @@ class _Walk:
             if len(self._tried) >= wanted or room <= 0 or perf_counter() > due:
                 after = stored + "\0"
                 break
-        marks = inserts.marks(start, after, end)
+        exclusions = inserts.exclusions(start, after, end)
         if after == end:
-            return replace(bookmark, done=done, total=done, left=_ONLY_MARKS if folder else None)
+            return replace(bookmark, done=done, total=done, left=_ONLY_EXCLUSIONS if folder else None)
         total, left = max(bookmark.total, done + 1), (after[len(prefix) :], bookmark.left[1])
-        return _Bookmark(bookmark.bounds, done, total, left, salt if marks else bookmark.salt, marks)
+        return _Bookmark(bookmark.bounds, done, total, left, salt if exclusions else bookmark.salt, exclusions)
 
     def _change_row(self, state: Any, table: Table[Any, Any], key: Any, row: Any) -> None:
         self._is_in_change = True

@@ -22,7 +22,7 @@ from quorate.internals import async_client, finish_before_close, granted_prefixe
 from quorate.replicated.calls.client_loop import submit
 from quorate.replicated.early_builds import EarlyBuilds
 from quorate.replicated.encoding.index_layout import IndexLayout
-from quorate.replicated.encoding.leeway import Mark
+from quorate.replicated.encoding.leeway import ShapeNote
 from quorate.replicated.encoding.shape_changes import Finding, Harm, compare
 from quorate.replicated.encoding.shapes import Shape
 from quorate.sync_client import AnyClient
@@ -62,10 +62,10 @@ class StoredShape(msgspec.Struct):
     """For `quorate import`: no other key says that an index is unique."""
 
 
-class MarkedShape(StoredShape):
+class AnnotatedShape(StoredShape):
     """An entry with the leeway of all classes that have written it.  Those of 0.5.0 have None."""
 
-    leeway: list[Mark] | None = None
+    leeway: list[ShapeNote] | None = None
 
 
 class ShapeProgress(msgspec.Struct):
@@ -84,7 +84,7 @@ class ShapeCheck:
         name: str | None,
         fields: Mapping[str, Iterable[IndexLayout]],
         shape: Callable[[], Shape],
-        leeway: Callable[[], set[Mark]],
+        leeway: Callable[[], set[ShapeNote]],
     ) -> None:
         self._label, self._name, self._fields, self.shape = label, name, fields, shape
         self._leeway = leeway
@@ -142,9 +142,9 @@ class ShapeCheck:
                     del stored[0]
                 stored.append(msgspec.Raw(msgspec.json.encode(own)))
             at = entries.index(own) if own in entries else -1
-            if not (marked := _marked(stored[at], self._leeway())):
+            if not (annotated := _annotated(stored[at], self._leeway())):
                 return
-            stored[at] = marked
+            stored[at] = annotated
             with suppress(Conflict):
                 await store.put(key, msgspec.json.encode(stored), revision=found.revision if found else 0)
                 return
@@ -166,9 +166,9 @@ def _brings_index(entries: list[StoredShape], own: StoredShape) -> bool:
     return any((table, one.parts) not in known for table, some in own.indexes.items() for one in some)
 
 
-def _marked(entry: msgspec.Raw, leeway: set[Mark]) -> msgspec.Raw | None:
-    """The entry with these marks too; None if it has them.  A new validator makes no new version of a shape."""
-    known = msgspec.json.decode(entry, type=MarkedShape).leeway
+def _annotated(entry: msgspec.Raw, leeway: set[ShapeNote]) -> msgspec.Raw | None:
+    """The entry with these notes too; None if it has them.  A new validator makes no new version of a shape."""
+    known = msgspec.json.decode(entry, type=AnnotatedShape).leeway
     if known is not None and leeway.issubset(known):
         return None
     return msgspec.Raw(msgspec.json.encode(msgspec.json.decode(entry) | {"leeway": sorted(leeway.union(known or ()))}))

@@ -66,7 +66,7 @@ class Backup:
 
     @property
     def is_good(self) -> bool:
-        """Whether no mark speaks against it."""
+        """Whether no flag speaks against it."""
         return not (self.is_stale or self.is_in_doubt)
 
     def is_of(self, cluster_id: str) -> bool:
@@ -145,8 +145,8 @@ def name_of(head: Head, number: int = 0, digest: str = "", log_from: int = 0) ->
     when, cluster = time.strftime(_TIME, time.gmtime(head.made_at)), head.cluster_id[:CLUSTER_CHARS]
     digest = f"{digest[:DIGEST_CHARS]:0<{DIGEST_CHARS}}{log_from:012d}" if log_from else digest[:DIGEST_CHARS]
     parts = [f"{number:08d}", when, cluster, digest] if number else [when, cluster]
-    marks = [mark for mark, has in (("final", head.final), ("stale", head.stale), ("doubt", head.doubt)) if has]
-    return f"quorate-{'-'.join(parts + marks)}.backup"
+    flags = [flag for flag, has in (("final", head.final), ("stale", head.stale), ("doubt", head.doubt)) if has]
+    return f"quorate-{'-'.join(parts + flags)}.backup"
 
 
 def surplus(backups: Sequence[Backup], keep: int, cluster_id: str) -> list[Backup]:
@@ -173,5 +173,5 @@ def _parse(entry: Entry) -> Backup | None:
     digits = name["digest"] or ""
     digest, rest = digits[:DIGEST_CHARS], digits[DIGEST_CHARS:]
     log_from = int(rest) if rest.isdigit() else 0
-    final, stale, doubt = (bool(name[mark]) for mark in ("final", "stale", "doubt"))
+    final, stale, doubt = (bool(name[flag]) for flag in ("final", "stale", "doubt"))
     return Backup(entry, int(name["number"] or 0), made_at, name["cluster"], digest, final, stale, doubt, log_from)

@@ -37,7 +37,7 @@ class Walk:
         self.sweeps: list[Sweep] = []
         """The large deletes that are in progress here."""
         self.uncommitted: Uncommitted | None = None
-        """The mark of the last frame that was taken."""
+        """The label of the last frame that was taken."""
         self.terms: dict[str, int] = {}
         """By cluster, a Raft term such that the walk has all that was committed in earlier terms."""
         self.has_moved = False

@@ -18,7 +18,7 @@ key permanent, refuse the file, and read all others. A deadline is a time of day
 The backup of a program's own state machine begins with QUORATE BACKUP 2. Its head has the log's index as revision, and
 ends with the app's name and the log's time. In place of pairs it has ["chunks", [chunk of the snapshot, ...]].
 
-Marks follow in the head of either kind, after the app's name and the log's time. They say what a backup is worth, and
+Flags follow in the head of either kind, after the app's name and the log's time. They say what a backup is worth, and
 do not change how it is restored. So earlier releases may pass over them.
 
 A backup for etcd's clients begins with QUORATE BACKUP 3. It has the blocks of the first kind, and then what those
@@ -74,7 +74,7 @@ class NoBackupError(BackupError):
 
 
 class Staleness(msgspec.Struct, frozen=True):
-    """The mark of a backup that was read from one server's own copy, without asking a quorum.
+    """The flag of a backup that was read from one server's own copy, without asking a quorum.
 
     server: the name of that server.
     age_s: how long before the backup it last knew that it was up to date; None if it has not since its start.

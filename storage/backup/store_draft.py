@@ -33,7 +33,7 @@ from storage.kv.messages.etcd_protocol import TTL_MAX_S
 from storage.kv.messages.key_counters import is_ahead, is_counter
 from storage.kv.messages.keys import KEY_BYTES_MAX, prefix_span
 from storage.kv.state.history import History
-from storage.kv.state.indexes import DEFINITION_MARK, INDEXES_MAX, Indexes, steps_for, work_ahead
+from storage.kv.state.indexes import INDEXES_MAX, RAW_INDEX_FOLDER, Indexes, steps_for, work_ahead
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.leases import LEASE_BYTES, LEASED_KEY_BYTES, LEASES_MAX
 from storage.kv.state.record_map import RecordMap
@@ -204,7 +204,7 @@ class Draft:
         """
         self._settle_all()
         self._indexes.level = level
-        keys = self._records.keys_with(DEFINITION_MARK, start, min(most + 1, maxsize))
+        keys = self._records.keys_with(RAW_INDEX_FOLDER, start, min(most + 1, maxsize))
         following = keys.pop() if len(keys) > most else None
         self._indexes.begin_all(self._records, keys)
         rows, work = work_ahead(self._records, keys, level)
@@ -216,7 +216,7 @@ class Draft:
         """Do the work of all `Build` steps, as a server that has loaded a snapshot amid them."""
         self._settle_all()
         self._indexes.level = SURVEY_LEVEL if building.sent else BUILD_LEVEL
-        keys = self._records.keys_with(DEFINITION_MARK)
+        keys = self._records.keys_with(RAW_INDEX_FOLDER)
         self._redefined.update(key for key in keys if not self._was_defined(key, building.revision))
         for first in range(0, len(keys), INDEXES_MAX):
             self._indexes.begin_all(self._records, keys[first : first + INDEXES_MAX])
@@ -295,7 +295,7 @@ class Draft:
         now, wanted, is_held = self._seen.get(key), self._backup.get(key), key in self._store.leases.of_key
         record = now if is_held or not self._replaces else None
         self._detached.discard(key)
-        if DEFINITION_MARK in key:
+        if RAW_INDEX_FOLDER in key:
             self._redefined.add(key)
         if lease := self._lease_ids.get(key):
             if record:

@@ -7,5 +7,5 @@
 - sqlite_file.py, wal.py: one SQLite file, and the checks of its write-ahead log
 - disk_thread.py: the thread that waits for the disk, and when it is needed
 - data_check.py, recovery.py: finding damage; writing a recovery
-- quarantine.py: the mark and the evidence of a store that differs from the majority's
+- quarantine.py: the quarantine and the evidence of a store that differs from the majority's
 """

@@ -48,7 +48,7 @@ def read_quarantine(data_dir: Path) -> str:
 
 
 def end_quarantine(data_dir: Path) -> None:
-    """Remove the mark. If that fails, the store is only resynced once more."""
+    """Remove the quarantine's file. If that fails, the store is only resynced once more."""
     try:
         (data_dir / QUARANTINE_FILE).unlink(missing_ok=True)
         sync(data_dir)
@@ -63,9 +63,9 @@ def evidence_in(data_dir: Path) -> list[Path]:
 
 def keep_evidence(data_dir: Path) -> None:
     """Copy the closed databases, once for each quarantine. A failure is logged: the resync matters more."""
-    mark = data_dir / QUARANTINE_FILE
+    reason_file = data_dir / QUARANTINE_FILE
     try:
-        folder = data_dir / f"{_PREFIX}{datetime.fromtimestamp(mark.stat().st_mtime, UTC):%Y%m%dT%H%M%S.%fZ}"
+        folder = data_dir / f"{_PREFIX}{datetime.fromtimestamp(reason_file.stat().st_mtime, UTC):%Y%m%dT%H%M%S.%fZ}"
         if folder.exists():
             return
         for old in (*data_dir.glob(f"{_PREFIX}*Z.new"), *evidence_in(data_dir)[1 : 2 - EVIDENCE_MAX]):
@@ -75,7 +75,7 @@ def keep_evidence(data_dir: Path) -> None:
         if shutil.disk_usage(data_dir).free < 2 * sum(file.stat().st_size for file in files):
             _log.error("no evidence is kept, because %s has no room for both a copy and the resync", data_dir)
             return
-        _copy([mark, *files], folder)
+        _copy([reason_file, *files], folder)
     except OSError as error:
         _log.error("no evidence is kept: %s", error)
     else:

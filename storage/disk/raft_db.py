@@ -314,7 +314,7 @@ class RaftDb:
             state = state.committed(max(write.commit or 0, in_force.index if in_force else 0))
             put_state(self._file.connection, state)
             if write.level is not None:
-                self._file.mark(write.level)
+                self._file.record_level(write.level)
             first_row = self._first_row
             if first_row <= state.anchor_index:
                 first_row = self._log.collect_garbage(first_row, state.anchor_index, write.append)

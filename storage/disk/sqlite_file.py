@@ -239,7 +239,7 @@ class SqliteFile:
         if self.has_long_log():
             self.fold_log()
 
-    def mark(self, level: int) -> None:
+    def record_level(self, level: int) -> None:
         """Within a transaction: let only releases that know this level open the file."""
         self.connection.execute(f"PRAGMA user_version = {FORMAT + level - 1}")
 

@@ -34,7 +34,7 @@ from storage.kv.messages.commit_protocol import (
     TimedCommit,
     ViewFetch,
 )
-from storage.kv.messages.index_entries import MARK
+from storage.kv.messages.index_entries import INDEX_FOLDER
 from storage.kv.messages.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, key_text, prefix_span
 from storage.kv.messages.nesting import DEPTH_MAX, may_be_too_deep
 from storage.kv.messages.protocol import (
@@ -226,7 +226,7 @@ class KeyValueStore(StateMachine):
         if (changes := _changes_of(puts, first)) is None:
             return None
         revisions, keys, values = changes
-        if MARK in "".join(keys):
+        if INDEX_FOLDER in "".join(keys):
             return None  # whether a new index is ready at once depends on the puts before it
         # A short command holds neither a long key nor a large value.
         if not (all(keys) if longest <= KEY_BYTES_MAX else surely_fit(keys, values, self._keys.value_bytes_max)):

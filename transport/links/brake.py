@@ -23,7 +23,7 @@ from transport.limits import LinkLimits
 from transport.links.unread import Connection, borrowed, inode_of
 from transport.system.descriptors import open_descriptors
 from transport.system.filters import DISCARD_ALL, DISCARD_RESETS, HAS_FILTERS, Filter, set_filter
-from transport.system.forks import MARK_PROBES
+from transport.system.forks import OWN_KEEPCNT
 from transport.system.greenlets import original
 from transport.system.memory import resident_bytes
 from transport.system.tcp import bytes_read
@@ -154,7 +154,7 @@ class Brake:
         """Whether a descriptor is the listener's port, or a connection that was accepted there."""
         try:
             with borrowed(fd) as found:
-                if found.getsockopt(net.IPPROTO_TCP, net.TCP_KEEPCNT) != MARK_PROBES:
+                if found.getsockopt(net.IPPROTO_TCP, net.TCP_KEEPCNT) != OWN_KEEPCNT:
                     return False
                 host, port = found.getsockname()[:2]
         except OSError:

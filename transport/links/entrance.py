@@ -237,9 +237,9 @@ class Entrance:
         self._drops = drops
         self._cuts = cuts
         self._on_frames = on_frames
-        self._marks = cycle(bytes([number]) for number in range(256))
+        self._suffixes = cycle(bytes([number]) for number in range(256))
         self._listeners: dict[str, Listener] = {}  # by the key's fingerprint
-        self._by_mark: dict[bytes, Listener] = {}
+        self._by_suffix: dict[bytes, Listener] = {}
         self._zap: ZapHandler | None = None
         self._demux = Demux(config.limits, drops)
         self._closed = {"frames_in": 0, "bytes_in": 0, "replies": 0, "gaps": 0, "local_requests": 0}
@@ -297,7 +297,7 @@ class Entrance:
 
     def reply(self, routing_id: bytes, letter: Letter) -> bool:
         """Answer a client. False when it is gone or does not read its answers; never waits."""
-        listener = self._by_mark.get(routing_id[-1:])
+        listener = self._by_suffix.get(routing_id[-1:])
         if listener is None:
             self._drops.quietly("answer to a peer that is gone")
             return False
@@ -305,18 +305,18 @@ class Entrance:
 
     def is_full(self, routing_id: bytes, key_file: str = "") -> bool:
         """Whether a client has to read before it gets another large answer."""
-        listener = self._by_mark.get(routing_id[-1:])
+        listener = self._by_suffix.get(routing_id[-1:])
         return listener is not None and listener.is_full(routing_id, key_file)
 
     def client_host(self, routing_id: bytes) -> str:
         """The host of a client, also behind the demultiplexer; "" if it has gone."""
-        listener = self._by_mark.get(routing_id[-1:])
+        listener = self._by_suffix.get(routing_id[-1:])
         peer = listener.peer(routing_id) if listener else ("", 0)
         return next((peer_host(caller.outer) for caller in self._demux.callers if caller.inner == peer), peer[0])
 
     def local_ticket(self, routing_id: bytes, *, is_limited: bool) -> SocketTicket | None:
         """A client's ticket for the local socket; None if there is no socket, or its key was retired meanwhile."""
-        listener = self._by_mark.get(routing_id[-1:])
+        listener = self._by_suffix.get(routing_id[-1:])
         if listener is None:
             return None
         return listener.local.ticket(routing_id, bound_address(self._port).port, is_limited=is_limited)
@@ -337,24 +337,24 @@ class Entrance:
         name = key.fingerprint if key else _NO_KEY
         listener = self._listeners.get(name)
         if listener is None:
-            mark = next(mark for mark in self._marks if mark not in self._by_mark)
+            suffix = next(suffix for suffix in self._suffixes if suffix not in self._by_suffix)
             listener = Listener(
                 self._ctx,
                 key,
                 self._config.limits,
-                mark=mark,
+                suffix=suffix,
                 drops=self._drops,
                 cuts=self._cuts,
                 on_frames=self._on_frames,
             )
-            self._listeners[name] = self._by_mark[mark] = listener
+            self._listeners[name] = self._by_suffix[suffix] = listener
             listener.open(self._loop, self._stamp, self._heard)
         return listener
 
     def _close_listeners(self, names: Iterable[str], linger_ms: int = 0) -> None:
         for name in names:
             listener = self._listeners.pop(name)
-            del self._by_mark[listener.mark]
+            del self._by_suffix[listener.suffix]
             for count in self._closed:
                 self._closed[count] += getattr(listener, count)
             listener.close(linger_ms)

@@ -183,13 +183,13 @@ class Listener:
         key: ClusterKey | None,
         limits: LinkLimits,
         *,
-        mark: bytes,
+        suffix: bytes,
         drops: Drops,
         cuts: Cuts,
         on_frames: OnFrames,
     ) -> None:
-        """Frames get routing ids that end with `mark`, so that answers find the way back to this socket."""
-        self.mark = mark
+        """Frames get routing ids that end with `suffix`, so that answers find the way back to this socket."""
+        self.suffix = suffix
         self.expects_failures = False
         """Whether failed handshakes are normal: during a rotation of the key, callers are then led to another one."""
         self._limits = limits
@@ -337,7 +337,7 @@ class Listener:
         if len(frame) > self._frame_bytes_max:
             self._drops.count("too large to send", f"an answer of {len(frame)} bytes to a client")
             return False
-        client = routing_id[: -len(self.mark)]
+        client = routing_id[: -len(self.suffix)]
         sent = self._send(client, frame)
         if sent:
             self.unread.note(client, len(frame))
@@ -348,11 +348,11 @@ class Listener:
 
     def is_full(self, routing_id: bytes, key_file: str = "") -> bool:
         """Whether a client has to read before it gets another large answer."""
-        return self.unread.is_full(routing_id[: -len(self.mark)], key_file)
+        return self.unread.is_full(routing_id[: -len(self.suffix)], key_file)
 
     def peer(self, routing_id: bytes) -> tuple[str, int]:
         """The other end of a client's connection; its host is "" if it has ended."""
-        reader = self.unread.readers.get(routing_id[: -len(self.mark)])
+        reader = self.unread.readers.get(routing_id[: -len(self.suffix)])
         return peer_of(reader.connection.fd) if reader and reader.connection.is_open() else ("", 0)
 
     def _send(self, routing_id: bytes, frame: bytes) -> bool:
@@ -493,7 +493,7 @@ class Listener:
         self.frames_in += 1
         self.bytes_in += len(frame)
         if not origin.sender:
-            self._arrived.append((header, origin, body, routing_id + self.mark))
+            self._arrived.append((header, origin, body, routing_id + self.suffix))
             return
         connection.is_server = True
         if self._sessions.received(routing_id, header.sequence, len(frame)):

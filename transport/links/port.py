@@ -16,7 +16,7 @@ from tenacity import Retrying, retry_if_exception, stop_after_delay, wait_fixed
 from transport.address import Address, parse_address
 from transport.errors import LinkError
 from transport.liveness import notice_silent_callers
-from transport.system.forks import mark
+from transport.system.forks import label_socket
 
 if TYPE_CHECKING:
     from asyncio import BaseTransport
@@ -73,7 +73,7 @@ def _listen(address: Address, backlog: int) -> socket.socket:
     listening = _socket(address)
     try:
         listening.bind((address.host, address.port))
-        mark(listening)
+        label_socket(listening)
         notice_silent_callers(listening)  # a rotation's demultiplexer accepts without ZeroMQ
         listening.listen(backlog)
     except OSError:

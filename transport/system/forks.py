@@ -7,7 +7,7 @@ that they are in a child (`tell_forks`), and let go of it. For the child's copy 
 A descriptor is not closed but covered: it stands for /dev/null from then on. If it were closed, the next file that the
 child opens would get its number, and an object that still has the old number would write to that file or close it.
 
-Quorate's TCP sockets are found by a mark, since neither ZeroMQ nor aiomonitor tells their descriptors.
+Quorate's TCP sockets are found by a label, since neither ZeroMQ nor aiomonitor tells their descriptors.
 
 uWSGI forks in C, without Python's preparations and hooks. If another thread of its master has the GIL at that moment,
 the worker waits for it for ever. So Quorate leaves no thread there (`is_uwsgi_master`), and `notice_fork` makes up for
@@ -31,8 +31,8 @@ from transport.system.greenlets import original
 if TYPE_CHECKING:
     from asyncio.trsock import TransportSocket
 
-MARK_PROBES: Final = 113
-"""The mark: this TCP_KEEPCNT, which is 9 where nobody sets it. Linux ignores it where TCP_USER_TIMEOUT is set.
+OWN_KEEPCNT: Final = 113
+"""The label: this TCP_KEEPCNT, which is 9 where nobody sets it. Linux ignores it where TCP_USER_TIMEOUT is set.
 
 Accepted connections inherit it from the socket that listens; ZeroMQ's get it from `notice_silence`
 (transport/liveness.py).
@@ -111,19 +111,19 @@ def cover_files(path: Path) -> None:
     cover(descriptors_of(path))
 
 
-def mark(listening: SocketType | TransportSocket) -> None:
-    """Mark a listening socket, and so every connection that it accepts from now on."""
-    listening.setsockopt(IPPROTO_TCP, TCP_KEEPCNT, MARK_PROBES)
+def label_socket(listening: SocketType | TransportSocket) -> None:
+    """Label a listening socket, and so every connection that it accepts from now on."""
+    listening.setsockopt(IPPROTO_TCP, TCP_KEEPCNT, OWN_KEEPCNT)
 
 
-def mark_ports(host: str, ports: Container[int]) -> None:
-    """Mark the sockets of this process on these ports, for a library that does not hand them out."""
+def label_ports(host: str, ports: Container[int]) -> None:
+    """Label the sockets of this process on these ports, for a library that does not hand them out."""
     for descriptor in open_descriptors():
         with suppress(OSError), _tcp(descriptor) as found:
             if found:
                 at, port = found.getsockname()[:2]
                 if at == host and port in ports:
-                    mark(found)
+                    label_socket(found)
 
 
 def _cover_marked() -> None:
@@ -132,7 +132,7 @@ def _cover_marked() -> None:
     for descriptor in open_descriptors():
         # macOS refuses to tell the options of a connection that was reset.
         with suppress(OSError), _tcp(descriptor) as found:
-            if found and found.getsockopt(IPPROTO_TCP, TCP_KEEPCNT) == MARK_PROBES:
+            if found and found.getsockopt(IPPROTO_TCP, TCP_KEEPCNT) == OWN_KEEPCNT:
                 marked.append(descriptor)
     cover(marked)
 

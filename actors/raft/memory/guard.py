@@ -21,7 +21,7 @@ from storage.backup.restorable_store import RestorableStore
 from storage.backup.staging import Abort, Begin, decode_step
 from storage.envelope import RESTORE
 from storage.growth import growth_of, memory_at_level_7, memory_of, size_of
-from storage.kv.state.indexes import DEFINITION_MARK
+from storage.kv.state.indexes import RAW_INDEX_FOLDER
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.sorted_map import HOT_BUDGET, hot_budget_bytes
 from storage.levels import PIECES_LEVEL
@@ -237,7 +237,7 @@ class MemoryGuard:
         """The envelope, without what the cluster has no room for."""
         if envelope[:1] == RESTORE:
             return self._screen_restore(envelope)
-        if (self._budget.is_full or DEFINITION_MARK in envelope) and (keys := self._keyspace()):
+        if (self._budget.is_full or RAW_INDEX_FOLDER in envelope) and (keys := self._keyspace()):
             envelope = without(envelope, partial(self._refuses, keys))
         self._budget.pace(self._now(), len(envelope))
         return envelope

@@ -5,14 +5,14 @@ The store has 5 pens. The client has nothing cached, and no server on its own ho
 
 1. `await shop.sell.aio("pen")` reaches `Runner.run_async`, which wraps it in a `MethodCall` and queues it in the
    instance's `LoopBatcher`. No other call is waiting, so the call gets a `Batch` to itself.
-2. `Batch._run_all` runs the method on the batch's `Snapshot`. The snapshot does not have the row, so it adds the key to
-   `missed` and raises `Restart`, which stops the method. This is the miss.
-3. `Fetcher.fetch` asks the leader for the missed key. The snapshot learns that there are 5 pens at revision 1.
+2. `Batch._run_all` runs the method on the batch's `WorkingSet`. The working set does not have the row, so it adds the
+   key to `missed` and raises `Restart`, which stops the method. This is the miss.
+3. `Fetcher.fetch` asks the leader for the missed key. The working set learns that there are 5 pens at revision 1.
 4. The method runs again from the start, and returns 4. Its `Transaction` has recorded the read and the write, but
    nothing is stored yet. Meanwhile, another process sells a pen.
-5. `Batch._commit` sends the write, together with what the method read and the snapshot's revision. The row has changed
-   since that revision, so the store does not apply the write and responds with `Retry`. This is the conflict. The store
-   also reserves the row for this client, so that the client cannot keep losing to faster writers.
+5. `Batch._commit` sends the write, together with what the method read and the working set's revision. The row has
+   changed since that revision, so the store does not apply the write and responds with `Retry`. This is the conflict.
+   The store also reserves the row for this client, so that the client cannot keep losing to faster writers.
 6. `Contention.after_loss` waits until that reservation starts. Nobody is ahead of this client, so there is no wait.
 7. The next `Batch._attempt` first fetches what the last run read, and finds 4 pens. The method runs a third time,
    without a miss, and returns 3.
@@ -20,8 +20,9 @@ The store has 5 pens. The client has nothing cached, and no server on its own ho
 
 That makes three runs, two fetches and two commits, and only the last run took effect.
 
-A blocking call whose server is on the same host differs in steps 2 to 4. `Batch.settle_direct` sets `Snapshot.on_miss`,
-so the snapshot calls back into the batch to fetch the row, and the method continues instead of being restarted.
+A blocking call whose server is on the same host differs in steps 2 to 4. `Batch.settle_direct` sets
+`WorkingSet.on_miss`, so the working set calls back into the batch to fetch the row, and the method continues instead of
+being restarted.
 
 The files are:
 

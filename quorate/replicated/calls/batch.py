@@ -1,8 +1,8 @@
-"""Runs a batch of calls on one snapshot, and commits them together.
+"""Runs a batch of calls on one working set, and commits them together.
 
 Each call sees the writes of those before it. A call that lacks a row is stopped, and runs again after one fetch for
-the whole batch. A snapshot is *fresh* if it was fetched after all calls of the batch began. An answer or an exception
-reaches its caller only if it rests on a fresh snapshot alone, or if the commit has validated what it read.
+the whole batch. A working set is *fresh* if it was fetched after all calls of the batch began. An answer or an
+exception reaches its caller only if it rests on a fresh working set alone, or if the commit has validated what it read.
 
 A call that has a thread to itself waits for each row instead, and is not stopped: a *direct* call, whose server is on
 this host, or a *long* one.
@@ -39,8 +39,8 @@ from quorate.replicated.calls.links import (
     decoded,
     is_unknown_command,
 )
-from quorate.replicated.transactions.snapshot import Question, is_long_scan
 from quorate.replicated.transactions.transaction import Pending, Restart, encode_commit
+from quorate.replicated.transactions.working_set import Question, is_long_scan
 from quorate.sync_client import run_at_once
 from storage.kv.messages.claim_protocol import Claimed
 from storage.kv.messages.commit_protocol import BEING_DELETED, Retry
@@ -65,8 +65,8 @@ class Batch:
     def __init__(self, link: Link, cache: Cache, calls: list[MethodCall]) -> None:
         if any(map(_chained_of, calls)):
             calls = [one for call in calls for one in call.with_chained()]
-        self._link, self._cache, self._snapshot, self._calls = link, cache, cache.snapshot, calls
-        self._fetcher, self._contention = Fetcher(link, cache), Contention(link, cache.contender, cache.snapshot)
+        self._link, self._cache, self._working_set, self._calls = link, cache, cache.working_set, calls
+        self._fetcher, self._contention = Fetcher(link, cache), Contention(link, cache.contender, cache.working_set)
         self._must_refresh = False
         self._timed_fetches = 0
         """How many more fetches inside a method count towards its timeout. After those the call is a long one."""
@@ -100,23 +100,23 @@ class Batch:
 
         meets_others: is asked before a commit and after a loss. If true, the call is left open, for a shared batch.
         """
-        self._timed_fetches, self._snapshot.is_near, self._meets_others = _FETCHES, True, meets_others
+        self._timed_fetches, self._working_set.is_near, self._meets_others = _FETCHES, True, meets_others
         self._settle_waiting()
 
     def settle_long(self) -> None:
         """As `settle`, for one call that has needed too many fetches in another batch."""
         for call in self._calls:
             if call.runs:  # The first fetch brings all rows that the call has found so far.
-                self._snapshot.expect(call.transaction.read)
+                self._working_set.expect(call.transaction.read)
         self._settle_waiting()
 
     def _settle_waiting(self) -> None:
         """The link blocks, so a method can wait for each row."""
-        self._snapshot.on_miss = self._fetch_now
+        self._working_set.on_miss = self._fetch_now
         try:
             run_at_once(self.settle())
         finally:
-            self._snapshot.on_miss = None
+            self._working_set.on_miss = None
 
     def _open_calls(self) -> list[MethodCall]:
         return [call for call in self._calls if not call.is_over]
@@ -163,34 +163,34 @@ class Batch:
         except Compacted as error:
             if error.revision != BEING_DELETED:
                 raise
-            self._snapshot.forget_runs()
+            self._working_set.forget_runs()
             for call in self._calls:
                 call.met_deletion = True
             await self._link.sleep(_DELETION_POLL_S)
         except CountsRefused:
             self._cache.hot.clear()
-            self._snapshot.forget_runs()
-            self._snapshot.uncounted_until = inf  # until the batch ends
+            self._working_set.forget_runs()
+            self._working_set.uncounted_until = inf  # until the batch ends
         except OffsetsRefused:
             self._cache.hot.clear()
-            self._snapshot.forget_runs()
-            self._snapshot.unskipped_until = inf
+            self._working_set.forget_runs()
+            self._working_set.unskipped_until = inf
         except IndexUnready as unready:
             self._cache.hot.clear()
-            self._snapshot.forget_runs()
-            await prepare_index(self._link, self._snapshot, self._open_calls(), unready.answer)
+            self._working_set.forget_runs()
+            await prepare_index(self._link, self._working_set, self._open_calls(), unready.answer)
 
     async def _attempt(self) -> None:
         began = monotonic()
         self._fetch_error = None
         # A method that waits for its rows cannot move to another revision, so it must not begin on cached ones.
-        is_current = self._contention.begin_attempt() and not self._snapshot.on_miss
+        is_current = self._contention.begin_attempt() and not self._working_set.on_miss
         self._fetcher.begin_attempt(self._open_calls(), is_current=is_current)
         if self._must_refresh and not is_current:
             await self._fetcher.fetch(self._open_calls())
             self._contention.note_refresh()
-            self._snapshot.forget_runs()
-        self._snapshot.may_guess = self._contention.may_guess
+            self._working_set.forget_runs()
+        self._working_set.may_guess = self._contention.may_guess
         self._must_refresh = True
         try:
             calls = await self._run_all(self._next_calls())
@@ -239,7 +239,7 @@ class Batch:
             if not (open_calls := self._open_calls()):
                 return []
             if not await self._fetcher.fetch(open_calls):
-                self._snapshot.guessed.clear()
+                self._working_set.guessed.clear()
                 waiting, done, pending = dict.fromkeys(calls), [], Pending()
         # Calls that depend on each other get on by one for each fetch. Those that are left go into the next commit.
         if not done:
@@ -260,7 +260,7 @@ class Batch:
             if (ahead := call.follows) and not (ahead in stopped or (ahead in done and ahead.transaction.writes)):
                 call.end(error=Leave.ALONE)
                 continue
-            if may_prefetch and call.prefetch(self._snapshot, pending):
+            if may_prefetch and call.prefetch(self._working_set, pending):
                 stopped[call] = None
                 continue
             if not call.is_over and self._run(call, pending) and not self._fetch_error:
@@ -274,11 +274,11 @@ class Batch:
                 raise self._fetch_error
             if call.is_over:
                 continue
-            missed, earlier = self._snapshot.missed[-1], waiting[call]
+            missed, earlier = self._working_set.missed[-1], waiting[call]
             is_dependent = call.transaction.saw_pending
             # A key made of the time or of chance is another one in each run, so no fetch ever satisfies the call.
-            if is_long_scan(missed) or (call.trail.is_in_vain and earlier and earlier not in self._snapshot.used):
-                self._snapshot.missed.pop()
+            if is_long_scan(missed) or (call.trail.is_in_vain and earlier and earlier not in self._working_set.used):
+                self._working_set.missed.pop()
                 call.end_as_long()
                 continue
             stopped[call] = None if is_dependent else missed
@@ -288,13 +288,13 @@ class Batch:
         return stopped
 
     def _run(self, call: MethodCall, pending: Pending) -> bool:
-        if not call.run(self._snapshot, pending):
+        if not call.run(self._working_set, pending):
             return False
         if call.transaction.writes or not call.transaction.saw_pending:
             return True
         # A reader goes before the batch if it can. Otherwise a query of `len` would make all inserts conflict.
         after = call.transaction, call.value, call.error
-        if not call.run(self._snapshot, Pending()):
+        if not call.run(self._working_set, Pending()):
             return False
         if call.transaction.writes:
             call.transaction, call.value, call.error = after
@@ -306,7 +306,7 @@ class Batch:
             if call.transaction.writes or call.transaction.saw_pending:
                 others.append(call)
             else:
-                call.end(self._snapshot.revision)
+                call.end(self._working_set.revision)
         return others
 
     def _fetch_now(self) -> None:
@@ -328,7 +328,7 @@ class Batch:
 
     def _count_fetch(self, call: MethodCall) -> bool:
         """Before a fetch inside a method: returns whether it counts towards the timeout. It may end the call."""
-        if not self._timed_fetches or is_long_scan(self._snapshot.missed[-1]):
+        if not self._timed_fetches or is_long_scan(self._working_set.missed[-1]):
             self._timed_fetches = 0
             self._fetcher.view.note_long_fetch()
             return False
@@ -340,8 +340,8 @@ class Batch:
         return True
 
     async def _commit(self, calls: list[MethodCall], took_s: float) -> None:
-        snapshot, runs = self._snapshot, [call.transaction for call in calls]
-        commit = partial(encode_commit, runs, snapshot, snapshot.revision)
+        working_set, runs = self._working_set, [call.transaction for call in calls]
+        commit = partial(encode_commit, runs, working_set, working_set.revision)
         command = commit(self._contention.ticket(runs, took_s))
         for call in calls:
             call.is_sent = True
@@ -368,8 +368,8 @@ class Batch:
         if not isinstance(result, Retry):
             for call in calls:
                 call.end(result.revision)
-            if not snapshot.is_near:
-                snapshot.committed((key for run in runs for key in run.read), pending, result.revision)
+            if not working_set.is_near:
+                working_set.committed((key for run in runs for key in run.read), pending, result.revision)
             self._fetcher.committed(pending, result.revision)
             return
         for call in calls:

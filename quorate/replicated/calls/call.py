@@ -22,8 +22,8 @@ from quorate.errors import Conflict, LeaseLost
 from quorate.replicated.transactions.guesses import Trail
 from quorate.replicated.transactions.index_reads import StoredIndex
 from quorate.replicated.transactions.prefetch import Habits, Opening, OpeningLookup
-from quorate.replicated.transactions.snapshot import Snapshot
 from quorate.replicated.transactions.transaction import Pending, Restart, Transaction
+from quorate.replicated.transactions.working_set import WorkingSet
 from storage.kv.messages.commit_protocol import PageRequest
 from storage.kv.messages.protocol import shown
 from transport.client.errors import ClientError, NoLeader, OutcomeUnknown
@@ -233,7 +233,7 @@ class MethodCall:
             self.followers = calls[1:]
         return calls
 
-    def prefetch(self, snapshot: Snapshot, pending: Pending) -> bool:
+    def prefetch(self, working_set: WorkingSet, pending: Pending) -> bool:
         """Ask for the row that the method usually reads first, without running it; returns whether it has asked."""
         method = self.method
         if self.runs or self._prefetched or not isinstance(method, Invocation):
@@ -245,27 +245,27 @@ class MethodCall:
         if isinstance(opening, OpeningLookup):
             found = opening.page(method.scope, method.arguments)
             # A call that has not run cannot be sent off to wait for a build.
-            if found is None or snapshot.knows(found[1]) or found[0].key in snapshot.unready:
+            if found is None or working_set.knows(found[1]) or found[0].key in working_set.unready:
                 return False
-            snapshot.indexes[found[0].key] = found[0]
-            snapshot.missed.append(found[1])
+            working_set.indexes[found[0].key] = found[0]
+            working_set.missed.append(found[1])
             self._prefetched = opening, found[1]
             return True
         key = opening.key(method.scope, method.arguments)
-        if key is None or snapshot.knows(key) or key in pending.writes:
+        if key is None or working_set.knows(key) or key in pending.writes:
             return False
-        snapshot.missed.append(key)
+        working_set.missed.append(key)
         self._prefetched = opening, key
         return True
 
-    def run(self, snapshot: Snapshot, pending: Pending) -> bool:
+    def run(self, working_set: WorkingSet, pending: Pending) -> bool:
         """Run the method once; False if it has ended or missed a row, even if it caught the Restart."""
-        if held := self.trail.resume(snapshot):
+        if held := self.trail.resume(working_set):
             self.transaction, self.value, self.error = held
             self.transaction.pending = pending  # The batch may have dropped the runs that it began among.
             return self.trail.confirm(*held)
-        misses = len(snapshot.missed)
-        self.transaction = transaction = self.trail.begin(snapshot, pending)
+        misses = len(working_set.missed)
+        self.transaction = transaction = self.trail.begin(working_set, pending)
         if not self._may_repair or self.losses > _REPAIRING_LOSSES_MAX:
             transaction.may_repair = False
         self.error = None
@@ -278,7 +278,7 @@ class MethodCall:
             if self.batch_clock:
                 self.batch_clock.stopped_at = self._clock.stopped_at
             if self.guard:
-                self._check_guard(self.guard, snapshot)
+                self._check_guard(self.guard, working_set)
             self.value = context.run(self._run, transaction)
         except Restart:
             return self.trail.stop(transaction)
@@ -296,9 +296,9 @@ class MethodCall:
             if self.batch_clock:
                 self.batch_clock.resume()
             self.running_s += perf_counter() - began
-        if len(snapshot.missed) != misses:
+        if len(working_set.missed) != misses:
             return self.trail.stop(transaction)
-        if self._prefetched and not (self._has_read_prefetched(snapshot) or transaction.saw_pending):
+        if self._prefetched and not (self._has_read_prefetched(working_set) or transaction.saw_pending):
             self._prefetched[0].holds &= self.error is not None  # A bad argument says nothing about other calls.
         return self.trail.confirm(transaction, self.value, self.error)
 
@@ -319,23 +319,23 @@ class MethodCall:
         self._may_repair = False
         return has_repaired
 
-    def _check_guard(self, guard: Guard, snapshot: Snapshot) -> None:
+    def _check_guard(self, guard: Guard, working_set: WorkingSet) -> None:
         transaction = self.transaction
         if guard.revision is not None:
             transaction.get(guard.key)
-            if not 0 < guard.revision == snapshot.row(guard.key)[1]:
+            if not 0 < guard.revision == working_set.row(guard.key)[1]:
                 raise LeaseLost(LOCK_LOST)
         elif not self.was_turned_back and guard.key not in transaction.pending.writes:
             transaction.held = guard.key  # saves a fetch
         elif not transaction.count(guard.key, guard.key + "\0"):
             raise LeaseLost(CLAIM_LOST)
 
-    def _has_read_prefetched(self, snapshot: Snapshot) -> bool:
+    def _has_read_prefetched(self, working_set: WorkingSet) -> bool:
         assert self._prefetched
         question = self._prefetched[1]
         if isinstance(question, str):
             return question in self.transaction.read
-        return question in snapshot.used or bool(snapshot.unready)
+        return question in working_set.used or bool(working_set.unready)
 
     def end(self, revision: int = 0, error: BaseException | Leave | None = None) -> None:
         """Hand the latest run, or this error instead, to the caller. The first ending counts."""

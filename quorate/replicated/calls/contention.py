@@ -19,8 +19,8 @@ from typing import Final
 from quorate.errors import Conflict
 from quorate.replicated.calls.call import MethodCall
 from quorate.replicated.calls.links import Link, decoded
-from quorate.replicated.transactions.snapshot import Question, Snapshot, fetch_of
 from quorate.replicated.transactions.transaction import Transaction
+from quorate.replicated.transactions.working_set import Question, WorkingSet, fetch_of
 from storage.kv.messages.commit_protocol import (
     RANGES_MAX,
     Commit,
@@ -107,8 +107,8 @@ class Contender:
 class Contention:
     """Handles the conflicts of one batch: counts its losses, reserves its rows, and waits for its turn."""
 
-    def __init__(self, link: Link, contender: Contender, snapshot: Snapshot) -> None:
-        self._link, self._contender, self._snapshot = link, contender, snapshot
+    def __init__(self, link: Link, contender: Contender, working_set: WorkingSet) -> None:
+        self._link, self._contender, self._working_set = link, contender, working_set
         self._losses = 0
         self._losers: list[MethodCall] = []
         self._is_eager = not contender.has_just_committed
@@ -127,7 +127,7 @@ class Contention:
         return self._losses < _GUESSES
 
     def begin_attempt(self) -> bool:
-        """Returns whether the snapshot is most likely current, so that a commit can do without a fetch."""
+        """Returns whether the working set is most likely current, so that a commit can do without a fetch."""
         is_current, self._is_current = self._is_current, False
         return is_current
 
@@ -165,10 +165,10 @@ class Contention:
     def note_refresh(self) -> None:
         """Find the contested keys in what the first fetch after a loss has changed."""
         losers, self._losers = self._losers, []
-        if self._snapshot.has_only_misguessed:
+        if self._working_set.has_only_misguessed:
             for call in losers:
                 call.conflicts = max(0, call.conflicts - 1)
-        _note_contested(losers, joined(map(_range_of, self._snapshot.changed)))
+        _note_contested(losers, joined(map(_range_of, self._working_set.changed)))
 
     def lose(self, calls: list[MethodCall], error: ClientError | None = None) -> None:
         """Count a loss, and end the calls that give up: with this error, or else the contested ones with a Conflict."""
@@ -183,7 +183,7 @@ class Contention:
                     f"the call gave up, because other writers kept changing {call.contested_rows}. Read fewer rows, "
                     "or try again"
                 )
-                call.end(error=error or Conflict(f"{why}; nothing was written", self._snapshot.revision))
+                call.end(error=error or Conflict(f"{why}; nothing was written", self._working_set.revision))
 
     async def after_loss(self, calls: list[MethodCall], retry: Retry) -> None:
         """Wait until the next attempt is due, or until one of these calls is late or turns out not to be contested."""
@@ -210,8 +210,8 @@ class Contention:
 
     async def _look(self, calls: list[MethodCall], wait: _Wait) -> bool:
         """Fetch the queue, and near its head the rows too; returns whether the calls can go on with those."""
-        snapshot = self._snapshot
-        questions = [*snapshot.used, *snapshot.guessed] if wait.rivals <= _NEAR else []
+        working_set = self._working_set
+        questions = [*working_set.used, *working_set.guessed] if wait.rivals <= _NEAR else []
         # During an upgrade, this may reach a server that refuses offsets.
         questions = [one[:4] if type(one) is OffsetPage else one for one in questions]
         queues = [self._contender.reservations_key, *self._other_keys[:_WATCHED]]
@@ -224,8 +224,8 @@ class Contention:
         wait.note_queue(max(queued))
         if not wait.note_look(max(rivals), (look.rows[len(queues) :], look.pages, look.counts)):
             return False
-        snapshot.learn(query, look)
-        snapshot.forget_runs()
+        working_set.learn(query, look)
+        working_set.forget_runs()
         self._is_current = True
         return True
 

@@ -1,9 +1,9 @@
-"""`Fetcher`: brings rows into a batch's snapshot, and knows whether that snapshot is fresh.
+"""`Fetcher`: brings rows into a batch's working set, and knows whether that working set is fresh.
 
 With a server on the client's host, at most one fetch of an attempt leaves the host:
 
-- Commands read whatever state that server has. The snapshot is then *unconfirmed*: nothing that rests on it may reach
-  a caller before the commit has validated it, or a fresh fetch has found the cluster at the same revision.
+- Commands read whatever state that server has. The working set is then *unconfirmed*: nothing that rests on it may
+  reach a caller before the commit has validated it, or a fresh fetch has found the cluster at the same revision.
 - Queries, and commands that have lost, begin with a fresh fetch, and read the rest there at its revision.
 
 The leader answers whatever the own server does not.
@@ -21,8 +21,8 @@ from quorate.replicated.calls.call import MethodCall
 from quorate.replicated.calls.contention import Contender
 from quorate.replicated.calls.frozen_view import FrozenView
 from quorate.replicated.calls.links import Link
-from quorate.replicated.transactions.snapshot import Question, Snapshot, fetch_of
 from quorate.replicated.transactions.transaction import Pending
+from quorate.replicated.transactions.working_set import Question, WorkingSet, fetch_of
 from storage.kv.messages.commit_protocol import Fetch, Fetched
 from transport.client.errors import Refused, TooLarge
 from transport.protocol import LINEARIZABLE, LOCAL
@@ -86,7 +86,7 @@ class Cache:
 
     def __init__(self, scope: str) -> None:
         self.contender = Contender(scope)
-        self.snapshot = Snapshot()
+        self.working_set = WorkingSet()
         self.own = OwnServerNotes()
         self.is_trusted = True
         """False while others keep changing its rows: a fetch is then cheaper than a lost commit."""
@@ -96,23 +96,23 @@ class Cache:
 
     def end_batch(self) -> None:
         """Note what is hot, and drop what is over the limits."""
-        used = self.snapshot.used
+        used = self.working_set.used
         again = used & self._last_used
         self.hot = [*islice(again, _HOT_QUESTIONS)] if again else []
         self._last_used = used if len(used) <= 1_024 else set()
-        self.snapshot.trim()
+        self.working_set.trim()
 
 
 class Fetcher:
     """The fetches of one batch."""
 
     def __init__(self, link: Link, cache: Cache) -> None:
-        self._link, self._cache, self._snapshot = link, cache, cache.snapshot
+        self._link, self._cache, self._working_set = link, cache, cache.working_set
         self.view = FrozenView(link)
         self.is_fresh = False
-        """Whether the snapshot was fetched after all calls of the batch began."""
+        """Whether the working set was fetched after all calls of the batch began."""
         self.is_unconfirmed = False
-        """Whether the snapshot is what the own server had, however old that is."""
+        """Whether the working set is what the own server had, however old that is."""
         self._has_own_server = self._may_be_old = self._is_current = False
         self._is_at_own_revision = False
         self._attempts = 0
@@ -136,13 +136,13 @@ class Fetcher:
             and not is_current
             and own.is_worth_trying()
         )
-        if self._has_own_server and self._attempts == 1 and self._snapshot.on_miss and calls:
+        if self._has_own_server and self._attempts == 1 and self._working_set.on_miss and calls:
             self._resume(calls[0])
 
     def _resume(self, call: MethodCall) -> None:
         """Continue a long query at the fresh revision that its first batch got, which saves a trip between hosts."""
         if call.is_query and call.fresh_revision is not None:
-            self._snapshot.learn(Fetch([], [], []), Fetched([], [], [], call.fresh_revision))
+            self._working_set.learn(Fetch([], [], []), Fetched([], [], [], call.fresh_revision))
             self.is_fresh = True
 
     def is_settled(self, calls: list[MethodCall]) -> bool:
@@ -152,7 +152,7 @@ class Fetcher:
         if self.is_unconfirmed:
             # Those that write nothing go into the commit too: to confirm them first would cost the others a trip.
             return any(call.transaction.writes for call in calls) and not self._unchecked_guesses(calls)
-        is_blind = not (self._snapshot.used or self._snapshot.guessed)
+        is_blind = not (self._working_set.used or self._working_set.guessed)
         is_trusted = self._is_current or (self._cache.is_trusted and not self._may_be_old)
         return (is_blind or is_trusted) and all(call.transaction.writes for call in calls)
 
@@ -160,7 +160,7 @@ class Fetcher:
         """The replaced rows that are only taken to be absent. A local read is cheaper than a lost commit."""
         if not self._is_at_own_revision:
             return []
-        return [key for call in calls for key in call.transaction.guessed if not self._snapshot.knows(key)]
+        return [key for call in calls for key in call.transaction.guessed if not self._working_set.knows(key)]
 
     def committed(self, pending: Pending, revision: int) -> None:
         """Note a commit that has won."""
@@ -169,69 +169,70 @@ class Fetcher:
         self.is_unconfirmed = False
 
     async def fetch(self, calls: list[MethodCall]) -> bool:
-        """Fetch what these calls missed, or else make the snapshot fresh; returns whether the runs so far hold."""
+        """Fetch what these calls missed, or else make the working set fresh; returns whether the runs so far hold."""
         for call in calls:
             call.fetches += 1
         began = monotonic()
         try:
             holds = await self._fetch(calls)
         except (Refused, TooLarge):
-            if not self._snapshot.give_up_prefetching():
+            if not self._working_set.give_up_prefetching():
                 raise
             holds = await self._fetch(calls)
         # A restart for each request would make the time of a long loop quadratic.
-        while holds and self._snapshot.expect_rest():
+        while holds and self._working_set.expect_rest():
             try:
                 holds = await self._fetch_more(calls)
             except (Refused, TooLarge):
-                self._snapshot.give_up_prefetching()
+                self._working_set.give_up_prefetching()
         waited_s = monotonic() - began
         for call in calls:
             call.cluster_s += waited_s
         return holds
 
     async def _fetch(self, calls: list[MethodCall]) -> bool:
-        if self.is_unconfirmed and not self._snapshot.missed:
-            self._snapshot.missed += self._unchecked_guesses(calls)
-        if self.is_fresh or (self.is_unconfirmed and self._snapshot.missed):
+        if self.is_unconfirmed and not self._working_set.missed:
+            self._working_set.missed += self._unchecked_guesses(calls)
+        if self.is_fresh or (self.is_unconfirmed and self._working_set.missed):
             return await self._fetch_more(calls)
         if self._may_be_old and (holds := await self._fetch_unconfirmed(calls)) is not None:
             return holds
         return await self._fetch_fresh(calls)
 
     def _first_query(self) -> Fetch:
-        snapshot = self._snapshot
+        working_set = self._working_set
         return fetch_of(
-            [*snapshot.missed, *snapshot.used, *snapshot.guessed, *self._cache.hot, *snapshot.expected], None
+            [*working_set.missed, *working_set.used, *working_set.guessed, *self._cache.hot, *working_set.expected],
+            None,
         )
 
     async def _fetch_unconfirmed(self, calls: list[MethodCall]) -> bool | None:
         """Fetch from this host's server; returns whether the runs hold, or None if a linearizable fetch is needed."""
-        snapshot = self._snapshot
+        working_set = self._working_set
         self._may_be_old = False
-        if not snapshot.missed and not any(call.transaction.writes for call in calls):
+        if not working_set.missed and not any(call.transaction.writes for call in calls):
             return None
         query = self._first_query()
         answer = await self.view.ask_own(query, LOCAL)
         if answer is None or self._cache.own.lacks_write(query, answer.revision):
             # The cache is then the better guess, if it lacks no row.
-            self.is_unconfirmed = not snapshot.missed and (answer is not None or self._cache.is_trusted)
+            self.is_unconfirmed = not working_set.missed and (answer is not None or self._cache.is_trusted)
             return self.is_unconfirmed or None
         self.is_unconfirmed = self._is_at_own_revision = True
-        return snapshot.learn(query, answer)
+        return working_set.learn(query, answer)
 
     async def _fetch_fresh(self, calls: list[MethodCall]) -> bool:
         """Fetch linearizably; returns whether the runs so far hold."""
-        snapshot, query, answer = self._snapshot, self._first_query(), None
+        working_set, query, answer = self._working_set, self._first_query(), None
         # Even where the leader answers sooner, the own server catches up for its answer, and can serve the rest.
         prefers_own = (self._link.is_local or self.is_unconfirmed) and not self._link.is_own_server_a_detour()
         if self._has_own_server and (prefers_own or self._cache.own.may_fetch_again(calls)):
             answer = await self.view.ask_own(query, LINEARIZABLE)
         answer = answer or await self.view.ask_leader(query)
         # A run on an old state may have read more than this fetch can compare.
-        is_outdated = self.is_unconfirmed and snapshot.has_dropped_pages and answer.revision != snapshot.revision
-        holds = snapshot.learn(query, answer)
-        if snapshot.used or snapshot.guessed:
+        is_outdated = self.is_unconfirmed and working_set.has_dropped_pages and answer.revision != working_set.revision
+        holds = working_set.learn(query, answer)
+        if working_set.used or working_set.guessed:
             self._cache.is_trusted = holds
         for call in calls:
             call.fresh_revision = answer.revision
@@ -239,13 +240,17 @@ class Fetcher:
         return holds and not is_outdated
 
     async def _fetch_more(self, calls: list[MethodCall]) -> bool:
-        """Fetch at the snapshot's revision, which names the same state on every server."""
-        snapshot, answer = self._snapshot, None
-        query = fetch_of([*snapshot.missed, *snapshot.expected], snapshot.revision)
+        """Fetch at the working set's revision, which names the same state on every server."""
+        working_set, answer = self._working_set, None
+        query = fetch_of([*working_set.missed, *working_set.expected], working_set.revision)
         if self._has_own_server:
             self._cache.own.note_fetch_again(calls)
             # A method that waits for this row cannot move to another revision.
-            if self.is_unconfirmed and not snapshot.on_miss and self._cache.own.lacks_write(query, snapshot.revision):
+            if (
+                self.is_unconfirmed
+                and not working_set.on_miss
+                and self._cache.own.lacks_write(query, working_set.revision)
+            ):
                 return await self._fetch_fresh(calls)
             answer = await self.view.ask_own(query, LOCAL) or await self.view.ask_own(query, LINEARIZABLE)
-        return snapshot.learn(query, answer or await self.view.ask_leader(query))
+        return working_set.learn(query, answer or await self.view.ask_leader(query))

@@ -15,8 +15,8 @@ from quorate.replicated.calls.call import Leave, MethodCall
 from quorate.replicated.calls.links import IndexUnready, Link, decoded
 from quorate.replicated.transactions.index_checks import Check, check_entries, check_first_rows
 from quorate.replicated.transactions.index_reads import StoredIndex, definition_put
-from quorate.replicated.transactions.snapshot import Snapshot
 from quorate.replicated.transactions.transaction import prefix_end
+from quorate.replicated.transactions.working_set import WorkingSet
 from storage.kv.messages.commit_protocol import Fetch, Fetched, Unindexed
 from storage.kv.messages.index_entries import Definition, definition_in
 from storage.kv.messages.protocol import LIST_LIMIT_MAX, Changed, Delete, List, Page, encode
@@ -29,17 +29,17 @@ _POLL_MIN_S: Final = 0.01
 _POLL_MAX_S: Final = 0.25
 
 
-async def prepare_index(link: Link, snapshot: Snapshot, calls: list[MethodCall], answer: Unindexed) -> None:
+async def prepare_index(link: Link, working_set: WorkingSet, calls: list[MethodCall], answer: Unindexed) -> None:
     """Return once the calls that are still open can try again."""
-    index = snapshot.indexes[answer.key]
+    index = working_set.indexes[answer.key]
     users = [call for call in calls if call.runs and index.key in call.transaction.indexes]
-    is_only_prefetched = not users and index.key not in snapshot.unready
-    snapshot.unready[index.key] = 0
+    is_only_prefetched = not users and index.key not in working_set.unready
+    working_set.unready[index.key] = 0
     for call in calls:
         call.losses = call.conflicts = 0  # A commit that needed the index has lost to no rival.
-    snapshot.stood_in_for.discard(index.key)
+    working_set.stood_in_for.discard(index.key)
     if answer.state == "building":
-        if await _use_stand_in(link, snapshot, index, answer):
+        if await _use_stand_in(link, working_set, index, answer):
             return
         if all(call.is_alone for call in calls):
             await _wait_for_build(link, calls, index, answer.done)
@@ -49,25 +49,25 @@ async def prepare_index(link: Link, snapshot: Snapshot, calls: list[MethodCall],
     elif answer.state == "missing" and is_only_prefetched:
         return  # The runs will show which call needs the index, and may wait to check it.
     elif not await _provide(link, calls, index, answer):
-        if not await _use_stand_in(link, snapshot, index, answer):
-            await _use_scan(link, snapshot, index, answer)
+        if not await _use_stand_in(link, working_set, index, answer):
+            await _use_scan(link, working_set, index, answer)
     elif await _check(link, calls, check_first_rows(index)) and users:
-        if await _use_stand_in(link, snapshot, index, answer):
+        if await _use_stand_in(link, working_set, index, answer):
             return
         users[0].new_index = index
         if not users[0].is_alone:
             users[0].end(error=Leave.ALONE)
 
 
-async def _use_scan(link: Link, snapshot: Snapshot, index: StoredIndex, answer: Unindexed) -> None:
-    snapshot.unready[index.key] = inf  # until the batch ends, however long its methods run
+async def _use_scan(link: Link, working_set: WorkingSet, index: StoredIndex, answer: Unindexed) -> None:
+    working_set.unready[index.key] = inf  # until the batch ends, however long its methods run
     is_new = answer.state == "unavailable" and index.definition.level > 4
     with suppress(Refused):
         if is_new and len(await _definitions_beside(link, index)) < INDEXES_MAX:
-            snapshot.too_new.add(index.key)
+            working_set.too_new.add(index.key)
 
 
-async def _use_stand_in(link: Link, snapshot: Snapshot, index: StoredIndex, answer: Unindexed) -> bool:
+async def _use_stand_in(link: Link, working_set: WorkingSet, index: StoredIndex, answer: Unindexed) -> bool:
     """Have the runs use an index's stand-in, if that spares them a scan or a wait; returns whether they will.
 
     So a program that has worked at level 6 continues to work during an upgrade, and while its new index is built.
@@ -83,8 +83,8 @@ async def _use_stand_in(link: Link, snapshot: Snapshot, index: StoredIndex, answ
         return False
     if answer.state == "missing" and await _rows_in_table(link, index) <= AT_ONCE_ROWS:
         return False  # Nobody may ever define the index of so small a table, and a scan costs little.
-    snapshot.unready[index.key] = inf  # until the batch ends
-    snapshot.stood_in_for.add(index.key)
+    working_set.unready[index.key] = inf  # until the batch ends
+    working_set.stood_in_for.add(index.key)
     return True
 
 

@@ -1,8 +1,8 @@
 """`SingleFetch`: the short path of a blocking query that needs only one fetch from its host's server.
 
-Most queries are like that, and a batch with its snapshot would add half to their processor time in the client. A method
-takes this path once a batch has answered it with one fetch. If a later call needs a second fetch after all, its run is
-discarded and a batch runs it again. The next calls of that method then go straight to a batch.
+Most queries are like that, and a batch with its working set would add half to their processor time in the client. A
+method takes this path once a batch has answered it with one fetch. If a later call needs a second fetch after all, its
+run is discarded and a batch runs it again. The next calls of that method then go straight to a batch.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from quorate.replicated.calls.call import Invocation, Outcome, is_in_method
 from quorate.replicated.calls.links import refuse_in_child
 from quorate.replicated.calls.statistics import rows_read
 from quorate.replicated.transactions.index_reads import StoredIndex
-from quorate.replicated.transactions.snapshot import Question, fetch_of
 from quorate.replicated.transactions.transaction import Restart, Transaction
+from quorate.replicated.transactions.working_set import Question, fetch_of
 from storage.kv.messages.commit_protocol import Fetched, OffsetPage, PageRequest, Range, Rows
 from storage.kv.messages.protocol import decode_result, encode
 from transport.protocol import LINEARIZABLE

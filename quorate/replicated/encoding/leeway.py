@@ -1,6 +1,6 @@
 """Where a class reads more than its shape says.  Its JSON is a stored format.
 
-`quorate import` has no class.  With these marks it can tell a row that surely fails from one that may be converted.
+`quorate import` has no class.  With these notes it can tell a row that surely fails from one that may be converted.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import msgspec.inspect
 
 from quorate.replicated.encoding.shapes import Renames
 
-Mark: TypeAlias = tuple[str, str, str]
+ShapeNote: TypeAlias = tuple[str, str, str]
 """A field of the class, a place in it, and how that is read.
 
 The place is KEY, ROW, or the stored name of a record's field at any depth.
@@ -34,9 +34,9 @@ LIMITED: Final = "limited"
 """msgspec enforces its constraints.  A shape also has those that nothing enforces."""
 RUST_ENGINE: Final = "engine rust-regex"
 PYTHON_ENGINE: Final = "engine python-re"
-"""Some model in the row matches patterns with this engine.  The place of both marks is ROW."""
+"""Some model in the row matches patterns with this engine.  The place of both notes is ROW."""
 SCHEMA: Final = "schema "
-"""Begins the marks of `schema_mark`.  Release 0.7.0 writes neither those, nor engines, nor places with KEYS."""
+"""Begins the notes of `schema_note`.  Release 0.7.0 writes neither those, nor engines, nor places with KEYS."""
 
 _UNTELLING: Final = ("ref", "schema_ref", "metadata", "serialization", "default", "fields", "microseconds_precision")
 _LIMITS: Final = ("ge", "gt", "le", "lt", "min_length", "max_length", "multiple_of", "pattern", "tz")
@@ -49,14 +49,14 @@ _KINDS_OF_SCHEMAS: Final = {"decimal": "Decimal", "frozenset": "set", "tuple": "
 
 
 def enforced(kind: str, limit: str, value: str) -> str:
-    """The mark for a constraint that Pydantic checks before any validator can change the value.
+    """The note for a constraint that Pydantic checks before any validator can change the value.
 
-    Release 0.6.0 writes no such marks, but keeps those that it finds.
+    Release 0.6.0 writes no such notes, but keeps those that it finds.
     """
     return f"enforces {kind} {limit}={value}"
 
 
-def schema_mark(schema: Mapping[str, Any]) -> str:
+def schema_note(schema: Mapping[str, Any]) -> str:
     """A digest of how Pydantic validates a value.
 
     The name `HttpUrl` in a shape does not prove that an import can check the field as an `HttpUrl`. The program may
@@ -65,13 +65,13 @@ def schema_mark(schema: Mapping[str, Any]) -> str:
     return SCHEMA + sha256(repr(_outline(schema)).encode()).hexdigest()[:12]
 
 
-def schema_marks(schema: Any) -> set[str]:
-    """The marks of `schema_mark` that a field with this core schema gets."""
+def schema_notes(schema: Any) -> set[str]:
+    """The notes of `schema_note` that a field with this core schema gets."""
     return {how for _, how in _of_schema(schema, ROW, {}) if how.startswith(SCHEMA)}
 
 
 def _outline(part: Any) -> Any:
-    """The parts of a schema that are the same in each process.  The fields of a record have marks of their own."""
+    """The parts of a schema that are the same in each process.  The fields of a record have notes of their own."""
     if isinstance(part, dict):
         return sorted((str(name), repr(_outline(one))) for name, one in part.items() if name not in _UNTELLING)
     if isinstance(part, list):
@@ -80,20 +80,20 @@ def _outline(part: Any) -> Any:
 
 
 def _converted(place: str, schema: Mapping[str, Any] | None = None) -> list[tuple[str, str]]:
-    return [(place, CONVERTED), (place, schema_mark(schema or {}))]
+    return [(place, CONVERTED), (place, schema_note(schema or {}))]
 
 
-def leeway_of(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Renames = ()) -> set[Mark]:
-    """The marks of fields, each given as its kind and its annotations."""
-    marks = {
-        (field, *mark)
+def leeway_of(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Renames = ()) -> set[ShapeNote]:
+    """The notes of fields, each given as its kind and its annotations."""
+    notes = {
+        (field, *note)
         for field, (_, annotations) in fields.items()
         for place, annotation in zip((ROW, KEY), reversed(annotations), strict=False)
-        for mark in _of_annotation(annotation, place)
+        for note in _of_annotation(annotation, place)
     }
-    # A renamed field keeps the marks under its own name too, because another record may have a field of that name.
+    # A renamed field keeps the notes under its own name too, because another record may have a field of that name.
     pairs = [(own + end, stored + end) for _, names in renames for own, stored in names.items() for end in ("", KEYS)]
-    return marks | {(field, stored, how) for field, place, how in marks for own, stored in pairs if own == place}
+    return notes | {(field, stored, how) for field, place, how in notes for own, stored in pairs if own == place}
 
 
 def _of_annotation(annotation: Any, place: str) -> Iterator[tuple[str, str]]:
@@ -130,7 +130,7 @@ def _of_enum(cls: Any, place: str) -> Iterator[tuple[str, str]]:
 
 
 def _of_schema(schema: Any, place: str, known: dict[Any, Any]) -> Iterator[tuple[str, str]]:
-    """The marks in a core schema of Pydantic.  known: its definitions, and the places that have used each."""
+    """The notes in a core schema of Pydantic.  known: its definitions, and the places that have used each."""
     kind = schema["type"]
     known |= {one["ref"]: one for one in schema.get("definitions", ())}
     yield from _of_constraints(schema, place)
@@ -138,7 +138,7 @@ def _of_schema(schema: Any, place: str, known: dict[Any, Any]) -> Iterator[tuple
     if kind not in _PLAIN_SCHEMAS or schema.get("custom_init") or "on_error" in schema or skips_validation:
         yield from _converted(place, schema)
     elif kind == "datetime" or (kind == "function-after" and _is_of_pydantic(schema["function"]["function"])):
-        yield place, schema_mark(schema)
+        yield place, schema_note(schema)
     elif "keys_schema" in schema:
         yield place + KEYS, LAX
         yield from _of_schema(schema["keys_schema"], place + KEYS, known)

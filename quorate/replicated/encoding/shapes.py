@@ -258,10 +258,10 @@ def _fields(annotation: Any, cls: Any) -> dict[str, tuple[Any, bool]]:
         required = {name: one.default is one.empty for name, one in signature_of(cls).parameters.items()}
     else:
         # `__required_keys__` overlooks a qualifier in an annotation that is a string.
-        marks = {name: getattr(get_origin(hint), "_name", "") for name, hint in hints.items()}
+        qualifiers = {name: getattr(get_origin(hint), "_name", "") for name, hint in hints.items()}
         required = {
-            name: mark == "Required" or (mark != "NotRequired" and name in cls.__required_keys__)
-            for name, mark in marks.items()
+            name: qualifier == "Required" or (qualifier != "NotRequired" and name in cls.__required_keys__)
+            for name, qualifier in qualifiers.items()
         }
     return {name: (hints.get(name, Any), is_required) for name, is_required in required.items()}
 

@@ -24,8 +24,8 @@ from quorate.replicated.following.excerpt import Excerpt, Miss
 from quorate.replicated.following.local_copy import CopyView, ask_quorum_instead, load, open_view
 from quorate.replicated.transactions.guesses import Guesses
 from quorate.replicated.transactions.index_reads import StoredIndex, definition_put
-from quorate.replicated.transactions.snapshot import Question, Snapshot, fetch_of
 from quorate.replicated.transactions.transaction import Transaction, prefix_end
+from quorate.replicated.transactions.working_set import Question, WorkingSet, fetch_of
 from quorate.results import result_of
 from quorate.sync_client import SyncClient
 from storage.kv.messages.commit_protocol import (
@@ -156,7 +156,7 @@ class _FetchingSource:
         self._prefix = prefix
         self._excerpt = excerpt
         self._required: dict[str, bytes | None] = {}
-        self._ahead = Snapshot()
+        self._ahead = WorkingSet()
         """The pages and counts that the query's loops expect, and their answers."""
 
     def begin(self) -> Transaction:

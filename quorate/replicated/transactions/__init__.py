@@ -4,7 +4,7 @@
 - index_reads.py: its lookups in an index
 - offsets.py: skips the first rows of a range without fetching them
 - index_checks.py: looks for duplicates and missed rows in a new index
-- snapshot.py: cached rows of one revision
+- working_set.py: cached rows of one revision
 - prefetch.py: predicts the keys and ranges that a run reads next
 - loops.py: predicts the arguments of a lookup, a range or a count in a loop
 - guesses.py: takes made-up keys to be absent, and confirms that

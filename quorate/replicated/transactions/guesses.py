@@ -18,8 +18,8 @@ from msgspec import Struct
 
 from quorate.key_value import check_key
 from quorate.replicated.transactions.index_reads import StoredIndex
-from quorate.replicated.transactions.snapshot import Snapshot
 from quorate.replicated.transactions.transaction import Pending, Restart, Transaction
+from quorate.replicated.transactions.working_set import WorkingSet
 from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, PageRequest, Range
 
 if TYPE_CHECKING:
@@ -60,10 +60,10 @@ class Guesses:
     _uses = 0
     _doubts_free = False
 
-    def __init__(self, snapshot: Snapshot, earlier: Guesses | None, *, is_allowed: bool) -> None:
-        self.snapshot = snapshot
-        self._is_allowed = is_allowed and snapshot.may_guess
-        self.revision, self.attempt = snapshot.revision, snapshot.attempt
+    def __init__(self, working_set: WorkingSet, earlier: Guesses | None, *, is_allowed: bool) -> None:
+        self.working_set = working_set
+        self._is_allowed = is_allowed and working_set.may_guess
+        self.revision, self.attempt = working_set.revision, working_set.attempt
         self.shown: dict[str | PageRequest, Trust | None] = {}
         """The keys that the method was told are absent, and the lookups that it was told are empty."""
         self.ahead: tuple[Ahead, ...] = earlier.ahead if earlier else ()
@@ -85,11 +85,11 @@ class Guesses:
 
     def is_trusted(self, run: Transaction, trust: Trust, keys: Sequence[str]) -> bool:
         """Whether to guess about these keys, which the run lacks at the place that has this trust."""
-        snapshot = self.snapshot
+        working_set = self.working_set
         if trust.proofs_needed and self._earlier_declined and self._earlier_declined[0] is trust:
             fetched = self._earlier_declined[1]
-            if all(map(snapshot.knows, fetched)) and self.retraces(run):
-                if any(map(snapshot.exists, fetched)):
+            if all(map(working_set.knows, fetched)) and self.retraces(run):
+                if any(map(working_set.exists, fetched)):
                     trust.lose()
                 else:
                     trust.proofs_needed -= 1
@@ -101,25 +101,25 @@ class Guesses:
         for key in keys:
             check_key(key)
         self._declined = None
-        self.snapshot.guessed.update(keys)
+        self.working_set.guessed.update(keys)
         self.shown.update(dict.fromkeys(keys, trust))
         run.read.update(dict.fromkeys(keys))
 
     def takes_as_free(self, index: StoredIndex, lookup: PageRequest) -> bool:
         """Whether to guess that the lookup of a unique value finds no row."""
-        snapshot, trust = self.snapshot, _trust_of(index.key)
+        working_set, trust = self.working_set, _trust_of(index.key)
         if lookup in self.shown:
             return True
-        if index.key in snapshot.unready:
+        if index.key in working_set.unready:
             return False
-        if snapshot.knows(lookup):
-            if trust.proofs_needed and snapshot.exists(lookup):
+        if working_set.knows(lookup):
+            if trust.proofs_needed and working_set.exists(lookup):
                 trust.lose()
             elif trust.proofs_needed:
                 trust.proofs_needed -= 1
             return False
-        snapshot.indexes[index.key] = index
-        snapshot.guessed.add(lookup)
+        working_set.indexes[index.key] = index
+        working_set.guessed.add(lookup)
         self.shown[lookup] = trust
         self._doubts_free |= bool(trust.proofs_needed) or not self._is_allowed
         return True
@@ -128,7 +128,7 @@ class Guesses:
         """At the end of a run: fetch together the values that are in doubt; returns whether they were free."""
         if not self._doubts_free:
             return True
-        self.snapshot.require([lookup for lookup in self.shown if not isinstance(lookup, str)])
+        self.working_set.require([lookup for lookup in self.shown if not isinstance(lookup, str)])
         return not self.is_refuted()
 
     def forget_free(self) -> None:
@@ -141,7 +141,7 @@ class Guesses:
         if self._uses > _USES_MAX:
             if trust := self.shown[key]:
                 trust.lose()
-            self.snapshot.missed.append(key)
+            self.working_set.missed.append(key)
             raise Restart
 
     def share(self, keys: set[str]) -> set[str]:
@@ -151,7 +151,7 @@ class Guesses:
 
     def is_refuted(self) -> bool:
         """Whether a guess is known to be wrong. Its place is then not trusted any more."""
-        wrong = [trust for key, trust in self.shown.items() if self.snapshot.exists(key)]
+        wrong = [trust for key, trust in self.shown.items() if self.working_set.exists(key)]
         for trust in filter(None, wrong):
             trust.lose()
         return bool(wrong)
@@ -166,21 +166,23 @@ class Trail(Struct):
     _last: Guesses | None = None
     _held: tuple[Transaction, Any, BaseException | None] | None = None
 
-    def resume(self, snapshot: Snapshot) -> tuple[Transaction, Any, BaseException | None] | None:
+    def resume(self, working_set: WorkingSet) -> tuple[Transaction, Any, BaseException | None] | None:
         """The held run with its value and its error, unless the method has to run again."""
         held, last, self._held = self._held, self._last, None
-        if last is None or not last.shown or last.is_refuted() or held is None or last.snapshot is not snapshot:
+        if last is None or not last.shown or last.is_refuted() or held is None or last.working_set is not working_set:
             return None
         run = held[0]
         has_only_guessed = len(run.read) == len(last.shown) and not (run.read_spans or run.counted or run.indexes)
         return (
-            held if has_only_guessed or (last.revision, last.attempt) == (snapshot.revision, snapshot.attempt) else None
+            held
+            if has_only_guessed or (last.revision, last.attempt) == (working_set.revision, working_set.attempt)
+            else None
         )
 
-    def begin(self, snapshot: Snapshot, pending: Pending) -> Transaction:
+    def begin(self, working_set: WorkingSet, pending: Pending) -> Transaction:
         """The transaction of the next run."""
-        self._last = Guesses(snapshot, self._last, is_allowed=self._may_guess)
-        return Transaction(snapshot, pending, self._last)
+        self._last = Guesses(working_set, self._last, is_allowed=self._may_guess)
+        return Transaction(working_set, pending, self._last)
 
     def stop(self, run: Transaction) -> bool:
         """Note that the run has missed a row; returns False, as `confirm` does for such a run."""
@@ -200,10 +202,10 @@ class Trail(Struct):
         guesses = run.guesses
         if guesses is None or not guesses.shown or run.writes or run.saw_pending:
             return True
-        snapshot = guesses.snapshot
-        if doubtful := [key for key in guesses.shown if not snapshot.knows(key) or snapshot.exists(key)]:
-            snapshot.missed += doubtful
+        working_set = guesses.working_set
+        if doubtful := [key for key in guesses.shown if not working_set.knows(key) or working_set.exists(key)]:
+            working_set.missed += doubtful
             self._held, self.is_in_vain = (run, value, error), False
             return False
-        snapshot.used.update(guesses.shown)
+        working_set.used.update(guesses.shown)
         return True

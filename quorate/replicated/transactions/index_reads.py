@@ -37,11 +37,11 @@ class StoredIndex:
     key: str
     layout: IndexLayout | None = None
     """What a class has declared. The command line knows no class."""
-    marks: int = field(init=False)
+    separators: int = field(init=False)
     """How many "#" a sort key has before its row's name."""
 
     def __post_init__(self) -> None:
-        self.marks = self.key.count("#") + len(self.definition.parts)
+        self.separators = self.key.count("#") + len(self.definition.parts)
 
     @property
     def stand_in(self) -> StoredIndex | None:
@@ -71,11 +71,11 @@ class StoredIndex:
 
     def entry_at(self, sort_key: str) -> str:
         """The entry in a sort key."""
-        return sort_key[len(self.key) + 1 :].removesuffix(sort_key.split("#", self.marks)[-1])
+        return sort_key[len(self.key) + 1 :].removesuffix(sort_key.split("#", self.separators)[-1])
 
     def row_key(self, sort_key: str) -> str:
         """The key of the row at a sort key."""
-        return self.table + sort_key.split("#", self.marks)[-1]
+        return self.table + sort_key.split("#", self.separators)[-1]
 
     def report_duplicates(self, rows: Iterable[tuple[str, str, bytes]]) -> None:
         """Warn if it is unique, and neighbours among these stored rows share an entry."""
@@ -200,8 +200,8 @@ class IndexReads:
         self, run: Transaction, span: Range, found: list[tuple[str, bytes]], *, is_full: bool, reverse: bool
     ) -> dict[str, bytes]:
         """Count the first rows of a range as read, and return their values by key. is_full: whether more may follow."""
-        table, marks = self.index.table, self.index.marks
-        rows = {table + sort_key.split("#", marks)[-1]: value for sort_key, value in found}
+        table, separators = self.index.table, self.index.separators
+        rows = {table + sort_key.split("#", separators)[-1]: value for sort_key, value in found}
         if len(found) > 1 and (layout := self.index.layout) and layout.is_unique:
             self.index.report_duplicates((row[0], key, row[1]) for row, key in zip(found, rows, strict=True))
         if is_full:

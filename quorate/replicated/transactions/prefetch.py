@@ -25,8 +25,8 @@ from quorate.replicated.encoding.values import ValueCodec, field_names
 from quorate.replicated.transactions.guesses import Trust
 from quorate.replicated.transactions.index_reads import FIRST_PAGE_ROWS, StoredIndex, stored_index
 from quorate.replicated.transactions.loops import Bounds, Loop, Places
-from quorate.replicated.transactions.snapshot import Question
 from quorate.replicated.transactions.transaction import Transaction, next_page
+from quorate.replicated.transactions.working_set import Question
 from storage.kv.messages.commit_protocol import PageRequest, Range
 from storage.kv.messages.keys import KEY_BYTES_MAX
 from transport.util.interrupts import is_from_signal
@@ -181,22 +181,22 @@ class Prefetch:
         limit = min(_KEYS_MIN + _GROWTH * len(run.read), _KEYS_MAX)
         lacking = filter(run.lacks, _stored(self._beside(key, prefix, keys), prefix, keys))
         if expected := [*islice(lacking, limit)]:
-            self._guesses.snapshot.expect(expected)
+            self._guesses.working_set.expect(expected)
             self._note_ahead(table, [*_stored([key], prefix, keys), *expected])
 
     def before_range(self, loop: Loop, span: Range, reading: RangeReading, caller: FrameType) -> None:
         """Have the fetch of a range's first page, or of its count, bring those of the loop's next passes."""
-        snapshot, index = self._guesses.snapshot, reading.origin.by
-        is_count = reading.is_count and (index is None or snapshot.may_count_sort_keys)
+        working_set, index = self._guesses.working_set, reading.origin.by
+        is_count = reading.is_count and (index is None or working_set.may_count_sort_keys)
 
         def lacking(spans: Iterable[Range]) -> Iterator[Question]:
             for one in spans:
                 question = one if is_count else self._run.first_page(one, reading.limit or 0, reverse=reading.reverse)
-                if not (snapshot.knows(question) or question in snapshot.expected) and _may_be_asked(one):
+                if not (working_set.knows(question) or question in working_set.expected) and _may_be_asked(one):
                     yield question
 
         questions = dict.fromkeys(lacking([span]))
-        if not questions or (index and not snapshot.may_ask(index)):
+        if not questions or (index and not working_set.may_ask(index)):
             return
         if index:
             self._run.reads_of(index)  # Its batch must know which calls need a build.
@@ -207,7 +207,7 @@ class Prefetch:
                 if len(questions) >= reach:
                     break
         loop.failures = 0 if len(questions) > 1 else loop.failures + 1
-        snapshot.expect_ranges(questions)
+        working_set.expect_ranges(questions)
         if not (reading.is_count or loop.failures):
             self._note_ahead(reading.origin, [*questions])
 
@@ -289,7 +289,7 @@ class Prefetch:
             frame = frame.f_back
 
     def _rows_ahead(self, ahead: Ahead) -> Iterator[tuple[str, bytes]]:
-        peek, index = self._guesses.snapshot.peek, ahead.origin.by
+        peek, index = self._guesses.working_set.peek, ahead.origin.by
         for question in ahead.questions:
             if isinstance(question, str):
                 if (row := peek(question)) and row[0] is not None:
@@ -321,7 +321,7 @@ class Prefetch:
             if key not in self._paged:
                 found[self._rows[key].codec].append(self._rows[key].value)
         for ahead in self._guesses.ahead:
-            if ahead not in self._sorted and self._guesses.snapshot.knows(ahead.questions[0]):
+            if ahead not in self._sorted and self._guesses.working_set.knows(ahead.questions[0]):
                 self._sorted.add(ahead)
                 prefix, keys, codec, _ = ahead.origin
                 for key, raw in self._rows_ahead(ahead):

@@ -216,7 +216,7 @@ def _part(keys: list[str], start: str, end: str) -> slice:
 class Transaction:
     """Reads see its own writes, then the pending writes of earlier transactions, then the source.
 
-    guesses: given if the source is a client's snapshot, for which each missing key costs a request.
+    guesses: given if the source is a client's working set, for which each missing key costs a request.
     """
 
     # Most runs need none of these containers, so each is made on demand. A batch keeps all of its runs, and their
@@ -307,7 +307,7 @@ class Transaction:
 
     def knows_before(self, key: str) -> bool:
         """Whether `before` needs no fetch."""
-        is_here = self.guesses is None or self.guesses.snapshot.knows(key)
+        is_here = self.guesses is None or self.guesses.working_set.knows(key)
         return is_here or key in self.pending.writes or self._has_stored(key)
 
     def first_page(self, span: Range, wanted: int, *, reverse: bool) -> PageRequest:
@@ -411,8 +411,8 @@ class Transaction:
         return self.read.get(key, b"") is None and key not in self.writes and key not in self.pending.writes
 
     def lacks(self, key: str) -> bool:
-        """Whether a client's snapshot would have to fetch this key for `get`."""
-        if self.guesses is None or self.guesses.snapshot.knows(key) or key in self.read:
+        """Whether a client's working set would have to fetch this key for `get`."""
+        if self.guesses is None or self.guesses.working_set.knows(key) or key in self.read:
             return False
         if key in self.writes or key in self.pending.writes:
             return False
@@ -430,7 +430,7 @@ class Transaction:
         """
         if self.guesses:
             self.guessed = self.guessed or set()
-            self.guessed.update(self.guesses.snapshot.guess_absent([*filter(self.lacks, keys)]))
+            self.guessed.update(self.guesses.working_set.guess_absent([*filter(self.lacks, keys)]))
         return {key: self.get(key) for key in keys if key not in self.guessed}
 
     def absent_before(self, keys: Sequence[str]) -> list[str]:
@@ -438,7 +438,7 @@ class Transaction:
         keys = [key for key in keys if key not in self.scanned or key in self.pending.writes]
         if self.guesses:
             unknown = [key for key in keys if not self.knows_before(key)]
-            self.guessed = {*self.guessed, *self.guesses.snapshot.guess_absent(unknown)}
+            self.guessed = {*self.guessed, *self.guesses.working_set.guess_absent(unknown)}
         return [key for key in keys if key in self.guessed or self.before(key) is None]
 
     def takes_as_unused(self, key: str, later: Iterable[str]) -> bool:
@@ -449,13 +449,13 @@ class Transaction:
         if key in self.writes or key in self.pending.writes:
             return False
         if self.guesses and not self.knows_before(key):
-            if self.guesses.snapshot.may_guess:
+            if self.guesses.working_set.may_guess:
                 check_key(key)
                 self.guessed = self.guessed or set()
                 self.guessed.add(key)
-                self.guesses.snapshot.guessed.add(key)
+                self.guesses.working_set.guessed.add(key)
                 return True
-            self.guesses.snapshot.expect(later)
+            self.guesses.working_set.expect(later)
         return self._read(key) is None
 
     def scan(self, start: str, end: str, reverse: bool = False, wanted: int = 0) -> Iterator[tuple[str, bytes]]:
@@ -534,10 +534,10 @@ class Transaction:
         return written.growth(start, end)
 
     def lacking_for_count(self, start: str, end: str) -> list[str]:
-        """The keys that it has written in a range, and that a client's snapshot would have to fetch for `count`."""
+        """The keys that it has written in a range, and that a client's working set would have to fetch for `count`."""
         if self.guesses is None or not self.writes:
             return []
-        keys, knows = self._written_keys().uncounted, self.guesses.snapshot.knows
+        keys, knows = self._written_keys().uncounted, self.guesses.working_set.knows
         unread = (key for key in keys[_part(keys, start, end)] if key in self.writes and key not in self.scanned)
         return [key for key in unread if not knows(key) and not self._has_stored(key)]
 

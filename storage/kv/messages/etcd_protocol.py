@@ -471,7 +471,7 @@ Query: TypeAlias = (
     | RevisionsRequest
     | DeadlinesRequest
 )
-"""All queries.  The potentially long ones have "list" in their tag (LONG_MARK in protocol.py)."""
+"""All queries.  The potentially long ones have "list" in their tag (LONG_TAG in protocol.py)."""
 Result: TypeAlias = (
     RangeResponse
     | RangePage

@@ -35,7 +35,7 @@ from storage.kv.messages.case_folding import fold
 from storage.kv.messages.normal_form import fold_and_compose
 from transport.util.decoding import UNDECODABLE
 
-MARK: Final = "/~index/"
+INDEX_FOLDER: Final = "/~index/"
 PARTS_MAX: Final = 8
 DEFINITION_BYTES_MAX: Final = 4 << 10
 DEFAULTS_CHARS_MAX: Final = 512
@@ -145,7 +145,7 @@ class Definition:
     def key(self, table: str) -> str:
         """Its key, for the table with this prefix."""
         instance, name, _ = table.rsplit("/", 2)
-        return f"{instance}{MARK}{name}/{self.digest}"
+        return f"{instance}{INDEX_FOLDER}{name}/{self.digest}"
 
     def entries(self, row: bytes) -> list[str] | None:
         """The entries of a row's JSON, in order. None if an attribute is missing, of another kind or too long."""
@@ -239,7 +239,7 @@ def has_none(entry: str) -> bool:
 
 def is_lookup(start: str) -> bool:
     """Whether a range that begins here is one of virtual keys."""
-    return MARK in start and _LOOKUP(start) is not None
+    return INDEX_FOLDER in start and _LOOKUP(start) is not None
 
 
 def index_of(virtual: str) -> str:

@@ -20,14 +20,14 @@ Span: TypeAlias = tuple[bytes, bytes]
 _ABOVE_ALL: Final = b"\xff" * (KEY_BYTES_MAX + 1)
 ALL_KEYS: Final[Span] = b"", _ABOVE_ALL
 
-_MARK: Final = "\ufffdx"
+_ESCAPE: Final = "\ufffdx"
 _TO_SPELL: Final = "[\udc80-\udcff\ufffd]"
-_SPELLED: Final = f"{_MARK}([89a-f][0-9a-f])".encode()
+_SPELLED: Final = f"{_ESCAPE}([89a-f][0-9a-f])".encode()
 
 
 def key_bytes(text: str) -> bytes:
     """The key that a text names."""
-    if _MARK not in text or len(text) > KEY_BYTES_MAX:
+    if _ESCAPE not in text or len(text) > KEY_BYTES_MAX:
         return text.encode()
     key = re.sub(_SPELLED, lambda found: bytes([int(found[1], 16)]), text.encode())
     return key if _spelled(key) == text and not is_text(key) else text.encode()
@@ -40,7 +40,7 @@ def key_text(key: bytes) -> str:
 
 def all_key_bytes(texts: list[str]) -> list[bytes]:
     """`key_bytes` of each text, but quicker."""
-    return list(map(key_bytes if _MARK in "".join(texts) else str.encode, texts))
+    return list(map(key_bytes if _ESCAPE in "".join(texts) else str.encode, texts))
 
 
 def is_text(key: bytes) -> bool:
@@ -53,7 +53,7 @@ def is_text(key: bytes) -> bool:
 
 def _spelled(key: bytes) -> str:
     def spell(found: re.Match[str]) -> str:
-        return "".join(f"{_MARK}{byte:x}" for byte in found[0].encode(errors="surrogateescape"))
+        return "".join(f"{_ESCAPE}{byte:x}" for byte in found[0].encode(errors="surrogateescape"))
 
     return re.sub(_TO_SPELL, spell, key.decode(errors="surrogateescape"))
 

@@ -407,7 +407,7 @@ OVER_QUOTA: Final = encode(["txn", [], [[frozen_texts.STORE_FULL]], []])
 quotes its name. That needs no new level, and clients of earlier releases show the reason too.
 """
 
-LONG_MARK: Final = b"list"
+LONG_TAG: Final = b"list"
 """A byte string found in every potentially long query, and in few others."""
 _TAG_BYTES: Final = 16
 _FEW_KEYS: Final = 32
@@ -415,7 +415,7 @@ _FEW_KEYS: Final = 32
 
 def asks_much(queries: bytes) -> bool:
     """Whether one of the queries in these bytes may be long: a quick test, which is False for most."""
-    return queries.find(LONG_MARK) >= 0  # `in` first tries its operand as a number, which costs an exception.
+    return queries.find(LONG_TAG) >= 0  # `in` first tries its operand as a number, which costs an exception.
 
 
 def is_long(query: bytes) -> bool:
@@ -423,7 +423,7 @@ def is_long(query: bytes) -> bool:
 
     An application's own query may look like one. It is then only answered later than others.
     """
-    if query.find(LONG_MARK, 0, _TAG_BYTES) < 0:
+    if query.find(LONG_TAG, 0, _TAG_BYTES) < 0:
         return False
     try:
         asked = decode_query(query)

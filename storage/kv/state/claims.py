@@ -64,7 +64,7 @@ MayTake: TypeAlias = Callable[["Keyspace", Claim], bool]
 ReservedMs: TypeAlias = Callable[["Keyspace", str], int]
 """Says for how much longer a call has reserved a queue; 0 if none has."""
 
-_MARKS: Final = re.compile(r"(.*?)(?:~failures=([1-9][0-9]{0,17}))?(~lost)?", re.DOTALL)
+_SUFFIXES: Final = re.compile(r"(.*?)(?:~failures=([1-9][0-9]{0,17}))?(~lost)?", re.DOTALL)
 _APPENDED: Final = re.compile("(.*)([0-9]{19})([0-9]{5})", re.DOTALL)
 _QUEUE: Final = re.compile("replicated/([^/\ufffd]+/){3}")
 _TOKEN: Final = re.compile("[0-9A-Za-z]{1,64}")
@@ -90,7 +90,7 @@ class Name(NamedTuple):
         """Read any text."""
         if "~" not in text:
             return cls(text)
-        found = _MARKS.fullmatch(text)
+        found = _SUFFIXES.fullmatch(text)
         assert found is not None
         return cls(found[1], int(found[2] or 0), bool(found[3]))
 
@@ -268,7 +268,7 @@ def _keep(keys: Keyspace, revision: int, queue: str, ending: Ending, item: tuple
     delayed = b"%s%s/%s" % (state_prefix(queue, "delayed").encode(), token, str(name).encode())
     if ending.how == "set_aside":
         prefix = state_prefix(queue, "failed")
-        key = _last_key(keys, revision, prefix, marks=_tag_of(keys, name))
+        key = _last_key(keys, revision, prefix, suffix=_tag_of(keys, name))
         keys.put(revision, key_bytes(key), value)
         why = key_bytes(state_prefix(queue, "errors") + key[len(prefix) :])
         if keys.records.get(why) == keys.record(why):  # else it is overdue, and cannot be written
@@ -337,7 +337,7 @@ def _put_ready(keys: Keyspace, revision: int, queue: str, name: Name, value: byt
     key = queue + (text := str(name))
     place = name.place and name.place.removesuffix(_tag_of(keys, name))
     if not place or keys.records.get(key_bytes(key)):
-        key = _last_key(keys, revision, queue, marks=text[len(place) :])
+        key = _last_key(keys, revision, queue, suffix=text[len(place) :])
     _put_waiting(keys, revision, queue, key_bytes(key), value, None)
 
 
@@ -348,7 +348,7 @@ def _put_waiting(keys: Keyspace, revision: int, queue: str, key: bytes, value: b
         keys.put(revision, key, value, deadline=deadline)
 
 
-def _last_key(keys: Keyspace, revision: int, prefix: str, marks: str = "") -> str:
+def _last_key(keys: Keyspace, revision: int, prefix: str, suffix: str = "") -> str:
     """A free key after all others of a prefix, numbered as an append is. If none fits there, any free one."""
     first, end = key_bytes(appended_key(prefix, revision, 0)), prefix_span(key_bytes(prefix))[1]
     last = next(keys.records.pairs(first, end, reverse=True), (b"",))[0]
@@ -360,7 +360,7 @@ def _last_key(keys: Keyspace, revision: int, prefix: str, marks: str = "") -> st
             stem, position = prefix + appended[1], int(appended[3]) + 1
         else:
             stem = stem_after(last, prefix, revision) or prefix
-    if len((appended_key(stem, revision, position) + marks).encode()) > KEY_BYTES_MAX:
+    if len((appended_key(stem, revision, position) + suffix).encode()) > KEY_BYTES_MAX:
         stem = prefix
-    names = (appended_key(stem, revision, at) + marks for at in count(position))
+    names = (appended_key(stem, revision, at) + suffix for at in count(position))
     return next(key for key in names if not keys.records.get(key_bytes(key)))

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from storage.kv.messages.catalog_protocol import ROOT
 from storage.kv.messages.index_entries import (
-    MARK,
+    INDEX_FOLDER,
     NEWEST_KIND_LEVEL,
     Definition,
     definition_in,
@@ -55,7 +55,7 @@ COUNTED_BUILDS: Final = 64
 POSTPONED_ENTRIES: Final = 16_384
 """A large change leaves at most so many entries for later, because a lookup or a snapshot may need them all in one
 turn. Raft allows a server a long silence only while it applies an entry."""
-DEFINITION_MARK: Final = MARK.encode()
+RAW_INDEX_FOLDER: Final = INDEX_FOLDER.encode()
 
 _OPENING_COST: Final = 2
 """In a step, each index of a further table counts as so many entries, because it may have to be opened."""
@@ -178,9 +178,9 @@ class Indexes:
     # --- following the records ----------------------------------------------------------------------------------------
 
     def note(self, records: SortedMap, key: bytes, before: bytes | None, after: bytes | None) -> None:
-        """Follow a change. It matters only if there are indexes, or the key has DEFINITION_MARK."""
+        """Follow a change. It matters only if there are indexes, or the key has RAW_INDEX_FOLDER."""
         self.note_row(key, before, after)
-        if DEFINITION_MARK in key and self.is_on and (table := _table_of(key)):
+        if RAW_INDEX_FOLDER in key and self.is_on and (table := _table_of(key)):
             self._define(records, key, table)
 
     def note_row(self, key: bytes, before: bytes | None, after: bytes | None) -> None:
@@ -208,7 +208,7 @@ class Indexes:
                     self._follow_all(indexes, rows, large)
         # Definitions come last, because a new index reads the present rows and must not get their changes again.
         for key, _, _ in changes if self.is_on else ():
-            if DEFINITION_MARK in key and (table := _table_of(key)):
+            if RAW_INDEX_FOLDER in key and (table := _table_of(key)):
                 self._define(records, key, table)
 
     def catch_up(self) -> None:
@@ -329,7 +329,7 @@ class Indexes:
                 self._begin(records, key, table)
 
     def _begin_all(self, records: SortedMap) -> None:
-        self.begin_all(records, records.keys_with(DEFINITION_MARK))
+        self.begin_all(records, records.keys_with(RAW_INDEX_FOLDER))
 
     def _drop(self, index: TableIndex) -> None:
         del self._by_key[index.key]

@@ -20,7 +20,7 @@ from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX
 from storage.kv.state.claims import ReservedMs, make_ready
 from storage.kv.state.deadlines import LOG_TIME_BASE, TIME_LEFT_MAX_MS, is_waiting_item
 from storage.kv.state.history import History, KeyChange
-from storage.kv.state.indexes import DEFINITION_MARK, Indexes
+from storage.kv.state.indexes import RAW_INDEX_FOLDER, Indexes
 from storage.kv.state.leases import Lease, Leases
 from storage.kv.state.overdue import EXPIRED_KEYS_MAX, Cutoffs, View, unless_overdue, view_of
 from storage.kv.state.read_views import CALL_VIEWS_MAX, UNDONE_CHANGES_MAX
@@ -162,7 +162,7 @@ class Keyspace:
             self.records.put(key, record := with_deadline(record, deadline))
         self.revision = revision
         self.history.add(revision, key, before, record)
-        if self.indexes.of_table or 126 in key:  # the "~" of DEFINITION_MARK, which is much quicker to find
+        if self.indexes.of_table or 126 in key:  # the "~" of RAW_INDEX_FOLDER, which is much quicker to find
             self.indexes.note(self.records, key, before, record)
         if lease or key in self.leases.of_key:
             self.leases.attach(key, lease)
@@ -187,7 +187,7 @@ class Keyspace:
             olds, news = put_records(self.records, revisions, keys, values, wide=self.has_wide_records)
         self.history.add_all(revisions, keys, olds, news)
         self.leases.detach_all(keys)
-        if self.indexes.of_table or DEFINITION_MARK in b"".join(keys):
+        if self.indexes.of_table or RAW_INDEX_FOLDER in b"".join(keys):
             self.indexes.note_all(self.records, [*zip(keys, olds, news, strict=True)], large)
 
     def _put_in_order(
@@ -222,7 +222,7 @@ class Keyspace:
 
     def remove_records(self, revision: int, records: Mapping[bytes, bytes]) -> None:
         """Remove keys whose present records the caller has just read."""
-        for is_definition, group in groupby(records.items(), lambda pair: DEFINITION_MARK in pair[0]):
+        for is_definition, group in groupby(records.items(), lambda pair: RAW_INDEX_FOLDER in pair[0]):
             some = dict(group)
             if is_definition or len(some) == 1:  # A waiting index may begin, and it reads the rows that are left.
                 for key in some:

@@ -16,7 +16,7 @@ from msgspec import Struct, msgpack
 from zstandard import ZstdCompressor, ZstdDecompressor, ZstdError, frame_content_size
 
 from storage.errors import DamagedPageError
-from storage.kv.messages.index_entries import MARK
+from storage.kv.messages.index_entries import INDEX_FOLDER
 
 PAGE_BYTES = 10 << 10
 """About how much memory a page takes once it is unpacked. A read of one cold key unpacks that much."""
@@ -27,7 +27,7 @@ LARGE_BYTES = 16 << 10
 """A value of this size is a page of its own, and is not compressed: the history shares it, and no write waits long."""
 PAIR_BYTES: Final = 120
 """What a pair takes in a dict beside its key and value."""
-NOTED_PART: Final = MARK.encode()
+NOTED_PART: Final = INDEX_FOLDER.encode()
 """A page notes whether one of its keys has this part, so a search for the definitions of indexes skips the others."""
 
 _CACHED_PAGES: Final = 256

@@ -94,7 +94,7 @@ def put_records(
     records: SortedMap, revisions: Sequence[int], keys: Sequence[bytes], values: Sequence[bytes], *, wide: bool = False
 ) -> tuple[list[bytes | None], list[bytes]]:
     """Give each key its `next_record`, without a call in the usual cases. Returns the records before and after."""
-    mark, form = (_IS_WIDE, _WIDE) if wide and revisions[0] > _SHORT_MAX else (_IS_SHORT, _SHORT)
+    first_byte, form = (_IS_WIDE, _WIDE) if wide and revisions[0] > _SHORT_MAX else (_IS_SHORT, _SHORT)
     pack, unpack, block_for = form.pack, form.unpack_from, records.block_for
     olds, news = [], []
     block: dict[bytes, bytes] = {}
@@ -103,10 +103,10 @@ def put_records(
         before = block.get(key) or (block := block_for(key)).get(key)
         if before is None:
             record = first_head(revision) + value
-        elif before[0] == mark:
+        elif before[0] == first_byte:
             _, _, created, version = unpack(before)
             try:
-                record = pack(mark, revision, created, version + 1) + value
+                record = pack(first_byte, revision, created, version + 1) + value
             except error:
                 record = next_record(before, revision, value, wide=wide)
         else:

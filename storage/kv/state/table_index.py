@@ -98,8 +98,8 @@ class TableIndex(Struct, eq=False, gc=False):
 
     def row_keys(self, sort_keys: Iterable[bytes]) -> list[bytes]:
         """`row_key` of each."""
-        table, marks = self.table, len(self.definition.parts)
-        return [table + sort_key.split(b"#", marks)[-1] for sort_key in sort_keys]
+        table, separators = self.table, len(self.definition.parts)
+        return [table + sort_key.split(b"#", separators)[-1] for sort_key in sort_keys]
 
     def stubs_of(self, rows: DecodedRows) -> tuple[list[bytes], dict[bytes, bytes]]:
         """The sort keys of many rows, and the stubs of those sort keys whose rows have a deadline."""

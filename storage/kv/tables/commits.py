@@ -43,7 +43,7 @@ from storage.kv.messages.keys import ALL_KEYS, Span, all_key_bytes, key_bytes, k
 from storage.kv.messages.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_error, shown
 from storage.kv.state.claims import apply_claims, claims_error, let_in, untagged
 from storage.kv.state.deadlines import EXPIRY_MAX_MS
-from storage.kv.state.indexes import COMMAND_ITEMS_MAX, DEFINITION_MARK
+from storage.kv.state.indexes import COMMAND_ITEMS_MAX, RAW_INDEX_FOLDER
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.overdue import View, view_of
 from storage.kv.state.records import revision_of, rows_of, text_rows, value_of
@@ -293,7 +293,7 @@ def _write(keys: Keyspace, writes: dict[str, Write], revision: int, expiries: di
         if (raw := key_bytes(key)) in values:
             deadlines.setdefault(raw, in_ms and keys.wall_ms + in_ms)
     # A definition's index reads the rows that are written before it.
-    if deadlines and any(DEFINITION_MARK in raw for raw in deadlines):
+    if deadlines and any(RAW_INDEX_FOLDER in raw for raw in deadlines):
         for raw, deadline in deadlines.items():
             keys.put(revision, raw, values.pop(raw), deadline=deadline)
         deadlines = {}

@@ -15,8 +15,8 @@ from quorate import OutcomeUnknown
 from quorate.replicated.calls import batch, batchers, links
 from quorate.replicated.calls import call as calls
 from quorate.replicated.calls.fetcher import Fetcher, OwnServerNotes
-from quorate.replicated.transactions.snapshot import Snapshot
 from quorate.replicated.transactions.transaction import Pending, Transaction
+from quorate.replicated.transactions.working_set import WorkingSet
 from storage.kv.messages.commit_protocol import Commit, Retry
 from storage.kv.messages.protocol import Changed, encode
 from storage.kv.state.keyspace import Keyspace
@@ -142,7 +142,7 @@ async def test_a_commit_that_trusts_a_replica_is_found(monkeypatch: pytest.Monke
 
     def settle_at_present(self: Fetcher, done: list[calls.MethodCall]) -> bool:
         if (settled := is_settled(self, done)) and self.is_unconfirmed:
-            self._snapshot.revision = stores[-1].revision
+            self._working_set.revision = stores[-1].revision
         return settled
 
     stores, make = list[LoggedStore](), Replica.__init__
@@ -181,12 +181,12 @@ async def test_a_torn_read_is_found_in_a_run_that_is_retried(monkeypatch: pytest
     """Each call first runs on old and new rows mixed. That run is dropped, so all results are right."""
     run, old = calls.MethodCall.run, dict[Any, Any]()
 
-    def run_twice(call: calls.MethodCall, snapshot: Snapshot, pending: Pending) -> bool:
-        old.update(snapshot._known)
-        mixed = Snapshot()
+    def run_twice(call: calls.MethodCall, working_set: WorkingSet, pending: Pending) -> bool:
+        old.update(working_set._known)
+        mixed = WorkingSet()
         mixed._known = old
         run(call, mixed, Pending())
-        return run(call, snapshot, pending)
+        return run(call, working_set, pending)
 
     monkeypatch.setattr(calls.MethodCall, "run", run_twice)
     with pytest.raises(AnomalyError, match="torn read"):
@@ -198,7 +198,7 @@ async def test_an_answer_from_an_old_revision_is_found(monkeypatch: pytest.Monke
     fetch = Fetcher.fetch
 
     async def fetch_old(self: Fetcher, waiting: list[calls.MethodCall]) -> bool:
-        self.is_fresh |= self._snapshot.revision > 0 and not any(call.losses for call in waiting)
+        self.is_fresh |= self._working_set.revision > 0 and not any(call.losses for call in waiting)
         return await fetch(self, waiting)
 
     monkeypatch.setattr(Fetcher, "fetch", fetch_old)

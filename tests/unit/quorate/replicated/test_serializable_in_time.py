@@ -92,7 +92,7 @@ MUTANTS = {
         "return {k: v for k, v in commit.writes.items() if 'annex' not in k} |",
     ),
     "a long call begins on the rows of its wait": Mutant(
-        "long calls", Batch._attempt, " and not self._snapshot.on_miss", ""
+        "long calls", Batch._attempt, " and not self._working_set.on_miss", ""
     ),
     "a held run keeps dropped writes": Mutant(
         "held runs", MethodCall.run, "self.transaction.pending = pending", "pass", seeds=IN_BURSTS[:60]

@@ -10,7 +10,7 @@ from transport.links.unread import port_of
 from transport.system import forks, processes
 
 
-@pytest.mark.parametrize("look", [processes.own_listeners, lambda: forks.mark_ports("127.0.0.1", ())])
+@pytest.mark.parametrize("look", [processes.own_listeners, lambda: forks.label_ports("127.0.0.1", ())])
 def test_a_blocking_socket_goes_on_blocking_in_a_program_with_a_default_timeout(look):
     """The driver of a database would fail with BlockingIOError."""
     with socket.socket() as drivers:

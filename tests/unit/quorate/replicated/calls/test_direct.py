@@ -15,7 +15,7 @@ from quorate import NoLeader, Replicated, SyncClient, Table, command, query
 from quorate.internals import has_local_socket
 from quorate.replicated.calls import batch, batchers
 from quorate.replicated.calls.links import LocalLink
-from quorate.replicated.transactions.snapshot import Snapshot
+from quorate.replicated.transactions.working_set import WorkingSet
 from quorate.testing import Servers, count_requests
 from storage.kv.messages.protocol import decode_query
 from tests.support.waiting import wait_until
@@ -211,7 +211,7 @@ def test_waiting_for_rows_counts_towards_the_timeout(shop, monkeypatch):
 @pytest.mark.parametrize("kind", ["read", "change"])
 def test_a_method_cannot_swallow_an_interrupt_of_its_fetch(kind, shop, monkeypatch):
     """Not even once the row has arrived."""
-    owner, name = (LocalRoute, "read") if kind == "read" else (Snapshot, "learn")
+    owner, name = (LocalRoute, "read") if kind == "read" else (WorkingSet, "learn")
     take = getattr(owner, name)
 
     def interrupted(*arguments):

@@ -1,4 +1,4 @@
-"""`Snapshot`: the part of the store that a client knows, all of it at one revision.
+"""`WorkingSet`: the part of the store that a client knows, all of it at one revision.
 
 Rows of different revisions are never mixed, so a method sees only states that the store has really had.
 """
@@ -40,7 +40,7 @@ _SCAN_S: Final = 2.0
 """For so long after a batch has done without an index, later ones do not ask for it."""
 
 
-class Snapshot:
+class WorkingSet:
     """A `Source` that notes what it lacks and raises Restart, unless `on_miss` fetches it."""
 
     unskipped_until = 0.0

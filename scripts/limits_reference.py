@@ -285,6 +285,12 @@ SECTIONS: Final = {
             "transport.method_stats NAME_CHARS_MAX",
             "the name is cut",
         ),
+        Limit(
+            "contested tables in a method's statistics",
+            _count,
+            "transport.method_stats CONTESTED_MAX",
+            "the least contested table is forgotten",
+        ),
         Limit("characters in a job's key", _count, "quorate.replicated.queues KEY_CHARS_MAX", "refused"),
         Limit("a consumer's concurrency", _count, "quorate.replicated.workers.consumers CONCURRENCY_MAX", "refused"),
         Limit(

@@ -134,6 +134,7 @@ def test_metrics(shared: Cluster) -> None:
     """Every metric of docs/reference/metrics.md is there on the leader, and the figures are those of `status`."""
     leader = shared.leader()
     leader.put("http/metrics", "1")
+    http(leader, "GET", "/v1/status")  # The counter of HTTP requests appears with the first request.
     status, text = http(leader, "GET", "/metrics")
     families = {family.name: family for family in text_string_to_metric_families(text)}
     assert status == 200

@@ -166,7 +166,8 @@ class NodeConfig:
         `quorate run` with a key.
     http: the address for HTTP as `HOST:PORT`, or `off`. With "", HTTP uses the port after the `bind` port, on loopback.
         A closed server that binds to a wildcard address uses that address instead of loopback.
-    http_tokens: the file of tokens that may use HTTP. With None, no token is required.
+    http_tokens: the file of tokens that may use HTTP. With None, no token is required, but `secure` and `closed`
+        still keep callers out.
     http_hosts: the host names under which browsers reach HTTP through a proxy. Include the port if the URL has a port.
     etcd: the address for etcd's API as `HOST:PORT`, or "" to turn that API off. `http_tokens`, `http_hosts` and
         `insecure_http` apply to it too.

@@ -4,9 +4,9 @@ These files are raft.db (Raft's log, vote and snapshot), serf.db (what gossip re
 a quarantine. A store is put in quarantine when it differs from the other replicas. Other actors send their writes to
 this actor as messages, and rely on its answer to know that the data will survive a crash.
 
-There are two exceptions. The Raft actor writes the file `applying` itself, because that file is only a hint and is
-never synced (actors/raft/apply/own_machine.py). And the node opens the directory before the actors start, and changes
-it for a recovery, but only while the actors are stopped.
+There are some exceptions. The Raft actor writes the file `applying` itself, because that file is only a hint and is
+never synced (actors/raft/apply/own_machine.py). The backups' actors write the hint `watched`, and temporary files. And
+the node opens the directory before the actors start, and changes it for a recovery, but only while they are stopped.
 
 The actor follows these rules:
 

@@ -86,7 +86,7 @@ SECTIONS: Final = {
             "indexes of a table",
             _count,
             "storage.kv.state.indexes INDEXES_MAX",
-            "lookups in further indexes scan the table",
+            "a class raises `TypeError`; if several versions add up to more, lookups in further indexes scan the table",
         ),
         Limit(
             "items of a row's list that is [indexed by its items](indexes.md#lists)",

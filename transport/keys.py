@@ -191,7 +191,7 @@ def load(path: str | Path, *, warns: bool = True) -> ClusterKey:
     key = parse(decoded(data), str(path))
     # Only now: to close a file that is no key, such as /etc/passwd, would be bad advice.
     if warns and is_open_to_others(mode):
-        _log.warning("key file %s can be read by other users; protect it with chmod 600 %s", path, path)
+        _log.warning("key file %s can be read or changed by other users; protect it with chmod 600 %s", path, path)
     return key
 
 

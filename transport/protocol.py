@@ -255,7 +255,7 @@ class Stale(Struct, Generic[T], frozen=True):
 
     `age_s` says how many seconds ago the copy was known to be up to date. A follower learns that when it hears from the
     leader, and the leader when it hears from a majority, so the age can be wrong by up to an election timeout. The age
-    is None if the server has not heard from any other server since it was started.
+    is None if the server has not been up to date since it was started, or if its cluster is sealed or was replaced.
     """
 
     answer: T

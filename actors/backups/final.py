@@ -317,7 +317,7 @@ class FinalActor(Actor):
             return False
         await self._set("")
         self._said = ""
-        _log.info("the cluster keeps its quorum after all, so the seal is lifted and writes are accepted again")
+        _log.info("a majority of the voters is staying, so the seal is lifted and writes are accepted again")
         return True
 
     async def _may_serve(self, seal: Seal) -> bool:

@@ -604,8 +604,8 @@ PATHS: Final[Json] = {
         "get": _either(
             _operation(
                 "getHealth",
-                "Run the health checks. The status is 200 if all checks pass, and 503 otherwise. OPTIONS returns the "
-                "same status.",
+                "Run the health checks. The status is 200 if the server is `healthy`, even if it is not `ready`, and "
+                "503 otherwise. OPTIONS returns the same status.",
                 _json(_ref("Health")),
             ),
             {},
@@ -641,7 +641,7 @@ DOCUMENT: Final[Json] = {
             "token": {
                 "type": "http",
                 "scheme": "bearer",
-                "description": "Required only if the server was started with --http-tokens.",
+                "description": "Required with --http-tokens or --secure, and on a closed server without a client CA.",
             }
         },
     },

@@ -257,7 +257,7 @@ def state_page(
     acknowledged = 0 if start or is_stale else client.call("read", [[], "linearizable"])[1]
     page = convert(client.call("backup", {"view": view, "start": start, "of": of}), StatePage)
     if page.index < acknowledged:
-        raise NotFound("the server is behind its cluster. Back up from another server")
+        raise NotFound("the server is behind its cluster. Give the --address of another server")
     return page
 
 

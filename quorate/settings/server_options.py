@@ -146,7 +146,7 @@ _OPTIONS: Final[list[click.Parameter]] = [
         type=HostPort(_http, is_of_a_server=False),
         metavar="HOST:PORT|off",
         help="The address on which to serve HTTP, or off to disable HTTP.  [default: the port after the --bind "
-        "port, for this machine only]",
+        "port, for this machine only unless the server is closed and --bind is a wildcard address]",
     ),
     _option(
         "--http-tokens",
@@ -236,8 +236,7 @@ _OPTIONS: Final[list[click.Parameter]] = [
         type=Seconds(min=0, usual=Usual(from_s=300, meant_unit="h")),
         show_default="72 hours",
         metavar="SECONDS",
-        help="Remove a failed server from Raft after it has been down for this long. With 0, failed servers are "
-        "never removed.",
+        help="Remove a failed server from Raft after it has been down for this long. With 0, there is no time limit.",
     ),
     _option(
         "--leave-on-stop",

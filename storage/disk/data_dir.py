@@ -365,7 +365,7 @@ def locked(path: Path) -> Iterator[None]:
     try:
         lock = DirLock(path)
     except OSError as error:
-        elsewhere = "copy the directory to a disk with free space, and run this command on the copy"
+        elsewhere = "copy the directory to a writable disk with free space, and run this command on the copy"
         advice = elsewhere if error.errno in _WRITABLE_BY_NOBODY else "run this command as the server's user"
         raise DataDirError(f"cannot lock {path}: {error.strerror}; {advice}") from error
     try:

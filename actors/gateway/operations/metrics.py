@@ -217,8 +217,8 @@ DEFINITIONS: Final = (
     Metric(
         "backup_timestamp_seconds",
         "gauge",
-        "When this server last stored a backup, or last found the backup at --backup-to up to date. The value is 0 "
-        "after a start.",
+        "When the `backup` command last stored a backup from this server, or when --backup-to was last up to date, "
+        "whichever is later. The value is 0 after a start.",
     ),
     Metric("backup_failing", "gauge", "1 if backups to --backup-to are failing."),
     Metric(

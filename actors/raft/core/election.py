@@ -17,7 +17,7 @@ stickiness from the Raft thesis (§9.6, §4.2.3).
 5. If two servers ask for pre-votes at the same time, one gives way, because two candidates might split the vote. The
    time allowed for the vote depends on how long the pre-vote took, so that a distant server does not stand again before
    the votes can arrive.
-6. A server does not vote for a former leader that has contradicted its committed entries (state.py).
+6. A server does not vote for a former leader that has contradicted the entries committed here (state.py).
 7. A server that is still loading its state votes, but gives the other servers two timeouts to replace a leader. After
    that it stands for election too, because it may have the longest log.
 8. Entries that take long to apply extend the timeout (long_entries.py).

@@ -57,7 +57,7 @@ class _Value(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
         if self.value is not None and self.value_base64 is None:
             return self.value.encode()
         if self.value is not None or self.value_base64 is None:
-            raise TransactionError("give a value either as `value` or as `value_base64`, but not as both")
+            raise TransactionError("give exactly one of `value` and `value_base64`")
         try:
             return b64decode(self.value_base64, validate=True)
         except ValueError as error:

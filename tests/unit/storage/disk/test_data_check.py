@@ -145,8 +145,8 @@ def test_a_damaged_keyring_is_found(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("number", "advice"),
     [
-        (EROFS, "copy the directory to a disk with free space, and run this command on the copy"),
-        (ENOSPC, "copy the directory to a disk with free space, and run this command on the copy"),
+        (EROFS, "copy the directory to a writable disk with free space, and run this command on the copy"),
+        (ENOSPC, "copy the directory to a writable disk with free space, and run this command on the copy"),
         (EACCES, "run this command as the server's user"),
     ],
 )

@@ -185,7 +185,7 @@ class _MemoryFile:
     """A database in memory, beside an empty file of its name.  A kill loses the transaction that is not committed."""
 
     fold_error = ""
-    has_long_log = fold_log = fold_long_log = mark = check_intact = close = abandon = _nothing
+    has_long_log = fold_log = fold_long_log = record_level = check_intact = close = abandon = _nothing
 
     def __init__(self, path, *_):
         self.path, self.connection = path, _process().world.databases[path]

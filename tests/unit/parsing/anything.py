@@ -56,6 +56,8 @@ def _made(info: of.Type, rng: Random) -> Any:  # noqa: C901 - one line for each 
             return tuple(_made(info.item_type, rng) for _ in range(rng.randint(0, 3)))
         case of.TupleType():
             return tuple(_made(item, rng) for item in info.item_types)
+        case of.NamedTupleType():
+            return info.cls(*(_made(field.type, rng) for field in info.fields))
         case of.DictType():
             return {_made(info.key_type, rng): _made(info.value_type, rng) for _ in range(rng.randint(0, 3))}
         case of.AnyType():

@@ -64,6 +64,8 @@ class Requests:
                 return [self._value(kind.item_type, depth) for _ in range(rng.randrange(3) if depth < 6 else 0)]
             case inspect.DictType():
                 return {self._value(kind.key_type, depth): self._value(kind.value_type, depth) for _ in range(2)}
+            case inspect.NamedTupleType():
+                return [self._value(field.type, depth) for field in kind.fields]
             case inspect.TupleType():
                 return [self._value(item, depth) for item in kind.item_types]
         return rng.choice(self._choices(kind, is_odd=rng.random() < 0.2))

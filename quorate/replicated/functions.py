@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import dis
 import inspect
 from collections.abc import Callable, Coroutine, Iterator
 from functools import lru_cache, partial
+from io import IOBase
+from itertools import count, cycle, repeat
 from types import CodeType, FunctionType
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 from uuid import UUID
@@ -20,24 +23,36 @@ S = TypeVar("S", bound=Replicated)
 
 _RUNS_LATER: Final = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR | inspect.CO_GENERATOR
 _MAY_HOLD_KEYS: Final = frozenset({str, int, UUID, list, tuple, set, frozenset, dict, range})
+"""Other variables, such as a web request, must not be searched for keys."""
+_ITERATOR_MODULES: Final = frozenset({"builtins", "itertools", "csv", "_csv", "_io", "sqlite3"})
+"""Only iterators from these modules are refused, because proxies such as Flask's `request` also look like iterators."""
 
 
 class _Function(Method[..., Any]):
     """A function as the method of a single call."""
 
     def __init__(self, owner: type, function: Callable[..., Any], *, is_query: bool) -> None:
-        plain = _unwrapped(function)
+        called, bound = _without_partial(function)
+        plain = inspect.unwrap(called) if hasattr(called, "__wrapped__") else called
         code: Any = getattr(plain, "__code__", type(plain))
         self.label, self.habits = _known(owner, code, is_query)
         self.is_query = is_query
-        self.captured = captured = (*_captured(plain),)
+        if plain is called and isinstance(code, CodeType) and code.co_flags & _RUNS_LATER:
+            raise TypeError(
+                f"{code.co_name} cannot be `async def` or yield, because it runs as one transaction. Write a plain "
+                "`def`. From asyncio, pass it to run_query.aio or run_command.aio"
+            )
+        variables, is_nested = [*_captured(plain)], is_method_running()
+        if not is_nested:
+            _refuse_iterators(self.label, [*bound, *variables, *_defaults_and_globals(plain)])
+        self.captured = captured = tuple(one if type(one) in _MAY_HOLD_KEYS else None for one in variables)
         """A closure has its keys in these variables, where a method has them in its arguments."""
 
         def with_hints(state: Any, /, *args: Any, **kwargs: Any) -> Any:
             state._quorate_rows.note_arguments(captured)
             return function(state, *args, **kwargs)
 
-        self.function = with_hints if captured and not is_method_running() else function
+        self.function = with_hints if captured and not is_nested else function
 
 
 class _BoundFunction(BoundMethod[..., Any]):
@@ -61,19 +76,49 @@ class _BoundFunction(BoundMethod[..., Any]):
         return call
 
 
-def _unwrapped(function: Any) -> Any:
+def _without_partial(function: Any) -> tuple[Any, list[Any]]:
+    """The function that a `partial` calls, and the arguments that it adds."""
+    bound: list[Any] = []
     while isinstance(function, partial):
+        bound += *function.args, *function.keywords.values()
         function = function.func
-    return inspect.unwrap(function) if hasattr(function, "__wrapped__") else function
+    return function, bound
 
 
 def _captured(function: Any) -> Iterator[Any]:
-    """The variables of a closure, with None for objects such as a web request, which must not be searched for keys."""
+    """The values of a closure's variables."""
     for cell in (type(function) is FunctionType and function.__closure__) or ():
         try:
-            yield value if type(value := cell.cell_contents) in _MAY_HOLD_KEYS else None
+            yield cell.cell_contents
         except ValueError:  # The variable has no value yet.
             yield None
+
+
+def _defaults_and_globals(function: Any) -> Iterator[Any]:
+    if type(function) is FunctionType:
+        yield from function.__defaults__ or ()
+        yield from (function.__kwdefaults__ or {}).values()
+        yield from map(function.__globals__.get, _global_names(function.__code__))
+
+
+@lru_cache(maxsize=1_024)
+def _global_names(code: CodeType) -> frozenset[str]:
+    """The global variables that code reads. `co_names` would also include attributes, such as the names of tables."""
+    own = frozenset(step.argval for step in dis.get_instructions(code) if step.opname == "LOAD_GLOBAL")
+    return own.union(*(_global_names(inner) for inner in code.co_consts if isinstance(inner, CodeType)))
+
+
+def _refuse_iterators(label: str, values: list[Any]) -> None:
+    """A second run would silently miss the items that the first run has taken from an iterator."""
+    for value in values:
+        kind = type(value)
+        if kind.__module__ in _ITERATOR_MODULES and hasattr(kind, "__next__") and kind not in (count, cycle, repeat):
+            if isinstance(value, IOBase) and (value.closed or not value.readable()):
+                continue
+            raise TypeError(
+                f"{label} may run more than once, so it cannot use an iterator ({kind.__name__}) that was made outside "
+                "the function. Read the items into a list first"
+            )
 
 
 @lru_cache(maxsize=1_024)
@@ -82,11 +127,6 @@ def _known(owner: type, code: CodeType | type, _is_query: bool) -> tuple[str, Ha
     if not isinstance(code, CodeType):
         return f"{owner.__name__}.{code.__name__}", Habits()
     *outer, name = code.co_qualname.replace(".<locals>", "").split(".")
-    if code.co_flags & _RUNS_LATER:
-        raise TypeError(
-            f"{name} cannot be `async def` or yield, because it runs as one transaction. Write a plain `def`. From "
-            "asyncio, pass it to run_query.aio or run_command.aio"
-        )
     if name == "<lambda>" and outer:
         name = f"<lambda in {outer[-1]}>"
     return f"{owner.__name__}.{name}", Habits()

@@ -1,9 +1,13 @@
 """`run_query` and `run_command` treat a function as a method."""
 
 import asyncio
+import csv
 import gc
 import weakref
-from functools import partial
+from functools import partial, wraps
+from io import StringIO
+from itertools import count, islice
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -87,3 +91,49 @@ def test_new_closures_share_what_the_first_has_learned_and_are_not_kept(site):
     assert [request([*range(first, 50, 3)]) for first in range(3)] == [2, 1, 1]
     gc.collect()
     assert not closures
+
+
+def load(site, keys):
+    for key in keys:
+        site.users.setdefault(key, User(None))
+
+
+@pytest.mark.parametrize(
+    "keys", [(key for key in [1, 2]), map(int, "12"), islice(count(), 2), csv.DictReader([]), StringIO("1")]
+)
+async def test_an_iterator_is_refused_because_a_second_run_would_miss_its_first_items(keys):
+    site = Site.on(Local())
+    in_console = eval("lambda site: [load(site, keys) for _ in 'a']", {"load": load, "keys": keys})  # noqa: S307
+    for function in (
+        lambda site: load(site, keys),
+        lambda site, keys=keys: load(site, keys),
+        lambda site, *, keys=keys: load(site, keys),
+        partial(load, keys=keys),
+        partial(lambda keys, site: load(site, keys), keys),
+        in_console,
+    ):
+        with pytest.raises(TypeError, match="may run more than once"):
+            await run_command.aio(site, function)
+
+
+def test_harmless_iterators_are_allowed(site, tmp_path):
+    def nested(site):
+        keys = iter([60])
+        run_command(site, lambda site: load(site, keys))
+
+    run_command(site, nested)
+    ids, request = count(70), MagicMock()
+    with (tmp_path / "log").open("w") as log:
+        run_command(site, lambda site: print(load(site, [next(ids)]), request, file=log))
+    assert run_query(site, eval("lambda site: len(site.users)", {"users": iter([])})) == 52  # noqa: S307
+
+
+def test_a_decorator_may_turn_a_generator_into_a_list(site):
+    def keys(site):
+        yield from site.users
+
+    assert run_query(site, wraps(keys)(lambda site: list(keys(site)))) == [*range(50)]
+    with pytest.raises(TypeError, match="keys cannot be `async def` or yield"):
+        run_query(site, partial(keys))
+    with pytest.raises(TypeError, match="cannot return a generator"):
+        run_query(site, wraps(keys)(lambda site: iter(keys(site))))

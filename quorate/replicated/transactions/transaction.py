@@ -314,7 +314,7 @@ class Transaction:
         """The page with which a scan or a lookup begins. wanted: how many rows it will take, or 0."""
         # Spare rows serve the next command of a batch, if they are enough. An index unpacks each cold row separately.
         is_exact = wanted > 0 if self.is_query else 2 * wanted > FIRST_PAGE_ROWS and is_lookup(span[0])
-        return *span, reverse, min(wanted if is_exact else max(wanted, FIRST_PAGE_ROWS), LIST_LIMIT_MAX)
+        return *span, bool(reverse), min(wanted if is_exact else max(wanted, FIRST_PAGE_ROWS), LIST_LIMIT_MAX)
 
     def split(self, index: StoredIndex | None, page: OffsetPage) -> tuple[Range, Range] | None:
         """Split a range at an offset among its stored rows, if the source can. The caller counts the first part."""

@@ -102,3 +102,12 @@ def test_a_local_copy_does_not_count_across_a_gap():
         assert excerpt.page_at(None, OffsetPage("a", "z", reverse, 5, 1)) == ([(second, b"")], True)
         with pytest.raises(Miss):
             excerpt.page_at(None, OffsetPage("a", "z", reverse, 5, 2))
+
+
+@pytest.mark.parametrize("way", WAYS)
+async def test_reverse_may_be_any_true_or_false_value(way):
+    site = Site.on(Local(level=LEVEL))
+    await site.change.aio(fill, alike(range(3)))
+    for call in site.ask.aio, site.change.aio:
+        pages = [await call(keys_at, way, offset, reverse) for reverse in (None, 1) for offset in (0, 1)]
+        assert pages == [[0, 1], [1, 2], [2, 1], [1, 0]]

@@ -147,6 +147,8 @@ class Describer:
         """The name of each record's annotation, which need not be hashable."""
         self.recursive_aliases: list[Type] = []
         """The types that have "any" where they contain themselves."""
+        self.json_texts: list[Type] = []
+        """The types that Pydantic's `Json` stores as text."""
         self._open_aliases: list[Any] = []
         self._repeated_aliases: list[Any] = []
 
@@ -162,7 +164,10 @@ class Describer:
         """The type for an annotation. A new record in it is named after the path."""
         origin, arguments = get_origin(annotation) or annotation, get_args(annotation)
         if origin is Annotated:
-            return _limited(self.type_of(arguments[0], path), arguments[1:])
+            inner = self.type_of(arguments[0], path)
+            if any(map(_is_pydantic_json, arguments[1:])):
+                self.json_texts.append(inner)
+            return _limited(inner, arguments[1:])
         if origin in (Union, UnionType):
             # Python caches annotations, so the order of a union can depend on the order of imports.
             return _union(self.type_of(one, path) for one in sorted(arguments, key=str) if one is not msgspec.UnsetType)
@@ -230,6 +235,11 @@ class Describer:
         )
         self._open_aliases = outer
         return name
+
+
+def _is_pydantic_json(metadata: Any) -> bool:
+    cls = metadata if isinstance(metadata, type) else type(metadata)
+    return (cls.__module__, cls.__name__) == ("pydantic.types", "Json")
 
 
 def _model_fields(model: Any) -> dict[str, tuple[Any, bool]]:

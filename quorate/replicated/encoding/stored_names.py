@@ -28,6 +28,7 @@ class StoredNames:
         """For the records of that shape, the stored name of each renamed field."""
         self._annotations = {name: annotation for annotation, name in describer.names}
         self._in_recursive_alias = self.shape.records_in(describer.recursive_aliases)
+        self._in_json_text = self.shape.records_in(describer.json_texts)
         self._label = f"stored_as of {label}"
         # Outer fields come first, because a longer path may use their stored names.
         for path, stored in sorted(renames, key=lambda pair: pair[0].count(".")):
@@ -41,8 +42,10 @@ class StoredNames:
                 )
 
     def class_of(self, record: str) -> Any:
-        """The Python class of a record of the shape."""
-        return get_origin(self._annotations[record]) or self._annotations[record]
+        """The Python class of a record of the shape, without type arguments."""
+        annotation = self._annotations[record]
+        generic_model = getattr(annotation, "__pydantic_generic_metadata__", {}).get("origin")
+        return generic_model or get_origin(annotation) or annotation
 
     def by_annotation(self) -> list[tuple[Any, dict[str, str]]]:
         """The renames in the form that `describe` takes."""
@@ -62,7 +65,11 @@ class StoredNames:
                 f"{self._label} names {path!r}, but no record has that field. Check the spelling, and put the new "
                 'name first, as in stored_as={"users.new_name": "old_name"}'
             )
-        for record, name in found:
+        # A generic class has several records in the shape, such as Page[int] and Page[str].
+        by_class = {self.class_of(record): name for record, name in found}
+        for record in self.shape.records:
+            if (name := by_class.get(self.class_of(record))) is None:
+                continue
             if why := self._why_not(record, name, stored):
                 raise TypeError(f"{self._label} cannot store {path!r} as {stored!r}, because {why}")
             self.by_record.setdefault(record, {})[name] = stored
@@ -77,6 +84,8 @@ class StoredNames:
             return f"a model_serializer chooses the stored names of {cls.__name__}. Write the old name there"
         if record in self._in_recursive_alias:
             return f"{cls.__name__} is inside a type alias or a RootModel that contains itself. Keep the old name"
+        if record in self._in_json_text:
+            return f"{cls.__name__} is stored as text inside Pydantic's Json type. Keep the old name"
         return ""
 
     def _fields_at(self, steps: list[str]) -> list[tuple[str, str]]:

@@ -168,6 +168,28 @@ def test_only_the_named_field_of_a_nested_record_is_renamed(client, file, kind):
     assert file.read_text() == before
 
 
+GENERIC = """
+T = TypeVar("T")
+class Account(BASE, Generic[T]):
+    owner: T
+    phone: str = ""
+class Bank(Base, name="bank"):
+    accounts: Table[int, Account[int]]
+    guests: Table[str, Account[str]]
+"""
+
+
+@pytest.mark.parametrize("base", ["msgspec.Struct", "pydantic.BaseModel"])
+@pytest.mark.parametrize("guest", ["Account[str]", "Account"])
+def test_a_generic_record_is_renamed_for_all_type_arguments(client, base, guest):
+    edits = {"BASE": base, "Account[str]": guest}
+    one, two = release(edits, source=GENERIC), release(edits | MOBILE, source=GENERIC)
+    client.kv.put(PREFIX + "guests/ann", '{"owner":"ann","phone":"5"}')
+    two.Bank.on(client).do(lambda bank: setattr(bank.guests["ann"], "mobile", bank.guests["ann"].mobile + "6"))
+    assert stored(client, PREFIX + "guests/ann") == {"owner": "ann", "phone": "56"}
+    assert shape_of(two.Bank) == shape_of(one.Bank)
+
+
 def test_a_queue_of_the_same_record_and_a_watch_follow_the_rename(client):
     queue = {
         "= {}": "= {}\n    outbox: Queue[Account]\n    @command\n    def keep(self, item): self.accounts[1] = item"
@@ -255,6 +277,8 @@ def in_root_model(annotation):
         (in_root_model("Account | Other"), "another member of its union"),
         (in_root_model("list[Account] | list[dict[str, str]]"), "another member of its union"),
         (in_root_model('"Account | list[Row]"'), "contains itself"),
+        (in_root_model("pydantic.Json[list[Account]]"), "stored as text"),
+        (in_root_model("list[Annotated[Account, pydantic.Json]]"), "stored as text"),
     ],
 )
 def test_an_ambiguous_rename_is_refused_when_the_class_is_defined(edits, text):

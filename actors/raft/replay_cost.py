@@ -41,15 +41,17 @@ class ReplayCost:
         self._load_s, self._size = 0.0, 0
         """How long it takes to load what remains of the last snapshot's data, and the size of that data."""
         self._peak_share = 0.0
-        self._lacks_index = self._is_due = False
+        self._lacks_index = False
+        self._was_due = False
+        """Whether the next snapshot uses up allowance. This stays set if new work begins while it is written."""
         self._allowance = _ALLOWANCE_MAX
         """How many snapshots may follow each other without a wait."""
 
     def saved(self, covered_s: float, size: int, load_s: float, *, is_building: bool) -> None:
         """A snapshot is in force. The arguments describe the moment at which it began."""
         self._covered_s, self._size, self._load_s, self._lacks_index = covered_s, size, load_s, is_building
-        if self._is_due:
-            self._allowance, self._is_due = self._allowance - 1, False
+        if self._was_due:
+            self._allowance, self._was_due = self._allowance - 1, False
         if not self._is_costly:
             self._peak_share, self._seen_s = 0.0, max(self._seen_s, covered_s)
 
@@ -67,8 +69,9 @@ class ReplayCost:
         self._seen_s, self.look_at = self.spent_s, now + PERIOD_S
         self._peak_share = max(self._peak_share, share)
         has_ended = self._peak_share >= max(_BUSY_SHARE, _DROP_FACTOR * share)
-        self._is_due = has_ended and self._is_costly and self._allowance >= 1 and not is_building
-        return self._is_due or (self._lacks_index and not is_building)
+        is_due = has_ended and self._is_costly and self._allowance >= 1 and not is_building
+        self._was_due |= is_due
+        return is_due or (self._lacks_index and not is_building)
 
     @property
     def _is_costly(self) -> bool:

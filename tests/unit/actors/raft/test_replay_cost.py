@@ -64,6 +64,18 @@ def test_many_bursts_cause_few_snapshots_but_the_last_burst_is_covered():
     assert snapshots(account(), [3, 0] * 50 + [0] * 500) == [1, 3, 5, pytest.approx(201, abs=1)]
 
 
+def test_a_slow_snapshot_counts_although_the_next_burst_begins_before_it_is_saved():
+    cost, made = account(), 0
+    for _ in range(50):
+        is_due, covered_s = cost.look(cost.look_at, SIZE, is_building=False), cost.spent_s
+        cost.spent_s += 3
+        assert not cost.look(cost.look_at, SIZE, is_building=False)
+        if is_due:
+            cost.saved(covered_s, SIZE, 2, is_building=False)
+            made += 1
+    assert made == 3
+
+
 def test_the_snapshot_after_a_build_does_not_wait_because_of_earlier_bursts():
     snapshots(cost := account(), [3, 0] * 3)
     snapshots(cost, [2, 2], is_building=True)

@@ -191,8 +191,10 @@ class ShapeReader:
         self.unchecked.add(f"{name} ({what})")
 
     def _matches(self, place: str, pattern: str, text: str) -> bool | None:
-        # Rust's engine is the usual one, so its verdict is enough for a warning. A refusal needs proof.
-        trusts_rust = not self._is(PYTHON_ENGINE, ROW) and (self._is(RUST_ENGINE, ROW) or not self._is_lenient)
+        # Rust's engine is the usual one, so its verdict is enough for a warning, and for an export to give a row as
+        # text. The import of 0.7.0 would refuse that row in any other form. Only our own refusal needs proof.
+        needs_proof = self._takes is Takes.CONVERTIBLE
+        trusts_rust = not self._is(PYTHON_ENGINE, ROW) and (self._is(RUST_ENGINE, ROW) or not needs_proof)
         if trusts_rust and (found := rust_matches(pattern, text)) is not None:
             return found
         if (found := any_engine_matches(pattern, text)) is None:

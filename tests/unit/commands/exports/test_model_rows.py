@@ -16,6 +16,7 @@ import pytest
 from pydantic import AwareDatetime, BeforeValidator, Field, HttpUrl, SkipValidation, UrlConstraints, create_model
 from pydantic_core import SchemaError
 
+from commands.exports.rows import ExportRow
 from quorate.replicated.encoding.leeway import leeway_of
 from tests.support.row_checks import (
     RECORDS,
@@ -27,6 +28,7 @@ from tests.support.row_checks import (
     leeway_of_0_7,
     model_of,
     row_with,
+    whole_check_of,
 )
 
 Size = Enum("Size", {"SMALL": "s"})
@@ -141,3 +143,10 @@ def test_a_wrong_time_is_refused_unless_validation_is_skipped(has_pydantic):
 def test_a_validator_of_another_release_excuses_a_value():
     converting = model_of(Annotated[HttpUrl, BeforeValidator("http://{}".format)])
     assert check_of(converting, model_of(HttpUrl)).misfit("a", row_with("a.example")).doubt
+
+
+def test_an_export_gives_a_row_as_text_if_the_import_of_0_7_would_refuse_it_for_its_pattern():
+    model = model_of(Annotated[str, Field(pattern="(?i)^[a-z]+$")])
+    check = whole_check_of(model, leeway=leeway_of_0_7)
+    rows = [ExportRow("replicated/shop/default/rows/a", row_with(text)) for text in ("Ann", "Ann!")]
+    assert [*map(check.is_unreadable, rows)] == [False, True]

@@ -58,10 +58,19 @@ def etcd_reference() -> str:
 def _lines() -> Iterator[str]:
     for service, methods in groupby(METHODS, key=lambda method: method.name.partition("/")[0]):
         yield from ("", f"## {service}", "", "| method | path | request | needs | notes |", "|---|---|---|---|---|")
-        for method in methods:
-            name = method.name.partition("/")[2] + " (stream)" * (method.kind is not MethodKind.UNARY)
-            request = ", ".join(f"`{one.name}`" for one in fields(method.request))
-            yield f"| {name} | `{method.paths[0]}` | {request} | {method.needs.value} | {_notes(method)} |"
+        for (request, needs, notes), group in groupby(methods, key=_description):
+            alike = list(group)
+            paths = ", ".join(f"`{method.paths[0]}`" for method in alike)
+            yield f"| {', '.join(map(_name, alike))} | {paths} | {request} | {needs} | {notes} |"
+
+
+def _name(method: Method) -> str:
+    return method.name.partition("/")[2] + " (stream)" * (method.kind is not MethodKind.UNARY)
+
+
+def _description(method: Method) -> tuple[str, str, str]:
+    """Neighbouring methods with the same description share a row."""
+    return ", ".join(f"`{one.name}`" for one in fields(method.request)), method.needs.value, _notes(method)
 
 
 def _notes(method: Method) -> str:

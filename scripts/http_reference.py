@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from typing import Any, Final
 
@@ -29,13 +30,18 @@ an OpenAPI document from `GET /v1/openapi.json`.
 
 def http_reference() -> str:
     """docs/reference/http.md."""
-    parts = [HEAD]
+    operations = [item[method] for item in DOCUMENT["paths"].values() for method in METHODS if method in item]
+    common = set[str].intersection(*(set(operation["responses"]) for operation in operations))
+    parts = [f"{HEAD}\n- Any request can get the statuses {', '.join(sorted(common))}. Its section lists any others."]
+    described: dict[tuple[str, str], str] = {}
     codes = {str(NO_METHOD[0]): NO_METHOD[1]}
     for path, item in DOCUMENT["paths"].items():
         for method in METHODS:
             if method in item:
                 operation = item[method]
-                parts += _section(f"{method.upper()} {path}", operation, item.get("parameters", []))
+                title = f"{method.upper()} {path}"
+                parameters = _parameters(title, [*item.get("parameters", []), *operation["parameters"]], described)
+                parts += _section(title, operation, parameters, common)
                 codes |= {code: one["description"] for code, one in operation["responses"].items() if code not in codes}
     for name in LINKED:
         parts += [f"## {name}", _fields(SCHEMAS[name])]
@@ -43,18 +49,33 @@ def http_reference() -> str:
     return "\n\n".join(filter(None, parts)) + "\n"
 
 
-def _section(title: str, operation: dict[str, Any], shared: list[dict[str, Any]]) -> list[str]:
-    taken = [one for one in [*shared, *operation["parameters"]] if one["name"] != "timeout"]
+def _parameters(title: str, parameters: list[dict[str, Any]], described: dict[tuple[str, str], str]) -> list[str]:
+    """`described` collects the first request that has each parameter, and later requests link to it."""
+    by_request: dict[str, list[tuple[str, ...]]] = {}
+    for one in parameters:
+        if one["name"] != "timeout":
+            row = f"`{one['name']}`", one["description"]
+            by_request.setdefault(described.setdefault(row, title), []).append(row)
+    table = _rows(("parameter", "what it does"), by_request.pop(title, []))
+    notes = []
+    for other, rows in by_request.items():
+        anchor = re.sub(r"[^\w ]", "", other).lower().replace(" ", "-")
+        notes.append(f"It takes {', '.join(row[0] for row in rows)} as [`{other}`](#{anchor}) does.")
+    return [" ".join(notes), table]
+
+
+def _section(title: str, operation: dict[str, Any], parameters: list[str], common: set[str]) -> list[str]:
     body = operation.get("requestBody")
-    otherwise = ", ".join(code for code in operation["responses"] if code != "200")
+    otherwise = ", ".join(code for code in operation["responses"] if code not in common)
     example = body["content"].get("application/json", {}).get("example") if body else None
     return [
         f"## `{title}`",
         operation["summary"],
-        _rows(("parameter", "what it does"), [(f"`{one['name']}`", one["description"]) for one in taken]),
+        *parameters,
         f"Request body: {_shapes(body['content'])}. {body.get('description', '')}".rstrip() if body else "",
         f"```json\n{_lines(example)}\n```" if example else "",
-        f"Response: {_shapes(operation['responses']['200']['content'])}. Other statuses: {otherwise}.",
+        f"Response: {_shapes(operation['responses']['200']['content'])}."
+        + (f" Other statuses: {otherwise}." if otherwise else ""),
     ]
 
 

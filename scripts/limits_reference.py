@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from typing import Final, NamedTuple
 
@@ -168,12 +168,6 @@ SECTIONS: Final = {
             "newer changes may fill `--history-size`",
         ),
         Limit(
-            "dropped history that is kept until it has been copied to the backups",
-            _size,
-            "storage.kv.state.history HELD_BYTES_MAX",
-            "the leader makes a new full backup",
-        ),
-        Limit(
             "fields of one table that get a column in an [export for SQL](../how-to/sql.md)",
             _count,
             "commands.exports.database FIELD_COLUMNS_MAX",
@@ -318,18 +312,6 @@ SECTIONS: Final = {
             "cut off",
         ),
         Limit(
-            "time for which a slow batch of calls delays the next batch",
-            _time,
-            "quorate.replicated.calls.batchers LEASE_MAX_S",
-            "both batches run at the same time",
-        ),
-        Limit(
-            "calls with many fetches that an event loop runs at once on one instance, each in a thread",
-            _count,
-            "quorate.replicated.calls.batchers LONG_CALLS_MAX",
-            "further calls wait for up to half of their remaining time, and then run anyway",
-        ),
-        Limit(
             "instances of which a client keeps a copy for `stale`",
             _count,
             "quorate.replicated.following.local_copy COPIES_MAX",
@@ -378,78 +360,12 @@ SECTIONS: Final = {
             "and beyond that drops the sender's connection",
         ),
         Limit(
-            "the writes of a `Client` that wait for an answer, together; the same for its reads",
-            _size,
-            "transport.limits BYTES_UNDER_WAY_MAX",
-            "further requests wait in the client",
-        ),
-        Limit(
             "time that a server spends on a request, whatever its `timeout`",
             _time,
             "actors.gateway.admission.request_limits TIMEOUT_MAX_S",
             "the answer is a timeout",
         ),
         Limit("`--timeout` of a command", _time, "quorate.settings.option_types SECONDS_MAX", "refused"),
-        Limit(
-            "commands and queries in progress at a server",
-            _count,
-            "actors.gateway.admission.request_limits GatewayLimits.pending_max",
-            "turned away",
-        ),
-        Limit(
-            "commands and queries in progress, together",
-            _size,
-            "actors.gateway.admission.request_limits GatewayLimits.pending_bytes_max",
-            "turned away",
-        ),
-        Limit(
-            "a write that counts as small, and so does not wait behind other clients' large writes",
-            _size,
-            "actors.gateway.data.write_window SMALL_WRITE_BYTES",
-            "the write counts as large",
-        ),
-        Limit(
-            "large writes that a server replicates at a time; the last one may exceed it",
-            _size,
-            "actors.gateway.admission.request_limits GatewayLimits.write_window_bytes",
-            "further writes wait; an unanswered write frees its room after 0.5 s",
-        ),
-        Limit(
-            "pages of lists that a server reads at the same time",
-            _count,
-            "actors.gateway.admission.request_limits GatewayLimits.long_reads_max",
-            "further pages wait; gets and writes do not",
-        ),
-        Limit(
-            "answers that wait for one slow client of Quorate's own port",
-            _size,
-            "transport.limits LinkLimits.unread_bytes_max",
-            "its reads are turned away until it catches up, its writes are not; a `Client` tries again by itself",
-        ),
-        Limit(
-            "answers that wait for all slow clients",
-            _size,
-            "transport.limits LinkLimits.all_unread_bytes_max",
-            "their reads are turned away; half of the room is kept for clients that are not slow",
-        ),
-        Limit(
-            "connections to the local socket",
-            _count,
-            "transport.limits LinkLimits.local_connections_max",
-            "further calls go to the port",
-        ),
-        Limit(
-            "connections of one client to the local socket",
-            _count,
-            "transport.client.local_route CONNECTIONS_MAX",
-            "further calls go to the port",
-        ),
-        Limit(
-            "a request by the local socket",
-            _size,
-            "transport.local_socket LOCAL_BYTES_MAX",
-            "the request goes to the port",
-        ),
         Limit(
             "operators' requests in progress, such as `status`",
             _count,
@@ -464,18 +380,6 @@ SECTIONS: Final = {
         ),
         Limit("watches at one server over HTTP", _count, "actors.http.limits STREAMS_MAX", "turned away"),
         Limit("watches at one server by etcd's API", _count, "actors.etcd.watch WATCHERS_MAX", "turned away"),
-        Limit(
-            "lease renewals in progress by etcd's API; one stream may have a quarter of them",
-            _count,
-            "actors.etcd.keys RENEWALS_MAX",
-            "each stream can still renew one lease at a time, and its further renewals wait",
-        ),
-        Limit(
-            "events that wait for slow watchers of etcd's API",
-            _size,
-            "actors.etcd.feed HELD_BYTES_MAX",
-            "those watchers continue from the history",
-        ),
         Limit("waiting Lock and Election calls of etcd's API", _count, "actors.etcd.locks WAITING_MAX", "turned away"),
         Limit(
             "numbers, strings and lists in one read or write of the store, or in etcd's JSON",
@@ -495,26 +399,8 @@ SECTIONS: Final = {
             "actors.gateway.admission.screening ARGUMENT_BYTES_MAX",
             "refused",
         ),
-        Limit(
-            "percent of a server's time that one client may take with nested transactions and large requests",
-            _count,
-            "actors.gateway.admission.pacing SHARE_PERCENT",
-            "its next large request waits",
-        ),
         Limit("a request by gRPC", _size, f"{_GRPC} MESSAGE_BYTES_MAX", "refused"),
         Limit("the headers of a gRPC request", _size, f"{_GRPC} HEADER_BYTES_MAX", "the connection is closed"),
-        Limit(
-            "HTTP/2 pings, resets and settings in a burst",
-            _count,
-            f"{_GRPC} CONTROL_FRAMES_MAX",
-            "they are read slowly",
-        ),
-        Limit(
-            "HTTP/2 pings, resets and settings from one host per second, after a burst",
-            _count,
-            f"{_GRPC} CONTROL_FRAMES_PER_S",
-            "the client waits",
-        ),
         Limit("an answer by gRPC", _size, f"{_GRPC} ANSWER_BYTES_MAX", "refused"),
         Limit("calls of gRPC on one connection", _count, f"{_GRPC} CALLS_PER_CONNECTION_MAX", "the client waits"),
         Limit("calls of gRPC at one server", _count, f"{_GRPC} CALLS_MAX", "turned away"),
@@ -587,7 +473,127 @@ SECTIONS: Final = {
         ),
     ),
 }
-LIMITS: Final = tuple(limit for limits in SECTIONS.values() for limit in limits)
+INTERNAL_SECTIONS: Final = {
+    "Flow control": (
+        Limit(
+            "dropped history that is kept until it has been copied to the backups",
+            _size,
+            "storage.kv.state.history HELD_BYTES_MAX",
+            "the leader makes a new full backup",
+        ),
+        Limit(
+            "time for which a slow batch of calls delays the next batch",
+            _time,
+            "quorate.replicated.calls.batchers LEASE_MAX_S",
+            "both batches run at the same time",
+        ),
+        Limit(
+            "calls with many fetches that an event loop runs at once on one instance, each in a thread",
+            _count,
+            "quorate.replicated.calls.batchers LONG_CALLS_MAX",
+            "further calls wait for up to half of their remaining time, and then run anyway",
+        ),
+        Limit(
+            "the writes of a `Client` that wait for an answer, together; the same for its reads",
+            _size,
+            "transport.limits BYTES_UNDER_WAY_MAX",
+            "further requests wait in the client",
+        ),
+        Limit(
+            "commands and queries in progress at a server",
+            _count,
+            "actors.gateway.admission.request_limits GatewayLimits.pending_max",
+            "turned away",
+        ),
+        Limit(
+            "commands and queries in progress, together",
+            _size,
+            "actors.gateway.admission.request_limits GatewayLimits.pending_bytes_max",
+            "turned away",
+        ),
+        Limit(
+            "a write that counts as small, and so does not wait behind other clients' large writes",
+            _size,
+            "actors.gateway.data.write_window SMALL_WRITE_BYTES",
+            "the write counts as large",
+        ),
+        Limit(
+            "large writes that a server replicates at a time; the last one may exceed it",
+            _size,
+            "actors.gateway.admission.request_limits GatewayLimits.write_window_bytes",
+            "further writes wait; an unanswered write frees its room after 0.5 s",
+        ),
+        Limit(
+            "pages of lists that a server reads at the same time",
+            _count,
+            "actors.gateway.admission.request_limits GatewayLimits.long_reads_max",
+            "further pages wait; gets and writes do not",
+        ),
+        Limit(
+            "answers that wait for one slow client of Quorate's own port",
+            _size,
+            "transport.limits LinkLimits.unread_bytes_max",
+            "its reads are turned away until it catches up, its writes are not; a `Client` tries again by itself",
+        ),
+        Limit(
+            "answers that wait for all slow clients",
+            _size,
+            "transport.limits LinkLimits.all_unread_bytes_max",
+            "their reads are turned away; half of the room is kept for clients that are not slow",
+        ),
+        Limit(
+            "connections to the local socket",
+            _count,
+            "transport.limits LinkLimits.local_connections_max",
+            "further calls go to the port",
+        ),
+        Limit(
+            "connections of one client to the local socket",
+            _count,
+            "transport.client.local_route CONNECTIONS_MAX",
+            "further calls go to the port",
+        ),
+        Limit(
+            "a request by the local socket",
+            _size,
+            "transport.local_socket LOCAL_BYTES_MAX",
+            "the request goes to the port",
+        ),
+        Limit(
+            "lease renewals in progress by etcd's API; one stream may have a quarter of them",
+            _count,
+            "actors.etcd.keys RENEWALS_MAX",
+            "each stream can still renew one lease at a time, and its further renewals wait",
+        ),
+        Limit(
+            "events that wait for slow watchers of etcd's API",
+            _size,
+            "actors.etcd.feed HELD_BYTES_MAX",
+            "those watchers continue from the history",
+        ),
+        Limit(
+            "percent of a server's time that one client may take with nested transactions and large requests",
+            _count,
+            "actors.gateway.admission.pacing SHARE_PERCENT",
+            "its next large request waits",
+        ),
+        Limit(
+            "HTTP/2 pings, resets and settings in a burst",
+            _count,
+            f"{_GRPC} CONTROL_FRAMES_MAX",
+            "they are read slowly",
+        ),
+        Limit(
+            "HTTP/2 pings, resets and settings from one host per second, after a burst",
+            _count,
+            f"{_GRPC} CONTROL_FRAMES_PER_S",
+            "the client waits",
+        ),
+    ),
+}
+"""Limits that only delay or reroute work. They are on the page about buffers."""
+
+LIMITS: Final = [limit for limits in (*SECTIONS.values(), *INTERNAL_SECTIONS.values()) for limit in limits]
 
 
 def value_of(limit: Limit) -> float:
@@ -601,14 +607,15 @@ def value_of(limit: Limit) -> float:
 
 def limits_reference() -> str:
     """docs/reference/limits.md."""
-    return "\n".join([HEAD, *_lines(), _memory()]) + "\n"
+    return "\n".join([HEAD, _tables(SECTIONS), _memory()]) + "\n"
 
 
-def _lines() -> Iterator[str]:
-    for heading, limits in SECTIONS.items():
-        yield from ("", f"## {heading}", "", "| what | limit | beyond it |", "|---|---|---|")
-        for limit in limits:
-            yield f"| {limit.what} | {limit.shown(value_of(limit))} | {limit.beyond} |"
+def _tables(sections: Mapping[str, Sequence[Limit]]) -> str:
+    lines = []
+    for heading, limits in sections.items():
+        lines += ["", f"## {heading}", "", "| what | limit | beyond it |", "|---|---|---|"]
+        lines += [f"| {limit.what} | {limit.shown(value_of(limit))} | {limit.beyond} |" for limit in limits]
+    return "\n".join(lines)
 
 
 _CALL_BYTES: Final = 24 << 10
@@ -660,7 +667,6 @@ def memory_rows() -> list[tuple[str, int, str]]:
 
 def _memory() -> str:
     rows = memory_rows()
-    table = "\n".join(f"| {what} | {_size(size)} | {share} |" for what, size, share in rows)
     return f"""
 ## Memory
 
@@ -671,39 +677,13 @@ Over HTTP and etcd's API, each token counts as one client, or each IP address if
 own port, all connections with the same limited key file count as one client, and so do key files with the same role and
 prefixes. Any other connection to that port is a client of its own.
 
-| what | all clients | one client |
-|---|---|---|
-{table}
-| **sum** | **{_size(sum(size for _, size, _ in rows))}** | |
-
-A server reaches this sum only if its clients exhaust all these limits at the same time. The store
-[needs memory too](../how-to/sizing.md#memory). The manifest for Kubernetes requests this sum, plus the memory for a
-million small keys.
-
-Over HTTP and etcd's API, a body or an answer above {_size(FREE_BYTES)} waits until its client's share has room. HTTP
-turns the request away after {_time(TIMEOUT_MAX_S)} of waiting, and gRPC turns it away when the room for unread calls is
-full. A gRPC stream that sends more than its client's share of that room fails with `RESOURCE_EXHAUSTED`. Bodies and
-answers of up to {_size(SMALL_BYTES)} never wait for larger ones, because large bodies and answers get at most three
-quarters of each limit.
-
-The server reads a long range at one revision, as fast as the client takes the answer. Only gRPC limits the size of the
-range, to 2 GiB. If the server loses that revision in the meantime, the call fails and you can repeat it.
+All [buffers](../internals/buffers.md) together can take {_size(sum(size for _, size, _ in rows))}, but only if clients
+exhaust every buffer at the same time. The store [needs memory too](../how-to/sizing.md#memory). The manifest for
+Kubernetes requests this sum, plus the memory for a million small keys.
 
 A client may read slowly. But if it reads nothing of an answer for {_time(STALL_S)}, the server drops the connection,
 and logs a line such as `dropped the client token:viewer at 10.0.0.7`. While memory is short, the server waits for only
 {_time(CROWDED_STALL_S)}.
-
-Clients can also send to Quorate's own port faster than the server reads. When the server has been behind for 0.2 s, it
-pauses each client that gets another 64 KiB ahead. If the process grows by 128 MiB while the server is behind, the
-server pauses all clients until it has caught up. A Python thread applies both kinds of pause, so they do not work while
-a C extension in the server's process holds Python's interpreter lock. If the unread requests exceed their limit anyway,
-the server drops the connections with the most unread bytes and logs them. A `Client` then connects again and repeats
-its calls. The server checks this up to ten times a second, so the memory can exceed the limit by what arrives between
-two checks.
-
-A server allows an eighth more than its limits on commands in progress, watches and calls. Only clients that hold at
-most a sixteenth of the limit may use this reserve, so one client cannot shut the others out. For example, a client that
-has used up the limit on watches is turned away, while a client with a few watches can still open more.
 
 ### What is not limited per client
 
@@ -718,3 +698,41 @@ has used up the limit on watches is turned away, while a client with a few watch
 - A client with an unlimited key file, or a client of a server without keys, gets another share with each connection.
 
 For these reasons, give a program that you do not trust a token for HTTP or etcd's API, and not a key file."""
+
+
+def buffers_reference() -> str:
+    """docs/internals/buffers.md."""
+    table = "\n".join(f"| {what} | {_size(size)} | {share} |" for what, size, share in memory_rows())
+    return f"""\
+# A server's buffers
+
+<!-- made by make reference -->
+
+These buffers hold requests and answers. [Limits](../reference/limits.md#memory) says who counts as one client.
+
+| what | all clients | one client |
+|---|---|---|
+{table}
+
+Over HTTP and etcd's API, a body or an answer above {_size(FREE_BYTES)} waits until its client's share has room. HTTP
+turns the request away after {_time(TIMEOUT_MAX_S)} of waiting, and gRPC turns it away when the room for unread calls is
+full. A gRPC stream that sends more than its client's share of that room fails with `RESOURCE_EXHAUSTED`. Bodies and
+answers of up to {_size(SMALL_BYTES)} never wait for larger ones, because large bodies and answers get at most three
+quarters of each limit.
+
+The server reads a long range at one revision, as fast as the client takes the answer. Only gRPC limits the size of the
+range, to 2 GiB. If the server loses that revision in the meantime, the call fails and you can repeat it.
+
+Clients can also send to Quorate's own port faster than the server reads. When the server has been behind for 0.2 s, it
+pauses each client that gets another 64 KiB ahead. If the process grows by 128 MiB while the server is behind, the
+server pauses all clients until it has caught up. A Python thread applies both kinds of pause, so they do not work while
+a C extension in the server's process holds Python's interpreter lock. If the unread requests exceed their limit anyway,
+the server drops the connections with the most unread bytes and logs them. A `Client` then connects again and repeats
+its calls. The server checks this up to ten times a second, so the memory can exceed the limit by what arrives between
+two checks.
+
+A server allows an eighth more than its limits on commands in progress, watches and calls. Only clients that hold at
+most a sixteenth of the limit may use this reserve, so one client cannot shut the others out. For example, a client that
+has used up the limit on watches is turned away, while a client with a few watches can still open more.
+{_tables(INTERNAL_SECTIONS)}
+"""

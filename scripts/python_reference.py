@@ -52,6 +52,13 @@ SECTIONS: Final = {
         "Compacted StoreFull LockBusy LeaseLost AddressError ConfigError KeyFileError"
     ),
 }
+INTRODUCTIONS: Final = {
+    "Clients without asyncio": (
+        "These classes work like their asyncio twins above, except that you leave out `await` and `async`, and that "
+        "they return the blocking classes of this section."
+    ),
+}
+
 OTHER_HOMES: Final = {
     "BoundMethod": "quorate.replicated.methods",
     "BoundQuery": "quorate.replicated.methods",
@@ -81,6 +88,26 @@ INTERNAL: Final = {
     *("ClusterKey.server_public", "ClusterKey.client", "ClusterKey.server", "ClusterKey.grant", "ClusterKey.limited"),
 }
 """Members that only Quorate's own code uses."""
+TWINS: Final = {
+    "SyncClient": ("Client", {"call"}),
+    "SyncKeyValue": ("KeyValue", {"watch"}),
+    "SyncWatch": ("Watch", set[str]()),
+    "SyncLease": ("Lease", set[str]()),
+    "SyncLock": ("Lock", set[str]()),
+}
+"""Each blocking class with its asyncio twin, and the members whose text adds something to that of the twin."""
+
+NODE_CONFIG: Final = """\
+The settings of one server. Each field is the [server setting](config.md#server-settings) of the same name, with
+underscores in place of hyphens. `help(NodeConfig)` also describes each field. These are the differences:
+
+- `key_file` is `--key`. The fields `peers`, `tags`, `http_hosts` and `event_handlers` hold all values of an option that
+  you can repeat.
+- Durations are numbers of seconds, and sizes are numbers of bytes.
+- Where a field's default is "", 0 or None, that value means that the option is not given.
+- `backup_retain=None` means 7 days, or 0 if you changed `backup_keep` from its default.
+- `fault_hooks` lets the server cut links and crash actors on request. This is meant for local clusters and tests."""
+
 SHOWN_BASES: Final = {"Exception", "Generic", "MutableMapping", "Protocol", "TimeoutError", "ValueError"}
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
@@ -90,7 +117,7 @@ def python_reference() -> str:
     """The whole page."""
     parts = [HEAD]
     for section, names in SECTIONS.items():
-        parts.append(f"## {section}")
+        parts += [f"## {section}", INTRODUCTIONS.get(section, "")]
         for name in names.split():
             parts += _entry(name)
     return "\n\n".join(part for part in parts if part) + "\n"
@@ -137,16 +164,30 @@ def _callable(module: str, name: str, kind: str) -> Iterator[str]:
 
 def _class(module: str, node: ast.ClassDef) -> Iterator[str]:
     members = {name: one for name, one in _members(module, node).items() if f"{node.name}.{name}" not in INTERNAL}
-    if node.name == "SyncKeyValue":  # Its other calls have the signatures of KeyValue.
-        members = {"watch": members["watch"]}
-    if node.name not in TITLES:
-        yield _code(_declaration(node, members.get("__init__")))
-    yield _markdown(ast.get_docstring(node) or "")
+    declaration = _declaration(node, members.get("__init__"))
+    if node.name not in TITLES and declaration != f"class {node.name}: ...":
+        yield _code(declaration)
+    docstring = ast.get_docstring(node) or ""
+    if node.name in TWINS:
+        twin, different = TWINS[node.name]
+        yield from _twin(docstring, twin, [name for name in members if name[0] != "_" and name not in different])
+        members = {name: one for name, one in members.items() if name in different}
+    else:
+        yield NODE_CONFIG if node.name == "NodeConfig" else _markdown(docstring)
     for name, member in members.items():
         if not name.startswith("_"):
             yield f"#### `{name if node.name in TITLES else f'{node.name}.{name}'}`"
             yield _code(_signature(member))
             yield _markdown(ast.get_docstring(member) or "")
+
+
+def _twin(docstring: str, twin: str, shared: list[str]) -> Iterator[str]:
+    """A blocking class's text, with links in place of the arguments and members that its twin describes."""
+    link = f"[`{twin}`](#{twin.lower()})"
+    arguments = re.compile(r"^[a-z_, ]+: .*?(?=\n\n|\Z)", re.MULTILINE | re.DOTALL)
+    yield _markdown(arguments.sub(f"The arguments mean the same as for {link}.", docstring))
+    if f"`{twin}`" not in docstring:
+        yield f"See {link} for {', '.join(f'`{name}`' for name in shared)}."
 
 
 def _members(module: str, node: ast.ClassDef) -> dict[str, Function]:

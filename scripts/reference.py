@@ -24,7 +24,7 @@ from quorate.settings.environment import environment
 from scripts.dashboard import dashboard
 from scripts.etcd_reference import etcd_reference
 from scripts.http_reference import http_reference
-from scripts.limits_reference import limits_reference
+from scripts.limits_reference import buffers_reference, limits_reference
 from scripts.python_reference import python_reference
 
 DOCS: Final = Path(__file__).resolve().parent.parent / "docs/reference"
@@ -52,7 +52,7 @@ This page lists the commands of `quorate`. You get the same text for a command i
 
 ## Client options
 
-Every command that talks to a running server takes these options."""
+Every command takes these options, except for {others}."""
 CONFIG_HEAD: Final = """\
 # Configuration
 
@@ -65,17 +65,6 @@ file. An unknown key in the file is an error.
 If an option can be repeated, write it as a list in the file. Tags are written as a table. In an environment variable,
 separate tags with spaces or commas, and put each event handler on its own line. The file may also contain `grace`,
 which only `run` uses. You can set [`QUORATE_CLIENT_ONLY`](run.md#workers-and-tasks) only as a variable.
-
-Write a server's settings above the first table, because in TOML every key below a table's heading belongs to that
-table. To catch this mistake, a server refuses to start if it finds one of its settings under `[client]`, unless client
-commands have the same option. It also refuses `peer`, `bootstrap-expect`, `data-dir` and `backup-to` under `[tag]`, and
-warns about other settings there, except for `name`, `app` and `profile`. If you really want a tag with such a name,
-write `tag = ["peer=VALUE"]`.
-
-The server logs a warning for any unknown variable that begins with `QUORATE_`. If the variable looks like a misspelt
-`QUORATE_PEER` or `QUORATE_CONFIG`, a server that has neither peers nor data refuses to start, because it would create a
-second cluster. If you do want a new cluster, add `--bootstrap-expect 1`. The variables that Kubernetes sets for a
-service named `quorate` are ignored.
 
 ```toml
 data-dir = "/var/lib/quorate"
@@ -91,6 +80,12 @@ address = "10.0.0.1:7946"
 key = "/etc/quorate/key"
 ```
 
+## Server settings
+
+In the file, each option is a top-level key without the leading dashes. A switch is off unless its row gives a
+default."""
+
+CONFIG_TAIL: Final = """\
 ## Spellings
 
 You write a value in the same way in a flag, a variable and the file. Quorate ignores spaces, line endings, a byte order
@@ -130,14 +125,24 @@ The value 0 never gets a warning.
 | a number below 1048576 | `--quota` | MiB or GiB |
 | three digits after a point, as in `1.500MB`, which is 1.5 MB | each of these options, and `--history-size` | 1500 MB |
 
-## Server settings
+## Misplaced and misspelt settings
 
-These are the top-level keys of the file."""
+Write a server's settings above the first table, because in TOML every key below a table's heading belongs to that
+table. To catch this mistake, a server refuses to start if it finds one of its settings under `[client]`, unless client
+commands have the same option. It also refuses `peer`, `bootstrap-expect`, `data-dir` and `backup-to` under `[tag]`, and
+warns about other settings there, except for `name`, `app` and `profile`. If you really want a tag with such a name,
+write `tag = ["peer=VALUE"]`.
+
+The server logs a warning for any unknown variable that begins with `QUORATE_`. If the variable looks like a misspelt
+`QUORATE_PEER` or `QUORATE_CONFIG`, a server that has neither peers nor data refuses to start, because it would create a
+second cluster. If you do want a new cluster, add `--bootstrap-expect 1`. The variables that Kubernetes sets for a
+service named `quorate` are ignored."""
 CLIENT_HEAD: Final = f"""\
 ## Client settings
 
-Commands that talk to a running server read these settings from the table `[{CLIENT_TABLE}]`. You can also set their
-other options there."""
+Commands that talk to a running server read the [client options](cli.md#client-options) from the table
+`[{CLIENT_TABLE}]`, and from `QUORATE_ADDRESS`, `QUORATE_KEY`, `QUORATE_TIMEOUT` and `QUORATE_FORMAT`. You can also set
+their other options in that table."""
 TYPES: Final = {
     "integer": "whole number",
     "integer range": "whole number",
@@ -156,17 +161,24 @@ def _any_remote(remote: object) -> None:
 REMOTE: Final = {parameter.name: parameter for parameter in _any_remote.params}
 
 
+Option = tuple[str, str]
+"""How an option is written, and its help."""
+
+
 def cli_reference() -> str:
     """docs/reference/cli.md."""
-    parts = [CLI_HEAD, _table(click.Context(_any_remote))]
-    for context in _commands(click.Context(root, info_name="quorate")):
-        parts += _section(context)
+    contexts = list(_commands(click.Context(root, info_name="quorate")))
+    others = [_code(_name(one)) for one in contexts if _is_local(one.command) and not _is_in_local_group(one)]
+    parts = [CLI_HEAD.format(others=_listed(others)), _table(_options(click.Context(_any_remote)))]
+    described: dict[Option, str] = {}
+    for context in contexts:
+        parts += _section(context, described)
     return "\n\n".join(filter(None, parts)) + "\n"
 
 
 def config_reference() -> str:
     """docs/reference/config.md."""
-    return f"{CONFIG_HEAD}\n\n{_settings(start)}\n\n{CLIENT_HEAD}\n\n{_settings(_any_remote)}\n"
+    return f"{CONFIG_HEAD}\n\n{_settings(start)}\n\n{CLIENT_HEAD}\n\n{CONFIG_TAIL}\n"
 
 
 def _commands(context: click.Context) -> Iterator[click.Context]:
@@ -183,47 +195,72 @@ def _commands(context: click.Context) -> Iterator[click.Context]:
             yield from _commands(inner)
 
 
-def _section(context: click.Context) -> list[str]:
-    command = context.command
-    words = context.command_path.removeprefix("quorate ")
-    level = "#" * (1 + len(words.split()))
-    usage = " ".join([words, *command.collect_usage_pieces(context)])
+def _name(context: click.Context) -> str:
+    return context.command_path.removeprefix("quorate ")
+
+
+def _section(context: click.Context, described: dict[Option, str]) -> list[str]:
+    """A command's section. `described` collects the first command that has each option, and later ones link to it."""
+    command, name = context.command, _name(context)
+    heading = f"{'#' * (1 + len(name.split()))} `{name}`"
     help_text = inspect.cleandoc(command.help or "").replace("\b\n", "")
     if isinstance(command, click.Group):
-        return [f"{level} `{words}`", help_text]
-    note, shared = _remote_note(command), set(REMOTE if _is_remote(command) else ())
-    if words == "run":
-        note, shared = "Takes the options of [`start`](#start) too.", {parameter.name for parameter in start.params}
-    return [f"{level} `{words}`", f"    {usage}", help_text, note, _table(context, shared)]
+        return [heading, help_text]
+    pieces = command.collect_usage_pieces(context)
+    usage = f"    {name} {' '.join(pieces)}" if pieces != ["[OPTIONS]"] else ""
+
+    notes, shared = [], set[str | None]()
+    if name in ("run", "start"):
+        notes.append("It takes all [server settings](config.md#server-settings) as options, and `--config FILE`.")
+        shared.update(parameter.name for parameter in start.params)
+    elif _is_remote(command):
+        shared.update(REMOTE)
+        (timeout,) = [parameter for parameter in command.params if parameter.name == "timeout"]
+        if timeout.default != REMOTE["timeout"].default:
+            notes.append(f"`--timeout` defaults to {timeout.default:g} s.")
+
+    by_command: dict[str, list[Option]] = {}
+    for option in _options(context, shared):
+        by_command.setdefault(described.setdefault(option, name), []).append(option)
+    table = _table(by_command.pop(name, []))
+    for other, options in by_command.items():
+        flags = _listed([flag for flag, _ in options])
+        notes.append(f"It takes {flags} as [`{other}`](#{other.replace(' ', '-')}) does.")
+    return [heading, usage, help_text, " ".join(notes), table]
 
 
-def _remote_note(command: click.Command) -> str:
-    if not _is_remote(command):
-        return ""
-    (timeout,) = [parameter for parameter in command.params if parameter.name == "timeout"]
-    note = "Takes the [client options](#client-options)"
-    return (
-        f"{note}."
-        if timeout.default == REMOTE["timeout"].default
-        else f"{note}; `--timeout` defaults to {timeout.default:g} s."
-    )
+def _listed(items: list[str]) -> str:
+    *first, last = items
+    return f"{', '.join(first)} and {last}" if first else last
+
+
+def _is_local(command: click.Command) -> bool:
+    """Whether a command, or every command of a group, lacks the client options."""
+    if isinstance(command, click.Group):
+        return all(_is_local(inner.command) for inner in _commands(click.Context(command)))
+    return not _is_remote(command)
+
+
+def _is_in_local_group(context: click.Context) -> bool:
+    return context.parent is not None and _is_local(context.parent.command)
 
 
 def _is_remote(command: click.Command) -> bool:
     return {parameter.name for parameter in command.params} >= REMOTE.keys()
 
 
-def _table(context: click.Context, shared: Container[str | None] = ()) -> str:
+def _options(context: click.Context, shared: Container[str | None] = ()) -> list[Option]:
     """A command's options, but for those that it shares with another table."""
     records = [
         record
         for parameter in context.command.params
         if parameter.name not in shared and (record := parameter.get_help_record(context)) is not None and record[1]
     ]
-    return _rows(
-        ("option", "what it does"),
-        [(_code(names.replace("INTEGER RANGE", "N")), _cell(_ranges(text))) for names, text in records],
-    )
+    return [(_code(names.replace("INTEGER RANGE", "N")), _cell(_ranges(text))) for names, text in records]
+
+
+def _table(options: list[Option]) -> str:
+    return _rows(("option", "what it does"), options)
 
 
 def _ranges(text: str) -> str:
@@ -235,34 +272,20 @@ def _ranges(text: str) -> str:
 
 
 def _settings(command: click.Command) -> str:
-    """The options as keys of a file."""
+    """The options with their variables, and their types in a file."""
     rows = []
-    for option in command.params:
-        if isinstance(option, click.Option) and not option.hidden and option.name != "config":
-            long = next(name for name in option.opts if name.startswith("--"))
-            rows.append(
-                (_code(long[2:]), _code(environment(long)), _type(option), _default(option), _cell(option.help or ""))
-            )
-    return _rows(("key", "environment", "type", "default", "what it does"), rows)
+    shown = [one for one in command.params if isinstance(one, click.Option) and not one.hidden and one.name != "config"]
+    for option, (flag, text) in zip(shown, _options(click.Context(command), {"config"}), strict=True):
+        long = next(name for name in option.opts if name.startswith("--"))
+        rows.append((flag, _code(environment(long)), _type(option), text))
+    return _rows(("option", "environment", "type in the file", "what it does"), rows)
 
 
 def _type(option: click.Option) -> str:
-    if isinstance(option.type, click.Choice):
-        kind = ", ".join(map(str, option.type.choices))
-    else:
-        kind = TYPES.get(option.type.name, "text")
+    kind = TYPES.get(option.type.name, "text")
     if option.name == "tags":
         return "table"
     return f"{kind}, or a list of it" if option.multiple else kind
-
-
-def _default(option: click.Option) -> str:
-    if isinstance(option.show_default, str):
-        return option.show_default
-    default = option.to_info_dict()["default"]
-    if isinstance(default, bool):
-        return _code(str(default).lower())
-    return "" if default is None or option.multiple else _code(str(default))
 
 
 def _rows(head: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> str:
@@ -286,6 +309,7 @@ def main() -> None:
     (DOCS / "etcd.md").write_text(etcd_reference(), "utf-8")
     (DOCS / "python.md").write_text(python_reference(), "utf-8")
     (DOCS / "limits.md").write_text(limits_reference(), "utf-8")
+    (DOCS.parent / "internals/buffers.md").write_text(buffers_reference(), "utf-8")
     (DOCS / "metrics.md").write_text(metrics_reference(), "utf-8")
     (DOCS.parents[1] / "deploy/monitoring/dashboard.json").write_text(dashboard(), "utf-8")
 

@@ -363,7 +363,11 @@ _SUFFIX: Final = {"counter": "_total"}
 
 
 def _labels(one: Metric) -> str:
-    return "; ".join(f"`{name}`: {bound}" for name, bound in one.labels.items())
+    """A label's values are described only at the first metric that has this label with these values."""
+    described = {label for earlier in DEFINITIONS[: DEFINITIONS.index(one)] for label in earlier.labels.items()}
+    return "; ".join(
+        f"`{name}`" if (name, bound) in described else f"`{name}`: {bound}" for name, bound in one.labels.items()
+    )
 
 
 _HEAD: Final = """# Metrics
@@ -378,6 +382,7 @@ A server also reports the standard metrics for its process: `process_cpu_seconds
 `process_start_time_seconds`.
 
 A counter is reset to 0 when the actor that owns it restarts. Prometheus' `rate` and `increase` handle such resets.
+A label without a description has the same values as in the row above.
 
 ## All metrics
 """

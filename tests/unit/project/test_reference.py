@@ -15,7 +15,7 @@ from commands.status import status
 from quorate.settings.config_file import CLIENT_TABLE, defaults
 from scripts.etcd_reference import etcd_reference
 from scripts.http_reference import http_reference
-from scripts.limits_reference import LIMITS, limits_reference
+from scripts.limits_reference import LIMITS, buffers_reference, limits_reference
 from scripts.python_reference import OTHER_HOMES, SECTIONS, python_reference
 from scripts.reference import CONFIG_HEAD, cli_reference, config_reference
 from tests.unit.project.sources import ROOT
@@ -30,6 +30,7 @@ from tests.unit.project.sources import ROOT
         ("http", http_reference),
         ("python", python_reference),
         ("limits", limits_reference),
+        ("../internals/buffers", buffers_reference),
         ("metrics", metrics_reference),
     ],
 )
@@ -92,9 +93,10 @@ def test_the_reference_has_every_command_and_key() -> None:
     cli, config = cli_reference(), config_reference()
 
     assert all(f"`{name}`\n" in cli for name in ("start", "members", "kv put", "raft peers", "cluster up", "lock"))
-    assert all(f"| `{key}` |" in config for key in ("data-dir", "app", "tag", "timeout"))
+    assert all(f"| `--{key} " in config for key in ("data-dir", "app", "tag"))
+    assert "| `--timeout " in cli
     assert "fault-hooks" not in cli + config
-    assert "x<=" not in cli, "click's spelling of a range, such as x<=None for one without bounds"
+    assert "x<=" not in cli + config, "click's spelling of a range, such as x<=None for one without bounds"
 
 
 def test_the_python_reference_has_every_public_name() -> None:
@@ -103,7 +105,8 @@ def test_the_python_reference_has_every_public_name() -> None:
     page = python_reference()
 
     assert listed - OTHER_HOMES.keys() == set(quorate.__all__) - {"__version__"}
-    assert all(f"#### `{name}`\n" in page for name in ("Client.propose", "SyncClient.close", "SyncLock.is_held"))
+    assert all(f"#### `{name}`\n" in page for name in ("Client.propose", "Client.close", "SyncClient.call"))
+    assert re.search(r"See \[`Lock`\].*`is_held`", page)
     assert "    # Whether every comparison held.\n    succeeded: bool\n" in page
 
 

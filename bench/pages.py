@@ -131,6 +131,7 @@ def headlines(folder: Path) -> str:
     shown = (folder / file for file in (CALLS, WORK, MILLION, COMPARED, ETCD_API, FAILOVERS))
     builds = dict.fromkeys(_build(read(path, _AnyResult).machine) for path in shown if path.exists())
     notes = (
+        "A ratio is the median of the rounds' own ratios, so it can differ from the ratio of the two median rates.\n"
         "Below a ratio of 1, Quorate is slower. Each table includes Quorate's worst load.\n"
         f"Measured with {', and with '.join(builds)}."
     )

@@ -90,12 +90,19 @@ INTERNAL: Final = {
 """Members that only Quorate's own code uses."""
 TWINS: Final = {
     "SyncClient": ("Client", {"call"}),
-    "SyncKeyValue": ("KeyValue", {"watch"}),
+    "SyncKeyValue": ("KeyValue", set[str]()),
     "SyncWatch": ("Watch", set[str]()),
     "SyncLease": ("Lease", set[str]()),
     "SyncLock": ("Lock", set[str]()),
 }
 """Each blocking class with its asyncio twin, and the members whose text adds something to that of the twin."""
+
+SAME_AS: Final = {
+    "consume.start": "singleton.start",
+    "schedule.start": "singleton.start",
+    "Lock.is_held": "Lease.is_held",
+}
+"""Members whose text would repeat that of another member."""
 
 NODE_CONFIG: Final = """\
 The settings of one server. Each field is the [server setting](config.md#server-settings) of the same name, with
@@ -178,16 +185,21 @@ def _class(module: str, node: ast.ClassDef) -> Iterator[str]:
         if not name.startswith("_"):
             yield f"#### `{name if node.name in TITLES else f'{node.name}.{name}'}`"
             yield _code(_signature(member))
-            yield _markdown(ast.get_docstring(member) or "")
+            same = SAME_AS.get(f"{node.name}.{name}")
+            yield f"This works like {_link(same)}." if same else _markdown(ast.get_docstring(member) or "")
 
 
 def _twin(docstring: str, twin: str, shared: list[str]) -> Iterator[str]:
     """A blocking class's text, with links in place of the arguments and members that its twin describes."""
-    link = f"[`{twin}`](#{twin.lower()})"
+    link = _link(twin)
     arguments = re.compile(r"^[a-z_, ]+: .*?(?=\n\n|\Z)", re.MULTILINE | re.DOTALL)
     yield _markdown(arguments.sub(f"The arguments mean the same as for {link}.", docstring))
     if f"`{twin}`" not in docstring:
         yield f"See {link} for {', '.join(f'`{name}`' for name in shared)}."
+
+
+def _link(name: str) -> str:
+    return f"[`{name}`](#{name.replace('.', '').lower()})"
 
 
 def _members(module: str, node: ast.ClassDef) -> dict[str, Function]:

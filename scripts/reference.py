@@ -33,7 +33,7 @@ CLI_HEAD: Final = """\
 
 <!-- made by make reference -->
 
-This page lists the commands of `quorate`. You get the same text for a command if you run it with `--help`.
+This page lists the commands of `quorate`. Run a command with `--help` to see its text with all of its options.
 
 | Exit code | Meaning |
 |---|---|
@@ -224,7 +224,7 @@ def _section(context: click.Context, described: dict[Option, str]) -> list[str]:
         by_command.setdefault(described.setdefault(option, name), []).append(option)
     table = _table(by_command.pop(name, []))
     for other, options in by_command.items():
-        flags = _listed([flag for flag, _ in options])
+        flags = _listed([flag for flag, _ in options]).replace("\\|", "|")
         notes.append(f"It takes {flags} as [`{other}`](#{other.replace(' ', '-')}) does.")
     return [heading, usage, help_text, " ".join(notes), table]
 

@@ -46,7 +46,8 @@ def release(root: Path) -> str:
         set_version(tree, version)
         heading = f"## {version}\n\n"
         edit(tree, CHANGELOG, f"{heading}In development.", f"{heading}Released on {datetime.now(UTC):%Y-%m-%d}.")
-        edit(tree, LEVELS, "| in development |", f"| `{tag}` |")
+        # A commit cannot contain its own id, and a clone may have no tags. So `begin` fills the id in.
+        edit(tree, LEVELS, "| in development |", "| this release |")
         run(tree, "scripts.reference")
         run(tree, "tests.releases.make", f"tests/releases/{version}.tar.xz")
         made = commit(tree, f"Release {version}", "Later releases are tested against this commit and its data.")
@@ -78,6 +79,8 @@ def begin(root: Path, version: str) -> None:
         edit(tree, CHANGELOG, "\n## ", f"\n## {version}\n\nIn development.\n\n## ")
         heading = "## Upgrade from "
         edit(tree, UPGRADES, heading, f"{heading}{last}\n\nThe steps above are enough.\n\n{heading}")
+        released = git(tree, "log", "-1", "--format=%H", "--diff-filter=A", f"tests/releases/{last}.tar.xz")
+        edit(tree, LEVELS, "| this release |", f"| `{released[:8]}` |")
         add_column(tree, version)
         run(tree, "scripts.reference")
         made = commit(tree, f"Begin {version}", f"The tests of upgrades now run {last} as the previous release.")

@@ -51,7 +51,6 @@ REPLICATED = PROGRAMS + "test_the_programs_about_replicated_classes_see_bookings
 FAST = "unit/quorate/replicated/calls/test_costs.py::test_the_manuals_shop_takes_the_requests_that_it_says"
 INDEXES = "unit/quorate/replicated/test_indexes.py::test_the_manuals_site_works"
 MANY_ROWS = "unit/quorate/replicated/test_many_rows.py::test_the_manuals_shop_raises_prices_purges_and_moves"
-CASCADE = "unit/quorate/replicated/test_many_rows.py::test_the_manuals_user_is_deleted_without_a_scan"
 FROM_SQL = "unit/quorate/replicated/test_coming_from_sql.py::test_the_examples_do_what_the_page_says"
 SHOWN_SQL = "recipes/test_move_a_table_in.py::test_postgres_gives_the_answers_of_coming_from_sql"
 IN_MEMORY = "unit/quorate/test_memory.py::test_the_manuals_tests_pass_without_sockets_or_files"
@@ -162,7 +161,6 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Ask or repair from Python": [INDEXES],
         "Change many rows": [MANY_ROWS],
         "Purge, move or rewrite": [MANY_ROWS],
-        "Delete the rows that belong to a row": [CASCADE],
     },
     "docs/how-to/erasing.md": {"Erase a person": [EXPORTS]},
     "docs/how-to/sql.md": {

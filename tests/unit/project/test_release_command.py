@@ -34,6 +34,8 @@ def root(tmp_path, monkeypatch):
     for file in (CHANGELOG, LEVELS, UPGRADES, VERSION, ".gitignore"):
         (root / file).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / file, root / file)
+    if ".dev" not in version_of(root):
+        leave_files(root, "tests.releases.make", f"tests/releases/{version_of(root)}.tar.xz")
     (root / "Makefile").write_text("test:\n")
     for line in ("init", "config user.name test", "config user.email test@example.org"):
         git(root, *line.split())
@@ -64,6 +66,7 @@ def test_a_release_is_made_once_and_found_without_its_tag(root, tmp_path, monkey
             begin(root, version)
 
     begin(root, "9.10.0")
+    assert f"| `{made[:8]}` | in development |" in (root / LEVELS).read_text("utf-8")
     git(tmp_path, "clone", "--no-tags", "--depth=1", root.as_uri(), "clone")
     monkeypatch.setattr(releases, "ROOT", tmp_path / "clone")
     with pytest.raises(pytest.skip.Exception, match="unshallow"):

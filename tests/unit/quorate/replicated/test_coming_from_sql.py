@@ -36,7 +36,11 @@ def test_the_cascade_takes_more_items_than_its_command_and_leaves_the_others(pag
     for owner in [bob, *[ann] * 101, bob]:
         shop.add_item(owner, "Tea", 1)
 
+    # A scan would meet this row, and fail.
+    kv = vars(shop)["_quorate_backend"].client.kv
+    kv.put("replicated/shop/default/items/0", "no item")
     assert [shop.delete_user(ann) for _ in range(3)] == [True, True, False]
+    kv.delete("replicated/shop/default/items/0")
     assert run_query(shop, page["totals"]) == (2, 2)
     assert run_query(shop, page["items_with_owners"]) == [("Tea", "bob")] * 2
 

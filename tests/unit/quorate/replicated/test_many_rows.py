@@ -104,22 +104,6 @@ def test_the_manuals_shop_raises_prices_purges_and_moves(capsys):
     assert cents(page["shop"]) == [[*range(600, 1_600)], [*range(1_600, 2_100)]]
 
 
-def test_the_manuals_user_is_deleted_without_a_scan():
-    first, *_, last = programs("docs/how-to/many-rows.md#Change many rows")
-    page = {"__name__": __name__}
-    exec(compile(first.partition("@dataclass")[0] + last, "page", "exec", dont_inherit=True), page)
-    notebook, note = page["notebook"], page["Note"]
-    command(lambda self: self.users.update({7: "ann", 8: "bob"}))(notebook)
-    command(lambda self: self.notes.update({key: note(7 + key % 2) for key in range(2_400)}))(notebook)
-    # A scan would meet this row, and fail.
-    vars(notebook)["_quorate_backend"].client.kv.put("replicated/notebook/default/notes/0", "no note")
-    left = query(lambda self: ([*self.users], len(self.notes)))
-
-    steps = [(notebook.delete_user(7), left(notebook)) for _ in range(4)]
-
-    assert steps == [(True, ([7, 8], 1_901)), (True, ([7, 8], 1_401)), (True, ([7, 8], 1_201)), (False, ([8], 1_201))]
-
-
 @pytest.mark.slow
 def test_a_purge_that_is_too_large_names_the_function_that_makes_it(client, club):
     for first in (0, 3_000):

@@ -106,13 +106,14 @@ SAME_AS: Final = {
 
 NODE_CONFIG: Final = """\
 The settings of one server. Each field is the [server setting](config.md#server-settings) of the same name, with
-underscores in place of hyphens. `help(NodeConfig)` also describes each field. These are the differences:
+underscores in place of hyphens. `help(NodeConfig)` also describes each field. Note these points:
 
 - `key_file` is `--key`. The fields `peers`, `tags`, `http_hosts` and `event_handlers` hold all values of an option that
   you can repeat.
 - Durations are numbers of seconds, and sizes are numbers of bytes.
 - Where a field's default is "", 0 or None, that value means that the option is not given.
 - `backup_retain=None` means 7 days, or 0 if you changed `backup_keep` from its default.
+- `http_hosts` also applies to etcd's API, and `min_voters` also applies to a server that is stopping.
 - `fault_hooks` lets the server cut links and crash actors on request. This is meant for local clusters and tests."""
 
 SHOWN_BASES: Final = {"Exception", "Generic", "MutableMapping", "Protocol", "TimeoutError", "ValueError"}

@@ -6,11 +6,12 @@ import ast
 import asyncio
 import inspect
 import re
+import textwrap
 
 import pytest
 
 import quorate
-from quorate import Client, Queue, Replicated, SyncClient, command
+from quorate import Client, Queue, Replicated, SyncClient, SyncKeyValue, command
 from quorate.testing import MemoryClient
 from tests.ports import free_ports
 from tests.support.cluster import Cluster
@@ -21,6 +22,11 @@ pytestmark = pytest.mark.cluster
 
 IS_STUB = re.compile(r": \.\.\.$|\A(class \w+(\(.+\))?:\n    (#|\w+: )(?!Table)|\w+: .+\n\Z|Op = )")
 EXAMPLES = [block.text for block in blocks("docs/reference/python.md") if not IS_STUB.search(block.text)]
+# The page leaves these methods to their asyncio twins, but `help()` shows their own examples.
+EXAMPLES += [
+    textwrap.dedent((method.__doc__ or "").split("\n\n")[1])
+    for method in (SyncClient.lease, SyncClient.lock, SyncKeyValue.watch)
+]
 
 
 class Site(Replicated, name="site"):

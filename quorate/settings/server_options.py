@@ -308,7 +308,7 @@ _OPTIONS: Final[list[click.Parameter]] = [
         type=click.IntRange(min=0),
         metavar="N",
         help="Keep the cluster from rising above level N, so that you can roll an upgrade of Quorate back. `status` "
-        "shows the present level. Prefer the variable QUORATE_MAX_LEVEL, because releases before 0.8.0 refuse this "
+        "shows the present level. Prefer the variable QUORATE_MAX_LEVEL, because an older release may refuse this "
         "option.  [default: no limit]",
     ),
     _option(

@@ -111,7 +111,8 @@ def _with_zone(text: str, now: float) -> datetime:
     found = _from_iso(f"2000-01-01 {day[2]:0>2}{day[3]}" if day else text)
     if (zone := found.tzinfo or named_zone) is None:
         raise ValueError(
-            f"has no time zone. Add UTC, an offset such as this machine's {time.strftime('%z')}, or the name of a zone"
+            f"has no time zone. Add UTC, an offset such as this machine's {time.strftime('%z')}, or the name of a "
+            "zone. If the time contains spaces, put it in quotes"
         )
     if day:
         date = datetime.fromtimestamp(now, zone) - timedelta(days=text.lower().startswith("yesterday"))

@@ -418,7 +418,7 @@ class Rows:
 
     def query_error(self, label: str) -> TypeError:
         """The error for a change of the field `label` by the query that is running."""
-        return TypeError(f"{self.query} is a query and cannot change {label}. Make the method a @command")
+        return TypeError(f"{self.query} is a query and cannot change {label}. Use @command or run_command")
 
     def _check_indexes(self) -> bool:
         tables, self.indexes = self.indexes, {}  # They refer to this object.

@@ -300,7 +300,8 @@ class IndexLayout:
         """Log that lookups miss rows, and how to fix that."""
         self.warn(
             "misses rows, because the class reads a different value from them than the value that is stored. "
-            f"Save them again with quorate.change_rows(instance, {self._table}, name=None)"
+            "If you have renamed the field, add it to stored_as=. "
+            f"Otherwise, save the rows again with quorate.change_rows(instance, {self._table}, name=None)"
         )
 
     def warn_of_duplicates(self) -> None:

@@ -166,6 +166,7 @@ class ValueCodec:
             )
         return (
             f"If the stored value is wrong, {repair}. If a newer release has written it, read it with that release. "
+            "If you have renamed a field, add it to stored_as=. "
             "If you have changed the class, give a new field a default, and give a field with a new type a new name"
         )
 

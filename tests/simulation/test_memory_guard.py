@@ -219,3 +219,26 @@ async def test_a_burst_beside_a_large_application_does_not_wait_while_memory_is_
 @story
 async def test_writes_do_not_pile_up_just_before_the_kill(world):
     assert await overwrite_beside_an_application(world, 165) == {"applied": 0, "waiting": 0}
+
+
+@story
+async def test_a_lock_works_during_a_peak_after_a_full_store_has_used_its_overdraft(world):
+    async def result_of(command):
+        return decode_result(await world.propose(encode(command)))
+
+    with container() as memory:
+        await fill(world, memory)
+        lease = (await result_of(Grant(3_600_000))).lease
+        for first in range(0, 700, 20):
+            await result_of(Txn([], [Put(f"visit {first + one}", os.urandom(200), lease) for one in range(20)], []))
+        before = await status(world)
+        assert before["store_keys"] < 700
+
+        lease = (await result_of(Grant(60_000))).lease
+        await result_of(Put(f"lock/{lease:x}", b"", lease))
+        assert (await status(world))["store_keys"] == before["store_keys"] + 1
+
+        # A flood of locks is still stopped.
+        for first in range(0, 1_000, 100):
+            await result_of(Txn([], [Put(f"{first + one:x<2000}/{lease:x}", b"", lease) for one in range(100)], []))
+        assert (await status(world))["store_keys"] <= before["store_keys"] + 501

@@ -40,6 +40,8 @@ CLEAR_SHARE: Final = 0.97
 """A full store stays full down to this share of its budget. Deleting a tenth gets there also from the overdraft."""
 OVERDRAFT_SHARE: Final = 1 / 16
 """Jobs and keys with a lease may grow a full store by this share."""
+_FEW_LEASES_BYTES: Final = 1 << 20
+"""Leases that take less than this are not a flood. Refusing them would stop elections, and would save no server."""
 RESTORE_SHARE: Final = 1.1
 """A restore may take this share of the budget, so that the backup of a full store fits."""
 _SETTLING_S: Final = 300.0
@@ -197,12 +199,13 @@ class MemoryBudget:
             rate = min(max(PACE_SHARE_PER_S * left, _FREE_SHARE_PER_S * free), PACE_SHARE_PER_S * usage.limit)
             self.paused_until = max(self.paused_until, now - _PACE_SLACK_S) + size / rate
 
-    def admits(self, growth: Growth) -> bool:
-        """Whether a full store takes a command."""
+    def admits(self, growth: Growth, lease_bytes: float = inf) -> bool:
+        """Whether a full store takes a command. lease_bytes: the memory of all the store's leases."""
         if growth.written > SMALL_WRITE_BYTES and self.usage.margin < -RESERVE_BYTES / 2:
             return False  # Even a write that adds nothing takes memory for a while.
         is_overdrawn = self.usage.held > (1 + OVERDRAFT_SHARE) * self._held_when_full
-        if is_overdrawn and self.usage.margin <= 0 and (growth.added > 0 or growth.adds_to_leases):
+        may_be_flood = growth.adds_to_leases and lease_bytes >= _FEW_LEASES_BYTES
+        if is_overdrawn and self.usage.margin <= 0 and (growth.added > 0 or may_be_flood):
             return False  # Leases and locks use no overdraft, so nothing else would stop a flood of them.
         if growth.added <= 0:
             return True

@@ -245,7 +245,7 @@ class MemoryGuard:
     def _refuses(self, keys: Keyspace, command: object) -> bool:
         if not self._index_room.admits(command, keys, partial(self._room, keys)):
             return True
-        return self._budget.is_full and not self._budget.admits(growth_of(command, keys))
+        return self._budget.is_full and not self._budget.admits(growth_of(command, keys), keys.leases.memory())
 
     def _room(self, keys: Keyspace) -> Room:
         if self._quota:

@@ -52,6 +52,7 @@ if TYPE_CHECKING:
 
 BATCH_BYTES_MAX: Final = 256 << 10
 """The size limit of a batch's keys and values.  A larger pair is a batch by itself."""
+_DELETE_POLL_S: Final = 1.0
 
 
 class _RestoredRow(NamedTuple):
@@ -323,6 +324,13 @@ async def _deadlines(client: Client) -> DeadlinesResponse:
 
 async def _commit(client: Client, wall_ms: Callable[[], int], batch: list[_RestoredRow], *, force: bool) -> None:
     """As `_put`, and each key gets what is left of its time.  One whose time is over is absent afterwards."""
+    while isinstance(answer := await _try_commit(client, wall_ms, batch, force=force), Retry):
+        if not answer.is_blocked:
+            raise _written_meanwhile(batch)
+        await asyncio.sleep(_DELETE_POLL_S)  # Only a large delete blocks a commit that has no ticket.
+
+
+async def _try_commit(client: Client, wall_ms: Callable[[], int], batch: list[_RestoredRow], *, force: bool) -> object:
     commit = TimedCommit()
     if not force:
         commit = TimedCommit((await _deadlines(client)).header.revision, absent=[row.key for row in batch])
@@ -332,8 +340,7 @@ async def _commit(client: Client, wall_ms: Callable[[], int], batch: list[_Resto
             commit.writes[key] = None
         else:
             commit.writes[key], commit.expiries[key] = value, deadline and min(max(left_ms, 1), EXPIRY_MAX_MS)
-    if isinstance(decoded(await client.propose(ForStore(encode(commit))), Changed | Retry), Retry):
-        raise _written_meanwhile(batch)
+    return decoded(await client.propose(ForStore(encode(commit))), Changed | Retry)
 
 
 async def _put(client: Client, batch: list[_RestoredRow], *, force: bool) -> None:

@@ -15,9 +15,10 @@ from commands.common.remote import Remote
 from quorate.errors import StoreFull
 from quorate.results import result_of
 from storage.backup.file_format import BackupError, BackupReader, Head
-from storage.backup.staging import BUILD_LEVEL, COUNTERS_LEVEL, DEADLINES_LEVEL, STAGING_LEVEL, Mode, StorePlan
+from storage.backup.staging import BUILD_LEVEL, COUNTERS_LEVEL, DEADLINES_LEVEL, STAGING_LEVEL, Begin, Mode, StorePlan
 from storage.backup.store_draft import PART_KEYS_MAX
 from storage.backup.upload import Survey, next_epoch, upload_of_keys
+from storage.kv.messages.commit_protocol import BEING_DELETED, Fetch
 from storage.kv.messages.etcd_protocol import (
     EtcdError,
     LeaseLeasesRequest,
@@ -25,8 +26,8 @@ from storage.kv.messages.etcd_protocol import (
     RangeRequest,
     ResponseHeader,
 )
-from storage.kv.messages.keys import key_bytes
-from storage.kv.messages.protocol import Page, encode, list_keys
+from storage.kv.messages.keys import key_bytes, key_text
+from storage.kv.messages.protocol import Failed, Page, decode_result, encode, list_keys
 from storage.kv.state.records import is_lock
 from storage.levels import HOW_TO_RAISE, JOB_KEYS_LEVEL
 from transport.client.errors import BadRequest, Refused
@@ -41,6 +42,8 @@ HAS_KEYS: Final = (
 
 _APPENDS_LAST_LEVEL: Final = 4
 _LOCKS_AT_ONCE: Final = 32
+_DELETES_WAIT_S: Final = 1_800.0
+_DELETES_POLL_S: Final = 0.5
 
 
 def restore_keys(
@@ -97,6 +100,7 @@ def restore_keys(
                 cluster.send_parts(begin, parts)
                 if status["level"] >= BUILD_LEVEL:
                     cluster.build_indexes(begin)
+                    _wait_for_deletes(cluster, begin)
                 return int(cluster.commit(begin, replace=replace))
         except Refused as error:
             # A leader gives up a restore that memory has no room for.
@@ -104,6 +108,23 @@ def restore_keys(
                 advice = "raise --quota or the servers' memory limit"
                 raise StoreFull(f"the store has no room for the backup: {advice}; nothing was restored") from None
             raise
+
+
+def _wait_for_deletes(cluster: ClusterConnection, begin: Begin) -> None:
+    """The servers refuse the commit during a large delete, and a mistaken delete is a usual reason for a restore."""
+    if not _is_deleting(cluster):
+        return
+    say("waiting for a large delete to finish", err=True)
+    deadline = time.monotonic() + _DELETES_WAIT_S
+    while _is_deleting(cluster) and time.monotonic() < deadline:
+        time.sleep(_DELETES_POLL_S)
+        cluster.keep_upload(begin)
+
+
+def _is_deleting(cluster: ClusterConnection) -> bool:
+    count_all = encode(Fetch([], [], [("", key_text(b"\xff\xff"))]))
+    answer = decode_result(cluster.ask(lambda client: client.read(count_all)))
+    return isinstance(answer, Failed) and (answer.code, answer.revision) == ("compacted", BEING_DELETED)
 
 
 def holds_only_locks(read: Callable[[bytes], bytes]) -> bool:

@@ -139,6 +139,10 @@ class ClusterConnection:
                 say("building the indexes", err=True)
                 has_said = True
 
+    def keep_upload(self, begin: Begin) -> None:
+        """Send a spare build step, so that the servers do not drop a whole upload as abandoned."""
+        self._stage(Build(begin.upload))
+
     def commit(self, begin: Begin, *, replace: bool) -> Any:
         """Make the upload the state; returns the servers' answer."""
         try:

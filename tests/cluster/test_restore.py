@@ -3,12 +3,14 @@
 import pytest
 
 from actors.etcd.store_client import etcd_result
+from commands.backups.restore_batches import restore_batches
 from commands.backups.restore_keys import restore_keys
 from commands.common.remote import Remote
 from quorate import NotFound, SyncClient
 from storage.backup.file_format import BackupReader, BackupWriter, Head
 from storage.backup.upload import Survey
-from storage.kv.messages.etcd_protocol import RangeRequest
+from storage.kv.messages.commit_protocol import Commit, TimedCommit
+from storage.kv.messages.etcd_protocol import DeleteRangeRequest, RangeRequest
 from storage.kv.messages.protocol import encode
 from tests.support.bank import Bank
 from tests.support.command import run
@@ -78,6 +80,31 @@ def test_a_restore_is_unseen_until_its_end_and_outlives_its_leader(cluster, tmp_
     leader.start()
     cluster.agree()
     assert len(cluster.same_state()) == 10_000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restore", [restore_keys, restore_batches])
+def test_a_restore_waits_for_a_large_delete(cluster, tmp_path, monkeypatch, restore):
+    """The restored keys are the last that the delete reaches. With a deadline in the store, batches go as commits."""
+    server, audit = cluster.form(1).leader(), Remote.audit
+    with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
+        client.propose(encode(TimedCommit(writes={"timed": b""}, expiries={"timed": 600_000})))
+        for batch in range(30):
+            client.propose(encode(Commit(writes={f"j/{batch:02}/{number:04}": b"" for number in range(5_000)})))
+
+    def delete_at_start(remote, action, stage, **details):
+        audit(remote, action, stage, **details)
+        if stage == "begun":
+            with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
+                client.propose(encode(DeleteRangeRequest(b"j", b"l")))
+
+    monkeypatch.setattr(Remote, "audit", delete_at_start)
+    # The spare parts that search the store for counters would give the delete time to finish.
+    monkeypatch.setattr("commands.backups.restore_keys.PART_KEYS_MAX", 1_000_000)
+    with open(written(tmp_path / "b", 2), "rb") as file:
+        survey = Survey(BackupReader(file, "it"))
+        restore(Remote(server.address, None, DEADLINE_S, "table"), file, survey, force=True, replace=False, owner="")
+    assert [*server.state()] == ["k/00000", "k/00001", "timed"]
 
 
 @pytest.mark.long

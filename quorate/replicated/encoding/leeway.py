@@ -32,10 +32,10 @@ FLAG: Final = "flag"
 """Its members combine."""
 LIMITED: Final = "limited"
 """msgspec enforces its constraints.  A shape also has those that nothing enforces."""
-RUST_ENGINE: Final = "engine rust-regex"
-PYTHON_ENGINE: Final = "engine python-re"
+RUST_ENGINE: Final = "engine:rust-regex"
+PYTHON_ENGINE: Final = "engine:python-re"
 """Some model in the row matches patterns with this engine.  The place of both notes is ROW."""
-SCHEMA: Final = "schema "
+SCHEMA: Final = "schema:"
 """Begins the notes of `schema_note`.  Release 0.7.0 writes neither those, nor engines, nor places with KEYS."""
 
 _UNTELLING: Final = ("ref", "schema_ref", "metadata", "serialization", "default", "fields", "microseconds_precision")

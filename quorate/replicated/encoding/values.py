@@ -22,7 +22,7 @@ import attrs
 import msgspec
 import msgspec.inspect
 
-from transport.frozen_texts import MSGSPEC_NULL_FOR_FLOAT
+from transport.frozen_texts import MSGSPEC_NULL_FOR_FLOAT, PYDANTIC_HIDDEN_SECRET
 from transport.util.annotations import signature_of
 from transport.util.interrupts import is_from_signal
 from transport.util.text import shell_quoted
@@ -247,7 +247,7 @@ class ValueCodec:
 
     def _refusal(self, error: Exception) -> TypeError:
         hint = " (JSON stores NaN and infinity as null, just like None)" if MSGSPEC_NULL_FOR_FLOAT in str(error) else ""
-        if "'**********'" in str(error):  # The asterisks have failed the secret's own validation.
+        if PYDANTIC_HIDDEN_SECRET in str(error):  # The asterisks have failed the secret's own validation.
             hint = f". {_STORE_SECRET}"
         return TypeError(f"{self.label} cannot store this value: {_one_line(error)}{hint}")
 

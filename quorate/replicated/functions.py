@@ -23,7 +23,7 @@ S = TypeVar("S", bound=Replicated)
 
 _RUNS_LATER: Final = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR | inspect.CO_GENERATOR
 _MAY_HOLD_KEYS: Final = frozenset({str, int, UUID, list, tuple, set, frozenset, dict, range})
-"""Other variables, such as a web request, must not be searched for keys."""
+"""Prefetching looks for keys only in variables of these types, and not in objects such as a web request."""
 _ITERATOR_MODULES: Final = frozenset({"builtins", "itertools", "csv", "_csv", "_io", "sqlite3"})
 """Only iterators from these modules are refused, because proxies such as Flask's `request` also look like iterators."""
 
@@ -56,7 +56,7 @@ class _Function(Method[..., Any]):
 
 
 class _BoundFunction(BoundMethod[..., Any]):
-    """Unlike a bound method, it leaves nothing behind in the object."""
+    """A function that is bound to a replicated object for one call. The object keeps no reference to it."""
 
     _method: _Function
 

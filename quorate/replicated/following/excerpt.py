@@ -115,7 +115,7 @@ class Excerpt:
         return bisect_left(sort_keys, span[1:]) - bisect_left(sort_keys, span[:1])
 
     def page_at(self, index: StoredIndex | None, page: OffsetPage, /) -> Rows:
-        """A page that begins at an offset, if it knows the rows before the page too."""
+        """A page that begins at an offset, if the excerpt also has the rows before that page."""
         start, end, reverse, limit, offset = page
         span = key_bytes(start), key_bytes(end)
         if index and (sort_keys := self._sort_keys_of(index)) is not None:

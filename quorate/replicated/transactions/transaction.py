@@ -240,7 +240,7 @@ class Transaction:
     read_spans: list[Range] = _NO_RANGES
     counted: list[Range] = _NO_RANGES
     skipped: dict[Range, int] = _NO_ITEMS
-    """The counts that it has learned from offsets, and that its source therefore does not know."""
+    """The counts that the transaction has learned from offsets. The source was never asked for these counts."""
     scanned: set[str] = _NO_KEYS
     """The source's keys in `read_spans`, until they are too many for a commit."""
     longest_scan = Scan()

@@ -26,7 +26,7 @@ def skip(view: View, span: Span, offset: int, *, reverse: bool) -> Span:
 def skip_near(
     similar: View, count: Callable[[bytes, bytes], int], pairs: Pairs, span: Span, offset: int, *, reverse: bool
 ) -> Span:
-    """The same for the state that `count` and `pairs` show. similar: a view that differs little from that state."""
+    """Skip rows in the state that `count` and `pairs` show. The view `similar` differs little from that state."""
     start, end = span
     if start >= end:
         return span

@@ -40,8 +40,8 @@ CLEAR_SHARE: Final = 0.97
 """A full store stays full down to this share of its budget. Deleting a tenth gets there also from the overdraft."""
 OVERDRAFT_SHARE: Final = 1 / 16
 """Jobs and keys with a lease may grow a full store by this share."""
-_FEW_LEASES_BYTES: Final = 1 << 20
-"""Leases that take less than this are not a flood. Refusing them would stop elections, and would save no server."""
+_LEASE_GROWTH_BYTES: Final = 1 << 20
+"""Leases that grow by less than this are not a flood. Refusing them would stop elections, and would save no server."""
 RESTORE_SHARE: Final = 1.1
 """A restore may take this share of the budget, so that the backup of a full store fits."""
 _SETTLING_S: Final = 300.0
@@ -124,7 +124,7 @@ class MemoryBudget:
         self._within_since: tuple[float, int] | None = None
         """When an exempt store came within its budget, and its size then."""
         self._overdraft = 0.0
-        self._held_when_full = inf
+        self._held_when_full = self._leases_when_overdrawn = inf
         self._allowed_before = self._least_allowed = inf
         """What the data was allowed just before it was over its budget, and the least since then."""
         self.paused_until = -inf
@@ -147,7 +147,7 @@ class MemoryBudget:
         if self.is_full:
             self._held_when_full = min(self._held_when_full, self.usage.held)
         else:
-            self._overdraft, self._held_when_full = 0, inf
+            self._overdraft, self._held_when_full, self._leases_when_overdrawn = 0, inf, inf
 
     def _note_share(self) -> None:
         """A store at 98% that another program's peak has filled must not need a delete once that peak is over."""
@@ -204,9 +204,12 @@ class MemoryBudget:
         if growth.written > SMALL_WRITE_BYTES and self.usage.margin < -RESERVE_BYTES / 2:
             return False  # Even a write that adds nothing takes memory for a while.
         is_overdrawn = self.usage.held > (1 + OVERDRAFT_SHARE) * self._held_when_full
-        may_be_flood = growth.adds_to_leases and lease_bytes >= _FEW_LEASES_BYTES
-        if is_overdrawn and self.usage.margin <= 0 and (growth.added > 0 or may_be_flood):
-            return False  # Leases and locks use no overdraft, so nothing else would stop a flood of them.
+        if is_overdrawn and self.usage.margin <= 0:
+            # Leases and locks use no overdraft, so nothing else would stop a flood of them.
+            self._leases_when_overdrawn = min(self._leases_when_overdrawn, lease_bytes)
+            is_flood = growth.adds_to_leases and lease_bytes >= self._leases_when_overdrawn + _LEASE_GROWTH_BYTES
+            if growth.added > 0 or is_flood:
+                return False
         if growth.added <= 0:
             return True
         if not growth.is_work or self._overdraft + growth.added > OVERDRAFT_SHARE * self.usage.size:

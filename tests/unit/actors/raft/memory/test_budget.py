@@ -143,7 +143,9 @@ def test_a_nearly_full_store_is_writable_again_after_the_peak_of_another_program
 @pytest.mark.parametrize(("store", "spike", "is_admitted"), [(400, 500, True), (450, 0, True), (450, 450, False)])
 def test_new_leases_and_locks_are_refused_only_if_they_would_cause_the_kill(store, spike, is_admitted):
     budget = judged(server(store, spike=spike), budget=judged(server(400)))
-    assert budget.admits(Growth(0, 0, adds_to_leases=True)) == is_admitted
+    lock = Growth(0, 0, adds_to_leases=True)
+    # The application had many leases before, and only their further growth counts.
+    assert [budget.admits(lock, leases * MIB) for leases in (20, 20.5, 21, 20)] == [True, True, is_admitted, True]
     assert budget.admits(Growth(0, 0))
 
 

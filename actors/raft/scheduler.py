@@ -40,6 +40,9 @@ LONGEST_PAUSE: Final = 2.0
 """This multiple leaves two thirds of a busy server's time to its clients."""
 FOLLOWER_PATIENCE: Final = 20
 """A follower may take this many times as long for a step as the leader did."""
+SLOWEST_COUNTED: Final = 3
+"""For the pause, a follower's step counts as at most this many of the leader's, or a very slow follower would hold the
+work up for three times as long as it needs itself."""
 LONGEST_WAIT_S: Final = 2.0
 """The limit of a pause, and of the wait for followers. A step seems very long if the process was frozen during it."""
 BUSY_S: Final = 1.0
@@ -143,7 +146,8 @@ class Scheduler:
             self._lagged_at = now
             return self._ask_at
         began_at, ended_at = step.applied_at - step.took_s, max(step.applied_at, self._lagged_at)
-        pause_s = min(pause * (ended_at - began_at), LONGEST_WAIT_S)
+        step_s = min(ended_at - began_at, SLOWEST_COUNTED * step.took_s)
+        pause_s = min(pause * step_s, LONGEST_WAIT_S)
         return max(ended_at + pause_s, began_at + _SHORTEST_WAIT_S)
 
     def _pause(self) -> float:

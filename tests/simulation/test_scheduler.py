@@ -130,6 +130,14 @@ def test_steps_do_not_pile_up_at_a_slow_follower(cluster):
     assert max(piles) == 1
 
 
+def test_a_very_slow_follower_gets_shorter_pauses(cluster):
+    slow = cluster.follower
+    for one in cluster.all:
+        slow_down(one, 0.08 if one is slow else 0.008)
+    begin_build(cluster, 13)
+    assert 0.5 < 12 * 0.08 / seconds_to_finish(cluster, write) < 0.8
+
+
 @pytest.fixture
 def distant_server(monkeypatch):
     """The first server that is sent a message gets round trips of 70 ms. The result tells its id."""

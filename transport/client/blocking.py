@@ -9,11 +9,12 @@ from __future__ import annotations
 import asyncio
 import atexit
 import os
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from types import TracebackType
 from typing import Any, Final, Generic, Self, TypeVar
 
@@ -22,10 +23,12 @@ from transport.client.dealer import check_free
 from transport.client.entered_loop import EnteredLoop, RestingLoop
 from transport.client.errors import ClusterReplaced, RequestFailed, Unreachable
 from transport.client.local_route import NotSentError
+from transport.client.method_reports import LAST_REPORT_S
 from transport.client.own_reads import OWN
 from transport.client.requests import Call
 from transport.protocol import LINEARIZABLE, STALE, Stale
 from transport.system.forks import is_uwsgi_master, keep_for_ever, notice_fork, tell_forks
+from transport.system.greenlets import original
 from transport.wire import Origin
 
 C = TypeVar("C", bound=Client)
@@ -36,6 +39,7 @@ END_S: Final = 2.0
 """How long an exiting program waits for its clients to release their locks."""
 _LOOP_DESCRIPTORS: Final = 3
 """A selector, and two sockets that wake it."""
+_REPORT_POLL_S: Final = 0.002
 
 
 class BlockingResult(Generic[T]):
@@ -122,6 +126,7 @@ class ClientThread(Generic[C]):
         except BaseException:
             self.end()
             raise
+        _report_when_child_ends(self.pid)
 
     def _make_loop(self) -> EnteredLoop:
         check_free(_LOOP_DESCRIPTORS)
@@ -293,6 +298,27 @@ def give_back() -> None:
         thread.end_last()
     for thread in ours:
         thread.loop.join(END_S)
+
+
+@cache
+def _report_when_child_ends(_pid: int) -> None:
+    """Register once in each child of `multiprocessing`, because a forked child skips the hooks of `atexit`."""
+    util = sys.modules.get("multiprocessing.util")
+    if util and hasattr(util, "Finalize") and util.process.parent_process():
+        util.Finalize(None, _report_methods, exitpriority=0)
+
+
+def _report_methods() -> None:
+    """Send the last method statistics. The clients stay open, because other threads may still hold their locks."""
+    ours, have_sent = _threads.copy(), set[ClientThread[Any]]()
+    for thread in ours:
+        thread.later(thread.client._reports.send)
+        thread.later(have_sent.add, thread)
+    # This polls because a client that the child has just dropped is closing, and its loop may run no further callback.
+    for _ in range(round(LAST_REPORT_S / _REPORT_POLL_S)):
+        if all(thread in have_sent and not thread.client._reports.is_waiting for thread in ours & _threads):
+            return
+        original("time", "sleep")(_REPORT_POLL_S)
 
 
 class BlockingClient(Generic[C]):

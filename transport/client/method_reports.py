@@ -34,6 +34,11 @@ class MethodReports:
         self._sent: tuple[ClientLink, list[MethodStats]] | None = None
         self._finished: asyncio.Future[None] | None = None
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the latest report still awaits its response. Any thread may ask."""
+        return self._sent is not None
+
     def send(self) -> None:
         """Report the calls since the last report. If no server takes reports now, keep the figures for later."""
         self._unsent.add(self.counts.take())

@@ -66,7 +66,8 @@ from transport.telemetry import tracing
 from transport.util.text import shortened
 
 TIMEOUT_S: Final = 5.0
-
+_SCRAPER_PREFIX: Final = "metrics-only/"
+"""A token with this prefix sees all names in the metrics. A shorter prefix, such as a tenant's `m`, does not count."""
 
 _STATUS: Final = {
     Code.BAD_REQUEST: 400,
@@ -358,13 +359,16 @@ class HttpApi:
     async def metrics(self, request: web.Request) -> web.Response:
         """Answer with the metrics (docs/reference/metrics.md) as Prometheus' text."""
         samples = await self._ask(request, "metrics", {})
+        caller = request[CALLER]
+        grant = caller.grant()
+        sees_all = grant is None or _SCRAPER_PREFIX in grant.prefixes
         # A read that is sure to be refused would count as a failed request.
         is_set = {name for name in (_HAS_KEYS, *_REFUSES_READS) if any(value for _, value in samples.get(name, ()))}
         if is_set == {_HAS_KEYS}:
-            samples |= await self.backlog.samples(lambda prefix: request[CALLER].may("read", [prefix]))
+            samples |= await self.backlog.samples(lambda prefix: sees_all or caller.may("read", [prefix]))
         with suppress(ApiError):  # `quorate page` may be showing a server of an earlier release.
-            report = msgspec.convert(await self._ask_methods(request, "methods.local"), MethodReport)
-            samples |= method_samples(report.methods)
+            report = await self._ask_methods(request, "methods.local", sees_all=sees_all)
+            samples |= method_samples(msgspec.convert(report, MethodReport).methods)
         text = exposition(samples | self._counts.samples())
         return web.Response(body=text, headers={"Content-Type": CONTENT_TYPE})
 
@@ -372,8 +376,8 @@ class HttpApi:
         """Answer with the method statistics of the whole cluster."""
         return json_response(await self._ask_methods(request, "methods"))
 
-    async def _ask_methods(self, request: web.Request, op: str) -> Any:
-        grant = request[CALLER].grant()
+    async def _ask_methods(self, request: web.Request, op: str, *, sees_all: bool = False) -> Any:
+        grant = None if sees_all else request[CALLER].grant()
         return await self._ask(request, op, {} if grant is None else {"prefixes": grant.prefixes})
 
     async def document(self, _request: web.Request) -> web.Response:

@@ -176,7 +176,6 @@ groups:
           description: Delete keys, or raise the memory limit on every server.
 
       # Fit the time to your queues, and leave out those that hold items on purpose: {queue!="history"}.
-      # The labels class and queue need a token that may read replicated/.
       - alert: QuorateQueueBacklog
         expr: max by (job, class, queue) (quorate_queue_oldest_seconds) > 15 * 60
         labels: {severity: warning}

@@ -112,6 +112,52 @@ def test_the_manuals_command_adds_up_all_processes_and_servers(cluster):
     assert third.cli(*arguments, "--format", "json").json["missing"] == [{"name": "s1", "why": "did not answer"}]
 
 
+CHILDREN = """
+import multiprocessing, os, signal, sys, threading
+from examples.bookings.desk import Desk
+from quorate import SyncClient
+from transport.client import blocking, method_reports
+
+blocking.LAST_REPORT_S = method_reports.LAST_REPORT_S = 1
+shared, server = SyncClient(sys.argv[1], timeout_s=60), int(sys.argv[2])
+
+def inherits_a_client():
+    Desk.on(shared).book(1, "A1", "ann")
+
+def drops_its_own_client():
+    Desk.on(SyncClient(sys.argv[1], timeout_s=60)).book(1, "A1", "ann")
+
+def leaves_a_thread():
+    lock = shared.lock("work").__enter__()
+    threading.Thread(target=lambda: (threading.main_thread().join(), os._exit(not lock.is_held))).start()
+
+def loses_the_server():
+    blocking.LAST_REPORT_S = 0.1
+    Desk.on(shared).book(1, "A1", "ann")
+    os.kill(server, signal.SIGSTOP)
+
+for name in sys.argv[3:]:
+    child = multiprocessing.get_context("fork").Process(target=globals()[name], daemon=True)
+    child.start()
+    child.join(30)
+    os.kill(server, signal.SIGCONT)
+    assert child.exitcode == 0, name
+"""
+
+
+def test_a_child_of_multiprocessing_reports_at_its_end(cluster):
+    """The report neither takes a lock from a thread that continues, nor hangs if the server is silent."""
+    [server] = cluster.form(1).servers
+
+    def run_children(*names):
+        program = [sys.executable, "-c", CHILDREN, server.address, str(server.pid), *names]
+        subprocess.run(program, check=True, cwd=ROOT, env=environment())
+
+    run_children("inherits_a_client", "drops_its_own_client")
+    figures(server, "Desk.book", 2)
+    run_children("leaves_a_thread", "loses_the_server")
+
+
 def test_every_way_to_call_is_counted_once(cluster):
     [server] = cluster.form(1).servers
 
@@ -145,6 +191,7 @@ def test_one_instance_is_enough_to_report_but_only_a_whole_class_reveals_names(c
     cluster.key, tokens = tmp_path / "cluster.key", str(tmp_path / "tokens.toml")
     keys.save(cluster.key, keys.generate())
     prefixes = {"class": "replicated/the%20till/", "instance": "replicated/the%20till/default/", "other": "shop/"}
+    prefixes["scraper"] = "metrics-only/"
     token = {}
     for name, prefix in prefixes.items():
         keys.save(tmp_path / name, keys.limited_client(keys.load(cluster.key), "read", (prefix,)))
@@ -159,7 +206,7 @@ def test_one_instance_is_enough_to_report_but_only_a_whole_class_reveals_names(c
         with SyncClient(server.address, key=tmp_path / name) as client:
             shown = [str(client.call(op, {"prefixes": [""]})) for op in ("methods", "methods.local")]
         shown += [page(server, path, token[name]) for path in ("/v1/methods", "/metrics")]
-        assert ["Till.total" in text for text in shown] == [name == "class"] * 4
+        assert ["Till.total" in text for text in shown] == [name == "class"] * 3 + [name in ("class", "scraper")]
 
     with SyncClient(server.address, key=tmp_path / "other") as client:
         client.call("methods.report", server.ask("methods.local"))

@@ -58,7 +58,7 @@ _QUEUE: Final = {
     "class": f"the name of the class, for up to {QUEUE_SERIES_MAX} pairs of class and queue",
     "queue": (
         "the name of the queue's field. Both labels are empty for any further pairs, and for classes that the caller "
-        "may not read"
+        "may not see"
     ),
 }
 _METHOD: Final = {"class": "the name of the class", "method": f"one of up to {METHODS_MAX} methods"}

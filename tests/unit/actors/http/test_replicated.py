@@ -36,6 +36,7 @@ from transport.protocol import STALE, Request, encode_payload
 
 MAIN, OTHER = instance_prefix("site", "main"), instance_prefix("site", "a/b c")
 RIGHTS = {"all": "", "main": MAIN, "users": MAIN + "users/", "ready": MAIN + "outbox/", "none": "metrics-only/"}
+RIGHTS |= {"tenant": "shop/", "shorter": "m", "longer": "metrics-only/a"}
 
 
 class Viewer:
@@ -205,12 +206,13 @@ async def test_a_wrong_prefix_or_key_is_refused(viewer: Viewer, what: str, param
     assert (await viewer.ask(what, **parameters))[0] == 400
 
 
-async def test_metrics_name_only_the_classes_that_the_scraper_may_read(viewer: Viewer) -> None:
+async def test_metrics_name_a_class_only_for_its_readers_and_for_prometheus(viewer: Viewer) -> None:
     """The sums are the same for every token, and no instance is named."""
     named = await viewer.metrics("all")
     assert 'quorate_queue_items{class="site",queue="outbox",state="ready"} 3.0' in named
     assert "main" not in "".join(named)
-    for token in ("main", "none"):
+    assert 'quorate_queue_items{class="site",queue="outbox",state="ready"} 3.0' in await viewer.metrics("none")
+    for token in ("main", "tenant", "shorter", "longer"):
         unnamed = await viewer.metrics(token)
         assert 'quorate_queue_items{class="",queue="",state="ready"} 3.0' in unnamed
         assert 'quorate_queue_items{class="",queue="",state="failed"} 1.0' in unnamed

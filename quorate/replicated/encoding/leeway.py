@@ -62,7 +62,7 @@ def schema_note(schema: Mapping[str, Any]) -> str:
     The name `HttpUrl` in a shape does not prove that an import can check the field as an `HttpUrl`. The program may
     have added a validator, or have its own class of that name. Then the digest differs from that of a plain `HttpUrl`.
     """
-    return SCHEMA + sha256(repr(_outline(schema)).encode()).hexdigest()[:12]
+    return SCHEMA + sha256(_outline(schema).encode()).hexdigest()[:12]
 
 
 def schema_notes(schema: Any) -> set[str]:
@@ -70,13 +70,17 @@ def schema_notes(schema: Any) -> set[str]:
     return {how for _, how in _of_schema(schema, ROW, {}) if how.startswith(SCHEMA)}
 
 
-def _outline(part: Any) -> Any:
+def _outline(part: Any) -> str:
     """The parts of a schema that are the same in each process.  The fields of a record have notes of their own."""
+    # An inner outline must not go through `repr`, because escaping its quotes again would double it at each level.
     if isinstance(part, dict):
-        return sorted((str(name), repr(_outline(one))) for name, one in part.items() if name not in _UNTELLING)
+        items = (f"{str(name)!r}:{_outline(one)}" for name, one in part.items() if name not in _UNTELLING)
+        return "{" + ",".join(sorted(items)) + "}"
     if isinstance(part, list):
-        return sorted(repr(_outline(one)) for one in part)
-    return part if isinstance(part, str | int) else [getattr(part, name, "") for name in ("__module__", "__qualname__")]
+        return "[" + ",".join(sorted(map(_outline, part))) + "]"
+    if isinstance(part, str | int):
+        return repr(part)
+    return repr([getattr(part, name, "") for name in ("__module__", "__qualname__")])
 
 
 def _converted(place: str, schema: Mapping[str, Any] | None = None) -> list[tuple[str, str]]:

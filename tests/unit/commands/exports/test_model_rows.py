@@ -1,6 +1,8 @@
 """The check of a row agrees with real Pydantic models, whether or not the command line has Pydantic."""
 
 import re
+import tracemalloc
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import date
 from decimal import Decimal
@@ -150,3 +152,13 @@ def test_an_export_gives_a_row_as_text_if_the_import_of_0_7_would_refuse_it_for_
     check = whole_check_of(model, leeway=leeway_of_0_7)
     rows = [ExportRow("replicated/shop/default/rows/a", row_with(text)) for text in ("Ann", "Ann!")]
     assert [*map(check.is_unreadable, rows)] == [False, True]
+
+
+def test_the_notes_of_a_deeply_nested_field_take_little_memory():
+    model = model_of(Sequence[Sequence[Sequence[float | int]]])
+    tracemalloc.start()
+    try:
+        leeway_of({"rows": ("Table", (str, model))})
+        assert tracemalloc.get_traced_memory()[1] < 1 << 20
+    finally:
+        tracemalloc.stop()

@@ -18,9 +18,11 @@ _ESCAPE: Final = r"\\[dDsSwWnrt\\.+*?()|[\]{}^$#&~/@:_'\" -]"
 _MEMBER: Final = r"[^-[\]\\]"
 _CLASS: Final = rf"\[\^?+-?(?:{_MEMBER}-{_MEMBER}|{_MEMBER}|{_ESCAPE})++-?]"
 _REPEAT: Final = r"[*+?]|\{[0-9]{1,3}(?:,[0-9]{0,3})?}"
-_TOKEN: Final = re.compile(rf"(\((?:\?:)?|[|^$])|({_CLASS}|{_ESCAPE}|[^\\[\]{{}}*+?])(?:({_REPEAT})\??)?")
+_OPENING: Final = r"\((?:\?:|\?P<\w+>)?"
+_IGNORE_CASE: Final = "(?i)"
+_TOKEN: Final = re.compile(rf"({_OPENING}|[|^$])|({_CLASS}|{_ESCAPE}|[^\\[\]{{}}*+?])(?:({_REPEAT})\??)?")
 _SET_OPERATION: Final = re.compile(r"&&|~~|\|\|").search
-_NEEDS_UNICODE_TABLES: Final = re.compile(r"\\[dDsSwW]").search
+_NEEDS_UNICODE_TABLES: Final = re.compile(r"\\[dDsSwW]|^\(\?i\)").search
 _COUNTS: Final = {None: (1, 1), "?": (0, 1), "*": (0, inf), "+": (1, inf)}
 
 
@@ -74,8 +76,10 @@ _ANY_TEXT: Final = _Group((("(?s).",),), 0, inf)
 @cache
 def _parsed(pattern: str) -> frozenset[_Rest] | None:
     """The state before the first character; None if the pattern has syntax that the engines may read differently."""
-    tokens = [*_TOKEN.finditer(pattern)]
-    if "".join(token[0] for token in tokens) != pattern or _SET_OPERATION(pattern):
+    # The engines agree about the case of ASCII letters, but not about letters such as the Turkish dotless i.
+    flag = _IGNORE_CASE if pattern.startswith(_IGNORE_CASE) and pattern.isascii() else ""
+    tokens = [*_TOKEN.finditer(pattern, len(flag))]
+    if flag + "".join(token[0] for token in tokens) != pattern or _SET_OPERATION(pattern):
         return None
     try:
         re.compile(pattern)
@@ -84,7 +88,7 @@ def _parsed(pattern: str) -> frozenset[_Rest] | None:
     open_groups: list[list[_Rest]] = [[()]]
     for sign, atom, repeat in (token.groups() for token in tokens):
         if atom:
-            options = tuple(open_groups.pop()) if atom == ")" else ((atom,),)
+            options = tuple(open_groups.pop()) if atom == ")" else ((flag + atom,),)
             counts = _COUNTS.get(repeat) or [float(one or inf) for one in repeat[1:-1].split(",")]
             open_groups[-1][-1] += (_Group(options, counts[0], counts[-1]),)
         elif sign == "|":

@@ -148,7 +148,7 @@ def test_a_validator_of_another_release_excuses_a_value():
 
 
 def test_an_export_gives_a_row_as_text_if_the_import_of_0_7_would_refuse_it_for_its_pattern():
-    model = model_of(Annotated[str, Field(pattern="(?i)^[a-z]+$")])
+    model = model_of(Annotated[str, Field(pattern=r"^[A-Za-z]+\b$")])
     check = whole_check_of(model, leeway=leeway_of_0_7)
     rows = [ExportRow("replicated/shop/default/rows/a", row_with(text)) for text in ("Ann", "Ann!")]
     assert [*map(check.is_unreadable, rows)] == [False, True]
@@ -162,3 +162,10 @@ def test_the_notes_of_a_deeply_nested_field_take_little_memory():
         assert tracemalloc.get_traced_memory()[1] < 1 << 20
     finally:
         tracemalloc.stop()
+
+
+@pytest.mark.parametrize("setup", SETUPS)
+@pytest.mark.parametrize("pattern", ["(?i)^[a-z]+$", "^(?P<initial>[A-Z])n+$", "(?i)^x|^a[^a]N$"])
+def test_a_pattern_that_ignores_case_or_names_a_group_is_checked(pattern, setup):
+    model = model_of(Annotated[str, Field(pattern=pattern)])
+    assert verdicts(model, ["Ann", "Ann!"], *setup) == ["taken", "refused"]

@@ -102,6 +102,7 @@ from storage.quota import with_quota, without_additions
 from storage.sessions import SessionMachine
 from storage.state_machine import StateMachine
 from transport.protocol import AGE_UNKNOWN_MS, LimitedRequest, Request
+from transport.system.memory import trim_heap
 from transport.telemetry.logs import logger
 from transport.wire import Json
 
@@ -123,6 +124,7 @@ def _free_dropped_state() -> None:
     gc.collect()
     if was_frozen:
         gc.freeze()
+    trim_heap()  # Another thread loads the next store, and cannot reuse what this thread has freed.
 
 
 class RaftActor(Actor):

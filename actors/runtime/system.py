@@ -458,7 +458,8 @@ class Cell:
             return
         running = self.is_running
         self._move(ActorEvent.CRASH)
-        self.error = error
+        # The frames of a traceback would keep the actor's state in memory while the next incarnation loads it again.
+        self.error = error.with_traceback(None) if isinstance(error, StartAnew) else error
         life.end(describe_error(error))
         self._tell_watchers(life, describe_error(error))
         if running:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 from errno import EIO
 from typing import ClassVar
 
 import pytest
 
-from actors.runtime.actor import Actor, Context
+from actors.runtime.actor import Actor, Context, StartAnew
 from actors.runtime.supervisor import GaveUp, RestartLimits, Strategy
 from tests.unit.actors.runtime.harness import Note, Once, Player, Stage
 from tests.unit.actors.runtime.virtual_time import story
@@ -359,3 +361,25 @@ async def test_stopping_while_a_child_stops_for_a_restart() -> None:
         await supervisor.stop()
 
         assert stage.log == ["a@1 start", "a@1 crash", "a@1 saves", "a@1 saved"]
+
+
+@story
+async def test_an_actor_that_starts_anew_is_freed_before_its_next_start() -> None:
+    """Raft then loads its store again, and there may be no memory for two stores."""
+    earlier: list[weakref.ref[Player]] = []
+
+    class Reloading(Player):
+        async def on_start(self) -> None:
+            gc.collect()
+            self.note(f"finds {sum(one() is not None for one in earlier)}")
+            earlier.append(weakref.ref(self))
+
+        def on_turn_end(self) -> None:
+            raise StartAnew("it reloads its state")
+
+    async with Stage() as stage:
+        await stage.play(("a", stage.cast(Reloading)))
+        stage.tell("a", Note("reload"))
+        await stage.settle()
+
+        assert stage.log[-1] == "a@2 finds 0"

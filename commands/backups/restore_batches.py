@@ -224,9 +224,12 @@ async def _put_but_higher_counters(client: Client, put: _PutBatch, batch: list[_
     """Write a batch, but only raise the counters of `Table.add` in it. Programs may be raising them too."""
     counters = [row for row in batch if force and is_counter(key_bytes(row.key))]
     for row in counters:
-        while (found := await client.kv.get(row.key)) is None or is_ahead(row.value, found.value):
+        while True:
+            found = await client.kv.get(row.key)
+            highest = row.value if found is None or is_ahead(row.value, found.value) else found.value
+            # An unchanged counter is written too, because a large delete in progress would otherwise remove it.
             with suppress(Conflict):
-                await client.kv.put(row.key, row.value, revision=found.revision if found else 0)
+                await client.kv.put(row.key, highest, revision=found.revision if found else 0)
                 break
     if others := [row for row in batch if row not in counters]:
         await put(others, force=force)

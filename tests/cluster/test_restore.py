@@ -26,11 +26,11 @@ def fields(server, key):
         return next(iter(etcd_result(client.read(encode(RangeRequest(key.encode())))).kvs), None)
 
 
-def written(path, count):
+def written(path, count, *later_pairs):
     """A backup as 0.2.0 writes it."""
     with path.open("wb") as file:
         backup = BackupWriter(file, Head(5, "0a" * 8, 0.0, "0.2.0"))
-        backup.add([(f"k/{number:05}", b"saved") for number in range(count)])
+        backup.add([(f"k/{number:05}", b"saved") for number in range(count)] + [*later_pairs])
         backup.end()
     return str(path)
 
@@ -87,6 +87,7 @@ def test_a_restore_is_unseen_until_its_end_and_outlives_its_leader(cluster, tmp_
 def test_a_restore_waits_for_a_large_delete(cluster, tmp_path, monkeypatch, restore):
     """The restored keys are the last that the delete reaches. With a deadline in the store, batches go as commits."""
     server, audit = cluster.form(1).leader(), Remote.audit
+    server.put(counter := "replicated/shop/default/.keys/orders", "32")
     with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
         client.propose(encode(TimedCommit(writes={"timed": b""}, expiries={"timed": 600_000})))
         for batch in range(30):
@@ -96,15 +97,15 @@ def test_a_restore_waits_for_a_large_delete(cluster, tmp_path, monkeypatch, rest
         audit(remote, action, stage, **details)
         if stage == "begun":
             with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
-                client.propose(encode(DeleteRangeRequest(b"j", b"l")))
+                client.propose(encode(DeleteRangeRequest(b"j", b"s")))
 
     monkeypatch.setattr(Remote, "audit", delete_at_start)
     # The spare parts that search the store for counters would give the delete time to finish.
     monkeypatch.setattr("commands.backups.restore_keys.PART_KEYS_MAX", 1_000_000)
-    with open(written(tmp_path / "b", 2), "rb") as file:
+    with open(written(tmp_path / "b", 2, (counter, b"32")), "rb") as file:
         survey = Survey(BackupReader(file, "it"))
         restore(Remote(server.address, None, DEADLINE_S, "table"), file, survey, force=True, replace=False, owner="")
-    assert [*server.state()] == ["k/00000", "k/00001", "timed"]
+    assert [*server.state()] == ["k/00000", "k/00001", counter, "timed"]
 
 
 @pytest.mark.long

@@ -27,7 +27,7 @@ LEVELS = "docs/reference/levels.md"
 UPGRADES = "docs/how-to/upgrades.md"
 BUILT = ("dist", "build/site")
 PROJECT_TESTS = "tests/unit/project"
-DATA_TESTS = ("tests/cluster/test_old_data.py", "tests/cluster/test_old_market.py")
+DATA_TESTS = ("tests/cluster/test_old_data.py", "tests/cluster/test_old_market.py", "tests/cluster/test_old_post.py")
 
 
 def release(root: Path) -> str:

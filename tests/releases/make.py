@@ -23,6 +23,9 @@ so a test compares with the word of the old release, not with what today's code 
 - market/, from 0.6.0 on: one killed server with compressed pages, the indexes of level 6, a counter of keys and a
   schedule (market.py).  market.target, .backup, .jsonl and .shape.json go with it.
 - market-restored/, from 0.6.0 on: one killed server whose log has the compressed parts of a restore.
+- post/, from 0.8.0 on: one killed server with keyed jobs in every state, a renamed field (post.py), a session in pieces
+  and the steps of a large delete.  post.target, .backup, .jsonl and .shape.json go with it.
+- recovered.target, from 0.8.0 on: the target of an automatic recovery, with a write that was never committed.
 """
 
 from __future__ import annotations
@@ -36,18 +39,14 @@ import sys
 import tarfile
 import tempfile
 import time
-import warnings
-from base64 import b64encode
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 from zstandard import FRAME_HEADER
 
 from quorate import SyncClient, change_rows, consume
-from quorate.testing import check_shape
 from storage.kv.messages.protocol import (
     VALUE_BYTES_MAX,
     Compare,
@@ -66,7 +65,9 @@ from storage.kv.messages.protocol import (
 from tests.etcd.servers import call, endpoint, form
 from tests.releases.club import Club
 from tests.releases.depot import Depot, raise_fee
+from tests.releases.make_post import make_post
 from tests.releases.market import Market, reporting
+from tests.releases.recording import CLAIM_S, LATE_S, ship, stored_bytes, text, write_shape
 from tests.releases.shop import Shop
 from tests.support.cluster import Cluster
 from tests.support.command import run
@@ -95,15 +96,9 @@ KEYS = (
 TAGGED = ("--tag", "zone=a")
 """How the first server is started, now and by the test that opens its data."""
 LEASE_MS = 3_600_000
-CLAIM_S = 3600
 MERGED_SEGMENTS = 64
-SOON_S, LATE_S = 20, 10 * 365 * 86_400
+SOON_S = 20
 TOKENS = (("--name", "reader"), ("--name", "shop", "--role", "write", "--prefix", "shop/"))
-
-
-def text(data: bytes) -> str:
-    """Bytes in a JSON file."""
-    return b64encode(data).decode()
 
 
 def make_store(folder: Path) -> dict[str, Any]:
@@ -423,24 +418,6 @@ def fill_market(server: Server) -> dict[str, Any]:
         return {"content": market.content(), "withdrawn": key, "keys": list(server.state())}
 
 
-def write_shape(replicated: type, folder: Path) -> None:
-    """As on a developer's machine: in CI, `check_shape` writes nothing."""
-    with mock.patch.dict(os.environ, CI=""), warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "check_shape could (make no|not make a) sample of parcels.due")
-        check_shape(replicated, folder.with_suffix(".shape.json"))
-
-
-def stored_bytes(server: Server) -> bytes:
-    """Its raft.db and the WAL, read without SQLite, which would merge them."""
-    return b"".join(file.read_bytes() for file in server.data_dir.glob("raft.db*"))
-
-
-def ship(server: Server) -> None:
-    """Write a key, and wait until the backup target has it."""
-    revision = server.put("tick", str(time.time()))
-    server.wait_status("it is shipped", lambda status: (status["backups"]["shipped_revision"] or 0) >= revision)
-
-
 def pack(folder: Path, out: Path) -> None:
     """Everything but logs and locks, as of nobody and no time."""
 
@@ -470,6 +447,7 @@ def main(out: Path) -> None:
             "club": make_club(folder / "club"),
             "depot": make_depot(folder / "depot"),
             "market": make_market(folder / "market"),
+            "post": make_post(folder / "post"),
         }
         (folder / "expected.json").write_text(json.dumps(expected, indent=1))
         pack(folder, out)

@@ -26,8 +26,8 @@ from tests.support.waiting import pass_time
 from transport.errors import QuorateError
 
 FOLDER = Path(__file__).resolve().parents[2] / "docs" / "page"
-OVERVIEW_HEIGHT = 945
-"""From the verdict to the curves: what the README shows."""
+OVERVIEW_MARGIN = 10
+"""The README's picture ends this many pixels below the curves."""
 
 MINUTE_S = 62.0
 """How long there is load before the first picture, so that the curves are full."""
@@ -107,8 +107,9 @@ def take(browser: Browser, cluster: Cluster, target: str, folder: Path) -> None:
     pass_time(MINUTE_S)
     browser.run("document.querySelector('#keys-table').rows[13].querySelector('button').click()")
     picture(browser, folder, "healthy-light", leader, title="Healthy")
+    curves_end = browser.run("return scrollY + document.querySelector('#latency').getBoundingClientRect().bottom")
     with Image.open(folder / "healthy-light.png") as whole:
-        whole.crop((0, 0, whole.width, OVERVIEW_HEIGHT)).save(folder / "overview.png", optimize=True)
+        whole.crop((0, 0, whole.width, curves_end + OVERVIEW_MARGIN)).save(folder / "overview.png", optimize=True)
     picture_of_classes(browser, folder, leader)
     one.kill()
     browser.wait("the failure", lambda seen: seen["title"] == "Degraded")

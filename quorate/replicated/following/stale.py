@@ -104,6 +104,9 @@ def _keep(client: Client, prefix: str, excerpt: Excerpt, request: Fetch, result:
     excerpt.note_answers(request, fetched, size := len(result) + _ANSWER_BYTES)
     if copy := copies_of(client).get(prefix):
         copy.keep(request, fetched, size)
+        present = copy.view.excerpt
+        if present is not excerpt and present.revision == fetched.revision:
+            present.note_answers(request, fetched, size)  # A heartbeat has replaced the excerpt during the fetch.
     return fetched
 
 

@@ -108,6 +108,28 @@ def test_a_row_that_is_fetched_late_fits_the_query_and_the_copy(
     assert (bank.balances.stale(1, 9).answer, bank.count.stale().answer) == ([0, 10], 4)
 
 
+async def test_a_row_that_is_fetched_during_a_heartbeat_needs_no_server_afterwards(quorate_servers, monkeypatch):
+    monkeypatch.setattr(local_copy, "FIRST_ROWS", 1)
+    monkeypatch.setattr(local_copy.LocalCopy, "_follow", lambda _: asyncio.Event().wait())
+    async with Client(*quorate_servers.addresses, timeout_s=30) as client:
+        bank, read_stale = Bank.on(client, uuid4().hex), client.read_stale
+        await bank.set.aio({1: 1, 2: 2, 3: 3})
+        await bank.balances.stale_aio(1)
+        (copy,) = copies_of(client).values()
+
+        async def unreachable(_query):
+            raise Unreachable("all servers are down")
+
+        async def last_read(query):
+            copy._publish_fetched()
+            monkeypatch.setattr(client, "read_stale", unreachable)
+            return await read_stale(query)
+
+        monkeypatch.setattr(client, "read_stale", last_read)
+
+        assert [(await bank.balances.stale_aio(3)).answer for _ in range(2)] == [[3], [3]]
+
+
 def test_copies_stay_within_their_limits(client: SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local_copy, "COPIES_BYTES_MAX", 20_000)
     monkeypatch.setattr(local_copy, "COPIES_MAX", 2)

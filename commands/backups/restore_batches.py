@@ -160,7 +160,7 @@ async def _replace(
 
     def changed() -> Iterator[_RestoredRow]:
         rows = _merge_join(_to_restore(wanted, leased), _permanent(present))
-        return (then for then, now in rows if now != then)
+        return (then for then, now in rows if now != then and not _is_counter_ahead(now, then))
 
     write = partial(_write, survey, changed, partial(put, force=True))
     # First, since it makes room below a quota.
@@ -172,6 +172,11 @@ async def _replace(
         await delete(lambda now, then: then is not None and len(now.value) > len(then.value))
         await write()
     return deleted
+
+
+def _is_counter_ahead(now: _RestoredRow | None, then: _RestoredRow) -> bool:
+    """Such a counter needs no write, because the copy of the store has no keys that a large delete will remove."""
+    return now is not None and is_counter(key_bytes(now.key)) and is_ahead(now.value, then.value)
 
 
 async def _write(
@@ -224,13 +229,16 @@ async def _put_but_higher_counters(client: Client, put: _PutBatch, batch: list[_
     """Write a batch, but only raise the counters of `Table.add` in it. Programs may be raising them too."""
     counters = [row for row in batch if force and is_counter(key_bytes(row.key))]
     for row in counters:
+        found = await client.kv.get(row.key)
         while True:
-            found = await client.kv.get(row.key)
             highest = row.value if found is None or is_ahead(row.value, found.value) else found.value
             # An unchanged counter is written too, because a large delete in progress would otherwise remove it.
             with suppress(Conflict):
                 await client.kv.put(row.key, highest, revision=found.revision if found else 0)
                 break
+            found = await client.kv.get(row.key)
+            if found and not is_ahead(row.value, found.value):
+                break  # A program has just written the counter, which protects it from the delete too.
     if others := [row for row in batch if row not in counters]:
         await put(others, force=force)
 

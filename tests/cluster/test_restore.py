@@ -193,3 +193,16 @@ def test_an_earlier_release_restores_a_backup_of_this_one(cluster, earlier, tmp_
     old.put("k", "changed")
     assert run("restore", file, "--replace", "--force", "--address", old.address).code == 0
     assert old.get("k") == b"saved"
+
+
+@pytest.mark.slow
+def test_replacing_in_batches_needs_no_room_for_a_counter_that_is_ahead(cluster, tmp_path):
+    server, counter = cluster.add("--quota", "100k"), "replicated/shop/default/.keys/orders"
+    server.start()
+    cluster.agree()
+    with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
+        client.kv.put_many({counter: b"64", "unwanted": b"", "z": (large := b"x" * 200_000)})
+    with open(written(tmp_path / "b", 0, (counter, b"32"), ("z", large)), "rb") as file:
+        remote, survey = Remote(server.address, None, DEADLINE_S, "table"), Survey(BackupReader(file, "it"))
+        assert restore_batches(remote, file, survey, force=True, replace=True, owner="") == 1
+    assert fields(server, counter).value == b"64"

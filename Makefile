@@ -254,7 +254,8 @@ deployments: $(READY) $(COMPOSE) $(WEED) ## The unit under systemd, the image, c
 	@$(INSTALL) --editable . --group deploy-tests
 	@$(RUN) -m pytest $(DEPLOYMENTS) -m operating
 
-containers: LAB ?= build/container-lab
+# The lab has links to /proc and /run, and a build of the package follows every link of the checkout outside .venv.
+containers: LAB ?= $(VENV)/container-lab
 containers: $(READY) ## The replicas' recipes under Docker's engine and kubelets; RECIPES="compose kubernetes", STEPS="drain zero" (root; micromamba; Debian: mmdebstrap, iproute2)
 	@$(RUN) -m tests.containers --folder "$(LAB)" $(addprefix --recipe=,$(RECIPES)) $(addprefix --step=,$(STEPS))
 

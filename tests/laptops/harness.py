@@ -17,7 +17,9 @@ AS_MACOS = {"PRETENDED_SYSTEM": "darwin", "PYTHONPATH": f"{Path(__file__).with_n
 
 _WINDOWS = ROOT / "build/windows"
 """The Makefile installs Python here."""
-_IN_WINE = ("env", f"WINEPREFIX={_WINDOWS}/wine", "WINEDEBUG=-all", f"WINEPATH={_WINDOWS}/python/Library/bin")
+_PREFIX = ROOT / ".venv/wine"
+"""Wine's drive Z: is a link to /, and a build of the package follows every link of the checkout outside .venv."""
+_IN_WINE = ("env", f"WINEPREFIX={_PREFIX}", "WINEDEBUG=-all", f"WINEPATH={_WINDOWS}/python/Library/bin")
 WINDOWS_PYTHON = (*_IN_WINE, "wine", f"{_WINDOWS}/python/python.exe")
 
 
@@ -25,7 +27,7 @@ WINDOWS_PYTHON = (*_IN_WINE, "wine", f"{_WINDOWS}/python/python.exe")
 def running_wine() -> Iterator[None]:
     """Keep Wine's own processes running. If a program started them, they would keep that program's pipes open."""
     quiet = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
-    os.makedirs(_WINDOWS / "wine", exist_ok=True)
+    os.makedirs(_PREFIX, exist_ok=True)
     subprocess.run([*_IN_WINE, "wineserver", "--persistent"], check=True, **quiet)
     try:
         subprocess.run([*_IN_WINE, "wine", "winecfg", "-v", "win10"], check=True, **quiet)

@@ -81,4 +81,6 @@ def work_loads() -> list[CountedLoad]:
         ),
         # This comes last, because the client's copy goes on following the table and would add to every later count.
         CountedLoad("packed: a stale lookup by key", "stale_lookup", 50),
+        # With no room at all, every server packs the queue.
+        jobs("packed: jobs without spare memory", "command_jobs", spare_bytes=-16 << 20),
     ]

@@ -59,7 +59,7 @@ class IdleVoters(FilledStore):
             server.has_own_session = True  # Otherwise a busy machine gives all three less than their share.
         self.outcome = Outcome()
         self._running = ExitStack()
-        self._reusable: tuple[str, list[str], bool] | None = None
+        self._reusable: tuple[str, bool] | None = None
 
     def run(self, name: str) -> Outcome:
         """Carry out one operation. The data that it needs is made the first time, and copied from then on."""
@@ -68,12 +68,10 @@ class IdleVoters(FilledStore):
         if needed and not self.has_kept(needed[-1]):
             self._prepare(needed[-1])
         kept, ships = needed[-1] if needed else "", name == "ship"
-        # This operation has to overflow the history first, which would take longer than all else that it does.
-        options = ["--small-budgets"] if name == "old-watch" else []
-        setup = kept, options, ships
+        setup = kept, ships
         if setup != self._reusable:
             self.close()
-            self._running.enter_context(self.running(kept, *options, ships=ships))
+            self._running.enter_context(self.running(kept, ships=ships))
             for who in range(CLIENTS):  # Some operations count the keys, so the small commands must not add any.
                 Guests.on(self.client).visit(who)
         self.await_quiet()

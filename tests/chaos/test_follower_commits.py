@@ -170,7 +170,10 @@ LONG = [
 
 @pytest.mark.parametrize(
     "story",
-    [pytest.param(SHORT, marks=pytest.mark.slow, id="short"), pytest.param(LONG, marks=pytest.mark.long, id="long")],
+    [
+        pytest.param(SHORT, marks=pytest.mark.slow, id="short"),
+        pytest.param(LONG, marks=[pytest.mark.long, pytest.mark.alone], id="long"),
+    ],
 )
 def test_callers_on_every_host_see_one_order_through_slow_links_and_kills(story, cluster, seed):
     """Servers die with commands that only a follower knows to be committed. Each takes the short way again later."""

@@ -27,6 +27,7 @@ async def test_no_program_is_misled(cluster: Cluster, seed: int) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.alone
 @pytest.mark.timeout(600 * LONG.rounds)
 async def test_no_program_is_misled_history_after_history(cluster: Cluster, seed: int) -> None:
     """Each round goes on from the restored cluster of the one before, and a bulk delete takes several steps."""

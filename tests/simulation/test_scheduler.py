@@ -1,6 +1,7 @@
 """Background work goes one step at a time, leaves time to clients, takes turns, and always finishes."""
 
 from itertools import count
+from math import inf
 
 import pytest
 from attrs import evolve
@@ -217,6 +218,23 @@ def test_a_lease_ends_on_time(cluster, is_building):
 
     assert clock.now == pytest.approx(ends_at, abs=0.03)
     assert bool(backlog(cluster)) == is_building
+
+
+def test_the_end_of_a_lease_gets_one_entry_however_long_its_commit_takes(cluster):
+    leader, clock = cluster.leader, cluster.simulation.clock
+    followers = [one for one in cluster.all if one is not leader]
+    cluster.write(etcd.LeaseGrantRequest(2, 77))
+    cluster.run(2 / leader.server.rate - 0.03)
+    for one in followers:
+        assert one.server.scheduler.next_deadline(clock.now) == inf
+        one.pause()
+    cluster.run(0.24)
+    assert unapplied_steps(cluster, leader) == 1
+
+    for one in followers:
+        one.resume()
+    cluster.until(lambda: keys_of(cluster).leases.get(77) is None)
+    assert leader.server.scheduler.next_deadline(clock.now) == inf
 
 
 @pytest.mark.parametrize("cluster", [7, 8], indirect=True)

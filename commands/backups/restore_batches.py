@@ -228,19 +228,22 @@ def _to_restore(file: BinaryIO, leased: defaultdict[int, list[_RestoredRow]] | N
 async def _put_but_higher_counters(client: Client, put: _PutBatch, batch: list[_RestoredRow], *, force: bool) -> None:
     """Write a batch, but only raise the counters of `Table.add` in it. Programs may be raising them too."""
     counters = [row for row in batch if force and is_counter(key_bytes(row.key))]
-    for row in counters:
-        found = await client.kv.get(row.key)
-        while True:
-            highest = row.value if found is None or is_ahead(row.value, found.value) else found.value
-            # An unchanged counter is written too, because a large delete in progress would otherwise remove it.
-            with suppress(Conflict):
-                await client.kv.put(row.key, highest, revision=found.revision if found else 0)
-                break
-            found = await client.kv.get(row.key)
-            if found and not is_ahead(row.value, found.value):
-                break  # A program has just written the counter, which protects it from the delete too.
+    await asyncio.gather(*(_raise_counter(client, row) for row in counters))
     if others := [row for row in batch if row not in counters]:
         await put(others, force=force)
+
+
+async def _raise_counter(client: Client, row: _RestoredRow) -> None:
+    found = await client.kv.get(row.key)
+    while True:
+        highest = row.value if found is None or is_ahead(row.value, found.value) else found.value
+        # An unchanged counter is written too, because a large delete in progress would otherwise remove it.
+        with suppress(Conflict):
+            await client.kv.put(row.key, highest, revision=found.revision if found else 0)
+            return
+        found = await client.kv.get(row.key)
+        if found and not is_ahead(row.value, found.value):
+            return  # A program has just written the counter, which protects it from the delete too.
 
 
 def _merge_join(

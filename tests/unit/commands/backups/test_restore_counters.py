@@ -1,5 +1,6 @@
 """A counter of `Table.add` that is already high enough does not hold up a restore in batches."""
 
+import asyncio
 from unittest.mock import AsyncMock, MagicMock
 
 from commands.backups.restore_batches import _put_but_higher_counters, _RestoredRow
@@ -22,3 +23,17 @@ async def test_a_restore_does_not_race_programs_that_keep_raising_a_counter():
         client = MagicMock(kv=MagicMock(get=get_slowly, put=AsyncMock(side_effect=program.kv.put)))
         await _put_but_higher_counters(client, AsyncMock(), [_RestoredRow(COUNTER, b"32")], force=True)
         assert int(program.kv.get(COUNTER).value) == values[0] - 32
+
+
+async def test_the_counters_of_a_batch_do_not_wait_for_each_other():
+    rows = [_RestoredRow(f"replicated/shop/{number}/.keys/orders", b"32") for number in range(20)]
+    all_are_sent = asyncio.Barrier(len(rows))
+    with MemoryClient() as program:
+
+        async def put(key, value, revision):
+            await asyncio.wait_for(all_are_sent.wait(), 10)
+            program.kv.put(key, value, revision=revision)
+
+        client = MagicMock(kv=MagicMock(get=AsyncMock(side_effect=program.kv.get), put=put))
+        await _put_but_higher_counters(client, AsyncMock(), rows, force=True)
+        assert [program.kv.get(row.key).value for row in rows] == [b"32"] * len(rows)

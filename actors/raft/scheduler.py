@@ -41,8 +41,10 @@ LONGEST_PAUSE: Final = 2.0
 FOLLOWER_PATIENCE: Final = 20
 """A follower may take this many times as long for a step as the leader did."""
 SLOWEST_COUNTED: Final = 3
-"""For the pause, a follower's step counts as at most this many of the leader's, or a very slow follower would hold the
-work up for three times as long as it needs itself."""
+"""The pause after a step grows with the time that followers needed, up to this multiple of the leader's time.
+
+Without this limit, the leader would wait for a very slow follower, and then pause for twice as long again.
+"""
 LONGEST_WAIT_S: Final = 2.0
 """The limit of a pause, and of the wait for followers. A step seems very long if the process was frozen during it."""
 BUSY_S: Final = 1.0

@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 from msgspec import Raw
 from msgspec.msgpack import encode
 
-from storage.chunk_stream import ChunkStream
+from storage.chunk_stream import END_CHUNK, ChunkStream
 from storage.kv.state.leases import LeaseRow
 from storage.kv.state.map_snapshot import frame_of, read_frame
 from transport.util.decoding import Decode
@@ -24,7 +24,7 @@ _FRAME_BYTES: Final = 64 << 10
 _KEYS_PER_ROW: Final = 64
 
 
-def list_pieces(items: Iterable[object]) -> Iterator[bytes]:
+def list_pieces(items: Iterable[object]) -> Iterator[bytes | None]:
     """The frames of a list, each made when it is taken."""
     some: list[Raw] = []
     size = 0
@@ -33,6 +33,7 @@ def list_pieces(items: Iterable[object]) -> Iterator[bytes]:
         size += len(encoded)
         if size >= _FRAME_BYTES:
             yield frame_of(some)
+            yield END_CHUNK  # A frame may have thousands of items, so the server does other work before the next frame.
             some, size = [], 0
     if some:
         yield frame_of(some)

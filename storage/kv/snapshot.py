@@ -32,6 +32,7 @@ from operator import not_
 from struct import Struct
 from typing import NamedTuple
 
+from msgspec import Raw
 from msgspec.msgpack import encode
 from msgspec.structs import astuple
 
@@ -130,9 +131,7 @@ def write_snapshot(keys: Keyspace, *, with_history: bool = True) -> Iterator[byt
 
         if has_lists:
             indexes = chain(zip(ready.keys(), repeat(None)), building)
-            lists = map(
-                list_pieces, (short_rows(rest[2]), owners, sweeps, indexes, (size for _, size in ready.sizes()))
-            )
+            lists = map(list_pieces, (short_rows(rest[2]), owners, sweeps, indexes, _wide_sizes(ready)))
             return chunks_of(chain([_LISTS_MAGIC], *lists, [header], body, past.pieces(), rest_without_lists()))
         return chunks_of(chain([header], body, past.pieces(), whole_rest()))
     changes = keys.history.tail() if with_history else []
@@ -254,6 +253,14 @@ def _sizes(ready: FrozenMaps) -> Iterator[bytes]:
     start = _collection_head(len(ready), is_map=True)
     yield _REST.pack(len(start) + ready.key_bytes + _UINT64.size * len(ready)) + start
     yield from (encode(key) + _UINT64.pack(0xCF, size) for key, size in ready.sizes())
+
+
+def _wide_sizes(ready: FrozenMaps) -> Iterator[Raw]:
+    """The size of each index, always in nine bytes.
+
+    A server makes a whole frame in one turn. With one byte for each small index, that turn would visit 65,000 indexes.
+    """
+    return (Raw(_UINT64.pack(0xCF, size)) for _, size in ready.sizes())
 
 
 def _collection_head(count: int, *, is_map: bool) -> bytes:

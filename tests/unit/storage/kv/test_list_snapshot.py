@@ -111,3 +111,27 @@ def test_a_backup_of_a_subclass_stays_readable_for_earlier_releases():
     machine.at_cluster_level(8)
     machine.apply(RAW + kv.encode(kv.Grant(1_000)))
     assert [b"".join(chunks)[:4] for chunks in (machine.backup(), machine.inner.snapshot())] == [b"QKV5", b"QKV8"]
+
+
+@pytest.mark.parametrize("level", [7, 8])
+@pytest.mark.parametrize("method", ["snapshot", "compared_state"])
+def test_no_chunk_has_to_visit_all_indexes(level, method, monkeypatch):
+    """A server makes each chunk in one turn, so a list that takes one byte for each index would stall it."""
+    monkeypatch.setattr("storage.chunk_stream.SNAPSHOT_CHUNK_BYTES_MAX", 1_024)
+    monkeypatch.setattr("storage.kv.list_snapshot._FRAME_BYTES", 256)
+    store, definition = made(level).inner, Definition([IndexPart("a")])
+    for number in range(1_000):
+        store.apply(kv.put(definition.key(f"replicated/c/{number}/t/"), definition.value))
+    visits, freeze = [0], SortedMap.freeze
+
+    def counted(pairs):
+        for pair in pairs:
+            visits[-1] += 1
+            yield pair
+
+    monkeypatch.setattr(SortedMap, "freeze", lambda self: counted(freeze(self)))
+    for _ in getattr(store, method)():
+        visits.append(0)
+
+    assert sum(visits) >= 2_000
+    assert max(visits) <= 64

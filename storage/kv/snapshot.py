@@ -188,7 +188,9 @@ def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
     indexes += lists.indexes
     keys.cutoffs = Cutoffs(cutoffs)
     if magic in (_TIMED_MAGIC, _PAGED_MAGIC):
-        keys.indexes = Indexes.loaded(keys.records, indexes, saved=saved, lowest=_PAGED_LEVEL if saved else 4)
+        # If this level is too low, the rise to the cluster's level searches all keys for definitions in one turn.
+        lowest = PIECES_LEVEL if lists.indexes else _PAGED_LEVEL if saved else 4
+        keys.indexes = Indexes.loaded(keys.records, indexes, saved=saved, lowest=lowest)
     keys.history = History(blocks[0].revisions[0] - 1 if blocks else revision, blocks)
     if beginning:
         keys.history.floor, keys.history.tombstones = beginning

@@ -135,3 +135,16 @@ def test_no_chunk_has_to_visit_all_indexes(level, method, monkeypatch):
 
     assert sum(visits) >= 2_000
     assert max(visits) <= 64
+
+
+def test_a_loaded_store_does_not_search_its_keys_for_definitions(monkeypatch):
+    """A server sets the level in its event loop, where a search through many instances would stall it."""
+    machine, loaded, definition = made(), SessionMachine(KeyValueStore()), Definition([IndexPart("a")])
+    machine.inner.apply(kv.put(definition.key("replicated/c/i/t/"), definition.value))
+    loaded.restore([*machine.snapshot()])
+
+    with monkeypatch.context() as patched:
+        patched.setattr(SortedMap, "keys_with", lambda *_: pytest.fail("the store searches all its keys"))
+        loaded.at_cluster_level(8)
+
+    assert [*loaded.compared_state()] == [*machine.compared_state()]

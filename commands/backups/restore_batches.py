@@ -48,6 +48,7 @@ from transport.system.clock import boot_time
 from transport.system.disk import temporary_file
 
 if TYPE_CHECKING:
+    from quorate import KeyValue
     from quorate.client import Client
 
 BATCH_BYTES_MAX: Final = 256 << 10
@@ -228,22 +229,37 @@ def _to_restore(file: BinaryIO, leased: defaultdict[int, list[_RestoredRow]] | N
 async def _put_but_higher_counters(client: Client, put: _PutBatch, batch: list[_RestoredRow], *, force: bool) -> None:
     """Write a batch, but only raise the counters of `Table.add` in it. Programs may be raising them too."""
     counters = [row for row in batch if force and is_counter(key_bytes(row.key))]
-    await asyncio.gather(*(_raise_counter(client, row) for row in counters))
+    if counters:
+        await _raise_counters(client, counters)
     if others := [row for row in batch if row not in counters]:
         await put(others, force=force)
 
 
-async def _raise_counter(client: Client, row: _RestoredRow) -> None:
-    found = await client.kv.get(row.key)
+async def _raise_counters(client: Client, rows: list[_RestoredRow]) -> None:
+    """Write the counters in one transaction, or one by one if a program has changed any of them meanwhile.
+
+    An unchanged counter is written too, because a large delete in progress would otherwise remove it.
+    """
+    # The reads wait for each other, because a thousand calls at once would time out under a server's --rate-limit.
+    pairs = [(row, await client.kv.get(row.key)) for row in rows]
+    unchanged = [Compare(row.key, "revision", "==", found.revision if found else 0) for row, found in pairs]
+    if not (await client.kv.txn(unchanged, [Put(row.key, _highest(row, found)) for row, found in pairs])).succeeded:
+        for row, found in pairs:
+            await _raise_counter(client, row, found)
+
+
+async def _raise_counter(client: Client, row: _RestoredRow, found: KeyValue | None) -> None:
     while True:
-        highest = row.value if found is None or is_ahead(row.value, found.value) else found.value
-        # An unchanged counter is written too, because a large delete in progress would otherwise remove it.
         with suppress(Conflict):
-            await client.kv.put(row.key, highest, revision=found.revision if found else 0)
+            await client.kv.put(row.key, _highest(row, found), revision=found.revision if found else 0)
             return
         found = await client.kv.get(row.key)
         if found and not is_ahead(row.value, found.value):
             return  # A program has just written the counter, which protects it from the delete too.
+
+
+def _highest(row: _RestoredRow, found: KeyValue | None) -> bytes:
+    return row.value if found is None or is_ahead(row.value, found.value) else found.value
 
 
 def _merge_join(

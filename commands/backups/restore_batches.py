@@ -48,8 +48,8 @@ from transport.system.clock import boot_time
 from transport.system.disk import temporary_file
 
 if TYPE_CHECKING:
-    from quorate import KeyValue
     from quorate.client import Client
+    from storage.kv.messages.protocol import Found
 
 BATCH_BYTES_MAX: Final = 256 << 10
 """The size limit of a batch's keys and values.  A larger pair is a batch by itself."""
@@ -248,7 +248,7 @@ async def _raise_counters(client: Client, rows: list[_RestoredRow]) -> None:
             await _raise_counter(client, row, found)
 
 
-async def _raise_counter(client: Client, row: _RestoredRow, found: KeyValue | None) -> None:
+async def _raise_counter(client: Client, row: _RestoredRow, found: Found | None) -> None:
     while True:
         with suppress(Conflict):
             await client.kv.put(row.key, _highest(row, found), revision=found.revision if found else 0)
@@ -258,7 +258,7 @@ async def _raise_counter(client: Client, row: _RestoredRow, found: KeyValue | No
             return  # A program has just written the counter, which protects it from the delete too.
 
 
-def _highest(row: _RestoredRow, found: KeyValue | None) -> bytes:
+def _highest(row: _RestoredRow, found: Found | None) -> bytes:
     return row.value if found is None or is_ahead(row.value, found.value) else found.value
 
 

@@ -19,6 +19,7 @@ from tests.chaos.story import everything_at_once, rounds_wanted
 from tests.histories.__main__ import main
 from tests.histories.promises import LockPromise
 from tests.support.cluster import Cluster
+from tests.support.lock_worker import token_of
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 
@@ -26,6 +27,7 @@ STOPS_A_ROUND = 2
 WHILE_STOPPED_MAX = 60
 """How many increments others make at most before a stopped holder goes on: some of their holds, or a part of one."""
 KILLED_SHARE = 0.25
+ATTEMPTS_AT_DAMAGE = 10
 
 
 @pytest.mark.long
@@ -43,7 +45,13 @@ def test_a_counter_without_a_guard_is_found_out(cluster: Cluster, seed: int, tmp
     """The same fight about a counter that asks for no token: the checker sees what stopped holders do to it."""
     cluster.form(3)
     with Fight(cluster, tmp_path, "open") as fight:
-        stop_holders(cluster, fight, random.Random(seed))
+        rng = random.Random(seed)
+        # A stopped holder may notice that it has lost the lock before it writes again, and then it does no damage.
+        for _ in range(ATTEMPTS_AT_DAMAGE):
+            stop_holders(cluster, fight, rng)
+            tokens = [token_of(value) for value in fight.bystander.seen]
+            if tokens != sorted(tokens):
+                break
         history = fight.told()
 
     with pytest.raises(AssertionError, match=r"python -m tests\.histories ") as raised:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import ipaddress
+import re
 from collections.abc import Callable
 from functools import cache, partial
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -23,6 +25,17 @@ _LOOSEST_CONFIG: Final[Any] = {
     "coerce_numbers_to_str": True,
     "val_temporal_unit": "milliseconds",
 }
+_ORDINARY_EMAIL: Final = re.compile(
+    r"""
+    (?P<name> \w+ (?:[ ]\w+)* [ ]< )?
+    [\w+'-]+ (?:\.[\w+'-]+)*
+    @ (?P<domain> (?:[a-z0-9]+[.-])* [a-z0-9]+ \. [a-z]{2,} )
+    (?(name)>)
+    """,
+    re.ASCII | re.VERBOSE,
+).fullmatch
+_ORDINARY_EMAIL_CHARS_MAX: Final = 64
+"""No part of so short an address can be over its own limit."""
 
 
 class ModelType(NamedTuple):
@@ -51,10 +64,19 @@ def model_type(name: str, *, is_lenient: bool = True) -> ModelType | None:
             return None
         note = schema_note({"type": "datetime", "tz_constraint": TIME_ZONES[name]})
         return ModelType(partial(check_scalar, "datetime", {}), {note})
+    check: Callable[[Any], None] = partial(_check, adapters)
+    if name in ("EmailStr", "NameEmail"):
+        reserved = tuple(f".{domain}" for domain in import_module("email_validator").SPECIAL_USE_DOMAIN_NAMES)
+        check = partial(_check_email, check, reserved)
     # Without notes, a value is only doubted. A date may pass between an export and its import.
-    return ModelType(
-        partial(_check, adapters), set() if name in _OF_THE_CLOCK else schema_notes(adapters[0].core_schema)
-    )
+    return ModelType(check, set() if name in _OF_THE_CLOCK else schema_notes(adapters[0].core_schema))
+
+
+def _check_email(full_check: Callable[[Any], None], reserved: tuple[str, ...], tree: Any) -> None:
+    """Ask Pydantic only about an unusual address, because its check takes longer than the rest of a row's export."""
+    found = isinstance(tree, str) and len(tree) <= _ORDINARY_EMAIL_CHARS_MAX and _ORDINARY_EMAIL(tree)
+    if not found or f".{found['domain']}".endswith(reserved):
+        full_check(tree)
 
 
 def _check(adapters: list[Any], tree: Any) -> None:

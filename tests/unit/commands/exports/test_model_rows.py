@@ -92,6 +92,25 @@ def test_no_readable_value_is_refused_and_no_unreadable_one_passes_in_silence(ki
         assert {*verdicts(model, [row.model_dump(mode="json")["it"] for row in rows])} == {"taken"}
 
 
+@pytest.mark.parametrize("kind", [pydantic.EmailStr, pydantic.NameEmail])
+def test_random_email_addresses_are_judged_as_the_model_judges_them(kind):
+    rng, model, texts = Random(0), model_of(kind), []
+    pieces = [*["ab", "c", "1"] * 6, *".-_+' Aé@<\n", "--", "xn--", "a" * 62]
+    for _ in range(1_000):
+        name, user, host = ("".join(rng.choices(pieces, k=rng.randint(1, 3))) for _ in range(3))
+        address = f"{user}@{host}" + rng.choice([".com", ".co.uk", ".org", ".test", ".local", ".1", ".", ""])
+        texts.append(rng.choice([address, address, f"{name} <{address}>", f"{name} <{address}"]))
+    for text, verdict in zip(texts, verdicts(model, texts), strict=True):
+        assert (verdict == "taken") == reads(model, text), text
+
+
+def test_only_unusual_email_addresses_get_the_slow_check(monkeypatch):
+    asked = []
+    monkeypatch.setattr("commands.exports.model_types._check", lambda _, text: asked.append(text))
+    verdicts(model_of(pydantic.EmailStr), ["Ann.Lee+shop@mail-1.example.com", "zoë@example.com"])
+    assert asked == ["zoë@example.com"]
+
+
 def random_pattern(rng, depth=2):
     usual = [*"aab1 -.é", r"\d", r"\w", r"\s", r"\W", r"\.", "[ab]", "[^a]", "[a-c1-]", r"[\w.-]", r"[^\s@]"]
     odd = [r"\b", r"\<", r"\pL", "[[:alpha:]]", "[a&&b]", "[a-c--b]", "(?i)", "(?=a)", "[(?=]", "[]a]", "^", "$", r"\z"]

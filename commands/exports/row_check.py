@@ -17,6 +17,7 @@ import msgspec
 from commands.exports.lines import exact_number
 from commands.exports.rows import ExportRow, KeyPath, Shapes, key_path_of
 from commands.exports.shape_reader import ShapeReader, Takes
+from commands.exports.unread_members import UnreadMembers
 from quorate.replicated.encoding.leeway import CONVERTED, KEY, KEYS, LAX, ROW, RUST_ENGINE, SCHEMA, ShapeNote
 from quorate.replicated.encoding.shapes import Shape, Type
 from transport.frozen_texts import MSGSPEC_PATH
@@ -72,6 +73,11 @@ class RowCheck:
         """Whether an import with more packages installed would take all of a class's rows that passed here."""
         return name not in self.unchecked() and (name not in self._doubted or bool(find_spec("pydantic")))
 
+    def warnings(self) -> list[str]:
+        """The warnings that sum up the rows so far: about unread members, and about values that were not checked."""
+        unread = [warning for field in self._fields.values() for warning in field.unread.warnings()]
+        return [*unread, *self.unchecked().values()]
+
     def unchecked(self) -> dict[str, str]:
         """A warning for each class whose rows so far had values that could not be checked."""
         found: dict[str, set[str]] = {}
@@ -93,6 +99,7 @@ class FieldCheck:
         self._versions, self._field, self._leeway = versions, field, leeway
         self._latest = ShapeReader(versions[0], field, leeway, Takes.WRITTEN) if versions else None
         self.unchecked = self._latest.unchecked if self._latest else set()
+        self.unread = UnreadMembers(versions, field, leeway)
         self._lenient: dict[Takes, list[ShapeReader]] = {}
         self._has_decimals = b'"Decimal"' in msgspec.json.encode(versions[:1])
 

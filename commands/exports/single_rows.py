@@ -27,7 +27,10 @@ class SingleRows:
     def warning(self, key: str, value: bytes) -> str:
         """The warning about a value that was written; "" if it fits, or if no shape describes its key."""
         field, row = self._field_of(key)
-        if not field or not (misfit := field.misfit(row, value)):
+        if not field:
+            return ""
+        field.unread.note(key, value)
+        if not (misfit := field.misfit(row, value)):
             return ""
         why = escaped(f"{misfit.why:.300}")
         if misfit.doubt:
@@ -35,9 +38,9 @@ class SingleRows:
         advice = "put a correct value" if field.has_key(row) else f"remove the row with `kv delete {shell_quoted(key)}`"
         return f"the class cannot read {escaped(key)}: {why}. Calls that read this row will fail, so {advice}"
 
-    def unchecked(self) -> list[str]:
-        """The warnings about the fields that `warning` could not check."""
-        return [*map(escaped, self._check.unchecked().values())]
+    def summary(self) -> list[str]:
+        """The warnings about all values that `warning` has seen: their unread members and their unchecked fields."""
+        return [*map(escaped, self._check.warnings())]
 
     def _field_of(self, key: str) -> tuple[FieldCheck | None, str]:
         key_path = key_path_of(key)

@@ -50,8 +50,12 @@ VALUES = [
 ]
 
 
+def leeway_of_0_8(fields):
+    return {mark for mark in leeway_of(fields) if not mark[2].startswith(("extra", "excluded", "named"))}
+
+
 def leeway_of_0_7(fields):
-    marks = {mark for mark in leeway_of(fields) if not mark[2].startswith(("schema", "engine"))}
+    marks = {mark for mark in leeway_of_0_8(fields) if not mark[2].startswith(("schema", "engine"))}
     return {mark for mark in marks if not mark[1].endswith("~keys")}
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec.inspect
 
-from quorate.replicated.encoding.shapes import Renames
+from quorate.replicated.encoding.shapes import Describer, Renames
 
 ShapeNote: TypeAlias = tuple[str, str, str]
 """A field of the class, a place in it, and how that is read.
@@ -37,6 +37,13 @@ PYTHON_ENGINE: Final = "engine:python-re"
 """Some model in the row matches patterns with this engine.  The place of both notes is ROW."""
 SCHEMA: Final = "schema:"
 """Begins the notes of `schema_note`.  Release 0.7.0 writes neither those, nor engines, nor places with KEYS."""
+EXTRA_ALLOWED: Final = "extra:allowed"
+EXTRA_UNREAD: Final = "extra:unread"
+"""Whether Pydantic reads members that are not fields of the record.  These and the next notes are new in 0.9.0."""
+EXCLUDED: Final = "excluded:"
+"""Precedes the name of a field that the model reads but never writes, so that its shape lacks the field."""
+OWN_NAME: Final = "named:"
+"""Precedes the name in Python of a field that `stored_as=` renames."""
 
 _UNTELLING: Final = ("ref", "schema_ref", "metadata", "serialization", "default", "fields", "microseconds_precision")
 _LIMITS: Final = ("ge", "gt", "le", "lt", "min_length", "max_length", "multiple_of", "pattern", "tz")
@@ -97,7 +104,18 @@ def leeway_of(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Rename
     }
     # A renamed field keeps the notes under its own name too, because another record may have a field of that name.
     pairs = [(own + end, stored + end) for _, names in renames for own, stored in names.items() for end in ("", KEYS)]
-    return notes | {(field, stored, how) for field, place, how in notes for own, stored in pairs if own == place}
+    notes |= {(field, stored, how) for field, place, how in notes for own, stored in pairs if own == place}
+    return notes.union(_of_renames(fields, renames)) if renames else notes
+
+
+def _of_renames(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Renames) -> Iterator[ShapeNote]:
+    for field, (_, types) in fields.items():
+        describer = Describer()
+        describer.type_of(types[-1], field)
+        records = [annotation for annotation, _ in describer.names]
+        for record, names in renames:
+            if record in records:
+                yield from ((field, stored, OWN_NAME + own) for own, stored in names.items())
 
 
 def _of_annotation(annotation: Any, place: str) -> Iterator[tuple[str, str]]:
@@ -138,6 +156,7 @@ def _of_schema(schema: Any, place: str, known: dict[Any, Any]) -> Iterator[tuple
     kind = schema["type"]
     known |= {one["ref"]: one for one in schema.get("definitions", ())}
     yield from _of_constraints(schema, place)
+    yield from _of_other_members(schema, place)
     skips_validation = kind == "any" and "serialization" in schema
     if kind not in _PLAIN_SCHEMAS or schema.get("custom_init") or "on_error" in schema or skips_validation:
         yield from _converted(place, schema)
@@ -168,6 +187,17 @@ def _of_constraints(schema: Any, place: str) -> Iterator[tuple[str, str]]:
     if kind == "model" or "regex_engine" in schema:
         is_python = schema.get("config", schema).get("regex_engine") == "python-re"
         yield ROW, PYTHON_ENGINE if is_python else RUST_ENGINE
+
+
+def _of_other_members(schema: Any, place: str) -> Iterator[tuple[str, str]]:
+    """The notes on what a record reads besides the fields in its shape."""
+    if schema["type"] in ("model", "dataclass", "typed-dict") and not schema.get("root_model"):
+        extra = schema.get("extra_behavior") or schema.get("config", {}).get("extra_fields_behavior")
+        yield place, EXTRA_ALLOWED if extra == "allow" else EXTRA_UNREAD
+    elif schema["type"] == "model-fields":
+        for name, field in schema["fields"].items():
+            if field.get("serialization_exclude"):
+                yield place, EXCLUDED + name
 
 
 def _is_of_pydantic(validator: Any) -> bool:

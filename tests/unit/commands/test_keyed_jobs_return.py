@@ -39,7 +39,20 @@ def import_jobs(client, rows):
     options = Options(overwrite=False, jobs=True, unreadable=False, not_unique=(), dry_run=False)
     with closing(CheckedFile()) as file:
         file.add(Line(number, row, False) for number, row in enumerate(rows))
-        Importer(Store(client, None), file, Shapes(), options).run()
+        importer = Importer(Store(client, None), file, Shapes(), options)
+        importer.run()
+    return importer.counts
+
+
+def block_a_job(client):
+    """Leaves "a 1" claimed, "a 2" blocked by that claim, and "b" ready."""
+    pages = Pages.on(client)
+    for number in 1, 2:
+        pages.add(f"a {number}")
+        client.propose(encode(Claim(pages.jobs.prefix, 5_000, [f"token{number}"])))
+    pages.add("b")
+    assert pages.ready() == ["b"]
+    return pages
 
 
 def backup_of(rows):
@@ -58,6 +71,24 @@ def test_an_import_brings_back_a_job_that_was_deleted_by_hand(client, delay_s):
     import_jobs(client, [job])
     client.advance(600)
     assert pages.ready() == ["a"]
+
+
+def test_a_blocked_job_is_ready_at_its_place_after_an_import(client):
+    pages, rows = block_a_job(client), rows_of(client)
+    client.clear()
+    import_jobs(client, rows)
+    assert pages.ready() == ["a 2", "b"]
+    assert ([*map(pages.cancel, "ab")], job_keys(client)) == ([True, True], [])
+
+
+def test_an_imported_job_still_waits_for_a_running_job_with_its_key(client):
+    pages = block_a_job(client)
+    (blocked,) = [row for row in rows_of(client) if "/blocked/" in row.key]
+    assert import_jobs(client, [blocked]).unchanged == 1
+    client.kv.delete(blocked.key)
+    assert import_jobs(client, [blocked]).added == 1
+    client.propose(encode(Claim(pages.jobs.prefix, 5_000, ["token3"])))
+    assert blocked.key in job_keys(client)
 
 
 def test_an_import_of_two_joined_exports_leaves_one_job(client):

@@ -106,6 +106,13 @@ def test_every_way_to_write_warns_of_an_unreadable_value_and_writes_it(play, cli
     assert f"kv delete {ROWS}seven" in play.run("kv", "put", ROWS + "seven", '{"price":"1"}').stderr
 
 
+def test_a_put_warns_of_a_member_that_the_class_does_not_read(play, client):
+    shop = shop_of(client)
+    done = play.run("kv", "put", SEVEN, '{"price":"5","prize":"6"}')
+    assert "does not read the member 'prize'; you may mean 'price'" in done.stderr
+    assert (done.exit_code, shop.all()) == (0, {7: Item(price=5)})
+
+
 def test_a_key_that_exists_as_typed_means_itself_and_no_delete_guesses(play, client):
     shop = shop_of(client)
     shop.put(7, Item(price=5))

@@ -1,0 +1,200 @@
+"""Finds the members of a row's JSON objects that no release of its class reads, such as a misspelled optional field.
+
+Such a row is readable, so the application would get the field's default without any error.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Set
+from contextlib import suppress
+from difflib import get_close_matches
+from functools import cached_property
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from quorate.replicated.encoding.leeway import (
+    CONVERTED,
+    EXCLUDED,
+    EXTRA_ALLOWED,
+    EXTRA_UNREAD,
+    LAX,
+    OWN_NAME,
+    ROW,
+    ShapeNote,
+)
+from quorate.replicated.encoding.shapes import ANY, Record, Shape, Type
+from storage.kv.messages.protocol import shown
+from transport.util.decoding import UNDECODABLE
+from transport.util.text import counted
+
+_NAMES_MAX: Final = 100
+"""If a file has ids where the names of fields belong, every row brings a new name."""
+_decode: Final = msgspec.json.Decoder(float_hook=float).decode
+"""The hook accepts a number that is too large for a float, as a Decimal may be."""
+
+_Member = tuple[str, str]
+"""A place, as in a `ShapeNote`, and the name of a member there."""
+
+
+class UnreadMembers:
+    """Counts such members in the rows of one field. versions: the shapes that have the field, latest first."""
+
+    def __init__(self, versions: list[Shape], field: str, leeway: Set[ShapeNote]) -> None:
+        self._root = _Node(field, leeway, (ROW,), [_Option(one, one.fields[field].of[-1]) for one in versions])
+        self._texts: dict[_Member, str] = {}
+        self._counts = Counter[_Member]()
+
+    def note(self, key: str, value: bytes, line: int | None = None) -> None:
+        """Look at a row that is written."""
+        found: dict[_Member, _Node] = {}
+        if self._root.has_records:
+            with suppress(*UNDECODABLE):  # The check of the row's types reports this.
+                self._root.search(_decode(value), found)
+        for member, node in found.items():
+            if member not in self._texts and len(self._texts) < _NAMES_MAX:
+                where = key if line is None else f"line {line}: {key}"
+                self._texts[member] = f"{where}: {node.explain(member[1])}"
+            if member in self._texts:
+                self._counts[member] += 1
+
+    def warnings(self) -> list[str]:
+        """One warning for each name, with the first row that has it."""
+        texts = [f"{text} ({counted(self._counts[member], 'such row')})" for member, text in self._texts.items()]
+        if len(texts) == _NAMES_MAX:
+            texts.append(f"only the first {_NAMES_MAX} unread members of a table are listed")
+        return texts
+
+
+class _Option(NamedTuple):
+    """A type, with the shape that defines its records."""
+
+    shape: Shape
+    declared: Type
+
+    @property
+    def record(self) -> Record | None:
+        return self.shape.records[self.declared.name] if self.declared.kind == "record" else None
+
+    def named_parts(self, form: type) -> dict[str, tuple[str | None, Type]]:
+        """The place and type at each name of an object, or at each position of an array. A tuple has no places."""
+        if (record := self.record) and (record.positions is None) == (form is dict):
+            steps = {record.place_of(name): name for name in record.positions or record.fields}
+            return {step: (name, record.fields[step]) for step, name in steps.items()}
+        if self.declared.kind == "tuple" and form is list:
+            return {str(at): (None, part) for at, part in enumerate(self.declared.of)}
+        return {}
+
+    def item_type(self, form: type) -> Type | None:
+        """The type of every item, if this option takes an object with any names or an array of any length."""
+        if self.declared.kind == "any":
+            return ANY
+        return self.declared.of[-1] if self.declared.kind in (("dict",) if form is dict else ("list", "set")) else None
+
+
+class _Node:
+    """A position in a row, with all types that it has in any union or release. path: the places that lead to it.
+
+    Inner nodes are made when a row first needs them, because a record can contain itself.
+    """
+
+    def __init__(self, field: str, leeway: Set[ShapeNote], path: tuple[str, ...], types: list[_Option]) -> None:
+        self._field, self._leeway, self._path = field, leeway, path
+        options = {(id(shape), repr(one)): _Option(shape, one) for shape, kind in types for one in kind.options()}
+        self._options = [*options.values()]
+        self.has_records = any(any(one.declared.record_names()) for one in self._options)
+        self._objects = [(one, one.record) for one in self._options if one.record and one.record.positions is None]
+        self._inner: dict[type, tuple[dict[str, _Node], _Node]] = {}
+
+    def search(self, tree: Any, found: dict[_Member, _Node]) -> None:
+        """Add the unread members of a value to `found`."""
+        if (form := type(tree)) is dict:
+            for tag, value, variant in self._variants:
+                if tree.get(tag) == value:
+                    variant.search(tree, found)
+                    return
+            if self._known is not None and not self._known.issuperset(tree):
+                found.update({(self._path[-1], name): self for name in tree if name not in self._known})
+        elif form is not list:
+            return
+        named, rest = self._inner_nodes(form)
+        if named or rest.has_records:
+            for step, item in tree.items() if form is dict else enumerate(tree):
+                if (node := named.get(str(step), rest)).has_records:
+                    node.search(item, found)
+
+    def explain(self, name: str) -> str:
+        """What is wrong with a member, and which name was probably meant."""
+        place = self._path[-1]
+        text = f"the class does not read the member {shown(name)}" + (f" in {shown(place)}" if place else "")
+        on_the_way = self._notes(*self._path)
+        if LAX in on_the_way and self._extra_notes() != {EXTRA_UNREAD}:
+            text += ', unless it has a validator for it or extra="allow"'
+        elif CONVERTED in on_the_way:
+            text += ", unless it has a validator for it"
+        if name in self._renamed:
+            return f"{text}; write {shown(self._renamed[name])}, which is the stored name of that field"
+        meanings = {own.lower(): stored for own, stored in self._renamed.items()}
+        meanings |= {stored.lower(): stored for stored in self._latest_names}
+        if close := get_close_matches(name[:200].lower(), meanings, n=1):
+            return f"{text}; you may mean {shown(meanings[close[0]])}"
+        return f"{text}; the stored names are {', '.join(map(shown, self._latest_names)) or 'none':.300}"
+
+    def _notes(self, *places: str) -> set[str]:
+        return {how for field, place, how in self._leeway if field == self._field and place in places}
+
+    def _names_in_notes(self, place: str, prefix: str) -> set[str]:
+        return {how.removeprefix(prefix) for how in self._notes(place) if how.startswith(prefix)}
+
+    def _extra_notes(self) -> set[str]:
+        return self._notes(self._path[-1]) & {EXTRA_ALLOWED, EXTRA_UNREAD}
+
+    @cached_property
+    def _latest_names(self) -> list[str]:
+        latest = self._objects[0][0].shape
+        return sorted({name for one, record in self._objects if one.shape is latest for name in record.fields})
+
+    @cached_property
+    def _renamed(self) -> dict[str, str]:
+        """The stored names of the fields with `stored_as=`, by their names in Python."""
+        return {own: stored for stored in self._latest_names for own in self._names_in_notes(stored, OWN_NAME)}
+
+    @cached_property
+    def _known(self) -> set[str] | None:
+        """The names that an object may have here; None if it may have any."""
+        takes_any = self._extra_notes() == {EXTRA_ALLOWED} or any(one.item_type(dict) for one in self._options)
+        if takes_any or not self._objects:
+            return None
+        # A release that forgot `stored_as=` has stored the new name in its shape. That must not excuse the name.
+        known = {name for _, record in self._objects for name in record.fields} - self._renamed.keys()
+        for (shape, kind), _ in self._objects:
+            known |= {name for holder, name in shape.dropped_in(self._field) if holder == kind.name}
+        return known.union(self._latest_names, self._names_in_notes(self._path[-1], EXCLUDED))
+
+    @cached_property
+    def _variants(self) -> list[tuple[str, Any, _Node]]:
+        """For a tagged union: the name and value of each tag, and a node without the records that it rules out."""
+        variants = []
+        for tag, text in sorted({pair for _, record in self._objects for pair in record.tags().items()}):
+            left = [one for one in self._options if not one.record or one.record.tags().get(tag, text) == text]
+            if len(left) < len(self._options):
+                variants.append((tag, _decode(text), self._node(None, left)))
+        return variants
+
+    def _inner_nodes(self, form: type) -> tuple[dict[str, _Node], _Node]:
+        """The nodes for those names or positions that can hold records, and the node for all others."""
+        if form not in self._inner:
+            items = [_Option(one.shape, item) for one in self._options if (item := one.item_type(form))]
+            places: dict[str, str | None] = {}
+            types: dict[str, list[_Option]] = {}
+            for option in self._options:
+                for step, (place, part) in option.named_parts(form).items():
+                    places.setdefault(step, place)
+                    types.setdefault(step, []).append(_Option(option.shape, part))
+            named = {step: self._node(places[step], types[step] + items) for step in types}
+            self._inner[form] = {step: one for step, one in named.items() if one.has_records}, self._node(None, items)
+        return self._inner[form]
+
+    def _node(self, place: str | None, types: list[_Option]) -> _Node:
+        return _Node(self._field, self._leeway, self._path if place is None else (*self._path, place), types)

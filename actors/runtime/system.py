@@ -956,7 +956,8 @@ class System:
         except WireError as error:
             reply = ErrorReply("WireError", str(error))
         if not self.asks.answer(ask, reply):
-            self.bury(head.kind, head.sender(0), "nobody waits for this answer", to=to)
+            # This is no fault. The asker has been told of its timeout, or has cancelled because its server is stopping.
+            self.bury(head.kind, head.sender(0), "nobody waits for this answer", to=to, level=logging.DEBUG)
 
     def peer_died(self, address: str, reason: str) -> None:
         """Fail the asks to a server whose process is known to be gone."""

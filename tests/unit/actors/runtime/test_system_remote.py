@@ -72,6 +72,21 @@ async def test_asking_an_actor_of_another_server() -> None:
 
 
 @story
+async def test_an_answer_to_a_cancelled_ask_is_no_warning(caplog: pytest.LogCaptureFixture) -> None:
+    """A server that stops cancels its questions to the leader."""
+    async with Stage(address=HERE) as here, Stage(address=THERE) as there:
+        linked({HERE: here, THERE: there})
+        await there.play(("a", there.cast(Player)))
+        asking = asyncio.ensure_future(here.system.ref("a", THERE).ask(Question("hello"), timeout_s=1))
+        await asyncio.sleep(0)
+        asking.cancel()
+        await there.settle()
+
+        assert [letter[2] for letter in here.letters()] == ["nobody waits for this answer"]
+        assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+@story
 async def test_a_death_over_there_is_learned_here() -> None:
     """ActorDied travels like an answer; so do a full mailbox and an unknown actor."""
     async with Stage(address=HERE) as here, Stage(address=THERE, limits=SystemLimits(mailbox_frames=4)) as there:

@@ -34,6 +34,11 @@ class Site(Replicated, name="site"):
         assert_type(self.users.by("plan").find("pro", offset=20), Iterator[tuple[int, User]])
         return [user.email for _, user in self.users.by("plan").find("pro")]
 
+    @query
+    def user(self, number: int) -> User | None:
+        """A result that is a union."""
+        return self.users.get(number)
+
     @command
     def wrong(self, number: int) -> None:
         """Each line is an error."""
@@ -71,3 +76,9 @@ async def functions(site: Site) -> None:
     assert_type(run_command(site, remove, 5), User)
     assert_type(await run_command.aio(site, remove, number=5), User)
     run_command(site, remove, "5")  # type: ignore[arg-type]
+
+
+async def stale_answers(site: Site) -> None:
+    """An answer that may be None keeps its type."""
+    assert_type(site.user.stale(5).answer, User | None)
+    assert_type((await site.user.stale_aio(5)).answer, User | None)

@@ -16,6 +16,7 @@ The files here:
 - methods.py: `@command` and `@query`
 - functions.py: `run_query` and `run_command`
 - nested_calls.py: watches what a method changes when a command has called it
+- saved_rows.py: which rows a savepoint copies
 - savepoints.py: `savepoint`
 - instances.py: lists, deletes and names instances
 - many_rows.py: `change_rows`, which changes a table in batches

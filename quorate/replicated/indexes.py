@@ -95,6 +95,10 @@ class _Changes:
             self._remember(key, self._rows.value(key))
         return keys
 
+    def kept_record(self, key: str) -> Any:
+        """The object that was last seen in a row, or None."""
+        return self._records.get(key)
+
     def _remember(self, key: str, record: Any) -> None:
         if record is ABSENT:
             self._records.pop(key, None)
@@ -395,16 +399,21 @@ class RunIndex:
             else:
                 self._settled.discard(key)
 
-    def roll_back(self, kept: int) -> None:
-        """Follow a savepoint that has undone its block. kept: how many rows the run held when the block began."""
-        for key in [*filterfalse(self._rows.holds, self._values)]:
+    def kept_record(self, key: str) -> Any:
+        """The object to which the index keeps one reference for this row, or None."""
+        return self._changes.kept_record(key) if self._changes else None
+
+    def roll_back(self, kept: int, restored: Iterable[str]) -> None:
+        """Follow a savepoint that has restored some keys. kept: how many rows the run held when its block began."""
+        keys = [key for key in restored if key in self._values]
+        for key in filterfalse(self._rows.holds, keys):
             self._own.set(key, ())
             del self._values[key]
             self._settled.discard(key)
         # A loop that is under way keeps the ranks with which it began.
         self._ranks, self._before, self._changes = {}, None, None
         self._rows_seen = min(self._rows_seen, kept)
-        self._follow_rows(self._values)
+        self._follow_rows(filter(self._rows.holds, keys))
 
     def finish(self) -> None:
         """For a unique index: check the rows that the run has written, which it may have changed in place."""

@@ -9,7 +9,7 @@ from quorate.replicated.transactions.transaction import Restart
 
 if TYPE_CHECKING:
     from quorate.replicated.classes import Replicated
-    from quorate.replicated.rows import Rows, SavedRows
+    from quorate.replicated.rows import Rows, SavedState
 
 
 def savepoint(state: Replicated, /) -> AbstractContextManager[None, None]:
@@ -44,13 +44,14 @@ def savepoint(state: Replicated, /) -> AbstractContextManager[None, None]:
 class _Savepoint:
     def __init__(self, rows: Rows) -> None:
         self._rows = rows
-        self._saved: list[SavedRows] = []
+        self._saved: list[SavedState] = []
 
     def __enter__(self) -> None:
         self._saved.append(self._rows.save())
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         saved = self._saved.pop()
+        self._rows.release(saved)
         # After a Restart the whole run is discarded. GeneratorExit only means that a loop has ended early.
         if kind not in (None, Restart, GeneratorExit) and self._rows.is_open:
             self._rows.roll_back(saved)

@@ -53,6 +53,10 @@ class Cause(StrEnum):
         "its own code took {running_s:.1f} s over all its runs, and other calls to the instance may have to wait for "
         "it. Move slow work out of the method, or handle fewer rows in one call"
     )
+    SAVEPOINTS = (
+        "its savepoints are slow, because each of them copies all rows that the method holds, for example in a list or "
+        "in its arguments. Read each row inside the loop, or handle fewer rows in one call"
+    )
     CLUSTER = (
         "it waited for the cluster to respond. Check `quorate status`, and whether this process or the servers are "
         "short of processor time"
@@ -184,6 +188,8 @@ def _cause(call: MethodCall, took_s: float, error: BaseException | None) -> Caus
         return None
     if call.building_s > took_s / 2:
         return Cause.BUILD
+    if call.runs and call.transaction.savepoints_s > took_s / attempts / 2:
+        return Cause.SAVEPOINTS
     # Decoding the rows counts as the method's own time, so this comes first.
     if _scan_of(call).rows >= _ROWS_PER_S * took_s:
         return Cause.UNBUILT if _lacks_index(call) else Cause.SCAN

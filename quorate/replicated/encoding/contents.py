@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 from functools import lru_cache
+from gc import get_referents
 from itertools import chain, compress, repeat
 from operator import is_, is_not
 from types import MemberDescriptorType
@@ -23,7 +24,7 @@ _OF_PYDANTIC: Final = ("__pydantic_extra__", "__pydantic_fields_set__")
 class Contents:
     """The contents of these values at any depth, as of now."""
 
-    __slots__ = ("_attributes", "_collections", "_slots")
+    __slots__ = ("_attributes", "_collections", "_slots", "_tuples")
 
     def __init__(self, values: list[Any]) -> None:
         self._collections: list[tuple[list[Any], list[Any]]] = []
@@ -32,6 +33,8 @@ class Contents:
         """Records, and a shallow copy of each record's `__dict__`."""
         self._slots: list[tuple[Any, list[Any], list[Any]]] = []
         """The descriptor of a slot, records that have the slot, and its value in each."""
+        self._tuples: list[Any] = []
+        """Tuples and frozen sets. They cannot change, but their items may."""
         columns, seen = [values], set[int]()
         while columns:
             column = columns.pop()
@@ -45,6 +48,8 @@ class Contents:
 
     def _save(self, kind: Any, group: list[Any]) -> Iterable[list[Any]]:
         """Save objects of one class, and return their parts."""
+        if issubclass(kind, tuple | frozenset):
+            self._tuples += group
         if (names := field_names(kind)) is not None:
             self._save_attributes(kind, group)
             if hasattr(kind, _OF_PYDANTIC[0]):
@@ -68,6 +73,27 @@ class Contents:
         if hasattr(group[0], "__dict__"):
             self._attributes.append((group, [*map(dict, map(vars, group))]))
         self._slots += [(slot, group, _read(slot, group)) for slot in _slots_of(kind)]
+
+    def parts(self) -> list[Any]:
+        """Each object through which the contents can be changed, once."""
+        groups = [group for group, _ in self._collections + self._attributes]
+        groups += [records for _, records, _ in self._slots]
+        groups += [[*map(vars, records)] for records, _ in self._attributes]
+        parts = {id(part): part for group in groups for part in group}
+        # Inner tuples come first. A constant such as `()` is left out, because the whole program shares it.
+        for items in reversed(self._tuples):
+            if not parts.keys().isdisjoint(map(id, items)):
+                parts[id(items)] = items
+        return [*parts.values()]
+
+    def referents(self) -> list[Any]:
+        """The saved objects, once for each reference that is kept here."""
+        holders = [self._tuples]
+        for group, copies in self._collections + self._attributes:
+            holders += group, *copies
+        for _, records, values in self._slots:
+            holders += records, values
+        return get_referents(*{id(holder): holder for holder in holders}.values())
 
     def restore(self) -> None:
         """Put the contents back. An unchanged collection is left alone, because the method may be looping over it."""

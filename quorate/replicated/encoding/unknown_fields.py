@@ -14,6 +14,7 @@ from collections import ChainMap, Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import Enum
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -105,6 +106,9 @@ class UnknownFields(msgspec.Struct, eq=False):
     """The objects of each row.  A record without unknown fields is no heir either, if it was read."""
     _parts: dict[int, ValuePart] = {}
     _in_opaque: set[int] = set()
+    _references: Counter[int] | None = None
+    _counted_rows: int = 0
+    _counted_parts: int = 0
 
     def read(self, value: Any, stored: bytes, known: bytes) -> tuple[list[Any] | None, ValuePart | None]:
         """Note a value before the method gets it.  Returns its objects, and its part if it has unknown fields."""
@@ -138,6 +142,17 @@ class UnknownFields(msgspec.Struct, eq=False):
         merge.refuse_stray_copies()
         merge.refuse_moved_equals()
         return ((draft.key, _checked(draft, *plan)) for draft, plan in plans)
+
+    def references(self) -> Counter[int]:
+        """How many references to each object are kept here until the run ends, by the object's id."""
+        if self._references is None:
+            self._references = Counter()
+        for objects in self._read[self._counted_rows :]:
+            self._references.update(map(id, objects))
+        for part in islice(reversed(self._parts.values()), len(self._parts) - self._counted_parts):
+            self._references.update(map(id, (part.value, *part.held.values(), *part.records)))
+        self._counted_rows, self._counted_parts = len(self._read), len(self._parts)
+        return self._references
 
     def _register(self, part: ValuePart) -> None:
         if type(part.value) not in SCALARS and not isinstance(part.value, Envelope):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import secrets
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator, Sequence
+from copy import copy
 from heapq import merge
 from itertools import chain, tee
 from operator import itemgetter
@@ -126,10 +127,18 @@ class Scan(NamedTuple):
 
 
 class SavedWrites(NamedTuple):
-    """A transaction's writes at the start of a savepoint."""
+    """The length of a transaction's undo log at the start of a savepoint, and the cursors that were valid then."""
 
-    writes: dict[str, Write]
-    expiries: dict[str, int]
+    position: int
+    cursors: dict[tuple[str, str, bool], _Candidates]
+
+
+class _UndoEntry(NamedTuple):
+    """A key's write and TTL before a change. Each is _UNKNOWN if the transaction had none."""
+
+    key: str
+    write: Write
+    ttl_ms: int
 
 
 class Pending:
@@ -203,6 +212,10 @@ class _WrittenKeys:
         for keys in (self.all, self.uncounted):
             keys[_part(keys, key, key + "\0")] = [key]
 
+    def forget(self, key: str) -> None:
+        for keys in (self.all, self.uncounted, self.added, self.removed):
+            del keys[_part(keys, key, key + "\0")]
+
     def growth(self, start: str, end: str) -> int:
         added, removed = (bisect_left(keys, end) - bisect_left(keys, start) for keys in (self.added, self.removed))
         return added - removed
@@ -251,9 +264,15 @@ class Transaction:
     """Its lookups, by the key of their index. The rows that they have found are in `scanned`."""
     _cursors: dict[tuple[str, str, bool], _Candidates] = _NO_ITEMS
     """Scans that are past the deleted rows at their start. Without them, draining a queue takes quadratic time."""
+    _has_broken_scan = False
+    """Whether the source has failed to give a page. A cursor of that scan would end too early."""
     _flips: dict[str, list[int]] = _NO_ITEMS
     """When each key was deleted, or set after that. Time is the number of scans that have begun."""
     _sorted: _WrittenKeys | None = None
+    _undo: list[_UndoEntry] | None = None
+    """An entry for each change since the first savepoint began."""
+    savepoints_s = 0.0
+    """How long it has taken to begin savepoints and to roll them back."""
 
     def __init__(self, source: RowSource, pending: Pending | None = None, guesses: Guesses | None = None) -> None:
         self._source = source
@@ -550,6 +569,8 @@ class Transaction:
         check_key(key)
         if self._written(key) is not None:
             self._flip(key)
+        if self._undo is not None:
+            self._undo.append(self._undo_entry(key))
         self.writes[key] = None
         if self._sorted:
             self._sorted.note(key)
@@ -560,6 +581,8 @@ class Transaction:
         """Have a key that it writes expire so long after the commit; 0: never."""
         if self.expiries is _NO_ITEMS:
             self.expiries = {}
+        if self._undo is not None:
+            self._undo.append(self._undo_entry(key))
         self.expiries[key] = ttl_ms
 
     def add(self, key: str, amount: int) -> None:
@@ -603,30 +626,50 @@ class Transaction:
 
     def end_claim(self, key: str, take_next: Claim | None) -> None:
         """Remove a claimed item, and have the commit claim others."""
+        if self._undo is not None:
+            self._undo.append(self._undo_entry(key))
         self.writes[key] = None
         self.claim, self._sorted = take_next, None
 
     def save(self) -> SavedWrites:
         """Begin a savepoint."""
-        return SavedWrites(self.writes.copy(), {**self.expiries})
+        self._undo = self._undo or []
+        return SavedWrites(len(self._undo), {span: copy(rows) for span, rows in self._cursors.items()})
 
     def roll_back(self, saved: SavedWrites) -> None:
         """Undo the writes since a savepoint began. What it has read or guessed since then still counts."""
-        for key, write in self.writes.items() - saved.writes.items():
-            if key in saved.writes:
-                self.writes[key] = saved.writes[key]
+        while self._undo and len(self._undo) > saved.position:
+            key, write, ttl_ms = self._undo.pop()
+            if ttl_ms is not _UNKNOWN:
+                self.expiries[key] = ttl_ms
+            elif key in self.expiries:
+                del self.expiries[key]
+            self._restore_write(key, write)
+        self._cursors = {} if self._has_broken_scan else saved.cursors
+
+    def _undo_entry(self, key: str) -> _UndoEntry:
+        return _UndoEntry(key, self.writes.get(key, _UNKNOWN), self.expiries.get(key, _UNKNOWN))
+
+    def _restore_write(self, key: str, write: Write) -> None:
+        was_deleted = self._written(key) is None
+        if write is _UNKNOWN:
+            self.writes.pop(key, None)
+        else:
+            self.writes[key] = write
+        if was_deleted != (self._written(key) is None):
+            self._flip(key)
+        if self._sorted:
+            if key in self.writes or key in self.pending.writes:
+                self._sorted.note(key)
             else:
-                del self.writes[key]
-            if (write is None) != (self._written(key) is None):
-                self._flip(key)
-        self.expiries, self._sorted, self._cursors = saved.expiries, None, {}
+                self._sorted.forget(key)
 
     def discard_writes(self) -> None:
         """Let a method begin again. What it has read still counts."""
         for state in (self.writes, self.expiries, self.heads, self._cursors, self._flips, self.guessed):
             if state:
                 state.clear()
-        self._sorted = None
+        self._sorted = self._undo = None
         for reads in self.indexes.values():
             reads.forget_guesses()
         if self.indexes and self.guesses:
@@ -729,6 +772,8 @@ class Transaction:
     def _set(self, key: str, write: bytes | int) -> None:
         if self.read_spans and self._written(key) is None:
             self._flip(key)
+        if self._undo is not None:
+            self._undo.append(self._undo_entry(key))
         self.writes[key] = write
         if self._sorted:
             self._sorted.note(key)
@@ -739,7 +784,11 @@ class Transaction:
         request = self.first_page((start, end), wanted, reverse=reverse)
         pages = fetched = 0
         while True:
-            rows, has_more = self._source.page(*request)
+            try:
+                rows, has_more = self._source.page(*request)
+            except BaseException:
+                self._has_broken_scan = True
+                raise
             pages, fetched = pages + 1, fetched + len(rows)
             if pages > 1 and rows:
                 self.longest_scan = max(self.longest_scan, Scan(pages, fetched, rows[0][0]))

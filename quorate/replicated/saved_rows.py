@@ -1,0 +1,136 @@
+"""Decides which rows a savepoint must copy, and keeps the copies.
+
+Nothing reports a change in place, so a row must be copied before the block can reach it. If the method holds the row
+or a part of it, that is at the start of the block. Any other row is copied only when the block asks for it, so that a
+loop with a savepoint for each row takes linear time.
+
+Reference counts tell the two cases apart. A row counts as held unless we can account for every reference to each of
+its mutable objects. A reference that we do not know about therefore costs time, but cannot make a rollback miss a row.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable
+from gc import get_referents
+from operator import attrgetter
+from sys import getrefcount
+from typing import TYPE_CHECKING, Any, Final
+from weakref import getweakrefcount
+
+from quorate.replicated.encoding.contents import Contents
+from quorate.replicated.encoding.unknown_fields import UnknownFields
+from quorate.replicated.encoding.values import SCALARS
+
+if TYPE_CHECKING:
+    from quorate.replicated.rows import DecodedRow
+
+_DISPLACED_MAX: Final = 8
+"""How many of a row's earlier values are examined. A loop may assign the same row thousands of times."""
+
+
+class SavedRows:
+    """The rows that one savepoint's block can have changed, as they were when the block began."""
+
+    def __init__(self, held: dict[str, DecodedRow]) -> None:
+        self.before: dict[str, DecodedRow | None] = {**held}
+        """None stands for a row that the run did not have."""
+        self.loaded: dict[str, tuple[DecodedRow, bool]] = {}
+        """Each row that the block has decoded, and whether the run had written it as bytes, as `resend` does."""
+        self.marks: dict[str, tuple[bool, bool]] = {}
+        """Whether a key was in `Rows._assigned`, and whether it was in `Rows._unread`."""
+        self.contents = [Contents([*map(attrgetter("value"), held.values())])]
+        self._references = Counter[int]()
+        self._counted = 0
+
+    def references(self) -> Counter[int]:
+        """How often `contents` refers to each object, by the object's id."""
+        for contents in self.contents[self._counted :]:
+            self._references.update(map(id, contents.referents()))
+        self._counted = len(self.contents)
+        return self._references
+
+
+class Savepoints:
+    """The open savepoints of a run, and the rows that its method may hold."""
+
+    def __init__(self, rows: dict[str, DecodedRow], unknown: UnknownFields) -> None:
+        self.open: list[SavedRows] = []
+        self._rows, self._unknown = rows, unknown
+        self._begun = 0
+        self._held = dict.fromkeys(rows, 0)
+        """The keys of the rows that the method may hold, and how many savepoints had begun when it got each row."""
+        self._checks = defaultdict(list, {2: [*rows]})
+        """The keys to check at each later savepoint. A run with a single savepoint would gain nothing from a check."""
+
+    def begin(self, kept_by_indexes: Callable[[str], Iterable[Any]]) -> SavedRows:
+        """Open a savepoint, and copy the rows that the method may hold."""
+        self._begun += 1
+        for key in self._checks.pop(self._begun, ()):
+            if key in self._rows and self._is_held(key, kept_by_indexes):
+                # A check costs more than a copy, so the interval doubles for as long as the method holds the row.
+                self._checks[2 * self._begun - self._held[key]].append(key)
+            else:
+                del self._held[key]
+        rows = self._rows
+        self.open.append(SavedRows({key: rows[key] for key in self._held if key in rows}))
+        return self.open[-1]
+
+    def before_use(self, key: str) -> None:
+        """Save a row before the method gets, replaces or deletes it."""
+        self._hold(key)
+        for saved in self.open:
+            if key not in saved.before:
+                row = saved.before[key] = self._rows.get(key)
+                if row is not None:
+                    saved.contents.append(Contents([row.value]))
+
+    def note_loaded(self, key: str, row: DecodedRow, *, is_own: bool) -> None:
+        """Save a row that has just been decoded."""
+        self._hold(key)
+        for saved in self.open:
+            saved.before.setdefault(key, None)
+            saved.loaded[key] = row, is_own
+            saved.contents.append(Contents([row.value]))
+
+    def restore_contents(self, saved: SavedRows) -> None:
+        """Undo a block's changes in place."""
+        for key in saved.before.keys() - self._held.keys():
+            self.before_use(key)  # The row may get back a part that the method holds.
+        for contents in reversed(saved.contents):
+            contents.restore()
+
+    def _hold(self, key: str) -> None:
+        if key not in self._held:
+            self._held[key] = self._begun
+            self._checks[self._begun + 1].append(key)
+
+    def _is_held(self, key: str, kept_by_indexes: Callable[[str], Iterable[Any]]) -> bool:
+        """Whether the method may be able to change a row without asking for it again."""
+        if type(self._rows[key].value) in SCALARS:
+            return False
+        parts, holders = self._parts_and_holders(key)
+        known = Counter(map(id, get_referents(*parts, *holders)))
+        known.update(map(id, kept_by_indexes(key)))
+        counters = [known, self._unknown.references(), *(saved.references() for saved in self.open)]
+        # No variable here may refer to a part. A new object shows how many references the counting itself adds.
+        parts.append(object())
+        *counts, overhead = map(getrefcount, parts)
+        expected = [overhead + sum(counter.get(at, 0) for counter in counters) for at in map(id, parts[:-1])]
+        return counts != expected or any(map(getweakrefcount, parts))
+
+    def _parts_and_holders(self, key: str) -> tuple[list[Any], list[Any]]:
+        """The parts of a row, and the run's own objects that refer to those parts. Neither list has duplicates."""
+        row = self._rows[key]
+        holders: list[Any] = [row]
+        for saved in self.open:
+            holders.append(saved.before.get(key))
+            if key in saved.loaded:
+                holders.append(saved.loaded[key][0])
+        # After `dataclasses.replace`, a row shares its parts with the value that it has displaced.
+        values, link = [row.value], row.displaced
+        while link and len(values) <= _DISPLACED_MAX:
+            holders.append(link)
+            value, link = link
+            values.append(value)
+        return Contents(values).parts(), [*{id(holder): holder for holder in holders}.values()]

@@ -15,6 +15,8 @@ The files here:
 - classes.py: `Replicated`
 - methods.py: `@command` and `@query`
 - functions.py: `run_query` and `run_command`
+- reruns.py: undoes what a discarded run has done to captured data and files
+- outside.py: finds such data and files, by what code_uses.py reads from the function's bytecode
 - nested_calls.py: watches what a method changes when a command has called it
 - saved_rows.py: which rows a savepoint copies
 - savepoints.py: `savepoint`

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import dis
 import inspect
 from collections.abc import Callable, Coroutine, Iterator
 from functools import lru_cache, partial
-from io import IOBase
-from itertools import count, cycle, repeat
 from types import CodeType, FunctionType
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 from uuid import UUID
 
 from quorate.replicated.calls.call import Invocation
 from quorate.replicated.classes import Replicated
-from quorate.replicated.methods import BoundMethod, Method, is_method_running
+from quorate.replicated.code_uses import uses_in
+from quorate.replicated.encoding.values import SCALARS
+from quorate.replicated.methods import BoundMethod, Method
 from quorate.replicated.transactions.prefetch import Habits
 
 P = ParamSpec("P")
@@ -24,15 +23,15 @@ S = TypeVar("S", bound=Replicated)
 _RUNS_LATER: Final = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR | inspect.CO_GENERATOR
 _MAY_HOLD_KEYS: Final = frozenset({str, int, UUID, list, tuple, set, frozenset, dict, range})
 """Prefetching looks for keys only in variables of these types, and not in objects such as a web request."""
-_ITERATOR_MODULES: Final = frozenset({"builtins", "itertools", "csv", "_csv", "_io", "sqlite3"})
-"""Only iterators from these modules are refused, because proxies such as Flask's `request` also look like iterators."""
 
 
 class _Function(Method[..., Any]):
     """A function as the method of a single call."""
 
     def __init__(self, owner: type, function: Callable[..., Any], *, is_query: bool) -> None:
-        called, bound = _without_partial(function)
+        called = function
+        while isinstance(called, partial):
+            called = called.func
         plain = inspect.unwrap(called) if hasattr(called, "__wrapped__") else called
         code: Any = getattr(plain, "__code__", type(plain))
         self.label, self.habits = _known(owner, code, is_query)
@@ -42,17 +41,10 @@ class _Function(Method[..., Any]):
                 f"{code.co_name} cannot be `async def` or yield, because it runs as one transaction. Write a plain "
                 "`def`. From asyncio, pass it to run_query.aio or run_command.aio"
             )
-        variables, is_nested = [*_captured(plain)], is_method_running()
-        if not is_nested:
-            _refuse_iterators(self.label, [*bound, *variables, *_defaults_and_globals(plain)])
-        self.captured = captured = tuple(one if type(one) in _MAY_HOLD_KEYS else None for one in variables)
-        """A closure has its keys in these variables, where a method has them in its arguments."""
-
-        def with_hints(state: Any, /, *args: Any, **kwargs: Any) -> Any:
-            state._quorate_rows.note_arguments(captured)
-            return function(state, *args, **kwargs)
-
-        self.function = with_hints if captured and not is_nested else function
+        self.function = function
+        variables = [*_captured(plain)]
+        self.captured = tuple(one if type(one) in _MAY_HOLD_KEYS else None for one in variables)
+        self.may_capture = not _has_only_constants(function, variables)
 
 
 class _BoundFunction(BoundMethod[..., Any]):
@@ -76,15 +68,6 @@ class _BoundFunction(BoundMethod[..., Any]):
         return call
 
 
-def _without_partial(function: Any) -> tuple[Any, list[Any]]:
-    """The function that a `partial` calls, and the arguments that it adds."""
-    bound: list[Any] = []
-    while isinstance(function, partial):
-        bound += *function.args, *function.keywords.values()
-        function = function.func
-    return function, bound
-
-
 def _captured(function: Any) -> Iterator[Any]:
     """The values of a closure's variables."""
     for cell in (type(function) is FunctionType and function.__closure__) or ():
@@ -94,31 +77,14 @@ def _captured(function: Any) -> Iterator[Any]:
             yield None
 
 
-def _defaults_and_globals(function: Any) -> Iterator[Any]:
-    if type(function) is FunctionType:
-        yield from function.__defaults__ or ()
-        yield from (function.__kwdefaults__ or {}).values()
-        yield from map(function.__globals__.get, _global_names(function.__code__))
-
-
-@lru_cache(maxsize=1_024)
-def _global_names(code: CodeType) -> frozenset[str]:
-    """The global variables that code reads. `co_names` would also include attributes, such as the names of tables."""
-    own = frozenset(step.argval for step in dis.get_instructions(code) if step.opname == "LOAD_GLOBAL")
-    return own.union(*(_global_names(inner) for inner in code.co_consts if isinstance(inner, CodeType)))
-
-
-def _refuse_iterators(label: str, values: list[Any]) -> None:
-    """A second run would silently miss the items that the first run has taken from an iterator."""
-    for value in values:
-        kind = type(value)
-        if kind.__module__ in _ITERATOR_MODULES and hasattr(kind, "__next__") and kind not in (count, cycle, repeat):
-            if isinstance(value, IOBase) and (value.closed or not value.readable()):
-                continue
-            raise TypeError(
-                f"{label} may run more than once, so it cannot use an iterator ({kind.__name__}) that was made outside "
-                "the function. Read the items into a list first"
-            )
+def _has_only_constants(function: Any, variables: list[Any]) -> bool:
+    """Whether a function has captured nothing but numbers and texts. Most lambdas are so, and need no search."""
+    if type(function) is not FunctionType or function.__defaults__ or function.__kwdefaults__ or vars(function):
+        return False
+    uses = uses_in(function.__code__)
+    return not uses.rebound and SCALARS.issuperset(
+        map(type, (*variables, *map(function.__globals__.get, uses.globals)))
+    )
 
 
 @lru_cache(maxsize=1_024)
@@ -164,8 +130,8 @@ class _RunQuery(_Runner):
 class _RunCommand(_Runner):
     """Run `function(state, *args, **kwargs)` as one command, and return its result.
 
-    This works like `run_query`, but the function may change the state. It may run more than once, so it must not change
-    anything else, such as a variable of the function around it. From asyncio, write `await run_command.aio(...)`.
+    This works like `run_query`, but the function may change the state. It may run more than once, so pass its data as
+    arguments, and return its results. From asyncio, write `await run_command.aio(...)`.
     """
 
     _is_query = False

@@ -20,6 +20,7 @@ import inspect
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from hashlib import sha256
 from itertools import islice
 from time import perf_counter, sleep
@@ -38,6 +39,8 @@ from quorate.replicated.encoding.alignment import is_record
 from quorate.replicated.encoding.layout import path_segment
 from quorate.replicated.fields import Field
 from quorate.replicated.methods import BoundMethod, Method, command, is_method_running, query
+from quorate.replicated.outside import Outside
+from quorate.replicated.reruns import Reruns
 from quorate.replicated.rows import ABSENT, Rows
 from quorate.replicated.transactions.transaction import Transaction, prefix_end
 from storage.kv.messages.protocol import LIST_LIMIT_MAX
@@ -280,6 +283,8 @@ class _Walk:
         self._inserts: _Inserts | None = None
         """Those of the latest run."""
         self._saves_defaults = change is not None
+        self._reruns: Reruns | None = None
+        """Those of the current batch, including its attempts with fewer rows."""
 
     def _bound(self, method: Method[[], _StepResult], instance: Replicated) -> BoundMethod[[], _StepResult]:
         method.label = self._label
@@ -303,6 +308,7 @@ class _Walk:
 
     def _advance(self, *, is_look: bool, losses: int) -> None:
         before, (bookmark, rows, is_foreign) = self._bookmark, self.answer
+        self._reruns = None
         if rows:
             self._size.note_commit(rows, losses)
         if bookmark and self._inserts and self._name is None:
@@ -384,6 +390,9 @@ class _Walk:
                 run.delete(key)
             if len(unused) < LIST_LIMIT_MAX:
                 bookmark = replace(bookmark, left=None, salt="")
+        elif bookmark.left and self._change:
+            self._reruns = self._reruns or Reruns(self._label, Outside(self._change, type(state)))
+            bookmark = self._reruns.run(state._quorate_rows, partial(self._change_some, state, table, prefix, bookmark))
         elif bookmark.left:
             bookmark = self._change_some(state, table, prefix, bookmark)
         if self._segment:

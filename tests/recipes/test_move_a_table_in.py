@@ -1,17 +1,12 @@
 """The programs of docs/how-to/sql.md and the SQL of "Coming from SQL", with a PostgreSQL of their own."""
 
-import os
-import shutil
-import signal
 import subprocess
-from tempfile import TemporaryDirectory
 
 import pytest
 
 from bench.needs import postgres_programs
 from tests.support.pages import blocks, commands, programs
 from tests.support.terminal import Terminal
-from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.recipes
 
@@ -30,23 +25,11 @@ LAST = (
 
 
 @pytest.fixture
-def database_url():
-    """A server with the table. It listens only in its own folder."""
-    tools, user = postgres_programs(), "nobody" if os.geteuid() == 0 else None  # It refuses to run as root.
-    with TemporaryDirectory(dir="/tmp") as folder:
-        if user:
-            shutil.chown(folder, user)
-        how = {"user": user, "cwd": folder, "env": {"TZ": "Europe/Berlin", "PGCLIENTENCODING": "UTF8"}}
-        url = f"host={folder} port=5432 user=shop dbname=postgres"
-        subprocess.run([tools / "initdb", "-Ddata", "-Ushop", "-Atrust", "-EUTF8", "--no-sync"], check=True, **how)
-        server = subprocess.Popen([tools / "postgres", "-Ddata", "-F", "-h", "", "-k", folder, "-p5432"], **how)
-        try:
-            wait_until("PostgreSQL is ready", lambda: subprocess.call([tools / "pg_isready", "-d", url], **how) == 0)
-            subprocess.run([tools / "psql", "-X", "-c", TABLE, url], check=True, **how)
-            yield url
-        finally:
-            server.send_signal(signal.SIGINT)
-            server.wait(DEADLINE_S)
+def database_url(postgres):
+    """A server with the table."""
+    command = [postgres_programs() / "psql", "-X", "-c", TABLE, postgres]
+    subprocess.run(command, check=True, env={"PGCLIENTENCODING": "UTF8"})
+    return postgres
 
 
 @pytest.fixture

@@ -5,7 +5,6 @@ import csv
 import gc
 import weakref
 from functools import partial, wraps
-from io import StringIO
 from itertools import count, islice
 from unittest.mock import MagicMock
 
@@ -98,9 +97,7 @@ def load(site, keys):
         site.users.setdefault(key, User(None))
 
 
-@pytest.mark.parametrize(
-    "keys", [(key for key in [1, 2]), map(int, "12"), islice(count(), 2), csv.DictReader([]), StringIO("1")]
-)
+@pytest.mark.parametrize("keys", [(key for key in [1, 2]), map(int, "12"), islice(count(), 2), csv.DictReader([])])
 async def test_an_iterator_is_refused_because_a_second_run_would_miss_its_first_items(keys):
     site = Site.on(Local())
     in_console = eval("lambda site: [load(site, keys) for _ in 'a']", {"load": load, "keys": keys})  # noqa: S307

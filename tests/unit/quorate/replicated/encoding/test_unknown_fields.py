@@ -401,7 +401,7 @@ def test_a_command_that_meets_its_first_unknown_field_late_takes_effect_once() -
     shop = Shop(Item, a=item("a"), b=item("b", 2))
     handle: Any = State.in_memory()
     transaction = Transaction(shop._source)
-    State.move.run(handle, (), {}, transaction)
+    State.move.run(handle, (), {}, [], transaction)
     shop._source.commit(transaction)
     assert shop.stored() == {"b": item("a"), "line": item("new")}
     assert Transaction(shop._source).count(PREFIX + "line/", PREFIX + "line0") == 1

@@ -1,0 +1,296 @@
+"""`Outside`: finds the objects that a call uses, and that outlast each of its runs.
+
+The search begins at a function's closure, defaults and globals, and at the arguments that cannot be copied. It follows
+only the attributes that the code names, and only the application's own helpers. Otherwise, every web request and every
+logger would lead to a stream. It evaluates no properties, because a property of an ORM's object may send a query.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sysconfig
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
+from contextlib import suppress
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import cached_property, lru_cache, partial
+from itertools import count, cycle, islice, repeat
+from types import BuiltinFunctionType, CodeType, FunctionType, MemberDescriptorType, MethodType
+from typing import Any, Final, TypeVar, cast
+from uuid import UUID
+
+from quorate.replicated.code_uses import ADDING, ANY, CHANGING, uses_in
+from quorate.replicated.encoding.values import COLLECTIONS, SCALARS, field_names
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+UNSET: Final = object()
+
+_ANY: Final = frozenset({ANY})
+_LOOKUPS: Final = frozenset({"__getitem__", "__contains__", "get"})
+_SAMPLE_ITEMS: Final = 64
+"""If a call only picks from a collection, the search ends after this many items, because the collection may be huge."""
+_READING: Final = ("read", "fetch", "__iter__", "__next__", "chunks", "save")
+"""The beginnings of the names of the methods that take data from a file or a cursor."""
+_STANDARD_LIBRARY: Final = (sysconfig.get_path("stdlib"), "<frozen")
+
+
+def _cached(function: F) -> F:
+    """`lru_cache` with the function's own signature, because mypy does not know that a class is hashable."""
+    return cast("F", lru_cache(maxsize=8_192)(function))
+
+
+class Outside:
+    """The outside objects of one call of `function`, whose state has the class `owner`."""
+
+    def __init__(self, function: Callable[..., Any], owner: type, arguments: Iterable[Any] = ()) -> None:
+        self._function, state = _innermost(function)
+        self._packages = {str(one.__module__).partition(".")[0] for one in (self._function, owner)}
+        self._helpers: set[CodeType] = set()
+        self._read_uses = partial(uses_in, self._function.__code__, state)
+        self.uses = self._read_uses()
+        self._is_outdated = True
+        while self._is_outdated:  # A helper may name further attributes of an object that the search has passed.
+            self.sources: dict[int, tuple[Any, Set[str]]] = {}
+            """The files and iterators that the code may read, each with its uses. Like the rest, they go by `id`."""
+            self.data: dict[int, Any] = {}
+            """The records, collections and cells that the code may change."""
+            self.own: set[int] = set()
+            """The data that belongs to this call, because it was not reached through a global or another object."""
+            self.worked_on: set[int] = set()
+            """The call's own data that the code both reads and changes by its name, as in `while todo: todo.pop()`."""
+            self.is_complete = True
+            self._is_outdated = False
+            self._items_left = _SAMPLE_ITEMS
+            self._waiting: deque[tuple[Any, Set[str], bool]] = deque()
+            for value in function, *arguments:
+                self._add(value, _ANY, is_own=True)
+            self._add_methods(owner, self.uses.attributes.union(self.uses.of.get(state, ())))
+            self._search()
+
+    def _search(self) -> None:
+        seen: dict[tuple[int, int, bool], Any] = {}
+        while self._waiting:
+            value, uses, is_own = visit = self._waiting.popleft()
+            if seen.setdefault((id(value), id(uses), is_own), visit) is visit:
+                self._visit(value, uses, is_own)
+
+    def _visit(self, value: Any, uses: Set[str], is_own: bool) -> None:
+        kind: Any = type(value)
+        if kind is FunctionType:
+            self._visit_function(value)
+        elif kind is partial:
+            for part in value.func, *value.args, *value.keywords.values():
+                self._add(part, _ANY, is_own)
+        elif kind is MethodType and self._is_followed(value.__func__):
+            self._add(value.__func__, _ANY)
+            self._add(value.__self__, self.uses.of.get("self", _ANY))
+        elif kind in (MethodType, BuiltinFunctionType):
+            if value.__name__.startswith(_READING):
+                self._add(value.__self__, {value.__name__})
+        elif issubclass(kind, type):
+            self._add_methods(value, {"__init__", "__post_init__", *uses})
+        elif issubclass(kind, (*COLLECTIONS, bytearray)):
+            self._visit_collection(value, uses, is_own)
+        elif _member(kind, "_get_current_object"):
+            with suppress(RuntimeError):  # Flask's proxies raise this outside a request.
+                self._add(value._get_current_object(), uses)
+        elif is_file(kind) or is_iterator(value):
+            self._visit_source(value, uses)
+        else:
+            self._visit_object(value, uses, is_own)
+
+    def _add(self, value: Any, uses: Set[str], is_own: bool = False) -> None:
+        if value is not UNSET and not is_immutable(type(value)):
+            self._waiting.append((value, uses, is_own))
+
+    def _is_followed(self, function: Any) -> bool:
+        if type(function) is not FunctionType:
+            return False
+        package, file = str(function.__globals__.get("__name__")).partition(".")[0], function.__code__.co_filename
+        is_installed = "-packages" in file or file.startswith(_STANDARD_LIBRARY) or package == "quorate"
+        return function is self._function or package in self._packages or not is_installed
+
+    def _visit_function(self, function: FunctionType) -> None:
+        self._add(getattr(function, "__wrapped__", None), _ANY)
+        if not self._is_followed(function):
+            return
+        code, is_own = function.__code__, function is self._function
+        if not is_own and code not in self._helpers:
+            self._helpers.add(code)
+            self.uses, self._is_outdated = self._read_uses(frozenset(self._helpers)), True
+        in_code = uses_in(code)
+        variables = dict(
+            zip(code.co_varnames[: code.co_argcount][::-1], (function.__defaults__ or ())[::-1], strict=False)
+        )
+        variables |= function.__kwdefaults__ or {}
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            with suppress(ValueError):  # The variable has no value yet.
+                variables[name] = cell.cell_contents
+                if is_own and name in in_code.rebound and name in in_code.of:
+                    self.data[id(cell)] = cell
+                    self.worked_on.add(id(cell))
+        for name in (variables.keys() & in_code.of.keys()) | in_code.globals:
+            value = variables[name] if name in variables else function.__globals__.get(name)
+            # A helper such as `new_id` may take one item from a generator. It does no harm to skip an id.
+            if is_own or "next" not in in_code.globals or in_code.has_loop or not is_iterator(value):
+                uses = self.uses.of.get(name, _ANY) if ANY in in_code.of[name] else in_code.of[name]
+                self._add(value, uses, is_own and name in variables)
+
+    def _visit_collection(self, value: Any, uses: Set[str], is_own: bool) -> None:
+        if uses <= ADDING:  # The code only collects its results here.
+            return
+        items: Collection[Any] = dict.values(value) if isinstance(value, dict) else value
+        is_worked_on = is_own and not uses.isdisjoint(CHANGING)
+        limit = len(items)
+        if not (self.uses.has_loop and self.uses.changes_in_place) or uses <= _LOOKUPS | ADDING:
+            limit = min(limit, self._items_left)
+            self._items_left -= limit
+        if limit == len(items) or is_worked_on:
+            self._note_data(value, is_own)
+        if is_worked_on:
+            self.worked_on.add(id(value))
+        self.is_complete &= limit == len(items)
+        sample = [*islice(items, limit)]
+        if not SCALARS.issuperset(map(type, sample)):
+            for item in sample:
+                self._add(item, _ANY, is_own)
+
+    def _note_data(self, value: Any, is_own: bool) -> None:
+        self.data[id(value)] = value
+        if is_own:
+            self.own.add(id(value))
+
+    def _visit_source(self, value: Any, uses: Set[str]) -> None:
+        kind = type(value)
+        if is_file(kind):
+            self._visit_object(value, uses, is_own=False)  # Django's request is a file too.
+            is_read = ANY in uses or any(use.startswith(_READING) for use in uses)
+        elif "execute" in uses or ("next" in self.uses.globals and "__iter__" not in uses and _is_endless(kind)):
+            is_read = False  # Each run fills the cursor again, or draws a new id.
+        else:
+            is_read = ANY in uses or any(callable(_member(kind, use)) for use in uses)
+        if is_read:
+            self.sources[id(value)] = value, uses
+
+    def _visit_object(self, value: Any, uses: Set[str], is_own: bool) -> None:
+        kind: Any = type(value)
+        names = self.uses.attributes if ANY in uses else uses
+        if self._add_methods(kind, {*names, "__call__"}):
+            names = names | self.uses.of.get("self", set())
+        fields = field_names(kind)
+        if fields is None:
+            self.is_complete = is_own = False
+            self._add(attribute(value, "__wrapped__"), _ANY)
+            if _member(kind, "get_json") or _member(kind, "FILES"):
+                for part in _parts_of_request(value, names):
+                    self._add(part, _ANY)
+            # An upload or a progress bar passes a loop on to the file or the iterator that it wraps.
+            if type(loop := _member(kind, "__iter__")) is FunctionType and not is_file(kind):
+                for name in uses_in(loop.__code__).of.get("self", ()):
+                    self._add(attribute(value, name), uses)
+        else:
+            self._note_data(value, is_own)
+            for name in fields if ANY in uses else ():
+                if is_data(type(part := attribute(value, name))):
+                    self._add(part, _ANY, is_own)
+        for name in names:
+            self._add(attribute(value, name), self.uses.of.get(name, _ANY), is_own)
+
+    def _add_methods(self, kind: Any, names: Iterable[str]) -> bool:
+        """Follow the application's own methods and properties among these names. Returns whether there are any."""
+        methods = [method for name in names if self._is_followed(method := _method(kind, name))]
+        for method in methods:
+            self._add(method, _ANY)
+        return bool(methods)
+
+
+def _innermost(function: Any) -> tuple[Any, str]:
+    """The plain function behind partials, bound methods and decorators, and its parameter for the state."""
+    place = 0
+    while True:
+        if isinstance(function, partial):
+            function, place = function.func, place + len(function.args)
+        elif isinstance(function, MethodType):
+            function, place = function.__func__, place + 1
+        elif (wrapped := attribute(function, "__wrapped__")) is not UNSET:
+            function = wrapped
+        elif isinstance(function, FunctionType):
+            return function, "".join(function.__code__.co_varnames[place : place + 1])
+        else:  # A callable that is written in C has no code to read.
+            function, place = _method(type(function), "__call__") or (lambda: None), place + 1
+
+
+def _parts_of_request(request: Any, names: Set[str]) -> Iterator[Any]:
+    """Flask and Django parse a request's body on first use, and then keep the result for all later runs."""
+    with suppress(Exception):  # If the body is malformed, the function gets that error when it asks.
+        if "json" in names or "get_json" in names:
+            yield request.get_json(silent=True)
+    with suppress(Exception):
+        for name in names & {"files", "FILES", "stream"}:
+            if name == "stream" or request.content_type.startswith("multipart/"):
+                yield getattr(request, name)
+
+
+def attribute(value: Any, name: str) -> Any:
+    """An attribute that an object has in a slot or in its `__dict__`, or else UNSET. No property is evaluated."""
+    slot = _member(type(value), name)
+    try:
+        if type(slot) is MemberDescriptorType:
+            return slot.__get__(value)
+        own: Mapping[str, Any] = object.__getattribute__(value, "__dict__")
+    except AttributeError:
+        return UNSET
+    return own.get(name, UNSET)
+
+
+@_cached
+def _member(kind: Any, name: str) -> Any:
+    return next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), None)
+
+
+@_cached
+def _method(kind: Any, name: str) -> FunctionType | None:
+    member = _member(kind, name)
+    if type(member) in (property, cached_property):
+        member = member.fget if type(member) is property else member.func
+    while (wrapped := attribute(member, "__wrapped__")) is not UNSET:
+        member = wrapped
+    return member if type(member) is FunctionType else None
+
+
+@_cached
+def is_immutable(kind: Any) -> bool:
+    """Whether a run can neither change nor use up a value of this class."""
+    return issubclass(
+        kind, (*SCALARS, date, time, timedelta, Decimal, UUID, Enum, frozenset, range, count, cycle, repeat)
+    )
+
+
+@_cached
+def is_data(kind: Any) -> bool:
+    """Whether the objects of this class are records or collections."""
+    return issubclass(kind, (*COLLECTIONS, bytearray)) or field_names(kind) is not None
+
+
+def is_file(kind: Any) -> bool:
+    """Whether the objects of this class can be read like files."""
+    return _member(kind, "read") is not None and _member(kind, "readline") is not None
+
+
+def is_iterator(value: Any) -> bool:
+    """Whether an object hands out each of its items only once. A proxy or a mock may only seem to do that."""
+    return any(
+        _member(type(value), name) is not None and inspect.isroutine(getattr(value.__class__, name, None))
+        for name in ("__next__", "fetchone")
+    )
+
+
+def _is_endless(kind: Any) -> bool:
+    """Whether an iterator makes its items up, as a generator of ids does."""
+    step = _method(kind, "__next__")
+    if step is None or _member(kind, "close"):
+        return False
+    return {"StopIteration", "next", "__next__", "pop", "popleft"}.isdisjoint(step.__code__.co_names)

@@ -1,0 +1,217 @@
+"""`Reruns`: lets each run of a call begin with the outside objects as the first run found them.
+
+A method gets new copies of its arguments for each run. Captured data cannot be copied, because a function may append
+its result to a captured list. So before a run is repeated, its changes are undone and its files are rewound. If that is
+not possible, the call fails, and nothing is written.
+
+Other threads may change the same objects, and their changes must stay. So a change is undone only if the run has stored
+the object in the state, or if the object is the call's own and the code visibly makes such a change.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator, Set
+from contextlib import suppress
+from io import IOBase
+from operator import is_
+from types import CellType
+from typing import Any, Final, TypeVar
+
+from msgspec import Struct
+
+from quorate.replicated.code_uses import ANY
+from quorate.replicated.encoding.values import field_names
+from quorate.replicated.outside import UNSET, Outside, attribute, is_data, is_file, is_iterator
+from quorate.replicated.rows import Rows
+
+R = TypeVar("R")
+
+_Parts = dict[Any, Any] | tuple[Any, ...]
+"""A shallow copy of a record, a collection or a cell."""
+
+_running: Final[set[Reruns]] = set()
+
+
+class Reruns:
+    """Surrounds the runs of one call."""
+
+    def __init__(self, label: str, outside: Outside) -> None:
+        self._label, self._outside = label, outside
+        self._refusal = ""
+        self._files: list[tuple[Any, int]] = []
+        """The files that the call may read, each with its position before the first run."""
+        self._moved: list[tuple[Any, int, int | None]] = []
+        """The files that the last run has read, with their positions before and after that run."""
+        self._before: dict[int, tuple[Any, _Parts]] = {}
+        self._changed: list[tuple[Any, _Parts, _Parts]] = []
+        """The objects to restore, with their parts before and after the last run."""
+        self._kept: dict[int, Any] = {}
+        """The objects whose changes were not undone, because someone else may have changed them too."""
+        self._shared: set[int] = set()
+        """The objects that a concurrent run of another call has used."""
+        for source, uses in outside.sources.values():
+            self._note_source(source, uses)
+
+    def run(self, rows: Rows, function: Callable[[], R]) -> R:
+        """Undo the previous run, if there was one, and call the function."""
+        self._rewind()
+        self._restore()
+        self._raise_refusal()
+        outside = self._outside
+        if outside.uses.changes_in_place or outside.worked_on:
+            self._before = {key: (value, _parts(value)) for key, value in outside.data.items()}
+            if not outside.is_complete:
+                rows.on_assign = self._note_assigned
+        try:
+            self._meet_other_runs()
+            result = function()
+        finally:
+            _running.discard(self)
+            self._moved = [(file, start, end) for file, start in self._files if (end := _position(file)) != start]
+            self._note_changes(rows)
+        self._raise_refusal()
+        return result
+
+    def _raise_refusal(self) -> None:
+        if self._refusal:
+            raise TypeError(f"{self._label} may run more than once, so it cannot {self._refusal}")
+
+    def _note_source(self, source: Any, uses: Set[str]) -> None:
+        if is_file(type(source)):
+            with suppress(OSError, ValueError, AttributeError):
+                if getattr(source, "closed", False) or not source.readable():
+                    return
+                if source.seekable():
+                    start = source.tell()
+                    # Readers such as those of `codecs` read ahead, and then report a position that is too high.
+                    if start == 0 or isinstance(source, IOBase) or not is_iterator(source):
+                        if not _is_output(source, start):
+                            self._files.append((source, start))
+                        return
+            if ANY in uses and not is_iterator(source) and uses.isdisjoint({"read", "readline", "__iter__"}):
+                return  # Django's request is passed on for its headers, and hardly ever as a file.
+        self._refuse_source(source)
+
+    def _refuse_source(self, source: Any) -> None:
+        self._refusal = (
+            f"use an iterator or a stream ({type(source).__name__}) that was made outside the call. Read the items "
+            "into a list first, and pass the list as an argument"
+        )
+
+    def _rewind(self) -> None:
+        moved, self._moved = self._moved, []
+        for file, start, end in moved:
+            # One file may wrap another and have read ahead, so several files can only go back to their beginnings.
+            if _position(file) == end and (start == 0 or len(moved) == 1):
+                with suppress(OSError, ValueError, AttributeError):
+                    file.seek(start)
+                    continue
+            self._refuse_source(file)
+
+    def _meet_other_runs(self) -> None:
+        if self._before:
+            _running.add(self)
+            for other in _running - {self}:
+                common = self._outside.data.keys() & other._outside.data.keys()
+                self._shared |= common
+                other._shared |= common
+
+    def _note_assigned(self, value: Any) -> None:
+        """A new row may be an outside object that the search has not found, such as the result of a property."""
+        for part, parts in _within([value]):
+            self._before.setdefault(id(part), (part, parts))
+
+    def _note_changes(self, rows: Rows) -> None:
+        before, self._before, outside = self._before, {}, self._outside
+        changed = [(value, old, new) for value, old in before.values() if not _is_same(old, new := _parts(value))]
+        if not changed and not self._kept:
+            return
+        stored = {id(part) for part, _ in _within(value for _, value in rows.held())}
+        for key in stored & self._kept.keys():
+            self._refusal = (
+                f"store an object ({type(self._kept[key]).__name__}) that was made outside the call and has changed "
+                "during the call. Pass the object as an argument, so that each run gets its own copy"
+            )
+        for value, old, new in changed:
+            key = id(value)
+            is_by_run = key in stored or key in outside.worked_on or key not in outside.data
+            if not is_by_run and key in outside.own and isinstance(old, dict) and isinstance(new, dict):
+                is_by_run = any(old.get(name) is not new.get(name) for name in outside.uses.assigned)
+            if is_by_run and key not in self._shared:
+                self._changed.append((value, old, new))
+            else:
+                self._kept[key] = value
+
+    def _restore(self) -> None:
+        changed, self._changed = self._changed, []
+        for value, old, new in changed:
+            if _is_same(new, _parts(value)):
+                _put_back(value, old)
+            else:
+                self._kept[id(value)] = value
+
+
+def _position(file: Any) -> int | None:
+    """None if the file is closed, or if a loop over a text file has stopped halfway."""
+    with suppress(OSError, ValueError):
+        return int(file.tell())
+    return None
+
+
+def _is_output(file: Any, position: int) -> bool:
+    """Whether a writable file has nothing left to read. Rewinding such a file would overwrite a log, for example."""
+    if not file.writable():
+        return False
+    with suppress(OSError):
+        if isinstance(file, IOBase) and getattr(file, "name", None) is not None:
+            return os.fstat(file.fileno()).st_size <= position  # A seek could disturb another thread that writes.
+    file.seek(0, os.SEEK_END)
+    if file.tell() == position:
+        return True
+    file.seek(position)
+    return False
+
+
+def _parts(value: Any) -> _Parts:
+    kind: Any = type(value)
+    if kind is CellType:
+        return {"cell_contents": value.cell_contents}
+    if issubclass(kind, dict):
+        return dict((OrderedDict if issubclass(kind, OrderedDict) else dict).items(value))
+    names = field_names(kind)
+    return tuple(value) if names is None else {name: attribute(value, name) for name in names}
+
+
+def _is_same(old: _Parts, new: _Parts) -> bool:
+    if len(old) != len(new) or not all(map(is_, old, new)):
+        return False
+    return isinstance(old, tuple) or isinstance(new, tuple) or all(map(is_, old.values(), new.values()))
+
+
+def _put_back(value: Any, parts: _Parts) -> None:
+    if isinstance(parts, tuple):
+        value.clear()
+        (value.update if isinstance(value, set) else value.extend)(parts)
+    elif isinstance(value, dict):
+        base: Any = OrderedDict if isinstance(value, OrderedDict) else dict  # A Counter's `update` would add.
+        base.clear(value)
+        base.update(value, parts)
+    else:
+        assign = setattr if isinstance(value, Struct) else object.__setattr__  # Validators must not run again.
+        for name, part in parts.items():
+            if part is not UNSET:
+                assign(value, name, part)
+
+
+def _within(values: Iterable[Any]) -> Iterator[tuple[Any, _Parts]]:
+    """The records and collections in these values at any depth, each with its parts."""
+    waiting, seen = [*values], set()
+    while waiting:
+        value = waiting.pop()
+        if is_data(type(value)) and id(value) not in seen:
+            seen.add(id(value))
+            parts = _parts(value)
+            yield value, parts
+            waiting += parts.values() if isinstance(parts, dict) else parts

@@ -1,0 +1,323 @@
+"""A call that runs several times gives the result of a single run, or is refused before it writes."""
+
+import asyncio
+import codecs
+import gzip
+import io
+import logging
+import os
+import sqlite3
+import tempfile
+import zipfile
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from functools import partial, wraps
+from threading import Lock
+from types import SimpleNamespace
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+
+from quorate import Queue, Replicated, Table, change_rows, command, run_command, run_query
+from tests.unit.quorate.replicated.sites import Local, site_of
+
+LINES = b"a\nb\nc\n"
+
+
+@dataclass
+class Order:
+    cents: int = 1000
+    notes: list[str] = field(default_factory=list)
+
+    def add_postage(self):
+        self.cents += 500
+
+
+class Shop(Replicated, name="shop"):
+    orders: Table[int, Order]
+    carts: Table[int, list[Order]]
+    stock: Table[str, int]
+    outbox: Queue[Order]
+
+    @command
+    def place(self, order):
+        place(self, order)
+
+    @command
+    def place_from(self, form):
+        place(self, form.order)
+
+    @command
+    def load_all(self, sources):
+        for source in sources:
+            load(self, source)
+
+
+@pytest.fixture(params=["in memory", "with fetches"])
+def shop(request):
+    """In memory, a call runs twice to its end. With fetches, a run is stopped at a row that it lacks."""
+    return Shop.in_memory() if request.param == "in memory" else Shop.on(Local())
+
+
+def place(shop, order):
+    shop.orders[1] = order
+    shop.orders[1].cents += 500
+    shop.stock.get("tea")
+
+
+def load(shop, lines):
+    for line in lines:
+        shop.stock.setdefault((line.decode() if isinstance(line, bytes) else line[0]).strip(), 1)
+
+
+def stock(shop):
+    return run_query.aio(shop, lambda shop: dict(shop.stock))
+
+
+class View:
+    def __init__(self, order):
+        self._order = order
+
+    @property
+    def order(self):
+        return self._order
+
+    def __call__(self, shop):
+        place(shop, self.order)
+
+
+def changed_before_it_is_stored(order):
+    def change(shop):
+        order.add_postage()
+        shop.stock.get("tea")
+        shop.orders[1] = order
+
+    return change
+
+
+def inside_another_row(order):
+    def change(shop):
+        shop.carts[1] = []
+        shop.carts[1].append(order)
+        shop.carts[1][0].add_postage()
+        shop.stock.get("tea")
+        shop.orders[1] = Order(order.cents)
+
+    return change
+
+
+def decorated(function):
+    return wraps(function)(lambda *args: function(*args))  # noqa: PLW0108
+
+
+CAPTURES = {
+    "closure": lambda order: lambda shop: place(shop, order),
+    "default": lambda order: lambda shop, order=order: place(shop, order),
+    "partial": lambda order: partial(place, order=order),
+    "global": lambda order: eval("lambda shop: place(shop, order)", {"place": place, "order": order}),  # noqa: S307
+    "callable": View,
+    "bound method": lambda order: View(order).__call__,
+    "decorator": lambda order: decorated(lambda shop: place(shop, order)),
+    "nested command": lambda order: lambda shop: shop.place(order),
+    "large list": lambda order: lambda shop, orders=[None] * 999 + [order]: place(shop, orders[-1]),
+    "changed first": changed_before_it_is_stored,
+    "part of a row": inside_another_row,
+}
+
+
+@pytest.mark.parametrize("way", CAPTURES)
+async def test_a_captured_row_is_changed_once(shop, way):
+    order = Order()
+    await run_command.aio(shop, CAPTURES[way](order))
+    assert await run_query.aio(shop, lambda shop: shop.orders[1].cents) == order.cents == 1500
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        attrs.make_class("Slotted", {"cents": attrs.field(type=int)}, slots=True),
+        msgspec.defstruct("Packed", [("cents", int)]),
+        pydantic.create_model("Model", cents=(int, ...)),
+    ],
+)
+def test_each_kind_of_record_is_restored(kind):
+    def change(site):
+        site.users[1] = row
+        site.users[1].cents += 500
+
+    site, row = site_of(kind).in_memory(), kind(cents=1000)
+    run_command(site, change)
+    assert run_query(site, lambda site: site.users[1].cents) == 1500
+
+
+async def test_an_argument_that_cannot_be_copied_is_changed_once(shop):
+    @dataclass
+    class Form:
+        order: Order
+        lock: object
+
+    for form in SimpleNamespace(order=Order()), Form(Order(), Lock()):
+        await shop.place_from.aio(form)
+        assert await run_query.aio(shop, lambda shop: shop.orders[1].cents) == 1500
+
+
+async def test_the_variables_of_a_closure_start_over(shop):
+    def change(shop):
+        nonlocal number
+        while todo:
+            if (name := todo.pop()) not in seen:
+                seen.add(name)
+                number += 1
+                shop.stock.setdefault(name, number)
+        results.append(number)
+
+    todo, seen, number, results = ["b", "a", "a"], set(), 0, []
+    await run_command.aio(shop, change)
+    assert (await stock(shop), todo, results[-1]) == ({"a": 1, "b": 2}, [], 2)
+
+
+async def test_two_calls_that_store_and_change_one_object_are_refused():
+    shop, order = Shop.on(Local()), Order()
+    calls = (run_command.aio(shop, lambda shop: place(shop, order)) for _ in range(2))
+    first, _ = await asyncio.gather(*calls, return_exceptions=True)
+    assert isinstance(first, TypeError)
+    assert "Pass the object as an argument" in str(first)
+
+
+async def test_the_changes_of_another_thread_stay(shop):
+    def change(shop):
+        pool.submit(arrive).result()
+        runs.append(1)
+        shop.orders.setdefault(1, Order()).notes = sorted(online)
+
+    online, runs = [], []
+    arrive = partial(online.append, "ann")
+    with ThreadPoolExecutor() as pool:
+        await run_command.aio(shop, change)
+    assert len(online) == len(runs) > 1
+
+
+def filled(file):
+    file.write(LINES)
+    file.seek(0)
+    return file
+
+
+def zipped():
+    with zipfile.ZipFile(packed := io.BytesIO(), "w") as archive:
+        archive.writestr("lines", LINES)
+    return zipfile.ZipFile(packed).open("lines")
+
+
+def after_header():
+    file = io.TextIOWrapper(io.BytesIO(b"header\n" + LINES), "utf-8")
+    file.readline()
+    return file
+
+
+@pytest.mark.parametrize(
+    "opened",
+    [
+        lambda: filled(tempfile.SpooledTemporaryFile()),  # noqa: SIM115
+        lambda: filled(tempfile.NamedTemporaryFile()),  # noqa: SIM115
+        lambda: gzip.open(io.BytesIO(gzip.compress(LINES))),  # noqa: SIM115
+        lambda: codecs.getreader("utf-8")(io.BytesIO(LINES)),
+        lambda: io.StringIO(LINES.decode()),
+        zipped,
+        after_header,
+    ],
+)
+@pytest.mark.parametrize("is_argument", [False, True])
+async def test_a_file_is_rewound(shop, opened, is_argument):
+    with opened() as file:
+        await (shop.load_all.aio([file]) if is_argument else run_command.aio(shop, lambda shop: load(shop, file)))
+    assert [*await stock(shop)] == ["a", "b", "c"]
+
+
+class Pages:
+    def __init__(self):
+        self._left = ["a", "b"]
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        if not self._left:
+            raise StopIteration
+        return self._left.pop(0)
+
+
+class ProgressBar:
+    def __init__(self):
+        self.items = iter("ab")
+
+    def __iter__(self):
+        yield from self.items
+
+
+@pytest.mark.parametrize("kind", [Pages, ProgressBar])
+async def test_any_iterator_is_refused_before_it_is_used(shop, kind):
+    lines = kind()
+    holder = SimpleNamespace(parts={"lines": lines})
+    for call in (
+        lambda: run_command.aio(shop, lambda shop: load(shop, holder.parts["lines"])),
+        lambda: run_query.aio(shop, lambda shop: [shop.stock.get(line) for line in lines]),
+        lambda: shop.load_all.aio([lines]),
+    ):
+        with pytest.raises(TypeError, match="pass the list as an argument"):
+            await call()
+    assert (await stock(shop), [*lines]) == ({}, ["a", "b"])
+
+
+async def test_a_pipe_and_a_file_that_the_function_closes_are_refused(shop):
+    def change(shop):
+        with file:
+            load(shop, file)
+
+    reading, writing = os.pipe()
+    os.close(writing)
+    for file in os.fdopen(reading, "rb"), io.BytesIO(LINES):
+        with file, pytest.raises(TypeError, match="may run more than once"):
+            await run_command.aio(shop, change)
+    assert await stock(shop) == {}
+
+
+async def test_what_a_second_run_does_not_miss_is_allowed(shop):
+    class Ids:
+        def __next__(self):
+            return os.urandom(4).hex()
+
+    def change(shop):
+        cursor.execute("SELECT 'a'")
+        print(next(ids), done.rowcount, file=handler.stream)
+        load(shop, cursor)
+
+    ids, database = Ids(), sqlite3.connect(":memory:")
+    cursor, done = database.cursor(), database.execute("SELECT 1")
+    with tempfile.TemporaryFile("w+") as log:
+        handler = logging.StreamHandler(log)
+        await run_command.aio(shop, change)
+        log.seek(0)
+        assert len(log.readlines()) > 1, "no run has overwritten the log"
+    database.close()
+    assert await stock(shop) == {"a": 1}
+
+
+async def test_the_function_of_change_rows_is_as_safe(shop):
+    def change(shop, key, row):
+        row.notes = [file.readline().strip()]
+        shop.carts[key] = [gifts[key]]
+        shop.carts[key][0].cents += 500
+
+    keys = range(100)
+    file, gifts = io.StringIO("\n".join(map(str, keys))), [Order() for _ in keys]
+    await run_command.aio(shop, lambda shop: shop.orders.update({key: Order() for key in keys}))
+    await change_rows.aio(shop, Shop.orders, change, name="gifts")
+    found = await run_query.aio(shop, lambda shop: [(shop.orders[key].notes, shop.carts[key][0].cents) for key in keys])
+    assert found == [([str(key)], 1500) for key in keys]
+
+    notes = iter("abc")
+    with pytest.raises(TypeError, match="may run more than once"):
+        await change_rows.aio(shop, Shop.orders, lambda _shop, _key, row: row.notes.append(next(notes)), name=None)

@@ -210,7 +210,11 @@ def _save_as_ready(records: dict[bytes, bytes], claimed: bytes, record: bytes) -
     """A keyed job gives way to a newer job, which is then no longer blocked."""
     item, queue = claimed, queue_of(key_text(claimed))
     locator = key_bytes(locator_key_of(key_text(claimed)))
-    if locator in records and (waiting := Locator.decode(queue, value_of(records[locator])).waiting):
+    waiting, _, notes = Locator.decode(queue, value_of(records[locator])) if locator in records else Locator()
+    if notes.is_cancelled and not waiting:
+        del records[locator]
+        return
+    if waiting:
         if not waiting.startswith(blocked_prefix(queue)):
             return
         record = records.pop(item := key_bytes(waiting))

@@ -27,8 +27,8 @@ does not open it; and what the leader sends above level 1 has a name that 0.1.0 
 
 from typing import Final
 
-LEVEL: Final = 8
-"""The highest level that this release knows. Releases 0.1.0 to 0.7.0 know levels 1 to 7."""
+LEVEL: Final = 9
+"""The highest level that this release knows. Releases 0.1.0 to 0.8.0 know levels 1 to 8."""
 
 HOW_TO_RAISE: Final = "upgrade every server, and lift --max-level (QUORATE_MAX_LEVEL) if you have set it"
 """The advice in each error about a feature that needs a higher level."""
@@ -41,6 +41,9 @@ SCHEDULER_LEVEL: Final = 8
 
 JOB_KEYS_LEVEL: Final = 8
 """From this level on, a job can have a key, and an item can be given back with a delay."""
+
+JOB_NOTES_LEVEL: Final = 9
+"""From this level on, the key of a job remembers its failures, a cancellation, and how long it has been due."""
 
 NEW_AT: Final = {
     2: ("etcd's API", "65,536 sessions", "large leases that end in steps"),
@@ -90,6 +93,10 @@ NEW_AT: Final = {
         "snapshots that hold leases and sessions in pieces",
         "large operations that take turns and leave most of the time to clients",
         "jobs with a key, and a Retry that uses up no attempt",
+    ),
+    9: (
+        "failed attempts that still count after a job is replaced",
+        "a cancel that also ends the retries of a replaced job",
     ),
 }
 """What users gain with each level, as `status` says it."""

@@ -37,7 +37,7 @@ _UNNAMED: Final = "", ""
 
 @define
 class QueueCounts:
-    """One queue, or the sum of several. oldest: the ready item that has waited longest, as far as is known."""
+    """One queue, or the sum of several. oldest: the due item that has waited longest, as far as is known."""
 
     prefix: str
     counts: dict[str, int] = field(factory=lambda: dict.fromkeys(QUEUE_STATES, 0))
@@ -47,7 +47,7 @@ class QueueCounts:
         """Count more items."""
         for state, count in counts:
             self.counts[state] += count
-        if oldest and (self.oldest is None or oldest.revision < self.oldest.revision):
+        if oldest and (self.oldest is None or oldest.waits_since < self.oldest.waits_since):
             self.oldest = oldest
 
 
@@ -129,14 +129,14 @@ class Ages:
 
     def of(self, row: Row | None, now: float) -> float:
         """The seconds for which a row has been there at least; 0 for none."""
-        at = bisect_left(self._seen, (row.revision,)) if row else len(self._seen)
+        at = bisect_left(self._seen, (row.waits_since,)) if row else len(self._seen)
         return round(max(0.0, now - self._seen[at][1]), 3) if at < len(self._seen) else 0.0
 
     def at_most(self, row: Row | None, now: float) -> float | None:
         """The seconds since the store was last seen without a row; 0 for none, and None if that is not known."""
         if row is None:
             return 0.0
-        before = [at for revision, at in self._recent if revision < row.revision]
+        before = [at for revision, at in self._recent if revision < row.waits_since]
         return round(max(0.0, now - before[-1]), 3) if before else None
 
 

@@ -245,7 +245,7 @@ SCHEMAS: Final[Json] = {
             **_all(_COUNT, "ready", "delayed", "claimed", "failed"),
             "retried": _COUNT
             | {"description": "A lower bound on the number of items that have failed and are being retried."},
-            "oldest_s": _SECONDS | {"description": "A lower bound on how long the oldest ready item has been waiting."},
+            "oldest_s": _SECONDS | {"description": "A lower bound on how long the oldest due item has been waiting."},
             "oldest_max_s": _SECONDS
             | {"description": "An upper bound on how long the oldest ready item has been waiting, or null if unknown."},
             "oldest_in": {

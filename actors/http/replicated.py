@@ -23,6 +23,7 @@ from actors.http.callers import CALLER
 from actors.http.checks import ApiError
 from storage.kv.messages.catalog_protocol import ROOT, Browse, Catalog, Row
 from storage.kv.messages.claim_protocol import SIDE
+from storage.kv.messages.job_keys import queue_of
 from storage.kv.messages.row_keys import (
     DIGITS,
     SEPARATOR,
@@ -118,7 +119,7 @@ class ReplicatedApi:
             "retried": census.retried,
             "oldest_s": self._backlog.waited_s(census, overall),
             "oldest_max_s": self._backlog.ages.at_most(overall.oldest, census.begun_at),
-            "oldest_in": _names(overall.oldest.key) if overall.oldest else None,
+            "oldest_in": _names(queue_of(overall.oldest.key) or overall.oldest.key) if overall.oldest else None,
         }
 
 

@@ -13,10 +13,12 @@ from math import ceil
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 
 from quorate.replicated.containers import DURATION_MAX_S, Container, results
+from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.rows import Rows
+from quorate.replicated.transactions.prefetch import Origin
 from quorate.replicated.transactions.transaction import prefix_end
-from storage.kv.messages.job_keys import locator_key, locator_key_of, tag_for, tag_in
+from storage.kv.messages.job_keys import TAG_START, locator_key, locator_key_of, tag_for, tag_in
 from storage.kv.state.claims import Failure, state_prefix
 from transport.telemetry.logs import with_log_text
 
@@ -28,6 +30,17 @@ V = TypeVar("V")
 KEY_CHARS_MAX: Final = 1_024
 
 _numbers: Final = count()
+
+
+class _JobKeys(KeyCodec):
+    """Lets the locators of a queue be fetched ahead like the rows of a table."""
+
+    def encode(self, key: Any) -> str:
+        """The digest with which the key's locator ends."""
+        return checked_tag(key, "the key of a job").removeprefix(TAG_START)
+
+
+_JOB_KEYS: Final = _JobKeys(str, "the key of a job")
 
 
 @dataclass(frozen=True)
@@ -117,13 +130,27 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
     def cancel(self, key: str) -> bool:
         """Remove the waiting job with this key, and return whether there was one.
 
-        A job that a consumer has already claimed is no longer waiting, so you cannot cancel it.
+        A job that a consumer has already claimed is no longer waiting, so its attempt goes on. If the result is True,
+        that job is not retried, because the waiting job had replaced it. If the result is False, its retries stay.
         """
         self._rows.before_write(self._codec.label)
         tag = checked_tag(key, f"the key of {self._codec.label}.cancel")
-        if job := self._waiting_job(locator_key(self._key, tag)):
+        locator = locator_key(self._key, tag)
+        self._fetch_ahead(key, locator)
+        if job := self._waiting_job(locator):
             self._rows.delete(job, self._codec)
         return bool(job)
+
+    def _fetch_ahead(self, key: str, locator: str) -> None:
+        """A loop needs two fetches for many keys: one for their locators, and one for the jobs that are ready."""
+        rows = self._rows
+        transaction = rows.reader()
+        if transaction.guesses is None or transaction.added_job(locator):
+            return
+        if rows.lacks(locator):
+            rows.prefetch().expect_beside(key, Origin(locator_key(self._key, ""), _JOB_KEYS, self._codec))
+        transaction.get(locator)
+        rows.prefetch().expect_jobs(locator)
 
     def _waiting_job(self, locator: str) -> str:
         transaction = self._rows.reader()

@@ -1,6 +1,7 @@
 """Keyed jobs with real processes: kills, a consumer of 0.7.0, exports, backups and a held level."""
 
 import re
+import subprocess
 import sys
 import time
 from contextlib import ExitStack
@@ -10,7 +11,7 @@ from random import Random
 import pytest
 
 from quorate import Refused, Retry, SyncClient, consume, schedule
-from storage.kv.messages.claim_protocol import Claim
+from storage.kv.messages.claim_protocol import Claim, Ending
 from storage.kv.messages.protocol import encode
 from tests.support import keyed_jobs
 from tests.support.command import ROOT, environment
@@ -66,6 +67,25 @@ def test_no_job_is_lost_or_overlaps_and_no_cancelled_job_starts(cluster, tmp_pat
     assert ({*latest.values()} - {*done}, overlaps) == (set(), 0)
     assert cancelled_at
     assert [job for one in consumers for job, at in starts(one) if at > cancelled_at.get(job, at)] == []
+
+
+@pytest.mark.long
+def test_a_cancel_by_release_0_8_0_outlasts_a_restore_and_the_leader(cluster, tmp_path):
+    server, backup = cluster.form().servers[0], str(tmp_path / "backup")
+    old = export(tmp_path / "old", "0.8.0", "actors", "quorate", "storage", "transport")
+    cancel = f"from keyed_jobs import *; assert Pages.on(SyncClient({server.address!r})).cancel('a')"
+    with SyncClient(*cluster.addresses, timeout_s=DEADLINE_S) as client:
+        pages = Pages.on(client)
+        for token in "xy":  # The second job is blocked, so its locator has notes.
+            pages.add(f"a {token}")
+            client.propose(ForStore(encode(Claim(pages.jobs.prefix, 600_000, [token]))))
+        (old / "keyed_jobs.py").symlink_to(keyed_jobs.__file__)
+        subprocess.run([sys.executable, "-P", "-c", cancel], env=environment({"PYTHONPATH": str(old)}), check=True)
+        assert server.cli("backup", backup).code == server.cli("restore", backup, "--replace").code == 0
+        cluster.leader().kill()
+        assert len(job_keys(client)) == 2
+        client.propose(ForStore(encode(Claim(pages.jobs.prefix, 1, endings=[Ending("x", "give_back")]))))
+        assert job_keys(client) == []
 
 
 @pytest.mark.long

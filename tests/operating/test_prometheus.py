@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 import ssl
 import subprocess
 from contextlib import contextmanager, suppress
@@ -14,13 +13,13 @@ from urllib.request import Request, urlopen
 import pytest
 import trustme
 
-from tests.support.command import ROOT, typed
+from tests.support.command import typed
+from tests.support.promtool import FILES, promtool
 from tests.support.waiting import wait_until
 from transport.client.errors import ClientError
 
 pytestmark = pytest.mark.operating
 
-FILES = ROOT / "deploy" / "monitoring"
 ALERTS = (FILES / "alerts.yml").read_text()
 
 # Half an hour of a healthy server, a sample a minute: START+STEPxCOUNT.
@@ -121,13 +120,6 @@ FAULTS = [
     ("", "a", "up", "1x29 0"),  # a restart
     ("", "ab", "quorate_raft_quorum", "1x29 0"),  # an election
 ]
-
-
-def promtool(*arguments, stdin=""):
-    """Run it, and expect no complaint."""
-    assert shutil.which("promtool"), "on Debian: apt-get install prometheus"
-    done = subprocess.run(["promtool", *arguments], input=stdin, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_each_fault_fires_its_alert_and_no_other(tmp_path):

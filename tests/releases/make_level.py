@@ -425,6 +425,20 @@ def with_job_keys(run: Callable[[int, Plain], Plain]) -> None:
         claims += [claim for claim, _ in run(50, ["claim", queue, 500, [f"t{number}"], endings])[2].values()]
 
 
+def with_job_notes(run: Callable[[int, Plain], Plain]) -> None:
+    """A failing job that is replaced during its pauses and after them, and whose successor is sometimes cancelled."""
+    queue, side, digest = "replicated/m/i/q/", "replicated/m/i/~queue/q/", "a" * 32
+    locator, timer = f"{side}keys/{digest}", f"{side}delayed/0/.key={digest}"
+    for number in range(30):
+        run(50, ["commit_keyed", 0, [], [], [], [], {}, [[queue, b"1"]], None, {}, [], [], {locator: 0}])
+        [(claim, _)] = run(0, ["claim", queue, 500, [f"t{number}"]])[2].values()
+        if number % 10 == 9:
+            run(0, ["commit_keyed", 0, [], [], [], [], {timer: b"2"}, [], None, {timer: 99}, [], [], {locator: timer}])
+            run(0, ["commit_txn", 0, [], [], [], [], {timer: None}])
+        run(0, ["claim", queue, 500, [], [[claim, "retry", 120]]])
+        run(0, ["txn", [], [["get", locator]], []])
+
+
 SCENARIOS = (
     (4, at_level_4),
     (4, with_deadlines),
@@ -439,6 +453,7 @@ SCENARIOS = (
     (7, with_composed_letters),
     (8, with_rival_operations),
     (8, with_job_keys),
+    (9, with_job_notes),
     (4, with_indexes),
 )
 """Each with its first level. `with_indexes` comes last, because it leaves a build unfinished for the snapshot."""

@@ -14,6 +14,7 @@ from actors.raft.snapshot_tasks import SnapshotMaker
 from storage.envelope import RAW
 from storage.kv.messages.protocol import Grant, Put, Txn, decode_result, delete, encode, put
 from storage.kv.state.sorted_map import HOT_BUDGET, Budget, SortedMap
+from storage.levels import LEVEL
 from tests.simulation.life.story import story
 from transport.system.memory import MemoryReading, MemoryUse
 
@@ -53,7 +54,7 @@ async def check_exemption_at_level_8(world):
     for server in world.servers:
         server.raft.state.max_level = 0
     after = await status(world)
-    assert (after["level"], after["store_full"]) == (8, "")
+    assert (after["level"], after["store_full"]) == (LEVEL, "")
     assert after["store_over_budget"]
 
 

@@ -160,9 +160,7 @@ DEFINITIONS: Final = (
         "Items in the queues of replicated classes, summed over instances.",
         _QUEUE | {"state": ", ".join(QUEUE_STATES)},
     ),
-    Metric(
-        "queue_oldest_seconds", "gauge", "A lower bound on how long the oldest ready item has been waiting.", _QUEUE
-    ),
+    Metric("queue_oldest_seconds", "gauge", "A lower bound on how long the oldest due item has been waiting.", _QUEUE),
     Metric(
         "method_seconds",
         "histogram",

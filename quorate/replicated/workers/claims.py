@@ -22,6 +22,7 @@ from quorate.internals import timeout_of
 from quorate.replicated.workers.claim_sender import ClaimSender, log
 from quorate.replicated.workers.handlers import Job
 from storage.kv.messages.claim_protocol import CLAIMS_MAX, Claim, Claimed, Ending
+from storage.kv.messages.job_keys import tag_in
 from storage.kv.messages.protocol import Compare, Delete, Put
 from storage.kv.state.claims import state_prefix
 from transport.client.errors import ClientError
@@ -171,7 +172,8 @@ class Claims:
         job.poison_flag = ""
 
     def _poison_flag_of(self, job: Job) -> str:
-        return f"{state_prefix(self.queue, 'errors')}alone-{job.item_name.place}"
+        place = job.item_name.place  # The jobs of one key share the flag, because they share their attempts.
+        return f"{state_prefix(self.queue, 'errors')}alone-{tag_in(place) or place}"
 
 
 def still_claimed(job: Job) -> Compare:

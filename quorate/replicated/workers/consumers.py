@@ -30,7 +30,7 @@ from quorate.replicated.transactions.transaction import Pending
 from quorate.replicated.workers.background import Background
 from quorate.replicated.workers.claim_sender import RESEND_MAX_S, log
 from quorate.replicated.workers.claims import LOOK_S, Claims
-from quorate.replicated.workers.failures import LOST, Retries, quarantine, text_of
+from quorate.replicated.workers.failures import LOST, Retries, quarantine, text_of, unless_replaced
 from quorate.replicated.workers.full_store import RefusedJobs
 from quorate.replicated.workers.handlers import HELD_S, Handler, Job, Threads, Workers, drop_frames
 from quorate.replicated.workers.late_jobs import LateJobs
@@ -539,7 +539,11 @@ class _Consumer:
         """Count a suspect's loss only when its turn has come: a death while it waits must cost it nothing."""
         pause_s = 0 if self._is_in_memory else self._retries.pause_s(suspect)
         log.warning(
-            "%s will run alone in its process after %.3g s, because %s", self._claims.label(suspect), pause_s, LOST
+            "%s will run alone in its process after %.3g s%s, because %s",
+            self._claims.label(suspect),
+            pause_s,
+            unless_replaced(suspect),
+            LOST,
         )
         suspect.unload()
         await asyncio.sleep(pause_s)
@@ -571,7 +575,7 @@ class _Consumer:
         """Count the loss and take the item again, in one request. It keeps its place, so few can be ahead of it."""
         suspect.ending = Ending(suspect.claim, "give_back" if self._retries.is_last(suspect) else "retry")
         jobs = await self._claims.exchange([suspect], self._claims.new_tokens(TAKEN_MAX))
-        same = next((job for job in jobs if job.item_name.place == suspect.item_name.place), None)
+        same = next((job for job in jobs if job.item_id == suspect.item_id), None)
         await self._finish([job for job in jobs if job is not same])
         return same
 

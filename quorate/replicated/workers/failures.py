@@ -27,6 +27,7 @@ from quorate.replicated.workers.claims import LOOK_S, Claims
 from quorate.replicated.workers.handlers import Job, causes_of, drop_frames
 from quorate.watch import is_transient
 from storage.kv.messages.claim_protocol import ERROR_CHARS_MAX, Ending
+from storage.kv.messages.job_keys import tag_in
 from transport.frozen_texts import PYTHON_EXITS
 
 PAUSE_MAX_S: Final = 3_600.0
@@ -61,8 +62,9 @@ class Retries:
             is_outage = any(map(is_transient, causes)) and self._claims.is_cut_off(job)
             if is_outage or (is_stopping and any(map(_is_from_exit, causes))):
                 log.warning(
-                    "%s returns to the queue, and this does not count as a failed attempt",
+                    "%s returns to the queue%s, and this does not count as a failed attempt",
                     self._claims.label(job),
+                    unless_replaced(job),
                     exc_info=error,
                 )
                 return Ending(job.claim, "give_back")
@@ -80,7 +82,7 @@ class Retries:
             log.error("%s, and is dead-lettered%s", what, cause, exc_info=error)
             return Ending(job.claim, "set_aside", error=text)
         pause_s = self.pause_s(job)
-        log.warning("%s, and will be retried in %.3g s%s", what, pause_s, cause, exc_info=error)
+        log.warning("%s, and will be retried in %.3g s%s%s", what, pause_s, unless_replaced(job), cause, exc_info=error)
         return Ending(job.claim, "retry", ceil(pause_s * 1_000))
 
     def pause_s(self, job: Job) -> float:
@@ -141,6 +143,11 @@ class Quarantine:
 quarantine: Final = Quarantine()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=quarantine.clear)
+
+
+def unless_replaced(job: Job) -> str:
+    """The condition that the log adds when it says that a job will run again. A keyed job can give way at any time."""
+    return " unless it is cancelled or gives way to a newer job with its key" if tag_in(job.item_name.place) else ""
 
 
 def text_of(error: BaseException) -> str:

@@ -40,6 +40,13 @@ class Row(Struct, array_like=True, frozen=True):
     revision: int
     deadline_ms: int = 0
     failure: tuple[str, int] | None = None
+    first_revision: int = 0
+    """For a job with a key, the revision at which the first of the jobs that it has replaced began to wait."""
+
+    @property
+    def waits_since(self) -> int:
+        """The revision from which an item's age counts."""
+        return self.first_revision or self.revision
 
 
 class Group(Struct, array_like=True, frozen=True):

@@ -25,6 +25,7 @@ TAG_PATTERN: Final = r"\.key=[0-9a-f]{32}"
 _TAGGED: Final = re.compile(rf"({TAG_PATTERN})(?:~failures=[0-9]+)?(?:~lost)?\Z")
 _IN_QUEUE: Final = re.compile("(replicated/[^/]+/[^/]+/)(?:~queue/)?([^/]+/)")
 _LOCATOR: Final = re.compile("replicated/[^/]+/[^/]+/~queue/[^/]+/keys/[0-9a-f]{32}")
+_NOTES: Final = re.compile(r"~notes=([0-9]{1,18}),([0-9]{1,19}),([01]),([01]),([0-9]{1,19})\Z")
 _READY: Final = "ready/"
 _decode_pair: Final = json.Decoder(tuple[str, str]).decode
 
@@ -64,30 +65,56 @@ def is_locator(key: str) -> bool:
     return _LOCATOR.fullmatch(key) is not None
 
 
+class Notes(NamedTuple):
+    """What a key remembers while its jobs replace each other, from level 9 on."""
+
+    failures: int = 0
+    """How many attempts have failed since a job last succeeded or was dead-lettered."""
+    retry_at_ms: int = 0
+    """The wall time at which the pause after the last of those attempts ends."""
+    is_lost: bool = False
+    """Whether the last claim ran out. `failures` does not count that yet."""
+    is_cancelled: bool = False
+    """Whether the claimed job must not return, because the job that replaced it has been removed."""
+    due_since: int = 0
+    """The revision at which the waiting job began to wait for its turn, if it has left its place since; or else 0."""
+
+
+NO_NOTES: Final = Notes()
+
+
 class Locator(NamedTuple):
     """The stored keys of the two jobs that one key can have; "" for a job that it lacks.
 
     They are stored without their queue, so that a locator can never lead to the data of another queue or tenant.
+    The notes are stored at the end of `claimed`, because clients of 0.8.0 expect a pair and use only `waiting`.
     """
 
     waiting: str = ""
     claimed: str = ""
+    notes: Notes = NO_NOTES
 
     @classmethod
-    def decode(cls, queue: str, value: bytes | None) -> Locator:
+    def decode(cls, queue: str, value: bytes | None, *, has_notes: bool = True) -> Locator:
         """Read a locator, which may be absent or hold anything."""
         try:
             waiting, claimed = _decode_pair(value) if value else ("", "")
         except UNDECODABLE:
             return cls()
-        return cls(waiting and _absolute(queue, waiting), claimed and _absolute(queue, claimed))
+        notes = NO_NOTES
+        if has_notes and (found := _NOTES.search(claimed)):
+            failures, retry_at_ms, is_lost, is_cancelled, due_since = map(int, found.groups())
+            notes = Notes(failures, retry_at_ms, bool(is_lost), bool(is_cancelled), due_since)
+            claimed = claimed[: found.start()]
+        return cls(waiting and _absolute(queue, waiting), claimed and _absolute(queue, claimed), notes)
 
     def encode(self, queue: str) -> bytes | None:
         """The value to store; None if the key has no jobs left."""
-        waiting, claimed = self
+        waiting, claimed, notes = self
         if not (waiting or claimed):
             return None
-        return json.encode((waiting and _relative(queue, waiting), claimed and _relative(queue, claimed)))
+        suffix = "" if notes == NO_NOTES else "~notes=" + ",".join(f"{note:d}" for note in notes)
+        return json.encode((waiting and _relative(queue, waiting), (claimed and _relative(queue, claimed)) + suffix))
 
 
 def _absolute(queue: str, path: str) -> str:

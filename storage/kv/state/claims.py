@@ -169,10 +169,21 @@ def make_ready(keys: Keyspace, revision: int, key: bytes, record: bytes) -> None
     if found[3] == b"claimed":
         name = name._replace(is_lost=True)
     queue = key_text(found[1] + found[2])
+    if TAG_BYTE in key and _drop_if_cancelled(keys, revision, queue, key):
+        return
     put = _put_ready if key.startswith(_held_back_prefix(queue)) else _arrive
     put(keys, revision, queue, name, value_of(record))
     if TAG_BYTE in key and found[3] == b"claimed" and (jobs := JobsOfKey.of(keys, queue, key)):
-        jobs.note_removal(revision, key)
+        jobs.note_return(revision, key, name.failures, 0, is_lost=True)
+
+
+def _drop_if_cancelled(keys: Keyspace, revision: int, queue: str, claim: bytes) -> bool:
+    """Forget a removed claim if its job must not return, and say whether that was the case."""
+    jobs = JobsOfKey.of(keys, queue, claim)
+    if jobs is None or not jobs.is_cancelled(claim):
+        return False
+    jobs.note_removal(revision, claim)
+    return True
 
 
 def queues_holding_back(keys: Keyspace, instance: str) -> Iterator[str]:
@@ -238,11 +249,18 @@ def _end_and_renew(keys: Keyspace, claim: Claim) -> list[str]:
             lost.append(ending.claim)
             continue
         keys.remove(revision, held[0])
+        is_keyed, returns = TAG_BYTE in held[0], ending.how in ("retry", "give_back")
+        if is_keyed and returns and _drop_if_cancelled(keys, revision, claim.queue, held[0]):
+            continue
+        kept = None
         if ending.how != "done":
             token, _, name = held[0][len(prefix.encode()) :].partition(b"/")
-            _keep(keys, revision, claim.queue, ending, (token, _name_in(keys, name), value_of(held[1])))
-        if TAG_BYTE in held[0] and (jobs := JobsOfKey.of(keys, claim.queue, held[0])):
-            jobs.note_removal(revision, held[0])
+            kept = _keep(keys, revision, claim.queue, ending, (token, _name_in(keys, name), value_of(held[1])))
+        if is_keyed and (jobs := JobsOfKey.of(keys, claim.queue, held[0])):
+            if kept and returns:
+                jobs.note_return(revision, held[0], kept.failures, ending.delay_ms, is_lost=kept.is_lost)
+            else:
+                jobs.note_removal(revision, held[0])
     renewed = {one: _held(keys, prefix, one, may_be_token=True) for one in claim.renewals}
     for key, record in dict(filter(None, renewed.values())).items():
         keys.put(revision, key, value_of(record), deadline=keys.claim_deadline(claim.ttl_ms))
@@ -257,8 +275,8 @@ def _held(keys: Keyspace, prefix: str, claim: str, *, may_be_token: bool) -> tup
     return (key, record) if (record := keys.record(key)) else None
 
 
-def _keep(keys: Keyspace, revision: int, queue: str, ending: Ending, item: tuple[bytes, Name, bytes]) -> None:
-    """Find a place for an item that is not done. item: its token, name and value."""
+def _keep(keys: Keyspace, revision: int, queue: str, ending: Ending, item: tuple[bytes, Name, bytes]) -> Name:
+    """Find a place for an item that is not done, and return its new name. item: its token, name and value."""
     token, name, value = item
     is_delayed = ending.delay_ms and (ending.how == "retry" or keys.level >= JOB_KEYS_LEVEL)
     if ending.how != "give_back":
@@ -277,6 +295,7 @@ def _keep(keys: Keyspace, revision: int, queue: str, ending: Ending, item: tuple
         _put_waiting(keys, revision, queue, delayed, value, keys.wall_ms + ending.delay_ms)
     else:
         _arrive(keys, revision, queue, name, value)
+    return name
 
 
 def _take(keys: Keyspace, claim: Claim, items: dict[str, tuple[str, bytes]], room: int, *, is_free: bool) -> int:
@@ -305,9 +324,13 @@ def _pop_ready(keys: Keyspace, revision: int, queue: str, start: bytes) -> tuple
     """Remove the first item that may be claimed; returns the key of its claim, which has this start, and its record."""
     while ready := next(keys.visible.pairs(*prefix_span(key_bytes(queue))), None):
         key, record = ready
-        name = str(_name_in(keys, key[len(queue.encode()) :])).encode()
+        own = _name_in(keys, key[len(queue.encode()) :])
+        name = str(own).encode()
         keys.remove(revision, key)
         jobs = JobsOfKey.of(keys, queue, name) if TAG_BYTE in name else None
+        if jobs:
+            failures, is_lost = jobs.inherited()
+            name = str(Name(own.place, max(own.failures, failures), own.is_lost or is_lost)).encode()
         if jobs is None or jobs.claim_or_block(revision, key, start + name, name, value_of(record)):
             return start + name, record
     return None

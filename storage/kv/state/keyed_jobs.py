@@ -5,6 +5,12 @@
 2. A key has one claim. If a consumer gets to a ready job whose key is claimed, the job is *blocked*: it becomes a
    delayed item with the token `blocked`, and returns to its place when the claim ends.
 
+From level 9 on, the locator has notes for two more rules:
+
+3. If a commit removes the waiting job, as `cancel` does, the claimed job that it had replaced does not return either.
+4. A job inherits the failures of the jobs that it has replaced. Otherwise a job that is appended every minute could
+   fail for ever without being dead-lettered.
+
 The store keeps these rules, so they hold for consumers of every release. An operator can delete any item by hand.
 Therefore a job in a locator counts only if its item exists, and a blocked job also returns by itself after a while.
 """
@@ -14,10 +20,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from storage.kv.messages.claim_protocol import side_prefix
-from storage.kv.messages.job_keys import Locator, locator_key, tag_in
+from storage.kv.messages.job_keys import NO_NOTES, Locator, Notes, locator_key, tag_in
 from storage.kv.messages.keys import key_bytes, key_text
 from storage.kv.state.records import value_of
-from storage.levels import JOB_KEYS_LEVEL
+from storage.levels import JOB_KEYS_LEVEL, JOB_NOTES_LEVEL
 
 if TYPE_CHECKING:
     from storage.kv.state.keyspace import Keyspace
@@ -35,7 +41,7 @@ def blocked_prefix(queue: str) -> str:
 def read_locator(keys: Keyspace, queue: str, key: bytes) -> Locator:
     """The locator that is stored at a key."""
     record = keys.record(key)
-    return Locator.decode(queue, record and value_of(record))
+    return Locator.decode(queue, record and value_of(record), has_notes=keys.level >= JOB_NOTES_LEVEL)
 
 
 class JobsOfKey:
@@ -43,7 +49,7 @@ class JobsOfKey:
 
     def __init__(self, keys: Keyspace, queue: str, tag: str) -> None:
         self._keys, self._queue, self._key = keys, queue, key_bytes(locator_key(queue, tag))
-        self._waiting, self._claimed = read_locator(keys, queue, self._key)
+        self._waiting, self._claimed, self._notes = read_locator(keys, queue, self._key)
 
     @classmethod
     def of(cls, keys: Keyspace, queue: str, item: bytes) -> JobsOfKey | None:
@@ -57,31 +63,67 @@ class JobsOfKey:
             self._keys.put(revision, item, value, deadline=deadline)
             self._save(revision, key_text(item), self._claimed)
 
+    def inherited(self) -> tuple[int, bool]:
+        """The failures with which the next job begins, and whether it counts as lost.
+
+        A job that begins during the pause before a retry repeats the last attempt. Otherwise frequent appends would use
+        up all attempts in an outage of a few seconds.
+        """
+        notes = self._notes
+        if self._exists(self._claimed):  # That job may still succeed.
+            return 0, False
+        is_early = self._keys.wall_ms < notes.retry_at_ms
+        return notes.failures - 1 if is_early else notes.failures, notes.is_lost
+
+    def is_cancelled(self, claim: bytes) -> bool:
+        """Whether the job with this claim must not return."""
+        return self._notes.is_cancelled and key_text(claim) == self._claimed
+
     def claim_or_block(self, revision: int, ready: bytes, claim: bytes, name: bytes, value: bytes) -> bool:
         """Whether an item that was just removed from its queue may have this claim. If not, the item is blocked."""
         if self._exists(self._claimed):
             blocked = key_bytes(blocked_prefix(self._queue)) + name
+            self._notes = self._notes._replace(due_since=self._notes.due_since or revision)
             self.put_waiting(revision, blocked, value, self._keys.wall_ms + BLOCKED_MS)
             return False
+        self._notes = Notes(self._notes.failures, self._notes.retry_at_ms)
         self._save(revision, "" if self._waiting == key_text(ready) else self._waiting, key_text(claim))
         return True
 
     def note_removal(self, revision: int, item: bytes) -> None:
-        """Forget an item that was removed. The end of a claim lets the blocked job return."""
+        """Forget a job that is done, dead-lettered or cancelled, together with the key's failures."""
         if (removed := key_text(item)) == self._waiting:
+            self._notes = Notes(is_cancelled=True)
             self._save(revision, "", self._claimed)
         elif removed == self._claimed:
-            self._save(revision, self._waiting, "")
-            is_blocked = self._waiting and self._waiting.startswith(blocked_prefix(self._queue))
-            # An overdue job is about to return anyway.
-            if is_blocked and self._keys.record(blocked := key_bytes(self._waiting)):
-                self._keys.expire(revision, blocked)
+            self._notes = NO_NOTES
+            self._end_claim(revision)
+
+    def note_return(self, revision: int, claim: bytes, failures: int, pause_ms: int, *, is_lost: bool) -> None:
+        """Forget the claim of a job that waits again or has given way, but remember its failures."""
+        if key_text(claim) != self._claimed or self._claimed == self._waiting:  # The locator was overwritten.
+            self.note_removal(revision, claim)
+            return
+        if failures > self._notes.failures:
+            self._notes = Notes(failures, self._keys.wall_ms + pause_ms, is_lost)
+        else:
+            self._notes = Notes(self._notes.failures, self._notes.retry_at_ms, is_lost)
+        self._end_claim(revision)
+
+    def _end_claim(self, revision: int) -> None:
+        """The end of a claim lets the blocked job return."""
+        self._save(revision, self._waiting, "")
+        is_blocked = self._waiting and self._waiting.startswith(blocked_prefix(self._queue))
+        # An overdue job is about to return anyway.
+        if is_blocked and self._keys.record(blocked := key_bytes(self._waiting)):
+            self._keys.expire(revision, blocked)
 
     def _exists(self, item: str) -> bool:
         return bool(item and self._keys.records.get(key_bytes(item)))
 
     def _save(self, revision: int, waiting: str, claimed: str) -> None:
-        if value := Locator(waiting, claimed).encode(self._queue):
+        notes = self._notes if self._keys.level >= JOB_NOTES_LEVEL else NO_NOTES
+        if value := Locator(waiting, claimed, notes).encode(self._queue):
             self._keys.put(revision, self._key, value)
         else:
             self._keys.remove(revision, self._key)

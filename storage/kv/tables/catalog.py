@@ -13,16 +13,17 @@ from collections.abc import Iterator
 from itertools import chain, islice
 from typing import Final
 
+from msgspec.structs import replace
+
 from storage.kv.messages.catalog_protocol import ROOT, WITHIN_MAX, Browse, Catalog, Group, Kind, Row
 from storage.kv.messages.claim_protocol import ERROR_CHARS_MAX, SIDE
-from storage.kv.messages.job_keys import (
-    TAG_PATTERN,
-)
+from storage.kv.messages.job_keys import TAG_PATTERN, locator_key_of, queue_of, tag_in
 from storage.kv.messages.keys import Span, key_bytes, key_text, prefix_span
 from storage.kv.messages.protocol import Failed
 from storage.kv.state.claims import Failure
+from storage.kv.state.keyed_jobs import blocked_prefix, read_locator
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.records import revision_of, value_of
+from storage.kv.state.records import key_value, revision_of, value_of
 
 PAGE: Final = 50
 PREVIEW_BYTES: Final = 400
@@ -32,6 +33,8 @@ _SEARCHES_MAX: Final = 2 * PAGE + 8
 """Its searches in the store, of about 50 microseconds each."""
 _WINDOW: Final = 256
 """The keys that one search brings. Small fields and instances that follow each other need no search of their own."""
+_BLOCKED_MAX: Final = 32
+"""How many blocked jobs of a queue are asked for their age."""
 
 _SIDE: Final = SIDE.encode()
 _STATES: Final[dict[bytes, Kind]] = {b"delayed": "delayed", b"claimed": "claimed", b"failed": "failed"}
@@ -171,11 +174,33 @@ def _add_fields(answer: Catalog, view: _PermittedKeys, start: bytes, *, only_que
             kind = "ready" if _ITEM.search(parts[4]) else None if only_queues else "table"
         if kind:
             first = _row(view, key, record, 0 if only_queues else PREVIEW_BYTES) if kind in ("ready", "table") else None
+            if first and kind == "ready" and tag_in(first.key):
+                first = _with_age(view, first, record)
+            elif kind == "delayed" and only_queues:
+                first = _longest_blocked(view, key_text(prefix))
             span = prefix_span(own)
             items = view.at_hand(*span) if only_queues and kind != "failed" else ()
             retried = sum(item.find(b"~failures=", len(own)) >= 0 for item, _ in items)
             answer.groups.append(Group(key_text(prefix), kind, view.count(*span), first, retried))
         view.skip(own)
+
+
+def _longest_blocked(view: _PermittedKeys, queue: str) -> Row | None:
+    """The job that has waited longest for a running job with its key. A job that hangs leaves no other backlog."""
+    span = prefix_span(key_bytes(blocked_prefix(queue)))
+    if not view.count(*span):
+        return None
+    blocked = islice(view.pairs(*span), _BLOCKED_MAX)
+    rows = (_with_age(view, _row(view, key, record, 0), record) for key, record in blocked)
+    return min(rows, key=lambda row: row.waits_since, default=None)
+
+
+def _with_age(view: _PermittedKeys, job: Row, record: bytes) -> Row:
+    """A keyed job is as old as the jobs that it has replaced."""
+    view.searches += 1
+    created = key_value(b"", record).create_revision
+    notes = read_locator(view.keys, queue_of(job.key), key_bytes(locator_key_of(job.key))).notes
+    return replace(job, first_revision=min(created, notes.due_since or created))
 
 
 def _add_rows(answer: Catalog, view: _PermittedKeys, start: bytes, *, reverse: bool) -> None:

@@ -7,14 +7,21 @@ and a command that is a handler do.
 
 from __future__ import annotations
 
+from typing import Final
+
 from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, Commit, KeyedCommit, Write, appended_key
-from storage.kv.messages.job_keys import TAG_START, Locator, is_locator, locator_key_of, queue_of, without_tag
+from storage.kv.messages.job_keys import TAG_START, Locator, Notes, is_locator, locator_key_of, queue_of, without_tag
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import Failed
 from storage.kv.state.claims import state_prefix
 from storage.kv.state.keyed_jobs import JobsOfKey, read_locator
 from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.records import key_value
+from storage.levels import JOB_NOTES_LEVEL
 from transport import frozen_texts
+
+_SHORT_DELAY_MS: Final = 300_000
+"""A due job keeps its age if it is put off by at most this, as in debouncing. A timer moved to tomorrow does not."""
 
 
 def jobs_error(commit: KeyedCommit) -> Failed | None:
@@ -57,8 +64,23 @@ def plain_writes(keys: Keyspace, commit: KeyedCommit, stems: dict[str, str], rev
             new = job or ""
         if is_waiting and old.waiting != new:
             writes[old.waiting] = None
-        writes[locator] = Locator(new, old.claimed).encode(queue)
+        notes = (
+            _notes_after(keys, old, new, commit.expiries.get(new, 0)) if keys.level >= JOB_NOTES_LEVEL else old.notes
+        )
+        writes[locator] = Locator(new, old.claimed, notes).encode(queue)
     return writes | {place: value for place, (_, value) in zip(places, commit.appends, strict=True)}
+
+
+def _notes_after(keys: Keyspace, old: Locator, new: str, delay_ms: int) -> Notes:
+    """The notes of a key whose waiting job is now the item `new`."""
+    if not new:  # The commit has appended a job, and then cancelled it.
+        return Notes(is_cancelled=True)
+    if delay_ms > _SHORT_DELAY_MS:
+        return old.notes._replace(due_since=0)
+    leaves_place = old.waiting != new and old.waiting.startswith(queue_of(new))
+    if leaves_place and not old.notes.due_since and (record := keys.record(key_bytes(old.waiting))):
+        return old.notes._replace(due_since=key_value(b"", record).create_revision)
+    return old.notes
 
 
 def deleted_jobs(commit: Commit) -> list[str]:

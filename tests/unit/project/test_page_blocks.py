@@ -306,6 +306,12 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Run a job later": [
             "unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_timer_frees_unpaid_seats"
         ],
+        "Poll until you are told to stop": [
+            "unit/quorate/replicated/workers/test_replaced_jobs.py::test_the_manuals_polling_stops"
+        ],
+        "Wait until changes have settled": [
+            "unit/quorate/replicated/workers/test_replaced_jobs.py::test_the_manuals_debounced_job_has_a_latest_time"
+        ],
         "Run a job every day": [SCHEDULES, SCHEDULES],
     },
     "docs/reference/queues.md": {

@@ -17,19 +17,16 @@ from quorate.replicated.workers.claim_sender import ClaimSender
 from quorate.testing import MemoryClient, count_requests
 from storage.growth import growth_of
 from storage.kv.messages.catalog_protocol import Browse
-from storage.kv.messages.claim_protocol import Claim, Ending
 from storage.kv.messages.commit_protocol import Commit, KeyedCommit
 from storage.kv.messages.job_keys import locator_key, tag_for
 from storage.kv.messages.protocol import decode_result, encode
 from storage.kv.state.claims import state_prefix
 from storage.kv.state.overdue import EXPIRED_KEYS_MAX
 from storage.kv.store import KeyValueStore
+from tests.support.claims import LONG_MS, QUEUE, end, send, take
 from tests.support.keyed_jobs import Pages, job_keys
 from tests.support.pages import blocks
 from tests.support.waiting import DEADLINE_S, wait_until
-
-QUEUE = "replicated/pages/default/jobs/"
-LONG_MS = 10**9
 
 
 class Scripted(Pages, name="pages"):
@@ -59,23 +56,6 @@ def client():
 @pytest.fixture
 def pages(client):
     return Scripted.on(client)
-
-
-def send(client, request):
-    return decode_result(client.propose(encode(request)))
-
-
-def take(client, ttl_ms=LONG_MS):
-    """Claim a job as a consumer of any release does; returns the claim and the job."""
-    claim, value = next(iter(send(client, Claim(QUEUE, ttl_ms, [uuid4().hex])).items.values()), ("", b""))
-    return claim, value.decode().strip('"')
-
-
-def end(client, claim, how, delay_ms=0):
-    if how == "commit":
-        send(client, Commit(writes={state_prefix(QUEUE, "claimed") + claim: None}))
-    else:
-        assert not send(client, Claim(QUEUE, 1, endings=[Ending(claim, how, delay_ms)])).lost
 
 
 def change_at_random(state, rng, waiting, depth=0):
@@ -140,12 +120,14 @@ async def test_batched_calls_see_each_other_and_appends_read_nothing(quorate_ser
 @pytest.mark.parametrize("seed", range(2))
 def test_claims_follow_a_model(client, pages, seed):
     rng, now, waiting, claimed = Random(seed), 0, {}, {}
+    cancelled = set()
     for number in range(700):
         key, action, delay_s = rng.choice("abc"), rng.randrange(9), rng.choice((0, 0, 2))
         if action < 2:
             pages.add(job := f"{key} {number}", delay_s=delay_s)
             waiting[key] = job, now + delay_s
         elif action == 2:
+            cancelled |= {claimed[key][1]} if key in waiting and key in claimed else set()
             assert pages.cancel(key) == bool(waiting.pop(key, None))
         elif action < 6:
             claim, job = take(client, 3_000)
@@ -156,12 +138,15 @@ def test_claims_follow_a_model(client, pages, seed):
             client.advance(1)
             now += 1
             for key in [key for key, (_, _, until) in claimed.items() if until <= now]:
-                waiting.setdefault(key, (claimed.pop(key)[1], now))
+                if (job := claimed.pop(key)[1]) not in cancelled:
+                    waiting.setdefault(key, (job, now))
         elif key in claimed:
             (claim, job, _), how = claimed.pop(key), rng.choice(("done", "commit", "retry", "give_back", "set_aside"))
             end(client, claim, how, 1_000 * delay_s)
             pages.resend()
-            if how not in ("done", "commit"):
+            if how == "set_aside":
+                cancelled.discard(job)  # It was resent.
+            if how not in ("done", "commit") and job not in cancelled:
                 waiting.setdefault(key, (job, now + delay_s * (how != "set_aside")))
         assert len(job_keys(client)) == len(waiting) + len(claimed) + len(waiting | claimed)
 
@@ -252,10 +237,11 @@ def test_an_earlier_release_cannot_resend_a_job_without_its_key(client, pages):
 
 def test_a_saved_store_in_memory_has_its_running_jobs_as_waiting(client, pages):
     started, may_end = [], threading.Event()
-    pages.add("a 1", "b 1")
-    with consume(pages.jobs, lambda job: (started.append(job), may_end.wait(DEADLINE_S)), concurrency=3):
-        wait_until("both run", lambda: len(started) == 2)
-        pages.add("a 2")
+    pages.add("a 1", "b 1", "c 1")
+    with consume(pages.jobs, lambda job: (started.append(job), may_end.wait(DEADLINE_S)), concurrency=4):
+        wait_until("all run", lambda: len(started) == 3)
+        pages.add("a 2", "c 2")
+        assert pages.cancel("c")
         wait_until("it is blocked", lambda: not pages.ready())
         saved = memory_of(client).save()
         may_end.set()

@@ -1,0 +1,141 @@
+"""Replacing a job hides none of its failures, and cancelling the replacement does not bring the job back."""
+
+import pytest
+
+from quorate import SyncClient, consume, run_command, schedule
+from quorate.memory import memory_of
+from quorate.testing import MemoryClient, count_requests
+from storage.kv.state.claims import Name
+from tests.support.claims import end, take
+from tests.support.keyed_jobs import Pages, job_keys
+from tests.support.pages import blocks
+from tests.support.waiting import DEADLINE_S
+
+
+@pytest.fixture
+def client():
+    with MemoryClient() as client:
+        yield client
+
+
+@pytest.fixture
+def pages(client):
+    return Pages.on(client)
+
+
+def recipe(heading):
+    page = {"__name__": __name__}
+    exec(blocks(f"docs/how-to/queues.md#{heading}")[0].text, page)
+    return page
+
+
+@pytest.mark.parametrize("minutes", [1, 5])
+def test_a_failing_schedule_is_dead_lettered_in_the_usual_time(client, pages, minutes):
+    pages.add("sync")
+    with schedule(pages.jobs, "sync", cron=f"*/{minutes} * * * *", key="sync"), consume(pages.jobs, int):
+        client.drain(8 * 60)
+        assert pages.failed() == []
+        client.drain(17 * 60)
+    assert (pages.failed()[0].attempts, pages.failed()[0].error[:10]) == (10, "ValueError")
+
+
+def test_a_burst_of_appends_runs_at_once_and_uses_up_one_attempt(client, pages, caplog):
+    with consume(pages.jobs, int, attempts=2):
+        for _ in range(20):
+            pages.add("a")
+            client.drain()
+    assert (pages.failed(), caplog.text.count("attempt 1 of 2")) == ([], 20)
+    assert caplog.text.count("unless it is cancelled or gives way") == 20
+
+
+@pytest.mark.parametrize("how", ["done", "commit", "set_aside"])
+def test_a_job_that_gives_way_passes_on_its_failures_until_a_job_ends(client, pages, how):
+    pages.add("a")
+    failures = []
+    for ending in ("retry", "retry", "give_back", how, "done"):
+        claim, _ = take(client)
+        failures.append(Name.of_claim(claim).failures)
+        pages.add("a")
+        assert take(client) == ("", "")
+        end(client, claim, ending)
+    assert failures == [0, 1, 2, 2, 0]
+
+
+def test_a_crash_counts_although_the_job_is_replaced(client, pages, caplog):
+    pages.add("a 1")
+    take(client, 1_000)
+    pages.add("a 2")
+    client.advance(1)
+    with consume(pages.jobs, (handled := []).append):
+        client.drain(2)
+    assert "failed attempt 1 of 10" in caplog.text
+    assert (handled, job_keys(client)) == (["a 2"], [])
+
+
+@pytest.mark.parametrize("how", ["retry", "give_back", "lost"])
+@pytest.mark.parametrize("newer", ["ready", "delayed", "blocked", "same commit", "before the upgrade"])
+def test_no_job_returns_after_cancel_has_returned_true(client, pages, newer, how):
+    memory = memory_of(client)
+    memory.store.at_cluster_level(8 if newer == "before the upgrade" else 9)
+    pages.add("a 1")
+    claim, _ = take(client, 1_000)
+    if newer == "same commit":
+        assert run_command(pages, lambda state: state.add("a 2") or state.cancel("a"))
+    else:
+        pages.add("a 2", delay_s=5 * (newer == "delayed"))
+        if newer == "blocked":
+            take(client)
+        memory.store.at_cluster_level(9)
+        assert pages.cancel("a")
+    if how == "lost":
+        client.advance(1)
+    else:
+        end(client, claim, how, 500)
+    assert job_keys(client) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("delay_s", [0, 600])
+def test_a_loop_of_cancel_fetches_ahead(quorate_servers, delay_s):
+    keys = [f"order-{number}" for number in range(500)]
+    with SyncClient(*quorate_servers.addresses, timeout_s=DEADLINE_S) as client:
+        pages = Pages.on(client)
+        pages.add(*keys[:450], delay_s=delay_s)
+        with count_requests() as cost:
+            said = run_command(pages, lambda state, keys: [state.jobs.cancel(key) for key in keys], keys)
+        assert (said, job_keys(client)) == ([True] * 450 + [False] * 50, [])
+        assert cost.requests <= 8
+
+
+@pytest.mark.parametrize("is_during_poll", [False, True])
+def test_the_manuals_polling_stops(client, is_during_poll):
+    page, polls = recipe("Poll until you are told to stop"), []
+    parcels = page["Parcels"].on(client)
+
+    def has_arrived(parcel):
+        polls.append(parcel)
+        if is_during_poll and len(polls) == 3:
+            parcels.stop_tracking(parcel)
+
+    parcels.track("7")
+    page["start"](client, has_arrived)
+    client.drain(150)
+    if not is_during_poll:
+        parcels.stop_tracking("7")
+    client.drain(3_600)
+    assert polls == ["7"] * 3
+
+
+def test_the_manuals_debounced_job_has_a_latest_time(client):
+    wiki, rebuilt_at = recipe("Wait until changes have settled")["Wiki"].on(client), []
+
+    def rebuild(page):
+        wiki.begin_rebuild(page)
+        rebuilt_at.append(now + 1)
+
+    with consume(wiki.rebuilds, rebuild):
+        for now in range(140):
+            if now <= 130:
+                wiki.edited("home", float(now))
+            client.drain(1)
+    assert rebuilt_at == [60, 120, 135]

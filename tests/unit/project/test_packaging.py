@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -227,3 +228,10 @@ def test_the_wheel_hosts_a_server(installed: Path, tmp_path: Path) -> None:
     )
 
     assert "revision 1" in run(installed, "-c", program, cwd=tmp_path)
+
+
+def test_an_editable_install_has_the_types_of_all_public_names():
+    """mypy takes a name for Any if its top-level package lacks py.typed, and `Stale` is defined in `transport`."""
+    imports = re.findall(r"^    from (\w+)\.", (ROOT / "quorate/__init__.py").read_text(), re.MULTILINE)
+    assert "transport" in imports
+    assert [package for package in imports if not (ROOT / package / "py.typed").exists()] == []

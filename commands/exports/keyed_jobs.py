@@ -1,4 +1,4 @@
-"""Imports jobs that have a key, so that each key still has at most one waiting job.
+"""Exports and imports jobs that have a key, so that each key still has at most one waiting job.
 
 An export has no locators (storage/kv/messages/job_keys.py). The store writes them again as it takes the jobs.
 """
@@ -10,8 +10,19 @@ from collections.abc import Iterable, Iterator
 from commands.exports.checked_file import CheckedFile
 from commands.exports.rows import KeyPath, Shapes, key_path_of
 from commands.exports.store import range_of
-from storage.kv.messages.job_keys import TAG_START, locator_key_of, tag_in
+from storage.kv.messages.job_keys import TAG_START, Locator, is_locator, locator_key_of, queue_of, tag_in
 from storage.kv.state.claims import state_prefix
+
+
+def cancelled_claim(key: str, value: bytes) -> str:
+    """If this row is the locator of a running job that was cancelled, return that job's stored key; otherwise "".
+
+    An export leaves the job out, because an import would start it again.
+    """
+    if "/~queue/" not in key or not is_locator(key):
+        return ""
+    locator = Locator.decode(queue_of(key), value)
+    return locator.claimed if locator.notes.is_cancelled else ""
 
 
 class KeyedJobs:

@@ -8,6 +8,7 @@ import pytest
 
 from commands.backups import restore_batches
 from commands.exports.checked_file import CheckedFile
+from commands.exports.command import _BackupRows
 from commands.exports.importer import Importer, Options
 from commands.exports.lines import Line
 from commands.exports.rows import ExportRow, Shapes
@@ -89,6 +90,18 @@ def test_an_imported_job_still_waits_for_a_running_job_with_its_key(client):
     assert import_jobs(client, [blocked]).added == 1
     client.propose(encode(Claim(pages.jobs.prefix, 5_000, ["token3"])))
     assert blocked.key in job_keys(client)
+
+
+@pytest.mark.parametrize("later", [[], ["a 3"]])
+def test_an_export_leaves_out_a_running_job_that_was_cancelled(client, later):
+    pages = block_a_job(client)
+    client.propose(encode(Claim(pages.jobs.prefix, 5_000, ["token3"])))
+    assert [*map(pages.cancel, "ab")] == [True, False]
+    pages.add(*later)
+    rows = [*_BackupRows(backup_of(rows_of(client)), "the backup", ("",), Shapes()).rows("written")]
+    client.clear()
+    import_jobs(client, rows)
+    assert pages.ready() == ["b", *later]
 
 
 def test_an_import_of_two_joined_exports_leaves_one_job(client):

@@ -22,6 +22,8 @@ from transport import frozen_texts
 
 _SHORT_DELAY_MS: Final = 300_000
 """A due job keeps its age if it is put off by at most this, as in debouncing. A timer moved to tomorrow does not."""
+_LONG_DELAY_MS: Final = 3_600_000
+"""A job with a longer delay than any pause before a retry gets all its attempts, whatever has failed before."""
 
 
 def jobs_error(commit: KeyedCommit) -> Failed | None:
@@ -75,6 +77,10 @@ def _notes_after(keys: Keyspace, old: Locator, new: str, delay_ms: int) -> Notes
     """The notes of a key whose waiting job is now the item `new`."""
     if not new:  # The commit has appended a job, and then cancelled it.
         return Notes(is_cancelled=True)
+    if not any(job and keys.records.get(key_bytes(job)) for job in (old.waiting, old.claimed)):
+        return Notes()  # A locator outlasts a job that was deleted by hand.
+    if delay_ms > _LONG_DELAY_MS:
+        return Notes(is_cancelled=old.notes.is_cancelled)
     if delay_ms > _SHORT_DELAY_MS:
         return old.notes._replace(due_since=0)
     leaves_place = old.waiting != new and old.waiting.startswith(queue_of(new))

@@ -61,6 +61,25 @@ def test_a_job_that_gives_way_passes_on_its_failures_until_a_job_ends(client, pa
     assert failures == [0, 1, 2, 2, 0]
 
 
+@pytest.mark.parametrize(("delay_s", "is_deleted", "failures"), [(600, False, 1), (86_400, False, 0), (0, True, 0)])
+def test_attempts_start_again_after_a_long_delay_or_a_delete_by_hand(client, pages, delay_s, is_deleted, failures):
+    pages.add("a 1")
+    end(client, take(client)[0], "retry")
+    if is_deleted:
+        client.kv.delete(job_keys(client)[0])
+    pages.add("a 2", delay_s=delay_s)
+    client.advance(delay_s)
+    claim, job = take(client)
+    assert (job, Name.of_claim(claim).failures) == ("a 2", failures)
+
+
+def test_a_failing_job_that_first_appends_itself_for_tomorrow_is_dead_lettered(client, pages):
+    pages.add("a")
+    with consume(pages.jobs, lambda job: pages.add(job, delay_s=86_400) or int(job), attempts=3):
+        client.drain(2.5 * 86_400)
+    assert [failed.attempts for failed in pages.failed()] == [3]
+
+
 def test_a_crash_counts_although_the_job_is_replaced(client, pages, caplog):
     pages.add("a 1")
     take(client, 1_000)

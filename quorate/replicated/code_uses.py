@@ -10,18 +10,26 @@ import dis
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import lru_cache
+from itertools import pairwise
+from operator import itemgetter
 from types import CodeType
 from typing import Final
 
 ANY: Final = "*"
 """The use of a value that is assigned, returned or passed to a function."""
+REFILLED: Final = "execute first"
+"""The use of a cursor on which a function calls `execute` before anything else."""
 ADDING: Final = frozenset({"append", "appendleft", "extend", "extendleft", "add", "update", "__setitem__"})
-CHANGING: Final = ADDING | {
-    *("insert", "setdefault", "pop", "popleft", "popitem", "remove", "discard", "clear", "sort", "reverse", "rotate"),
-    *("subtract", "difference_update", "intersection_update", "symmetric_difference_update", "move_to_end"),
-    *("setattr", "__setattr__", "__delitem__", "heappush", "heappop", "insort", "shuffle"),
-}
 
+_TAKING: Final = frozenset({"pop", "popleft", "popitem", "heappop"})
+_CHANGING: Final = {
+    *ADDING,
+    *_TAKING,
+    *("insert", "setdefault", "remove", "discard", "clear", "sort", "reverse", "rotate", "move_to_end", "subtract"),
+    *("difference_update", "intersection_update", "symmetric_difference_update"),
+    *("setattr", "__setattr__", "heappush", "insort", "shuffle"),
+}
+_STORES: Final = ("STORE_ATTR", "DELETE_ATTR", "STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE")
 _ATTRIBUTE_LOADS: Final = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
 _LOADS: Final = (*_ATTRIBUTE_LOADS, "LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "STORE_FAST_LOAD_FAST")
 _UNARY: Final = {"GET_ITER": "__iter__", "CONTAINS_OP": "__contains__", "STORE_ATTR": "__setattr__"}
@@ -39,44 +47,56 @@ class Uses:
         self.attributes: set[str] = set()
         """The attributes that the code reads from any object but the state."""
         self.assigned: set[str] = set()
-        """The attributes and constant keys that the code assigns."""
+        """The attributes and constant keys that the code assigns or removes."""
         self.rebound: set[str] = set()
         """The variables of closures that the code assigns."""
         self.globals: set[str] = set()
         self.has_loop = False
         self.changes_in_place = False
         """Whether the code may change a record or a collection, as opposed to assigning whole rows."""
-        for one in _with_inner(code):
-            self._read(one, state)
-        for helper in helpers:
-            for one in _with_inner(helper):
-                self._read(one, "")
+        self.takes_items = False
+        """Whether the code removes an item from a collection and uses that item, as in `job = jobs.pop()`."""
+        for function in code, *helpers:
+            loads = [
+                load for one in _with_inner(function) for load in self._read(one, state if function is code else "")
+            ]
+            first_uses = {name: use for _, name, use in sorted(loads, key=itemgetter(0))[::-1]}
+            for name, use in first_uses.items():
+                if "execute" in use:
+                    self.of[name].add(REFILLED)
 
-    def _read(self, code: CodeType, state: str) -> None:
+    def _read(self, code: CodeType, state: str) -> Iterator[tuple[int, str, set[str]]]:
+        """Note what some code does, and yield the line, the name and the use of each value that it loads."""
         steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
-        uses_of_fields, previous = set(), None
+        uses_of_fields, previous, is_in_next = set(), None, False
         for place, step in enumerate(steps):
-            name, operation = None, step.opname
-            if operation.startswith(_LOADS):
+            name = None
+            if step.opname.startswith(_LOADS):
                 # From Python 3.13 on, one instruction can load two variables.
                 *others, name = step.argval if isinstance(step.argval, tuple) else (step.argval,)
                 for other in others:
                     self.of[other] |= _use(steps, place, depth=1)[0]
                 use, user = _use(steps, place)
-                if operation in _ATTRIBUTE_LOADS and previous == state:
+                if ANY in use:
+                    use, is_in_next = {"__next__"} if is_in_next else use, name == "next"
+                if step.opname in _ATTRIBUTE_LOADS and previous == state:
                     uses_of_fields.add(user)
                 else:
                     self.of[name] |= use
-                    if operation in _ATTRIBUTE_LOADS:
+                    if step.opname in _ATTRIBUTE_LOADS:
                         self.attributes.add(name)
-            if operation == "LOAD_GLOBAL":
+                    yield (step.positions and step.positions.lineno) or 0, name, use
+            if step.opname == "LOAD_GLOBAL":
                 self.globals.add(step.argval)
-            elif operation == "STORE_DEREF" and step.argval in code.co_freevars:
+            elif step.opname == "STORE_DEREF" and step.argval in code.co_freevars:
                 self.rebound.add(step.argval)
-            elif operation == "STORE_ATTR" or _is_assigned_key(steps, place):
+            elif step.opname == "STORE_ATTR" or _is_changed_key(steps, place):
                 self.assigned.add(step.argval)
-            self.has_loop |= "JUMP_BACKWARD" in operation
-            self.changes_in_place |= place not in uses_of_fields and (name in CHANGING or _is_change(step))
+            self.has_loop |= "JUMP_BACKWARD" in step.opname
+            if place not in uses_of_fields:
+                self.changes_in_place |= name in _CHANGING or step.opname in _STORES
+                self.changes_in_place |= _may_extend(steps, place)
+                self.takes_items |= name in _TAKING and _is_result_used(steps, place)
             previous = name
 
 
@@ -113,14 +133,22 @@ def _use(steps: list[dis.Instruction], load: int, depth: int = 0) -> tuple[set[s
     return {ANY}, -1
 
 
-def _is_assigned_key(steps: list[dis.Instruction], place: int) -> bool:
-    step = steps[place]
-    return (
-        step.opname == "LOAD_CONST" and type(step.argval) is str and steps[place + 1].opname in ("STORE_SUBSCR", "COPY")
-    )
+def _is_changed_key(steps: list[dis.Instruction], place: int) -> bool:
+    if steps[place].opname != "LOAD_CONST" or type(steps[place].argval) is not str:
+        return False
+    return steps[place + 1].opname in (*_STORES, "COPY") or steps[place - 1].argval == "pop"
 
 
-def _is_change(step: dis.Instruction) -> bool:
-    if step.opname == "BINARY_OP":
-        return step.argrepr.endswith("=")
-    return step.opname in ("STORE_ATTR", "DELETE_ATTR", "STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE")
+def _may_extend(steps: list[dis.Instruction], place: int) -> bool:
+    """Whether this is an operator such as `+=` on a collection, as in `notes += [note]`, and not on a number."""
+    is_in_place = steps[place].opname == "BINARY_OP" and steps[place].argrepr.endswith("=")
+    return is_in_place and steps[place - 1].opname.startswith(("BUILD_LIST", "BUILD_SET", "BUILD_MAP", "LIST_", "SET_"))
+
+
+def _is_result_used(steps: list[dis.Instruction], method: int) -> bool:
+    depth = 1
+    for step, following in pairwise(steps[method + 1 :]):
+        depth += dis.stack_effect(step.opcode, step.arg, jump=False)
+        if depth <= 0:
+            return following.opname != "POP_TOP"
+    return True

@@ -7,6 +7,8 @@ logger would lead to a stream. It evaluates no properties, because a property of
 
 from __future__ import annotations
 
+import dis
+import gc
 import inspect
 import sysconfig
 from collections import deque
@@ -17,11 +19,11 @@ from decimal import Decimal
 from enum import Enum
 from functools import cached_property, lru_cache, partial
 from itertools import count, cycle, islice, repeat
-from types import BuiltinFunctionType, CodeType, FunctionType, MemberDescriptorType, MethodType
+from types import BuiltinFunctionType, CodeType, FunctionType, GeneratorType, MemberDescriptorType, MethodType
 from typing import Any, Final, TypeVar, cast
 from uuid import UUID
 
-from quorate.replicated.code_uses import ADDING, ANY, CHANGING, uses_in
+from quorate.replicated.code_uses import ADDING, ANY, REFILLED, uses_in
 from quorate.replicated.encoding.values import COLLECTIONS, SCALARS, field_names
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -30,6 +32,7 @@ UNSET: Final = object()
 
 _ANY: Final = frozenset({ANY})
 _LOOKUPS: Final = frozenset({"__getitem__", "__contains__", "get"})
+_LOOPS: Final = frozenset({"__iter__", "items", "values"})
 _SAMPLE_ITEMS: Final = 64
 """If a call only picks from a collection, the search ends after this many items, because the collection may be huge."""
 _READING: Final = ("read", "fetch", "__iter__", "__next__", "chunks", "save")
@@ -43,9 +46,15 @@ def _cached(function: F) -> F:
 
 
 class Outside:
-    """The outside objects of one call of `function`, whose state has the class `owner`."""
+    """The outside objects of one call of `function`, whose state has the class `owner`.
 
-    def __init__(self, function: Callable[..., Any], owner: type, arguments: Iterable[Any] = ()) -> None:
+    may_capture: False for a method, which gets the data of a call only through its arguments.
+    """
+
+    def __init__(
+        self, function: Callable[..., Any], owner: type, arguments: Iterable[Any] = (), *, may_capture: bool = True
+    ) -> None:
+        self._may_capture, self._has_sources = may_capture, False
         self._function, state = _innermost(function)
         self._packages = {str(one.__module__).partition(".")[0] for one in (self._function, owner)}
         self._helpers: set[CodeType] = set()
@@ -59,16 +68,20 @@ class Outside:
             """The records, collections and cells that the code may change."""
             self.own: set[int] = set()
             """The data that belongs to this call, because it was not reached through a global or another object."""
-            self.worked_on: set[int] = set()
-            """The call's own data that the code both reads and changes by its name, as in `while todo: todo.pop()`."""
+            self.drained: list[Any] = []
+            """The collections from which the code may take items, as in `while todo: todo.pop()`."""
+            self.filters: list[Any] = []
+            """The call's own lists and sets that the code both asks and fills, as in `if name not in seen`."""
             self.is_complete = True
-            self._is_outdated = False
+            self._is_outdated = self._has_skipped = False
             self._items_left = _SAMPLE_ITEMS
             self._waiting: deque[tuple[Any, Set[str], bool]] = deque()
             for value in function, *arguments:
                 self._add(value, _ANY, is_own=True)
             self._add_methods(owner, self.uses.attributes.union(self.uses.of.get(state, ())))
             self._search()
+            if self.sources and self._has_skipped and not self._has_sources:
+                self._is_outdated = self._has_sources = True  # The rest of a long list may have further files.
 
     def _search(self) -> None:
         seen: dict[tuple[int, int, bool], Any] = {}
@@ -94,9 +107,9 @@ class Outside:
             self._add_methods(value, {"__init__", "__post_init__", *uses})
         elif issubclass(kind, (*COLLECTIONS, bytearray)):
             self._visit_collection(value, uses, is_own)
-        elif _member(kind, "_get_current_object"):
+        elif (resolve := attribute(value, "_get_current_object")) is not UNSET:
             with suppress(RuntimeError):  # Flask's proxies raise this outside a request.
-                self._add(value._get_current_object(), uses)
+                self._add(resolve(), uses)
         elif is_file(kind) or is_iterator(value):
             self._visit_source(value, uses)
         else:
@@ -130,12 +143,10 @@ class Outside:
             with suppress(ValueError):  # The variable has no value yet.
                 variables[name] = cell.cell_contents
                 if is_own and name in in_code.rebound and name in in_code.of:
-                    self.data[id(cell)] = cell
-                    self.worked_on.add(id(cell))
+                    self._note_data(cell, is_own)
         for name in (variables.keys() & in_code.of.keys()) | in_code.globals:
             value = variables[name] if name in variables else function.__globals__.get(name)
-            # A helper such as `new_id` may take one item from a generator. It does no harm to skip an id.
-            if is_own or "next" not in in_code.globals or in_code.has_loop or not is_iterator(value):
+            if self._may_capture or type(value) is FunctionType or (name in variables and not is_own):
                 uses = self.uses.of.get(name, _ANY) if ANY in in_code.of[name] else in_code.of[name]
                 self._add(value, uses, is_own and name in variables)
 
@@ -143,15 +154,20 @@ class Outside:
         if uses <= ADDING:  # The code only collects its results here.
             return
         items: Collection[Any] = dict.values(value) if isinstance(value, dict) else value
-        is_worked_on = is_own and not uses.isdisjoint(CHANGING)
+        if self.uses.takes_items and not uses <= _LOOKUPS | _LOOPS:
+            self.drained.append(value)
+        if is_own and "__contains__" in uses and uses & ADDING and not isinstance(value, dict):
+            self.filters.append(value)
         limit = len(items)
-        if not (self.uses.has_loop and self.uses.changes_in_place) or uses <= _LOOKUPS | ADDING:
-            limit = min(limit, self._items_left)
+        is_looped = uses & _LOOPS or (
+            is_own and ANY in uses and (limit <= _SAMPLE_ITEMS or items is value or self._has_sources)
+        )
+        if not (is_looped and self.uses.has_loop and (self.uses.changes_in_place or self._has_sources)):
+            if limit > self._items_left:
+                limit, self._has_skipped = min(2, self._items_left), True  # A few items show the classes of the rest.
             self._items_left -= limit
-        if limit == len(items) or is_worked_on:
+        if limit == len(items):
             self._note_data(value, is_own)
-        if is_worked_on:
-            self.worked_on.add(id(value))
         self.is_complete &= limit == len(items)
         sample = [*islice(items, limit)]
         if not SCALARS.issuperset(map(type, sample)):
@@ -168,12 +184,24 @@ class Outside:
         if is_file(kind):
             self._visit_object(value, uses, is_own=False)  # Django's request is a file too.
             is_read = ANY in uses or any(use.startswith(_READING) for use in uses)
-        elif "execute" in uses or ("next" in self.uses.globals and "__iter__" not in uses and _is_endless(kind)):
-            is_read = False  # Each run fills the cursor again, or draws a new id.
+        elif self._is_refilled(value, uses) or (uses == {"__next__"} and _is_endless(value)):
+            is_read = False  # It does no harm to skip an id.
         else:
-            is_read = ANY in uses or any(callable(_member(kind, use)) for use in uses)
+            is_read = ANY in uses or any(callable(_member(kind, use)) for use in uses - {"keys", "close", "execute"})
         if is_read:
             self.sources[id(value)] = value, uses
+
+    def _is_refilled(self, cursor: Any, uses: Set[str]) -> bool:
+        """Whether each run executes its own query on a cursor. A helper may know the cursor by another name."""
+        if not _member(type(cursor), "execute"):
+            return False
+        if REFILLED in uses or getattr(cursor, "description", UNSET) is None:
+            return True
+        parameters = (name for code in self._helpers for name in code.co_varnames[: code.co_argcount])
+        in_helpers = (self.uses.of.get(name, _ANY) for name in parameters)
+        return uses == _ANY and any(
+            REFILLED in one and any(use.startswith(_READING) for use in one) for one in in_helpers
+        )
 
     def _visit_object(self, value: Any, uses: Set[str], is_own: bool) -> None:
         kind: Any = type(value)
@@ -186,7 +214,9 @@ class Outside:
             self._add(attribute(value, "__wrapped__"), _ANY)
             if _member(kind, "get_json") or _member(kind, "FILES"):
                 for part in _parts_of_request(value, names):
-                    self._add(part, _ANY)
+                    self._add(part, _ANY, is_own=True)
+            if "iter_lines" in names or "iter_content" in names:
+                self._add(attribute(value, "raw"), _ANY)  # This is the stream of a response of `requests`.
             # An upload or a progress bar passes a loop on to the file or the iterator that it wraps.
             if type(loop := _member(kind, "__iter__")) is FunctionType and not is_file(kind):
                 for name in uses_in(loop.__code__).of.get("self", ()):
@@ -288,9 +318,17 @@ def is_iterator(value: Any) -> bool:
     )
 
 
-def _is_endless(kind: Any) -> bool:
+def _is_endless(iterator: Any) -> bool:
     """Whether an iterator makes its items up, as a generator of ids does."""
-    step = _method(kind, "__next__")
-    if step is None or _member(kind, "close"):
-        return False
-    return {"StopIteration", "next", "__next__", "pop", "popleft"}.isdisjoint(step.__code__.co_names)
+    kind = type(iterator)
+    if step := _method(kind, "__next__"):
+        endings = {"StopIteration", "next", "__next__", "pop", "popleft"}
+        return not _member(kind, "close") and endings.isdisjoint(step.__code__.co_names)
+    if kind is GeneratorType:
+        code = iterator.gi_code
+        can_return = any(step.opname in ("RETURN_VALUE", "RETURN_CONST") for step in dis.get_instructions(code))
+        if not can_return or "count" in code.co_names[:2]:
+            return True
+    parts = gc.get_referents(iterator)  # A generator expression or a `map` may draw from `itertools.count`.
+    parts += gc.get_referents(*(part for part in parts if type(part) is tuple))
+    return {type(part) for part in parts if is_iterator(part)} == {count}

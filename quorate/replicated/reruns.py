@@ -4,8 +4,8 @@ A method gets new copies of its arguments for each run. Captured data cannot be 
 its result to a captured list. So before a run is repeated, its changes are undone and its files are rewound. If that is
 not possible, the call fails, and nothing is written.
 
-Other threads may change the same objects, and their changes must stay. So a change is undone only if the run has stored
-the object in the state, or if the object is the call's own and the code visibly makes such a change.
+Other threads may change the same objects, and their changes must stay. So a whole object is restored only if the run
+has stored it in the state. In the call's other objects, only the attributes and keys that the code names are restored.
 """
 
 from __future__ import annotations
@@ -44,6 +44,10 @@ class Reruns:
         """The files that the call may read, each with its position before the first run."""
         self._moved: list[tuple[Any, int, int | None]] = []
         """The files that the last run has read, with their positions before and after that run."""
+        self._requests: list[Any] = []
+        """Django's requests that the call passes on. They are files, but are mostly used for their headers."""
+        self._resized: list[tuple[Any, int]] = []
+        """The collections from which a second run would get other items, each with its size before the last run."""
         self._before: dict[int, tuple[Any, _Parts]] = {}
         self._changed: list[tuple[Any, _Parts, _Parts]] = []
         """The objects to restore, with their parts before and after the last run."""
@@ -58,18 +62,21 @@ class Reruns:
         """Undo the previous run, if there was one, and call the function."""
         self._rewind()
         self._restore()
+        self._check_sizes()
         self._raise_refusal()
         outside = self._outside
-        if outside.uses.changes_in_place or outside.worked_on:
+        if outside.uses.changes_in_place or outside.uses.rebound:
             self._before = {key: (value, _parts(value)) for key, value in outside.data.items()}
             if not outside.is_complete:
                 rows.on_assign = self._note_assigned
+        sizes = [(one, len(one), -1) for one in outside.drained] + [(one, len(one), 1) for one in outside.filters]
         try:
             self._meet_other_runs()
             result = function()
         finally:
             _running.discard(self)
             self._moved = [(file, start, end) for file, start in self._files if (end := _position(file)) != start]
+            self._resized = [(one, size) for one, size, sign in sizes if (len(one) - size) * sign > 0]
             self._note_changes(rows)
         self._raise_refusal()
         return result
@@ -91,7 +98,8 @@ class Reruns:
                             self._files.append((source, start))
                         return
             if ANY in uses and not is_iterator(source) and uses.isdisjoint({"read", "readline", "__iter__"}):
-                return  # Django's request is passed on for its headers, and hardly ever as a file.
+                self._requests += [] if _is_streamed(source) else [source]
+                return
         self._refuse_source(source)
 
     def _refuse_source(self, source: Any) -> None:
@@ -101,6 +109,8 @@ class Reruns:
         )
 
     def _rewind(self) -> None:
+        for request in filter(_is_streamed, self._requests):
+            self._refuse_source(request)
         moved, self._moved = self._moved, []
         for file, start, end in moved:
             # One file may wrap another and have read ahead, so several files can only go back to their beginnings.
@@ -108,7 +118,18 @@ class Reruns:
                 with suppress(OSError, ValueError, AttributeError):
                     file.seek(start)
                     continue
-            self._refuse_source(file)
+            self._refusal = (
+                f"read a file ({type(file).__name__}) that cannot be rewound, for example because `with` or a "
+                "TextIOWrapper has closed it. Read the file first, and pass its contents as an argument"
+            )
+
+    def _check_sizes(self) -> None:
+        for collection, size in self._resized:
+            if len(collection) != size:
+                self._refusal = (
+                    f"both read and change a {type(collection).__name__} that was made outside the call. Make it "
+                    "inside the function, or pass it as an argument, so that each run gets its own copy"
+                )
 
     def _meet_other_runs(self) -> None:
         if self._before:
@@ -126,20 +147,19 @@ class Reruns:
     def _note_changes(self, rows: Rows) -> None:
         before, self._before, outside = self._before, {}, self._outside
         changed = [(value, old, new) for value, old in before.values() if not _is_same(old, new := _parts(value))]
-        if not changed and not self._kept:
+        if not changed:
             return
         stored = {id(part) for part, _ in _within(value for _, value in rows.held())}
-        for key in stored & self._kept.keys():
-            self._refusal = (
-                f"store an object ({type(self._kept[key]).__name__}) that was made outside the call and has changed "
-                "during the call. Pass the object as an argument, so that each run gets its own copy"
-            )
         for value, old, new in changed:
             key = id(value)
-            is_by_run = key in stored or key in outside.worked_on or key not in outside.data
-            if not is_by_run and key in outside.own and isinstance(old, dict) and isinstance(new, dict):
-                is_by_run = any(old.get(name) is not new.get(name) for name in outside.uses.assigned)
-            if is_by_run and key not in self._shared:
+            if key in stored and key in self._kept and old != new:
+                self._refusal = (
+                    f"change and store an object ({type(value).__name__}) that was made outside the call. Pass the "
+                    "object as an argument, so that each run gets its own copy"
+                )
+            was_stored = key in stored or key not in outside.data
+            is_named = type(value) is CellType or _changed_names(old, new) <= outside.uses.assigned
+            if key not in self._shared and (was_stored or (is_named and key in outside.own)):
                 self._changed.append((value, old, new))
             else:
                 self._kept[key] = value
@@ -148,7 +168,7 @@ class Reruns:
         changed, self._changed = self._changed, []
         for value, old, new in changed:
             if _is_same(new, _parts(value)):
-                _put_back(value, old)
+                _put_back(value, old, new)
             else:
                 self._kept[id(value)] = value
 
@@ -158,6 +178,11 @@ def _position(file: Any) -> int | None:
     with suppress(OSError, ValueError):
         return int(file.tell())
     return None
+
+
+def _is_streamed(request: Any) -> bool:
+    """Whether the body of Django's request has been read, and has not been kept."""
+    return attribute(request, "_read_started") is True and attribute(request, "_body") is attribute(request, "_post")
 
 
 def _is_output(file: Any, position: int) -> bool:
@@ -190,19 +215,32 @@ def _is_same(old: _Parts, new: _Parts) -> bool:
     return isinstance(old, tuple) or isinstance(new, tuple) or all(map(is_, old.values(), new.values()))
 
 
-def _put_back(value: Any, parts: _Parts) -> None:
+def _changed_names(old: _Parts, new: _Parts) -> set[Any]:
+    """The attributes or keys that differ. The items of other collections have no names, and count as UNSET."""
+    if isinstance(old, tuple) or isinstance(new, tuple):
+        return {UNSET}
+    return {name for name in old.keys() | new.keys() if old.get(name, UNSET) is not new.get(name, UNSET)}
+
+
+def _put_back(value: Any, parts: _Parts, current: _Parts) -> None:
     if isinstance(parts, tuple):
         value.clear()
         (value.update if isinstance(value, set) else value.extend)(parts)
     elif isinstance(value, dict):
-        base: Any = OrderedDict if isinstance(value, OrderedDict) else dict  # A Counter's `update` would add.
-        base.clear(value)
-        base.update(value, parts)
+        base: Any = OrderedDict if isinstance(value, OrderedDict) else dict  # A subclass may convert the values.
+        for key in _changed_names(parts, current):
+            if key in parts:
+                base.__setitem__(value, key, parts[key])
+            else:
+                base.pop(value, key, None)
+        if [*current][: len(parts)] != [*parts]:  # A key that was put back has lost its place.
+            for key in parts:
+                base.__setitem__(value, key, base.pop(value, key, parts[key]))
     else:
         assign = setattr if isinstance(value, Struct) else object.__setattr__  # Validators must not run again.
-        for name, part in parts.items():
-            if part is not UNSET:
-                assign(value, name, part)
+        for name in _changed_names(parts, current):
+            if parts[name] is not UNSET:
+                assign(value, name, parts[name])
 
 
 def _within(values: Iterable[Any]) -> Iterator[tuple[Any, _Parts]]:

@@ -100,6 +100,8 @@ for settings.FILE_UPLOAD_MAX_MEMORY_SIZE in 10, 10_000:
 request = RequestFactory().post("/", LINES, "text/plain")
 assert outcome(lambda site: load(site, request.read().split())) == "refused"
 assert outcome(lambda site, request: load(site, request.body.split()), request) == 50
+request = RequestFactory().post("/", LINES, "text/plain")
+assert outcome(lambda site: load(site, request)) == "refused"
 """
 FLASK = """
 from flask import Flask, current_app, request

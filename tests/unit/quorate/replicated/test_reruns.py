@@ -10,8 +10,11 @@ import sqlite3
 import tempfile
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial, wraps
+from itertools import count
+from operator import getitem
 from threading import Lock
 from types import SimpleNamespace
 
@@ -21,6 +24,7 @@ import pydantic
 import pytest
 
 from quorate import Queue, Replicated, Table, change_rows, command, run_command, run_query
+from quorate.replicated.outside import Outside
 from tests.unit.quorate.replicated.sites import Local, site_of
 
 LINES = b"a\nb\nc\n"
@@ -163,19 +167,72 @@ async def test_an_argument_that_cannot_be_copied_is_changed_once(shop):
         assert await run_query.aio(shop, lambda shop: shop.orders[1].cents) == 1500
 
 
-async def test_the_variables_of_a_closure_start_over(shop):
+async def test_what_a_closure_changes_by_name_starts_over(shop):
     def change(shop):
-        nonlocal number
-        while todo:
-            if (name := todo.pop()) not in seen:
-                seen.add(name)
-                number += 1
-                shop.stock.setdefault(name, number)
-        results.append(number)
+        nonlocal total
+        for row in rows:
+            total += row.pop("count", 0)
+            shop.stock.setdefault(row["name"], total)
+        results.append(total)
 
-    todo, seen, number, results = ["b", "a", "a"], set(), 0, []
+    rows, total, results = [{"count": 1, "name": "a"}, {"count": 2, "name": "b"}], 0, []
     await run_command.aio(shop, change)
-    assert (await stock(shop), todo, results[-1]) == ({"a": 1, "b": 2}, [], 2)
+    assert (await stock(shop), results[-1]) == ({"a": 1, "b": 3}, 3)
+
+
+async def test_working_through_a_collection_is_refused(shop):
+    def drain(shop, names):
+        while names:
+            shop.stock.setdefault(names.pop(), 1)
+
+    def without_repeats(shop):
+        for name in "xxy":
+            if name not in seen:
+                seen.add(name)
+                shop.stock.setdefault(name, 1)
+
+    todo, seen = ["a", "b"], set()
+    for function in lambda shop: drain(shop, todo), without_repeats:
+        with pytest.raises(TypeError, match="cannot both read and change"):
+            await run_command.aio(shop, function)
+    assert await stock(shop) == {}
+
+
+async def test_an_assignment_that_each_run_repeats_is_allowed(shop):
+    def change(shop):
+        view.order.cents = 7
+        shop.stock.get("tea")
+        shop.orders[1] = view.order
+
+    view = View(Order())
+    await run_command.aio(shop, change)
+    assert await run_query.aio(shop, lambda shop: shop.orders[1].cents) == 7
+
+
+def test_a_large_collection_is_not_searched_for_a_few_lookups():
+    def change(shop):
+        for key in 1, 2:
+            shop.orders[key].cents += getitem(catalogue, key).cents
+
+    catalogue = {key: Order() for key in range(10_000)}
+    assert len(Outside(change, Shop).data) < 200
+
+
+async def test_each_of_many_files_is_rewound():
+    shop, files = Shop.in_memory(), [io.BytesIO(b"%d" % number) for number in range(100)]
+    run_command(shop, lambda shop: [load(shop, file) for file in files])
+    assert len(await stock(shop)) == 100
+
+
+async def test_a_cursor_is_refused_if_it_is_read_before_the_next_query(shop):
+    def change(shop):
+        load(shop, cursor.fetchall())
+        cursor.execute("SELECT 1 WHERE 0")
+
+    with closing(sqlite3.connect(":memory:")) as database:
+        cursor = database.execute("SELECT 'a'")
+        with pytest.raises(TypeError, match="may run more than once"):
+            await run_command.aio(shop, change)
 
 
 async def test_two_calls_that_store_and_change_one_object_are_refused():
@@ -190,6 +247,7 @@ async def test_the_changes_of_another_thread_stay(shop):
     def change(shop):
         pool.submit(arrive).result()
         runs.append(1)
+        online.sort()
         shop.orders.setdefault(1, Order()).notes = sorted(online)
 
     online, runs = [], []
@@ -291,9 +349,10 @@ async def test_what_a_second_run_does_not_miss_is_allowed(shop):
 
     def change(shop):
         cursor.execute("SELECT 'a'")
-        print(next(ids), done.rowcount, file=handler.stream)
+        print(next(ids), next(service.ids), done.rowcount, file=handler.stream)
         load(shop, cursor)
 
+    service = SimpleNamespace(ids=(f"id-{number}" for number in count()))
     ids, database = Ids(), sqlite3.connect(":memory:")
     cursor, done = database.cursor(), database.execute("SELECT 1")
     with tempfile.TemporaryFile("w+") as log:

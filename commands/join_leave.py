@@ -33,9 +33,16 @@ def leave(remote: Remote) -> None:
     """Remove a server from its cluster permanently.
 
     The server at --address leaves the cluster, and its process exits. If you start the server again, it joins like
-    a new member. To stop a server only for a while, use Ctrl-C or SIGTERM instead.
+    a new member. To stop a server only for a while, use Ctrl-C or SIGTERM instead. To remove a server that has
+    died, use 'force-leave'.
     """
-    remote.show(remote.ask("leave"), lambda _: f"the server at {remote.address} has left the cluster")
+    with remote.client() as client:
+        client.advice = (
+            "'leave' removes the server at --address, so that server must be running. To remove a dead server, run "
+            "'force-leave NAME' with the --address of a running server"
+        )
+        answer = client.call("leave")
+    remote.show(answer, lambda _: f"the server at {remote.address} has left the cluster")
 
 
 @click.command("force-leave")

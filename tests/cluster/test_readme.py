@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -95,6 +96,8 @@ def test_three_servers_survive_a_killed_leader_and_a_killed_actor(shell: Termina
     assert shell.servers[0].wait() == -9
     shell.until(get, "^hello$")
     shell.until(members, r"\bfailed\b")
+    refused = shell.run("python cli.py leave --address 127.0.0.1:7946")
+    assert (refused.returncode, "force-leave NAME" in refused.stderr) == (3, True)
 
     shell.start(starts[0])
     shell.until(get.replace(":7956", ":7946"), "^hello$")
@@ -103,6 +106,14 @@ def test_three_servers_survive_a_killed_leader_and_a_killed_actor(shell: Termina
         console.answer(kill_actor)
         console.until("actors", r"raft +2 +running")
     shell.until(get, "^hello$")
+
+
+@pytest.mark.long
+@pytest.mark.alone
+def test_the_commands_that_show_the_evidence() -> None:
+    (block,) = blocks("README.md", "Where it has run")
+    for line in block.commands:
+        subprocess.run([sys.executable, "-m", *line.removeprefix("python -m ").split()], cwd=ROOT, check=True)
 
 
 @pytest.mark.slow

@@ -77,6 +77,8 @@ class OneServerClient:
         self._user = login_name()
         self.has_connected = False
         """Whether it ever had a connection."""
+        self.advice = ""
+        """What to try if the server cannot be reached, for a request that must not go to another server."""
 
     def __enter__(self) -> Self:
         return self
@@ -203,11 +205,12 @@ class OneServerClient:
         if isinstance(found, Reached):
             return found
         if found.is_refused:
-            raise Unreachable(
-                f"no server at {self._address} (connection refused): give the address of a running server with "
-                "--address or QUORATE_ADDRESS, or start a server if none is running"
+            advice = self.advice or (
+                "give the address of a running server with --address or QUORATE_ADDRESS, or start a server if none is "
+                "running"
             )
-        raise Unreachable(f"cannot reach {self._address}: {found.why}")
+            raise Unreachable(f"no server at {self._address} (connection refused): {advice}")
+        raise Unreachable(f"cannot reach {self._address}: {found.why}" + (f"; {self.advice}" if self.advice else ""))
 
     def _next_event(self, deadline: float) -> int | None:
         """The next event of the monitor, or None at the deadline."""

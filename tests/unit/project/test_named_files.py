@@ -89,6 +89,12 @@ def test_the_index_of_benchmarks_is_complete() -> None:
     assert set(listed) == {path.name for path in (ROOT / "bench").glob("*.py")}
 
 
+def test_the_index_of_tests_has_each_folder() -> None:
+    listed = re.findall(r"^\| `(\w+)/`", text(ROOT / "tests/README.md"), re.MULTILINE)
+
+    assert sorted(listed) == sorted(path.name for path in (ROOT / "tests").iterdir() if any(path.rglob("*.py")))
+
+
 def files_in(source: str) -> set[str]:
     """The names of files in a text. Few lines have one, and the pattern is slow on the others."""
     return {file for line in source.splitlines() if ".py" in line or ".md" in line for file in FILE.findall(line)}

@@ -63,8 +63,9 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         # CI runs make test.
         "Quorate": [
             "cluster/test_readme.py::test_the_replicated_class",
-            f"{COMMANDS}test_the_demo package/test_installers.py::test_an_installer_gives_the_command",
+            f"{COMMANDS}test_the_demo",
         ],
+        "Where it has run": ["cluster/test_readme.py::test_the_commands_that_show_the_evidence"],
         "One command line for every replica": [DOCKERFILE],
         "Three servers": [README] * 3,
         "Inside a server": [README],

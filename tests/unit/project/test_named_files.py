@@ -18,7 +18,7 @@ FOLDER = re.compile(f"({'|'.join(PACKAGES)})/(.+/)?__init__.py")
 # What the pages write for any file of a kind (tests/membership/cases.md says so).
 PLACEHOLDERS = {"tests/unit/actors/reconciler/test_x.py", "tests/unit/actors/gossip/test_x.py"}
 
-DESIGN = ROOT / "docs/internals/design.md"
+DESIGN = {ROOT / f"docs/internals/{page}.md" for page in ("design", "calls", "server-work", "automatic-actions")}
 PAGES = (*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md")), *sorted((ROOT / "tests").rglob("*.md")))
 
 
@@ -46,7 +46,7 @@ def test_a_file_that_a_remark_names_is_there() -> None:
 
 
 def test_a_file_that_a_page_names_is_there() -> None:
-    """A page may leave the folder out where its table names it; docs/internals/design.md may not.
+    """A page may leave the folder out where its table names it; the pages about the design may not.
     The programs of a page are files too, for a reader who has pasted them.
     """
     bare = {path.name for path in (*sources(), *PAGES)}
@@ -56,7 +56,7 @@ def test_a_file_that_a_page_names_is_there() -> None:
         f"{name(path)}: {file}"
         for path in PAGES
         for file in FILE.findall(path.read_text("utf-8"))
-        if not is_there(file, path) and (path == DESIGN or file not in bare | PLACEHOLDERS)
+        if not is_there(file, path) and (path in DESIGN or file not in bare | PLACEHOLDERS)
     ]
 
     assert not unknown, "\n".join(unknown)

@@ -21,6 +21,7 @@ from actors.gossip.cluster_name import setting_error
 from actors.gossip.member import NAME_CHARS_MAX
 from actors.gossip.tags import tags_error
 from storage.backup.location import LocationError, parse_location
+from storage.levels import LOWEST_MAX_LEVEL, SHIPS_FROM_LEVEL
 from transport.address import PORT_MAX, Address, parse_address
 from transport.errors import ConfigError as ConfigError
 from transport.key_text import KEY_TEXT, NOT_A_NAME, is_key_text
@@ -518,12 +519,10 @@ class NodeConfig:
 
     def _errors_of_level(self) -> Iterator[str]:
         # A level above this release's is valid, because the setting may remain from a later release.
-        if self.max_level and not 2 <= self.max_level < 1000:
+        if self.max_level and not LOWEST_MAX_LEVEL <= self.max_level < 1000:
             yield f"--max-level must be from 2 to 999, or 0 for no limit, not {self.max_level}"
         if not (self.backup_to and self.max_level):
             return
-        from storage.backup.segments import SHIPS_FROM_LEVEL  # Every command imports this file, and must start quickly.
-
         if self.max_level < SHIPS_FROM_LEVEL:
             yield (
                 f"--backup-to needs a --max-level of at least {SHIPS_FROM_LEVEL}, because a cluster below that level "

@@ -22,7 +22,6 @@ from msgspec import convert
 
 from actors.backups.reach import GIVEN_UP, MAY_BE_OUTRUN, NOT_COMPARABLE, OUTRUN, WAYS_ON, reach_of
 from actors.gossip.member import Status
-from actors.raft.core.configuration import EPOCHS_FROM_LEVEL
 from actors.raft.core.lineage import describe
 from actors.raft.recovery import Peer, Recovery, RecoveryError, Standing, names, plan_recovery
 from commands.backups.key import backup_key_option, with_key
@@ -47,6 +46,7 @@ from storage.disk.recovery import (
 )
 from storage.disk.serf_db import KnownMember
 from storage.errors import DataDirError, InUseError
+from storage.levels import EPOCHS_FROM_LEVEL
 from transport.address import parse_address
 from transport.client.errors import BadRequest, ClientError, OutcomeUnknown
 from transport.client.one_server import login_name

@@ -6,7 +6,9 @@ the Raft configuration; the leader raises it when every server knows the next on
 (actors/raft/core/membership_changes.py). A server that does not know a log's level neither opens that log nor accepts
 its entries.
 
-What each level has brought: docs/reference/levels.md.
+Each rule that depends on the level has a constant below, so you can search for its name to find the code. Never compare
+a level with a bare number. `COMMANDS` in kv/messages/protocol.py lists the commands of each level, and
+docs/reference/levels.md describes the levels for users.
 
 At a level a command never changes: it gets no field, and none means or answers anything else, not even in
 other words (transport/frozen_texts.py). To bring a new one:
@@ -33,6 +35,178 @@ LEVEL: Final = 9
 HOW_TO_RAISE: Final = "upgrade every server, and lift --max-level (QUORATE_MAX_LEVEL) if you have set it"
 """The advice in each error about a feature that needs a higher level."""
 
+# --- level 1 ----------------------------------------------------------------------------------------------------------
+
+FIRST_LEVEL: Final = 1
+"""The lowest level, which every release knows."""
+
+# --- level 2 ----------------------------------------------------------------------------------------------------------
+
+ETCD_LEVEL: Final = 2
+"""From this level on, keys have the versions that etcd's API needs."""
+
+LEASE_STEPS_LEVEL: Final = 2
+"""From this level on, a lease with many keys ends in several steps."""
+
+TXN_ANSWER_LIMIT_LEVEL: Final = 2
+"""From this level on, the answer to a transaction has a size limit."""
+
+MORE_SESSIONS_LEVEL: Final = 2
+"""From this level on, a cluster can have more than FIRST_SESSIONS_MAX sessions."""
+
+STATUS_SHOWS_LEVEL: Final = 2
+"""A server that knows this level shows the cluster's level in its status."""
+
+LOWEST_MAX_LEVEL: Final = 2
+"""The lowest level at which --max-level can hold a cluster."""
+
+# --- level 3 ----------------------------------------------------------------------------------------------------------
+
+COMPARISON_LEVEL: Final = 3
+"""From this level on, the servers compare their replicas."""
+
+EPOCHS_FROM_LEVEL: Final = 3
+"""From this level on, the configuration marks a recovery, so that revisions keep rising afterwards."""
+
+STAGING_LEVEL: Final = 3
+"""From this level on, a restore is uploaded in parts and then takes effect atomically."""
+
+LEASE_RIGHTS_LEVEL: Final = 3
+"""From this level on, a client whose rights are limited to prefixes can use leases."""
+
+SESSION_OWNERS_LEVEL: Final = 3
+"""From this level on, a session can have an owner."""
+
+LARGE_VALUES_LEVEL: Final = 3
+"""From this level on, a value can have 1.5 MiB, and a command can be large enough to carry it."""
+
+WIDE_RECORDS_LEVEL: Final = 3
+"""From this level on, the store can write records in the wide format."""
+
+FINISHES_STEPS_LEVEL: Final = 3
+"""From this level on, a large delete continues by itself, and a lease's locks are deleted after its other keys."""
+
+DEPTH_LIMIT_LEVEL: Final = 3
+"""From this level on, the store refuses a command that is nested too deeply."""
+
+REFUSALS_LEVEL: Final = 3
+"""From this level on, the commands that `SessionMachine` is told to refuse fail without being run."""
+
+# --- level 4 ----------------------------------------------------------------------------------------------------------
+
+WALL_FROM_LEVEL: Final = 4
+"""From this level on, log entries can carry the cluster's wall time."""
+
+DEADLINES_LEVEL: Final = 4
+"""From this level on, keys can have deadlines, so a backup with deadlines can be restored."""
+
+INDEXES_LEVEL: Final = 4
+"""From this level on, the store keeps indexes, whose kinds can be `plain`, `uuid` and `datetime`."""
+
+APPENDS_LAST_LEVEL: Final = 4
+"""From this level on, a queue appends new items after its restored items."""
+
+ROW_RESERVATIONS_LEVEL: Final = 4
+"""From this level on, a call that has lost a conflict reserves only the contested rows."""
+
+SWEEP_LIMIT_LEVEL: Final = 4
+"""From this level on, the step that a large delete takes with a log entry is limited to SWEPT_KEYS_MAX keys."""
+
+SWEEP_BLOCKS_COMMITS_LEVEL: Final = 4
+"""From this level on, a commit has to wait for a large delete that overlaps it."""
+
+LOCK_MARKS_LEVEL: Final = 4
+"""From this level on, every server rewrites an existing key of an etcd lock when another request joins with that
+key."""
+
+STORED_LINEAGE_LEVEL: Final = 4
+"""From this level on, snapshots hold a lineage, and the configuration holds a dispute."""
+
+SEAL_FROM_LEVEL: Final = 4
+"""From this level on, a cluster can be sealed, so that it refuses writes during its final backup."""
+
+RESTORING_FROM_LEVEL: Final = 4
+"""From this level on, the configuration can say that the founders are still restoring from the backup target."""
+
+EXPORTS_LEVEL: Final = 4
+"""From this level on, you can export rows from a running cluster and import rows into it."""
+
+# --- level 5 ----------------------------------------------------------------------------------------------------------
+
+MAJORITY_FROM_LEVEL: Final = 5
+"""From this level on, the cluster's wall time follows the clocks of a majority instead of the leader's clock."""
+
+LOG_TIME_CLAIMS_LEVEL: Final = 5
+"""From this level on, a consumer's claim ends by the log's time instead of the wall time."""
+
+FAIR_RESERVATIONS_LEVEL: Final = 5
+"""From this level on, reservations follow indexes and hold back consumers."""
+
+SHIPS_FROM_LEVEL: Final = 5
+"""From this level on, the leader ships each write to the backup target, and backups can be encrypted."""
+
+HELD_FROM_LEVEL: Final = 5
+"""From this level on, a seal can say that the cluster still holds the ownership lease at its backup target."""
+
+LINEAGE_FROM_LEVEL: Final = 5
+"""From this level on, the id of a recovered cluster names the cluster that it came from."""
+
+FOLLOWER_COMMIT_LEVEL: Final = 5
+"""From this level on, the leader announces its syncs, so that a follower can commit by itself."""
+
+JSON_KINDS_LEVEL: Final = 5
+"""From this level on, an index can have the kinds `json` and `time:FORMAT`."""
+
+INDEX_COUNTS_LEVEL: Final = 5
+"""From this level on, the servers can count in an index without returning the rows."""
+
+# --- level 6 ----------------------------------------------------------------------------------------------------------
+
+PAGED_LEVEL: Final = 6
+"""From this level on, snapshots hold compressed pages and their indexes."""
+
+BUILD_LEVEL: Final = 6
+"""From this level on, a restore can send compressed parts, and can build its indexes with the step `Build`."""
+
+BUDGET_FROM_LEVEL: Final = 6
+"""From this level on, a server can have a memory budget."""
+
+TYPED_KINDS_LEVEL: Final = 6
+"""From this level on, an index can have the kinds `float`, `decimal`, `folded` and `each:KIND`."""
+
+# --- level 7 ----------------------------------------------------------------------------------------------------------
+
+ENFORCED_FROM_LEVEL: Final = 7
+"""The memory budget is enforced from this level on, because servers of level 6 estimate their budget in another way and
+have none outside a container."""
+
+ENTRY_STEPS_LEVEL: Final = 7
+"""From this level on, a step that removes rows is also limited by the number of their index entries."""
+
+QUEUE_TURNS_LEVEL: Final = 7
+"""From this level on, the queues that have due items share each step."""
+
+SURVEY_LEVEL: Final = 7
+"""From this level on, each `Build` looks for a few more index definitions, whereas the first `Build` used to look for
+all of them."""
+
+COUNTERS_LEVEL: Final = 7
+"""From this level on, a restore lowers no counter of `Table.add`."""
+
+CASELESS_KIND_LEVEL: Final = 7
+"""From this level on, an index can have the kind `caseless`."""
+
+NEWEST_KIND_LEVEL: Final = 7
+"""The last level that has brought a new kind of index, so a rise above this level begins no index."""
+
+TELLS_SETTINGS_FROM_LEVEL: Final = 7
+"""A server that knows this level tells the other servers its settings for an automatic recovery."""
+
+# --- level 8 ----------------------------------------------------------------------------------------------------------
+
+NEEDS_EVIDENCE_FROM_LEVEL: Final = 8
+"""A server that knows this level needs evidence, not just a wait, to give up voters that are still listed."""
+
 PIECES_LEVEL: Final = 8
 """From this level on, snapshots hold all of the state in pieces, and the memory budget counts all of it."""
 
@@ -41,6 +215,8 @@ SCHEDULER_LEVEL: Final = 8
 
 JOB_KEYS_LEVEL: Final = 8
 """From this level on, a job can have a key, and an item can be given back with a delay."""
+
+# --- level 9 ----------------------------------------------------------------------------------------------------------
 
 JOB_NOTES_LEVEL: Final = 9
 """From this level on, the key of a job remembers its failures, a cancellation, and how long it has been due."""

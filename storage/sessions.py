@@ -31,7 +31,7 @@ from storage.envelope import EXPIRED, MALFORMED, MANY, OPEN, OWNER_BYTES, RAW, S
 from storage.errors import BadSnapshotError
 from storage.kv.messages.protocol import asks_much, is_long
 from storage.kv.store import PUT_RESULT_BYTES, KeyValueStore
-from storage.levels import PIECES_LEVEL, SCHEDULER_LEVEL
+from storage.levels import MORE_SESSIONS_LEVEL, PIECES_LEVEL, REFUSALS_LEVEL, SCHEDULER_LEVEL, SESSION_OWNERS_LEVEL
 from storage.state_machine import (
     SNAPSHOT_CHUNK_BYTES_MAX,
     Levelled,
@@ -284,7 +284,9 @@ class SessionMachine(StateMachine):
     def at_cluster_level(self, level: int) -> None:
         """Allow as many sessions as the level does."""
         limits, self._level = self._limits, level
-        self._sessions_max = limits.sessions_max if level >= 2 else min(limits.sessions_max, FIRST_SESSIONS_MAX)
+        self._sessions_max = (
+            limits.sessions_max if level >= MORE_SESSIONS_LEVEL else min(limits.sessions_max, FIRST_SESSIONS_MAX)
+        )
         if isinstance(self._inner, Levelled):
             self._inner.at_cluster_level(level)
         if self.any_store is not None:
@@ -344,7 +346,7 @@ class SessionMachine(StateMachine):
         Its new commands fail without being run, and the session remembers that. Below level 3 they are run, and the
         exception is the outcome, since earlier releases do so.
         """
-        store, self._store, self._refuses = self._store, None, self._level >= 3
+        store, self._store, self._refuses = self._store, None, self._level >= REFUSALS_LEVEL
         try:
             return self.apply(command)
         finally:
@@ -484,7 +486,7 @@ class SessionMachine(StateMachine):
         if (
             kind == OPEN
             and len(nonce) == NONCE_BYTES
-            and (not owner or (len(owner) == OWNER_BYTES and self._level >= 3))
+            and (not owner or (len(owner) == OWNER_BYTES and self._level >= SESSION_OWNERS_LEVEL))
         ):
             return OPEN + self._open(nonce, owner)
         return MALFORMED + frozen_texts.NO_ENVELOPE

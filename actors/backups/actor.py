@@ -30,8 +30,8 @@ from actors.raft.core.messages import LeaderChanged, WhoLeads
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from storage.backup.catalog import Backup, name_of, recent_backups
 from storage.backup.file_format import BackupError, BackupReader
-from storage.backup.segments import SHIPS_FROM_LEVEL
 from storage.backup.target import HEDGE_S, SMALL_BYTES_MAX, Target, TargetError, hedged, in_thread
+from storage.levels import SHIPS_FROM_LEVEL
 from transport.errors import QuorateError
 from transport.telemetry.logs import logger
 from transport.util.text import amount

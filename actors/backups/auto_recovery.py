@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Final
 from actors.app import STORE
 from actors.progress import Progress
 from actors.raft.recovery import Evidence, Standing, why_in_doubt, why_majority_runs
+from storage.levels import NEEDS_EVIDENCE_FROM_LEVEL, TELLS_SETTINGS_FROM_LEVEL
 from transport.util.text import counted, escaped
 
 if TYPE_CHECKING:
@@ -33,8 +34,6 @@ if TYPE_CHECKING:
 
 RESTART_S: Final = {"local": 25.0, "lan": 120.0, "wan": 120.0}
 """How long a survivor waits for voters that nobody has replaced and that have left the DNS name, by timing profile."""
-_TELLS_SETTINGS_FROM_LEVEL: Final = 7
-_NEEDS_EVIDENCE_FROM_LEVEL: Final = 8
 STILL_LISTED: Final = "the missing voters may only be restarting or cut off, because --peer may still lead to them"
 
 
@@ -99,7 +98,7 @@ def way_out(prospect: Prospect, evidence: Evidence, restart_s: float) -> str:
 
 def objection(prospect: Prospect, evidence: Evidence) -> str:
     """A fault to report to survivors of 0.7.0, or "". Without one, they give up listed voters after ten minutes."""
-    has_earlier = any(one.is_survivor and one.known_level < _NEEDS_EVIDENCE_FROM_LEVEL for one in _others(evidence))
+    has_earlier = any(one.is_survivor and one.known_level < NEEDS_EVIDENCE_FROM_LEVEL for one in _others(evidence))
     return STILL_LISTED if has_earlier and not prospect.has_successor and _may_be_cut_off(evidence) else ""
 
 
@@ -190,7 +189,7 @@ def _why_no_founders(evidence: Evidence) -> str:
 
 
 def _tells_settings(server: Standing) -> bool:
-    return server.known_level >= _TELLS_SETTINGS_FROM_LEVEL
+    return server.known_level >= TELLS_SETTINGS_FROM_LEVEL
 
 
 def _founder_sets(servers: dict[str, Standing], evidence: Evidence) -> dict[str, set[str]]:

@@ -24,7 +24,7 @@ from actors.backups.lease_messages import Hold, Permit, Release, Sealed
 from actors.backups.messages import BackUp, BackupStatus, BackupStatusRequest, BreakOff, ShipTail, Tail, Throttled
 from actors.backups.ownership import FinalStep, final_steps, first_seal, needs_target, seal_after_claim
 from actors.gossip.member import GossipMember, Status
-from actors.raft.core.configuration import HELD_FROM_LEVEL, SEAL_FROM_LEVEL, Seal
+from actors.raft.core.configuration import Seal
 from actors.raft.core.messages import (
     LeaderChanged,
     RaftStatusRequest,
@@ -38,6 +38,7 @@ from actors.raft.status import RaftStatus
 from actors.reconciler.messages import WhoStops
 from actors.reconciler.stop_plan import Roll
 from actors.runtime.actor import Actor, AskError, Context, Ref, Sender, handles
+from storage.levels import HELD_FROM_LEVEL, SEAL_FROM_LEVEL
 from transport.telemetry.logs import logger
 from transport.wire import message
 

@@ -43,9 +43,10 @@ from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.overlay import Overlaid
 from storage.backup.replay import BrokenLogError, DamagedBaseError, Found, OnProgress, Stage, fetched
 from storage.backup.segments import FOLDER, Frame, Segment, Uncommitted, part_name
-from storage.backup.staging import BUILD_LEVEL, Abort, Build, Commit, Step, StorePlan, UploadPart, UploadProgress
+from storage.backup.staging import Abort, Build, Commit, Step, StorePlan, UploadPart, UploadProgress
 from storage.backup.target import LostRaceError, TargetError, in_thread, open_target
 from storage.backup.upload import Survey, next_epoch, revision_after, upload_of_keys, upload_of_state
+from storage.levels import BUILD_LEVEL
 from transport.protocol import encode_payload
 from transport.telemetry.logs import logger
 from transport.util.text import amount, counted, shortened

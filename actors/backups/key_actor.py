@@ -25,8 +25,9 @@ from storage.backup.catalog import backups_in, number_of, recent_entries
 from storage.backup.encrypted_target import EncryptedTarget
 from storage.backup.encryption import BackupKey
 from storage.backup.file_format import BackupError
-from storage.backup.segments import FOLDER, SHIPS_FROM_LEVEL
+from storage.backup.segments import FOLDER
 from storage.backup.target import PAGE_NAMES, Entry, TargetError
+from storage.levels import SHIPS_FROM_LEVEL
 from transport.telemetry.logs import logger
 from transport.util.text import escaped
 

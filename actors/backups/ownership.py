@@ -79,11 +79,11 @@ from actors.backups.remainder import Remainder
 from actors.gossip.messages import LeaseOwner
 from actors.origin import descends
 from actors.raft.apply.changes import LastWrite
-from actors.raft.core.configuration import HELD_FROM_LEVEL, SEAL_FROM_LEVEL, Seal
+from actors.raft.core.configuration import Seal
 from actors.raft.status import RaftStatus
 from actors.verdict import Orphaned, OwnershipVerdict, Succession
 from storage.backup.catalog import Backup
-from storage.backup.segments import SHIPS_FROM_LEVEL
+from storage.levels import HELD_FROM_LEVEL, SEAL_FROM_LEVEL, SHIPS_FROM_LEVEL
 from transport.util.text import escaped
 
 STALE_S: Final = {"local": 12.0, "lan": 30.0, "wan": 30.0}

@@ -43,8 +43,8 @@ from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from actors.verdict import OwnershipVerdict, Succession, VerdictRequest
 from storage.backup.catalog import Backup, recent_backups
 from storage.backup.file_format import BackupError
-from storage.backup.segments import SHIPS_FROM_LEVEL
 from storage.backup.target import LostRaceError, Target, TargetError
+from storage.levels import SHIPS_FROM_LEVEL
 
 if TYPE_CHECKING:
     from actors.config import NodeConfig

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Final
 from actors.backups.lease import NAME, Claimant, OwnershipLease, are_apart, recovers_owner
 from actors.backups.lease_messages import Prospect
 from actors.backups.uncommitted import SUCCESSOR_LACKS, is_restored
-from storage.backup.segments import SHIPS_FROM_LEVEL, Uncommitted
+from storage.backup.segments import Uncommitted
+from storage.levels import SHIPS_FROM_LEVEL
 
 if TYPE_CHECKING:
     from actors.backups.messages import Tail

@@ -25,6 +25,7 @@ from actors.etcd.keys import reserving_for
 from actors.etcd.store_client import answer_bytes
 from actors.gateway.admission.budget import Slots
 from storage.kv.messages import etcd_protocol as kv
+from storage.levels import LOCK_MARKS_LEVEL
 
 if TYPE_CHECKING:
     from actors.etcd.keys import Leases
@@ -155,7 +156,7 @@ class Locks:
 
     async def _join(self, name: bytes, lease: int, value: bytes | None, caller: EtcdCaller) -> _ContenderKey:
         """Create or find the lease's key."""
-        key, all_mark = b"%s/%x" % (name, lease), self._backend.level >= 4
+        key, all_mark = b"%s/%x" % (name, lease), self._backend.level >= LOCK_MARKS_LEVEL
         put = kv.RequestOp(request_put=kv.PutRequest(key, value or b"", lease))
         get = kv.RequestOp(kv.RangeRequest(key, keys_only=True))
         touch = kv.RequestOp(request_put=kv.PutRequest(key, lease=lease, ignore_value=True))

@@ -15,9 +15,10 @@ from actors.raft.parts import RaftParts
 from actors.raft.restoring import NOT_RESTORED
 from actors.raft.snapshot_tasks import SnapshotRestorer
 from actors.runtime.actor import Sender, StartAnew
-from storage.backup.segments import SHIPS_FROM_LEVEL, Frame
+from storage.backup.segments import Frame
 from storage.disk.log_table import Entry
 from storage.kv.state.keyspace import Keyspace
+from storage.levels import SHIPS_FROM_LEVEL
 from transport.wire import Json
 
 

@@ -1,14 +1,11 @@
 """How a server gets its cluster's id, and how a new cluster gets its first configuration."""
 
-from typing import Final
-
 from actors.gossip.messages import FoundCluster
 from actors.identity import Identity
 from actors.raft.apply.applier import Applier
 from actors.raft.core.configuration import Configuration, Server
 from actors.raft.core.core import RaftCore
-
-RESTORING_FROM_LEVEL: Final = 4
+from storage.levels import RESTORING_FROM_LEVEL
 
 
 def adopt_cluster(core: RaftCore, identity: Identity, cluster_id: str) -> bool:

@@ -30,20 +30,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from actors.origin import TERMS, with_origin
-from actors.raft.core.configuration import (
-    EPOCHS_FROM_LEVEL,
-    ChangeRefusedError,
-    Configuration,
-    ConfigurationLog,
-    Server,
-    checked,
-)
+from actors.raft.core.configuration import ChangeRefusedError, Configuration, ConfigurationLog, Server, checked
 from actors.raft.core.entries import encode_configuration
 from actors.raft.core.journal import FRESH_ANCHOR_INDEX
 from storage.disk.raft_messages import RaftLoaded
+from storage.levels import EPOCHS_FROM_LEVEL, LINEAGE_FROM_LEVEL
 from transport.errors import QuorateError
 
-LINEAGE_FROM_LEVEL: Final = 5
 _ID_BYTES: Final = 8
 
 

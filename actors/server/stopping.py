@@ -23,7 +23,6 @@ from actors.gateway.operations.status import ServerStatus
 from actors.gossip.member import Status
 from actors.gossip.messages import MembersRequest, MembersView
 from actors.leaving import LeaveError, Leaving
-from actors.raft.core.configuration import SEAL_FROM_LEVEL
 from actors.raft.core.messages import (
     RaftStatusRequest,
     RaftView,
@@ -38,6 +37,7 @@ from actors.reconciler.plan import Policy
 from actors.reconciler.stop_plan import NOTICE_S, Ending, Handover, Step, Verdict
 from actors.runtime.actor import AskError
 from actors.server.erasing import Replacement
+from storage.levels import SEAL_FROM_LEVEL
 from transport.protocol import Code, Response, decode_payload, encode_payload
 from transport.telemetry.logs import logger
 

@@ -24,7 +24,6 @@ from commands.common.remote import Remote
 from quorate.errors import Conflict, StoreFull
 from quorate.replicated.calls.links import decoded
 from storage.backup.file_format import BackupError, BackupReader, Head
-from storage.backup.staging import STAGING_LEVEL
 from storage.backup.upload import Survey
 from storage.kv.messages.commit_protocol import Retry, TimedCommit
 from storage.kv.messages.etcd_protocol import (
@@ -41,7 +40,7 @@ from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX, TXN_OPS_MAX, Changed, Compare, Delete, Put, encode, shown
 from storage.kv.state.deadlines import EXPIRY_MAX_MS, TIME_LEFT_MAX_MS, is_claim, is_waiting_item
 from storage.kv.state.leases import TTL_MAX_MS
-from storage.levels import HOW_TO_RAISE
+from storage.levels import HOW_TO_RAISE, STAGING_LEVEL
 from transport.client.errors import BadRequest, NotFound, Refused, RequestFailed
 from transport.protocol import ForStore
 from transport.system.clock import boot_time

@@ -15,7 +15,7 @@ from commands.common.remote import Remote
 from quorate.errors import StoreFull
 from quorate.results import result_of
 from storage.backup.file_format import BackupError, BackupReader, Head
-from storage.backup.staging import BUILD_LEVEL, COUNTERS_LEVEL, DEADLINES_LEVEL, STAGING_LEVEL, Begin, Mode, StorePlan
+from storage.backup.staging import Begin, Mode, StorePlan
 from storage.backup.store_draft import PART_KEYS_MAX
 from storage.backup.upload import Survey, next_epoch, upload_of_keys
 from storage.kv.messages.commit_protocol import BEING_DELETED, Fetch
@@ -29,7 +29,15 @@ from storage.kv.messages.etcd_protocol import (
 from storage.kv.messages.keys import key_bytes, key_text
 from storage.kv.messages.protocol import Failed, Page, decode_result, encode, list_keys
 from storage.kv.state.records import is_lock
-from storage.levels import HOW_TO_RAISE, JOB_KEYS_LEVEL
+from storage.levels import (
+    APPENDS_LAST_LEVEL,
+    BUILD_LEVEL,
+    COUNTERS_LEVEL,
+    DEADLINES_LEVEL,
+    HOW_TO_RAISE,
+    JOB_KEYS_LEVEL,
+    STAGING_LEVEL,
+)
 from transport.client.errors import BadRequest, Refused
 from transport.frozen_texts import RESTORE_GIVEN_UP, STORE_FULL
 from transport.util.text import counted
@@ -40,7 +48,6 @@ HAS_KEYS: Final = (
     "to it"
 )
 
-_APPENDS_LAST_LEVEL: Final = 4
 _LOCKS_AT_ONCE: Final = 32
 _DELETES_WAIT_S: Final = 1_800.0
 _DELETES_POLL_S: Final = 0.5
@@ -68,7 +75,7 @@ def restore_keys(
                 "your key file is limited to some prefixes, so the keys are restored in batches and get new revisions",
                 err=True,
             )
-            if survey.has_queues and status["level"] < _APPENDS_LAST_LEVEL:
+            if survey.has_queues and status["level"] < APPENDS_LAST_LEVEL:
                 say(
                     "warning: the cluster is below level 4, so appending to a queue can overwrite its restored "
                     f"items. Before your programs append, {HOW_TO_RAISE}. Or restore with a key file that covers "

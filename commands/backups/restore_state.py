@@ -10,9 +10,8 @@ from commands.backups.restore_keys import warn_of_clock
 from commands.backups.restore_upload import ClusterConnection, current_status
 from commands.common.remote import Remote
 from storage.backup.file_format import BackupError, BackupReader, Head
-from storage.backup.staging import STAGING_LEVEL
 from storage.backup.upload import upload_of_state
-from storage.levels import HOW_TO_RAISE
+from storage.levels import HOW_TO_RAISE, STAGING_LEVEL
 from transport.util.text import shortened
 
 

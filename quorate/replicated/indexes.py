@@ -39,7 +39,7 @@ from quorate.replicated.transactions.prefetch import Origin, RangeReading
 from quorate.replicated.transactions.transaction import FULL_PAGE_ROWS, prefix_end
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, Range
 from storage.kv.messages.index_entries import has_none
-from storage.levels import HOW_TO_RAISE
+from storage.levels import HOW_TO_RAISE, JSON_KINDS_LEVEL
 from transport.client.errors import TooLarge
 
 K = TypeVar("K")
@@ -482,7 +482,7 @@ class RunIndex:
         is_too_new = run.guesses is not None and self.stored.key in run.guesses.working_set.too_new
         if not (is_too_new or self.layout.is_scanned) or run.count(table, prefix_end(table)) <= _SCANNED_ROWS_MAX:
             return False
-        if is_too_new and self.layout.definition.level > 5:  # No earlier release has such a class.
+        if is_too_new and self.layout.definition.level > JSON_KINDS_LEVEL:  # No earlier release has such a class.
             if run.count(table, prefix_end(table)) < ROWS_READ_MAX:
                 return False
             raise TooLarge(

@@ -11,21 +11,13 @@ from contextlib import contextmanager, nullcontext, suppress
 from itertools import chain, zip_longest
 from typing import Protocol
 
-from storage.backup.staging import (
-    DEADLINES_LEVEL,
-    STAGING_LEVEL,
-    Begin,
-    Build,
-    Staging,
-    Upload,
-    UploadProgress,
-    decode_step,
-)
+from storage.backup.staging import Begin, Build, Staging, Upload, UploadProgress, decode_step
 from storage.envelope import MALFORMED, RAW, RESTORE, SESSION
 from storage.errors import BadSnapshotError
 from storage.kv.state.history import History
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.store import KeyValueStore
+from storage.levels import DEADLINES_LEVEL, STAGING_LEVEL
 from storage.sessions import SessionMachine, sound_chunk
 from storage.state_machine import StateMachine, depends_on_machine, frozen_view, snapshot_of
 from transport import frozen_texts

@@ -10,23 +10,11 @@ from sys import maxsize
 from typing import Final
 
 from storage.backup.restorable_machine import StagingMachine
-from storage.backup.staging import (
-    BUILD_LEVEL,
-    COUNTERS_LEVEL,
-    STAGING_LEVEL,
-    SURVEY_LEVEL,
-    Begin,
-    Build,
-    Building,
-    Outcome,
-    Upload,
-    UploadPart,
-    decode_step,
-)
+from storage.backup.staging import Begin, Build, Building, Outcome, Upload, UploadPart, decode_step
 from storage.backup.store_draft import PART_KEYS_MAX, Draft
 from storage.envelope import MALFORMED, RESTORE
 from storage.kv.store import KeyValueStore
-from storage.levels import LEVEL
+from storage.levels import BUILD_LEVEL, COUNTERS_LEVEL, LEVEL, STAGING_LEVEL, SURVEY_LEVEL
 from transport import frozen_texts
 
 CATCH_UP_REVISIONS: Final = 32

@@ -27,7 +27,6 @@ from storage.kv.state.records import is_whole
 from transport.util.decoding import decoder
 
 FOLDER: Final = "log"
-SHIPS_FROM_LEVEL: Final = 5
 MAGIC: Final = b"QUORATE LOG 1\n"
 
 _NAME: Final = re.compile(r"(\d{12})(?:\.from-(\d{12}))?", re.ASCII)

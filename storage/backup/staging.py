@@ -23,14 +23,6 @@ from storage.errors import BadSnapshotError
 from transport import frozen_texts
 from transport.util.decoding import Decode, decoder
 
-STAGING_LEVEL: Final = 3
-DEADLINES_LEVEL: Final = 4
-BUILD_LEVEL: Final = 6
-"""From this level on the store takes compressed parts, and the step `Build`."""
-SURVEY_LEVEL: Final = 7
-"""From this level on each `Build` looks at a few more definitions of indexes, instead of the first one at all."""
-COUNTERS_LEVEL: Final = 7
-"""From this level on a restore lowers no counter of `Table.add`."""
 IDLE_MS: Final = 600_000
 OUTCOMES_KEPT: Final = 16
 

@@ -27,7 +27,7 @@ from msgspec import Meta, Struct
 from msgspec.msgpack import encode
 from zstandard import FRAME_HEADER, ZstdCompressor, ZstdError, decompress, frame_content_size
 
-from storage.backup.staging import BUILD_LEVEL, DEADLINES_LEVEL, SURVEY_LEVEL, Building, StorePlan
+from storage.backup.staging import Building, StorePlan
 from storage.kv.messages.catalog_protocol import ROOT
 from storage.kv.messages.etcd_protocol import TTL_MAX_S
 from storage.kv.messages.key_counters import is_ahead, is_counter
@@ -47,7 +47,7 @@ from storage.kv.state.records import (
     value_of,
     with_deadline,
 )
-from storage.levels import LEVEL, PIECES_LEVEL
+from storage.levels import BUILD_LEVEL, DEADLINES_LEVEL, LEVEL, PIECES_LEVEL, SURVEY_LEVEL
 from transport import frozen_texts
 from transport.util.decoding import decoder
 

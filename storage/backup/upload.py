@@ -27,7 +27,7 @@ from msgspec.msgpack import encode
 
 from storage.backup.file_format import BackupError, BackupReader, Head, Pair
 from storage.backup.overlay import Overlaid
-from storage.backup.staging import STAGING_LEVEL, Begin, StorePlan
+from storage.backup.staging import Begin, StorePlan
 from storage.backup.store_draft import PART_KEYS_MAX, Records, encode_part
 from storage.kv.messages.etcd_protocol import KeyValue
 from storage.kv.messages.job_keys import (
@@ -38,6 +38,7 @@ from storage.kv.messages.keys import all_key_bytes, key_bytes
 from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX
 from storage.kv.state.keyspace import PLAUSIBLE_US, Keyspace
 from storage.kv.state.records import first_head, is_lock, key_value, record_of, with_deadline
+from storage.levels import STAGING_LEVEL
 from transport.protocol import encode_payload
 from transport.version import __version__
 

@@ -25,7 +25,6 @@ from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.leases import LEASES_MAX, Lease
 from transport import frozen_texts
 
-FROM_LEVEL: Final = 3
 RANDOM_BITS: Final = 32
 """The bits of a lease's id below its owner prefix."""
 SURE_SHARE: Final = LEASES_MAX // 3

@@ -54,7 +54,7 @@ from storage.kv.state.overdue import Cutoffs
 from storage.kv.state.record_map import RecordMap
 from storage.kv.state.records import is_whole, revision_of
 from storage.kv.state.tombstones import Tombstones
-from storage.levels import PIECES_LEVEL
+from storage.levels import INDEXES_LEVEL, PAGED_LEVEL, PIECES_LEVEL
 from transport.util.decoding import Decode, decoder
 
 _MAGIC = b"QKV4"
@@ -63,7 +63,6 @@ _TIMED_MAGIC = b"QKV6"
 _PAGED_MAGIC = b"QKV7"
 _LISTS_MAGIC = b"QKV8"
 _FIRST_MAGIC = b"QKV3"
-_PAGED_LEVEL = 6
 _HEADER = Struct(">4sQQI")
 _LENGTHS = Struct(">II")
 _CHANGE = Struct(">QIII")
@@ -189,7 +188,7 @@ def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
     keys.cutoffs = Cutoffs(cutoffs)
     if magic in (_TIMED_MAGIC, _PAGED_MAGIC):
         # If this level is too low, the rise to the cluster's level searches all keys for definitions in one turn.
-        lowest = PIECES_LEVEL if lists.indexes else _PAGED_LEVEL if saved else 4
+        lowest = PIECES_LEVEL if lists.indexes else PAGED_LEVEL if saved else INDEXES_LEVEL
         keys.indexes = Indexes.loaded(keys.records, indexes, saved=saved, lowest=lowest)
     keys.history = History(blocks[0].revisions[0] - 1 if blocks else revision, blocks)
     if beginning:

@@ -92,7 +92,7 @@ from storage.kv.messages.protocol import (
 from storage.kv.snapshot import compared_chunks, read_snapshot, write_snapshot
 from storage.kv.state.claims import apply_claim
 from storage.kv.state.history import CHANGE_BYTES, LEFT_OUT, SPARED_MS, KeyChange, KeyChanges
-from storage.kv.state.indexes import ENTRY_STEPS_LEVEL, STEP_ENTRIES_MAX
+from storage.kv.state.indexes import STEP_ENTRIES_MAX
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.leases import ENDED_KEYS_MAX, LEASES_MAX, TTL_MAX_MS, TTL_MIN_MS, Lease, keys_with_locks_last
 from storage.kv.state.read_views import LIST_VIEWS_MAX
@@ -102,7 +102,23 @@ from storage.kv.tables.commits import apply_commit, fetch
 from storage.kv.tables.keyed_commits import replaced_jobs
 from storage.kv.tables.lookups import first_duplicates
 from storage.kv.tables.reservations import may_take_at, reserved_ms
-from storage.levels import SCHEDULER_LEVEL
+from storage.levels import (
+    DEPTH_LIMIT_LEVEL,
+    ENTRY_STEPS_LEVEL,
+    ETCD_LEVEL,
+    FAIR_RESERVATIONS_LEVEL,
+    FINISHES_STEPS_LEVEL,
+    FIRST_LEVEL,
+    INDEX_COUNTS_LEVEL,
+    LARGE_VALUES_LEVEL,
+    LEASE_STEPS_LEVEL,
+    LOG_TIME_CLAIMS_LEVEL,
+    PAGED_LEVEL,
+    SCHEDULER_LEVEL,
+    SWEEP_LIMIT_LEVEL,
+    TXN_ANSWER_LIMIT_LEVEL,
+    WIDE_RECORDS_LEVEL,
+)
 from storage.state_machine import StateMachine, frozen_view
 from transport import frozen_texts
 from transport.util.decoding import UNDECODABLE, tag_of
@@ -138,7 +154,7 @@ class KeyValueStore(StateMachine):
 
         A server sets this from level 8 on. It cannot do so for a store inside a program's own state machine.
         """
-        self.at_cluster_level(1)
+        self.at_cluster_level(FIRST_LEVEL)
         self._handlers: dict[type, Callable[[Any], KvResult | KeyChanges | etcd.Result]] = {
             Put: self._put,
             PutMany: self._put_many,
@@ -238,17 +254,18 @@ class KeyValueStore(StateMachine):
         """Refuse commands of later levels, as servers do that do not know them."""
         self._commands = commands_at(level)
         self._decode_command = msgspec.msgpack.Decoder(self._commands).decode
-        self._keys.has_versions = level >= 2
-        self._keys.has_wide_records = self._keys.finishes_steps = level >= 3
-        self._keys.value_bytes_max = VALUE_BYTES_MAX if level >= 3 else OLD_VALUE_BYTES_MAX
-        self._keys.has_log_time_claims = level >= 5
-        self._keys.reserved_ms = reserved_ms if level >= 5 else None
-        self._keys.saves_pages = level >= 6
+        self._keys.has_versions = level >= ETCD_LEVEL
+        self._keys.has_wide_records = level >= WIDE_RECORDS_LEVEL
+        self._keys.finishes_steps = level >= FINISHES_STEPS_LEVEL
+        self._keys.value_bytes_max = VALUE_BYTES_MAX if level >= LARGE_VALUES_LEVEL else OLD_VALUE_BYTES_MAX
+        self._keys.has_log_time_claims = level >= LOG_TIME_CLAIMS_LEVEL
+        self._keys.reserved_ms = reserved_ms if level >= FAIR_RESERVATIONS_LEVEL else None
+        self._keys.saves_pages = level >= PAGED_LEVEL
         self._level = self._keys.level = level
         self._keys.indexes = self._keys.indexes.at_level(self._keys.records, level)
-        self._shallow_bytes = DEPTH_MAX if level >= 3 else maxsize
-        self._ended_keys_max = ENDED_KEYS_MAX if level >= 2 else maxsize
-        self._answer_bytes_max = TXN_ANSWER_BYTES_MAX if level >= 2 else maxsize
+        self._shallow_bytes = DEPTH_MAX if level >= DEPTH_LIMIT_LEVEL else maxsize
+        self._ended_keys_max = ENDED_KEYS_MAX if level >= LEASE_STEPS_LEVEL else maxsize
+        self._answer_bytes_max = TXN_ANSWER_BYTES_MAX if level >= TXN_ANSWER_LIMIT_LEVEL else maxsize
 
     def advance(self, time_ms: int) -> None:
         """Set the log's time, and end the leases that are due."""
@@ -259,7 +276,7 @@ class KeyValueStore(StateMachine):
         if time_ms // SPARED_MS + 1 != keys.history.period:  # saves a call for nearly every entry
             keys.history.advance(time_ms)
         if keys.sweeps and not self.has_scheduler:
-            self._etcd.sweep(SWEPT_KEYS_MAX if self._level >= 4 else maxsize)
+            self._etcd.sweep(SWEPT_KEYS_MAX if self._level >= SWEEP_LIMIT_LEVEL else maxsize)
         if (lease := keys.leases.next) is not None and lease.ends_ms <= time_ms:
             is_left_to_steps = self.has_scheduler and lease.ends_ms <= before_ms
             if not is_left_to_steps:
@@ -628,7 +645,7 @@ class KeyValueStore(StateMachine):
         return self._view_fetch(query) if query.reader else self._fetch(query)
 
     def _count_fetch(self, query: CountFetch) -> KvResult:
-        if self._level < 5:
+        if self._level < INDEX_COUNTS_LEVEL:
             return Failed("bad_request", "servers count in an index from level 5 on: read its pages instead")
         return self._index_fetch(query)
 

@@ -15,12 +15,12 @@ from msgspec.structs import replace
 from actors.app import STORE
 from actors.gateway.admission.permissions import parts_of
 from storage.envelope import OWNER_BYTES
-from storage.kv.lease_rights import FROM_LEVEL, leased_keys
+from storage.kv.lease_rights import leased_keys
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.protocol import Rights
-from storage.levels import HOW_TO_RAISE
+from storage.levels import HOW_TO_RAISE, LEASE_RIGHTS_LEVEL
 from transport.protocol import (
     NONCE_BYTES,
     SESSION_OPEN,
@@ -47,7 +47,7 @@ class NoLeasesError(Exception):
 
 def store_checks(identity: Identity | None) -> bool:
     """Whether the store takes rights.  A server that knows no level yet assumes so: at worst the store refuses."""
-    return identity is not None and identity.app == STORE and not 0 < identity.level < FROM_LEVEL
+    return identity is not None and identity.app == STORE and not 0 < identity.level < LEASE_RIGHTS_LEVEL
 
 
 @lru_cache(maxsize=1_024)
@@ -76,7 +76,7 @@ def limited(request: Any, rights: Rights) -> Any:
 def with_rights(request: Request, rights: Rights, identity: Identity | None) -> Request:
     """A request to the gateway, with rights where the store needs them.  Raises NoLeasesError."""
     try:
-        if request.op == SESSION_OPEN and identity and identity.level >= FROM_LEVEL:
+        if request.op == SESSION_OPEN and identity and identity.level >= LEASE_RIGHTS_LEVEL:
             owner = blake2b(rights.client.encode(), digest_size=OWNER_BYTES).digest()
             return replace(request, payload=encode_payload(_decode_nonce(request.payload)[:NONCE_BYTES] + owner))
         # A tag is always spelled out, so most requests need no decoding.
@@ -107,7 +107,7 @@ def _limited_parts(
             changed[position] = kv.encode(wrapped)
         elif b"" not in rights.prefixes and not leased_keys(one):
             raise NoLeasesError(
-                f"leases that are limited to prefixes require the key-value store at level {FROM_LEVEL}: "
+                f"leases that are limited to prefixes require the key-value store at level {LEASE_RIGHTS_LEVEL}: "
                 f"{HOW_TO_RAISE}. Or use a token or key file that covers all keys"
             )
     return changed

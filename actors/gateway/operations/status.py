@@ -8,6 +8,7 @@ from msgspec.structs import asdict
 
 from actors.backups.messages import BackupStatus
 from actors.raft.status import RaftStatus
+from storage.levels import FIRST_LEVEL, STATUS_SHOWS_LEVEL
 
 
 class TlsStatus(Struct, frozen=True):
@@ -72,6 +73,6 @@ class ServerStatus(Struct, frozen=True, kw_only=True):
     def from_json(cls, flat: Mapping[str, Any]) -> Self:
         """Read the answer of a server of any release.  Fields of later releases are ignored."""
         # Release 0.1.0 does not say what it knows.  It has shown the cluster's level since it knows level 2.
-        known_level = 2 if "level" in flat else 1
+        known_level = STATUS_SHOWS_LEVEL if "level" in flat else FIRST_LEVEL
         raft = {**flat, "has_keys": "store_bytes" in flat}
         return convert({"known_level": known_level, **flat, "raft": raft}, cls)

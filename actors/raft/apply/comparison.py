@@ -40,10 +40,10 @@ from actors.raft.core.configuration import Dispute
 from actors.raft.core.core import RaftCore
 from actors.raft.core.lineage import Lineage, describe, dispute_after
 from storage.digests import StateDigest
+from storage.levels import COMPARISON_LEVEL
 from storage.state_machine import machine_error_text
 from transport.telemetry.logs import logger
 
-FROM_LEVEL: Final = 3
 ROUND_S: Final = 1.0
 """The pause between two rounds, and between two requests of a follower."""
 STATE_S: Final = 5.0
@@ -268,7 +268,7 @@ class Comparison:
         if leadership := self._lead():
             leadership.reports.append(report)
             self._begin_round(leadership)
-        elif self._state.configuration.level < FROM_LEVEL:
+        elif self._state.configuration.level < COMPARISON_LEVEL:
             report(
                 {
                     "ok": False,
@@ -414,7 +414,7 @@ class Comparison:
         self._next_request_at = self._now() + ROUND_S
         if state.quarantine.resync_from is not None:
             self._send(state.leader, ResyncWanted(state.engine.term, state.quarantine.resync_from))
-        elif state.configuration.level >= FROM_LEVEL and not (self._is_compared or state.why_no_reads):
+        elif state.configuration.level >= COMPARISON_LEVEL and not (self._is_compared or state.why_no_reads):
             self._send(state.leader, CompareWanted(state.engine.term))
 
     # --- the leader -----------------------------------------------------------------------------------------------
@@ -423,7 +423,7 @@ class Comparison:
         """The present leadership, if this server leads a cluster that compares."""
         state, old = self._state, self._leadership
         is_restored = state.freshness.applied_index >= self._core.applied_index
-        leads = state.engine.is_leader and state.configuration.level >= FROM_LEVEL and is_restored
+        leads = state.engine.is_leader and state.configuration.level >= COMPARISON_LEVEL and is_restored
         if old is not None and not (leads and old.term == state.engine.term):
             self._leadership = None
             for report in old.reports + (old.round.reports if old.round else []):
@@ -435,7 +435,7 @@ class Comparison:
     def _heard(self) -> list[str]:
         since = self._now() - self._state.timing.election_max_s
         peers = self._core.leader.progress.items()
-        return [peer for peer, progress in peers if progress.last_ack >= since and progress.level >= FROM_LEVEL]
+        return [peer for peer, progress in peers if progress.last_ack >= since and progress.level >= COMPARISON_LEVEL]
 
     def _is_state_due(self, leadership: _Leadership) -> bool:
         if leadership.reports or leadership.is_state_urgent:

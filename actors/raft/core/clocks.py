@@ -21,8 +21,8 @@ from typing import Final, NamedTuple
 
 from actors.raft.core.messages import ClockAnswer, ClockQuestion
 from actors.raft.core.state import RaftState
+from storage.levels import MAJORITY_FROM_LEVEL
 
-MAJORITY_FROM_LEVEL: Final = 5
 AGREED_MS: Final = 1_000
 FORGOTTEN_AFTER_ELECTIONS: Final = 4
 """The clock of a silent server counts for this many election timeouts."""

@@ -19,9 +19,6 @@ from storage.disk.log_table import Entry
 from transport.util.decoding import decoder
 
 SERVERS_MAX = 64
-EPOCHS_FROM_LEVEL = 3
-SEAL_FROM_LEVEL = 4
-HELD_FROM_LEVEL = 5
 
 Seal: TypeAlias = Literal["", "held", "closed", "saved"]
 """A sealed cluster takes no commands (actors/backups/final.py).

@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from storage.envelope import ENVELOPE_BYTES_MAX
+from storage.levels import LARGE_VALUES_LEVEL
 from transport.limits import COMMAND_BYTES_MAX, OLD_COMMAND_BYTES_MAX
 from transport.util.decoding import decoder
 
@@ -49,7 +50,7 @@ class EntryTooLargeError(ValueError):
 
 def wrapped_bytes_max(level: int) -> int:
     """The largest command, in its envelope, that a cluster takes at a level."""
-    return (COMMAND_BYTES_MAX if level >= 3 else OLD_COMMAND_BYTES_MAX) + ENVELOPE_BYTES_MAX
+    return (COMMAND_BYTES_MAX if level >= LARGE_VALUES_LEVEL else OLD_COMMAND_BYTES_MAX) + ENVELOPE_BYTES_MAX
 
 
 def check_size(data: bytes) -> None:

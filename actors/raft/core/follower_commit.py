@@ -14,12 +14,10 @@ So the leader's commit index can lag behind acknowledged writes, and reads have 
 from collections import deque
 from collections.abc import Iterable
 from math import inf
-from typing import Final
 
 from actors.raft.core.messages import Synced
 from actors.raft.core.state import RaftState
-
-FROM_LEVEL: Final = 5
+from storage.levels import FOLLOWER_COMMIT_LEVEL
 
 
 class Announcements:
@@ -43,7 +41,7 @@ class Announcements:
             if (
                 index > max(engine.commit, self.by_peer.get(peer, 0))
                 and state.is_quorum([peer])
-                and configurations.latest.level >= FROM_LEVEL
+                and configurations.latest.level >= FOLLOWER_COMMIT_LEVEL
                 and configurations.latest_index <= engine.commit
                 and state.journal.term_at(engine.commit) == engine.term
             ):

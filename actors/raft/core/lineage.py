@@ -13,17 +13,14 @@ state from server A, their agreement does not show that A is right.
 """
 
 from collections.abc import Collection, Mapping
-from typing import Final
 
 from msgspec import Struct, field
 from msgspec.structs import asdict
 
 from actors.raft.core.configuration import Configuration, Dispute, Party
 from storage.disk.raft_messages import SnapshotSave
+from storage.levels import STORED_LINEAGE_LEVEL
 from transport.util.decoding import decoder
-
-STORED_FROM_LEVEL: Final = 4
-"""From this level on snapshots hold a lineage, and the configuration holds a dispute."""
 
 
 class Lineage(Struct, frozen=True, array_like=True):
@@ -51,7 +48,7 @@ _decode_label = decoder(_Label)
 
 def label(configuration: Configuration, lineage: Lineage) -> bytes:
     """The bytes that describe a snapshot. `Configuration.decode` reads them too."""
-    if configuration.level < STORED_FROM_LEVEL:
+    if configuration.level < STORED_LINEAGE_LEVEL:
         return configuration.encode()
     return _Label(**asdict(configuration), lineage=lineage).encode()
 

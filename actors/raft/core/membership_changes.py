@@ -25,23 +25,14 @@ from math import inf
 
 from msgspec.structs import replace
 
-from actors.raft.core.configuration import (
-    EPOCHS_FROM_LEVEL,
-    SEAL_FROM_LEVEL,
-    Beginning,
-    ChangeRefusedError,
-    Configuration,
-    Dispute,
-    Seal,
-    Server,
-)
+from actors.raft.core.configuration import Beginning, ChangeRefusedError, Configuration, Dispute, Seal, Server
 from actors.raft.core.entries import encode_configuration
 from actors.raft.core.journal import FRESH_ANCHOR_INDEX
 from actors.raft.core.leader import Leader
-from actors.raft.core.lineage import STORED_FROM_LEVEL
 from actors.raft.core.messages import Configure
 from actors.raft.core.state import RaftState
 from actors.raft.core.transfer import Transfer
+from storage.levels import EPOCHS_FROM_LEVEL, FIRST_LEVEL, SEAL_FROM_LEVEL, STORED_LINEAGE_LEVEL
 from transport.telemetry.logs import logger
 
 FOUNDING_S = 1.0
@@ -65,9 +56,9 @@ class MembershipChanges:
     def awaits_first_level(self) -> bool:
         """Whether a cluster was founded just now, and is about to leave level 1, where all have the same lease ids."""
         state = self._state
-        if state.now >= self._founding_until or not 1 == state.configuration.level < state.offered_level:
+        if state.now >= self._founding_until or not FIRST_LEVEL == state.configuration.level < state.offered_level:
             return False
-        return all(progress.level != 1 for progress in self._leader.progress.values())
+        return all(progress.level != FIRST_LEVEL for progress in self._leader.progress.values())
 
     def make(self, change: Configure) -> str:
         """Append one change; returns "" or the reason why not."""
@@ -96,7 +87,7 @@ class MembershipChanges:
     def record(self, dispute: Dispute | None) -> None:
         """Put a dispute, or its end, into the configuration, unless no change may be made now."""
         configuration = self._state.configuration
-        if configuration.level >= STORED_FROM_LEVEL and configuration.dispute != dispute and not self._why_not_now():
+        if configuration.level >= STORED_LINEAGE_LEVEL and configuration.dispute != dispute and not self._why_not_now():
             self._append(replace(configuration, dispute=dispute))
 
     def end_restore(self) -> str:
@@ -120,8 +111,10 @@ class MembershipChanges:
         configuration = state.configuration
         if configuration.recovered:
             self._fill_no_op(replace(self._beginning(configuration.level), recovered_us=self.wall_us()))
-        elif state.configurations.latest_index <= FRESH_ANCHOR_INDEX and (state.peers or configuration.level > 1):
-            self._fill_no_op(self._raised(1, configuration.level))
+        elif state.configurations.latest_index <= FRESH_ANCHOR_INDEX and (
+            state.peers or configuration.level > FIRST_LEVEL
+        ):
+            self._fill_no_op(self._raised(FIRST_LEVEL, configuration.level))
             self._founding_until = state.now + FOUNDING_S
 
     def _raised(self, before: int, level: int) -> Configuration:

@@ -40,6 +40,7 @@ from actors.raft.core.messages import LevelChunk, SnapshotChunk, SnapshotReply
 from actors.raft.core.state import RaftState
 from storage.disk.raft_messages import SnapshotSave
 from storage.disk.snapshot_table import SnapshotSource, Staging
+from storage.levels import FIRST_LEVEL
 
 WINDOW_CHUNKS = 4
 AHEAD_CHUNKS_MAX = 16
@@ -204,7 +205,7 @@ class SnapshotSender:
                 crc=0,
                 data=b"",
             )
-            if level > 1:
+            if level > FIRST_LEVEL:
                 chunk = LevelChunk(**asdict(chunk), level=level, is_in_doubt=is_in_doubt)
             self._due.append((peer, chunk))
         outgoing.sent = max(outgoing.sent, end)

@@ -24,7 +24,7 @@ from storage.growth import growth_of, memory_at_level_7, memory_of, size_of
 from storage.kv.state.indexes import RAW_INDEX_FOLDER
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.sorted_map import HOT_BUDGET, hot_budget_bytes
-from storage.levels import PIECES_LEVEL
+from storage.levels import BUDGET_FROM_LEVEL, ENFORCED_FROM_LEVEL, PIECES_LEVEL
 from storage.quota import without
 from storage.sessions import SessionMachine
 from storage.state_machine import StateMachine
@@ -33,9 +33,6 @@ from transport.system.memory import MemoryMeter, MemoryReading, memory_limit, tr
 from transport.telemetry.logs import logger
 from transport.util.text import amount
 
-BUDGET_FROM_LEVEL: Final = 6
-ENFORCED_FROM_LEVEL: Final = 7
-"""Servers of level 6 estimate their budget in another way, and have none outside of a container."""
 EXEMPT_FILE: Final = "budget-exempt"
 _LOOK_S: Final = 1.0
 _LOOK_WITHOUT_LIMIT_S: Final = 10.0

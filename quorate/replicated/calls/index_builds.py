@@ -21,6 +21,7 @@ from storage.kv.messages.commit_protocol import Fetch, Fetched, Unindexed
 from storage.kv.messages.index_entries import Definition, definition_in
 from storage.kv.messages.protocol import LIST_LIMIT_MAX, Changed, Delete, List, Page, encode
 from storage.kv.state.indexes import AT_ONCE_ROWS, INDEXES_MAX
+from storage.levels import INDEXES_LEVEL
 from transport.client.errors import ClientError, NotFound, Refused
 from transport.protocol import ForStore
 from transport.telemetry.logs import logger
@@ -61,7 +62,7 @@ async def prepare_index(link: Link, working_set: WorkingSet, calls: list[MethodC
 
 async def _use_scan(link: Link, working_set: WorkingSet, index: StoredIndex, answer: Unindexed) -> None:
     working_set.unready[index.key] = inf  # until the batch ends, however long its methods run
-    is_new = answer.state == "unavailable" and index.definition.level > 4
+    is_new = answer.state == "unavailable" and index.definition.level > INDEXES_LEVEL
     with suppress(Refused):
         if is_new and len(await _definitions_beside(link, index)) < INDEXES_MAX:
             working_set.too_new.add(index.key)

@@ -46,6 +46,7 @@ from storage.kv.messages.index_entries import (
     tree_of,
 )
 from storage.kv.messages.normal_form import fold_and_compose
+from storage.levels import TYPED_KINDS_LEVEL
 from transport.client.errors import TooLarge
 from transport.telemetry.logs import logger
 from transport.util.interrupts import is_from_signal
@@ -173,7 +174,7 @@ class IndexLayout:
             raise TypeError(f"{self.label}: {error}") from None
         self.stand_in: IndexLayout | None = None
         """The same index as level 6 has it. Calls use it while the servers cannot answer from this one."""
-        if self.definition.level > 6 and not self.is_scanned:
+        if self.definition.level > TYPED_KINDS_LEVEL and not self.is_scanned:
             self.stand_in = IndexLayout(
                 row_type,
                 names,

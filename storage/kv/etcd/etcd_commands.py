@@ -17,11 +17,10 @@ from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.etcd_protocol import EtcdError, KeyValue, ResponseHeader
 from storage.kv.messages.keys import KEY_BYTES_MAX, Span, span_of
 from storage.kv.messages.protocol import LIST_BYTES_MAX, LIST_LIMIT_MAX, NUMBER_MAX, TXN_ANSWER_BYTES_MAX
-from storage.kv.state.indexes import ENTRY_STEPS_LEVEL
 from storage.kv.state.keyspace import Keyspace, Sweep
 from storage.kv.state.leases import LEASES_MAX, Lease
 from storage.kv.state.records import REVISION_MAX
-from storage.levels import SCHEDULER_LEVEL
+from storage.levels import ENTRY_STEPS_LEVEL, SCHEDULER_LEVEL
 from transport import frozen_texts
 
 SWEEPS_MAX = 2_048

@@ -33,6 +33,7 @@ import msgspec
 
 from storage.kv.messages.case_folding import fold
 from storage.kv.messages.normal_form import fold_and_compose
+from storage.levels import CASELESS_KIND_LEVEL, INDEXES_LEVEL, JSON_KINDS_LEVEL, TYPED_KINDS_LEVEL
 from transport.util.decoding import UNDECODABLE
 
 INDEX_FOLDER: Final = "/~index/"
@@ -64,8 +65,6 @@ each:KIND (level 6, or that of KIND): a list, whose items are of that kind.
 """
 TIME_KIND: Final = "time:"
 EACH_KIND: Final = "each:"
-NEWEST_KIND_LEVEL: Final = 7
-"""The last level that has brought a new kind. A rise above it begins no index."""
 
 _INT_END: Final[int] = 10**INT_DIGITS_MAX
 _INT_HEADS: Final = tuple(f"i{digits:02}" for digits in range(INT_DIGITS_MAX + 1))
@@ -466,10 +465,10 @@ def _natural_texts(numbers: list[int]) -> list[str]:
 
 def _level_of(kind: Kind) -> int:
     if kind in ("plain", "uuid", "datetime"):
-        return 4
+        return INDEXES_LEVEL
     if kind.removeprefix(EACH_KIND) == "caseless":
-        return 7
-    return 5 if kind == "json" or kind.startswith(TIME_KIND) else 6
+        return CASELESS_KIND_LEVEL
+    return JSON_KINDS_LEVEL if kind == "json" or kind.startswith(TIME_KIND) else TYPED_KINDS_LEVEL
 
 
 def _reader(kind: Kind) -> Callable[[Any], str | None]:

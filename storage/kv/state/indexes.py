@@ -17,14 +17,7 @@ from sys import maxsize
 from typing import Final, NamedTuple, TypeAlias
 
 from storage.kv.messages.catalog_protocol import ROOT
-from storage.kv.messages.index_entries import (
-    INDEX_FOLDER,
-    NEWEST_KIND_LEVEL,
-    Definition,
-    definition_in,
-    table_of,
-    tree_of,
-)
+from storage.kv.messages.index_entries import INDEX_FOLDER, Definition, definition_in, table_of, tree_of
 from storage.kv.messages.keys import Span, prefix_span
 from storage.kv.state.index_maps import LASTING, Entries, FrozenMaps, IndexMaps, stub_of
 from storage.kv.state.pages import even_parts
@@ -32,6 +25,7 @@ from storage.kv.state.records import value_of
 from storage.kv.state.sorted_map import LargeChange, SortedMap
 from storage.kv.state.sorter import Sorter
 from storage.kv.state.table_index import INDEX_WORK, ROW_BYTES, DecodedRows, TableIndex
+from storage.levels import ENTRY_STEPS_LEVEL, INDEXES_LEVEL, NEWEST_KIND_LEVEL
 
 INDEXES_MAX: Final = 16
 """Of one table. A further definition waits until one of them is deleted."""
@@ -42,9 +36,8 @@ ROWS_PER_MS: Final = 64
 STEP_ROWS_MAX: Final = 2_048
 COMMAND_ITEMS_MAX: Final = 20_000
 """Of the indexed lists in the rows that one commit writes or deletes. Other commands wait while it is applied."""
-ENTRY_STEPS_LEVEL: Final = 7
 STEP_ENTRIES_MAX: Final = 512
-"""From that level on, a step that removes rows ends with the row at which their index entries reach this number.
+"""From ENTRY_STEPS_LEVEL on, a step that removes rows ends once their index entries reach this number.
 
 Each entry may lie in a page of its own, so the entries cost much more than the rows, which are neighbours.
 """
@@ -99,7 +92,7 @@ class Indexes:
     def __init__(self, level: int = 1) -> None:
         self.level = level
         """A definition of a later level is an ordinary key, as it is to the servers that do not know that level."""
-        self.is_on = level >= 4
+        self.is_on = level >= INDEXES_LEVEL
         self.of_table: dict[bytes, tuple[TableIndex, ...]] = {}
         """The garbage collector would visit lists, but it skips these tuples."""
         self.building: OrderedDict[bytes, TableIndex] = OrderedDict()
@@ -437,7 +430,7 @@ class Indexes:
     def at_level(self, records: SortedMap, level: int) -> Indexes:
         """These indexes at a level. It is a lower one after the restore of a newer cluster's backup."""
         self.catch_up()
-        if level < 4 or not self.is_on:
+        if level < INDEXES_LEVEL or not self.is_on:
             return self.found_in(records, level)
         if level < min(self.level, NEWEST_KIND_LEVEL):
             sizes = {key: index.size for key, index in self._by_key.items() if index.built is None}

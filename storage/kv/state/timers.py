@@ -7,14 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import Final
 
 from storage.kv.state.deadlines import LOG_TIME_BASE, is_claim, is_waiting_item
 from storage.kv.state.queue_timers import DEADLINE_BYTES, END, QueueTimers
 from storage.kv.state.sorted_map import SortedMap
-
-_TURNS_LEVEL: Final = 7
-"""From this level on, the queues that have due items share each step."""
+from storage.levels import QUEUE_TURNS_LEVEL
 
 
 class Timers:
@@ -83,7 +80,7 @@ class Timers:
     def due(self, wall_ms: int, most: int, level: int = 1) -> list[bytes]:
         """The keys that a step ends at this level. Items come first, so that many expiring keys do not delay a job."""
         end = _timer(wall_ms + 1)
-        if level >= _TURNS_LEVEL:
+        if level >= QUEUE_TURNS_LEVEL:
             items = [timer[DEADLINE_BYTES:] for timer in islice(self._queues.in_turns(end, most), most)]
         else:
             items = _keys(islice(self._waiting_items.pairs(b"", end), most))

@@ -52,7 +52,13 @@ from storage.kv.tables.keyed_commits import deleted_jobs, jobs_error, note_delet
 from storage.kv.tables.lookups import Lookups, holds, touched
 from storage.kv.tables.offsets import skip, skip_near
 from storage.kv.tables.reservations import may_take_at, queues_held_for, reservations_of
-from storage.levels import JOB_KEYS_LEVEL
+from storage.levels import (
+    APPENDS_LAST_LEVEL,
+    FAIR_RESERVATIONS_LEVEL,
+    JOB_KEYS_LEVEL,
+    ROW_RESERVATIONS_LEVEL,
+    SWEEP_BLOCKS_COMMITS_LEVEL,
+)
 from transport import frozen_texts
 
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,19}\n?")
@@ -205,10 +211,10 @@ def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Cla
     if error := error or (resend_error(commit, deleted) if deleted else None):
         return error
     # A large delete would spare a row that is written now, and so leave a part of an instance.
-    if keys.sweeps and level >= 4 and _meets(commit, [one[:2] for one in keys.sweeps]):
+    if keys.sweeps and level >= SWEEP_BLOCKS_COMMITS_LEVEL and _meets(commit, [one[:2] for one in keys.sweeps]):
         return Retry(_SWEEP_WAIT_MS, is_blocked=True)
     revision = keys.revision + 1
-    stems = _stems(keys, commit, revision) if level >= 4 and commit.appends else {}
+    stems = _stems(keys, commit, revision) if level >= APPENDS_LAST_LEVEL and commit.appends else {}
     if isinstance(stems, Failed):
         return stems
     writes = (
@@ -218,10 +224,14 @@ def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Cla
     lost = _outdated(keys, commit)
     is_contested = reservations and reservations.has_any
     written = [*writes, *touched(keys, writes)] if is_contested else writes
-    held_queues = queues_held_for(keys, commit.ticket) if is_contested and commit.ticket and level >= 5 else ()
+    held_queues = (
+        queues_held_for(keys, commit.ticket)
+        if is_contested and commit.ticket and level >= FAIR_RESERVATIONS_LEVEL
+        else ()
+    )
     if reservations and ((blocker := reservations.blocker(written)) or lost):
         # If the commit cannot be validated, no writer contests the reads that are unchanged.
-        lost = _changed(keys, commit) if level >= 4 and not _can_validate(keys, commit) else lost
+        lost = _changed(keys, commit) if level >= ROW_RESERVATIONS_LEVEL and not _can_validate(keys, commit) else lost
         for queue in held_queues:
             let_in(keys, revision, queue)  # before the call reads again
         return Retry(reservations.book(lost, _reads(commit), blocker), is_blocked=blocker is not None)

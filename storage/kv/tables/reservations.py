@@ -29,6 +29,7 @@ from storage.kv.state.claims import MayTake, queues_holding_back
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.records import value_of
 from storage.kv.tables.lookups import first_sort_key
+from storage.levels import FAIR_RESERVATIONS_LEVEL, ROW_RESERVATIONS_LEVEL
 from transport.util.decoding import UNDECODABLE
 
 RESERVATIONS_KEY: Final = "~turns"
@@ -386,15 +387,15 @@ class WideReservations:
 
 def reservations_of(keys: Keyspace, ticket: Ticket, level: int) -> SpanReservations | WideReservations:
     """What a ticket's holder sees, by the rules of the cluster's level."""
-    kind = FairReservations if level >= 5 else Reservations
+    kind = FairReservations if level >= FAIR_RESERVATIONS_LEVEL else Reservations
     if type(ticket) is WideTicket and ticket.other_keys:
         return WideReservations(keys, ticket, kind)
-    return (kind if level >= 4 else SpanReservations)(keys, ticket)
+    return (kind if level >= ROW_RESERVATIONS_LEVEL else SpanReservations)(keys, ticket)
 
 
 def may_take_at(level: int) -> MayTake:
     """The rule for consumers. Below level 5 they pass over reservations."""
-    return _may_take if level >= 5 else lambda *_: True
+    return _may_take if level >= FAIR_RESERVATIONS_LEVEL else lambda *_: True
 
 
 def _may_take(keys: Keyspace, claim: Claim) -> bool:

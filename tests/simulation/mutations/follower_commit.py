@@ -68,7 +68,7 @@ def a_new_leader_announces_at_once() -> Patch:
 @MUTATIONS.row(22, story=f"{_STORIES}::test_nothing_is_announced_below_level_5")
 def a_leader_announces_at_any_level() -> Patch:
     """a leader announces below level 5 (all simulated releases know the message)"""
-    return _rewritten(Announcements, "send", "FROM_LEVEL", "1")
+    return _rewritten(Announcements, "send", "FOLLOWER_COMMIT_LEVEL", "1")
 
 
 @MUTATIONS.row(1, story=f"{_STORIES}::test_a_restarted_follower_commits_nothing_that_it_has_not_compared")

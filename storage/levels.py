@@ -66,7 +66,7 @@ COMPARISON_LEVEL: Final = 3
 """From this level on, the servers compare their replicas."""
 
 EPOCHS_FROM_LEVEL: Final = 3
-"""From this level on, the configuration marks a recovery, so that revisions keep rising afterwards."""
+"""From this level on, revisions keep rising after a recovery, and lease ids come from a random seed."""
 
 STAGING_LEVEL: Final = 3
 """From this level on, a restore is uploaded in parts and then takes effect atomically."""

@@ -159,10 +159,12 @@ class GossipTimer:
     few of its sends goes out again after a short while, to the next members. The last of its sends keep their distance,
     for they are there for what a broken link lost.
 
-    1. While something new waits (`retransmit_limit` half unspent), a round goes out `quick_s` after the last one.
-    2. An early round borrows from those to come: no member is ahead of its interval by more than `AHEAD` rounds, so in
-       the long run it sends no more than one in each interval, however much is new.
-    3. Otherwise a round goes out each interval, as long as there is something to tell.
+    1. A broadcast counts as new while half of its `retransmit_limit` is unspent. While a new broadcast is waiting, the
+       next round goes out `quick_s` after the last round.
+    2. An early round is borrowed from the future rounds, and a member may be at most `AHEAD` rounds ahead of its
+       schedule. In the long run, a member therefore sends at most one round per interval, however many broadcasts are
+       new.
+    3. Otherwise one round goes out per interval, as long as any broadcast is waiting.
     """
 
     def __init__(self, config: GossipConfig) -> None:

@@ -24,12 +24,14 @@ class Divergence:
     By Raft a leader has everything that is committed. If one has not, a data directory, this server's or that of
     others, was put back from an older copy. No server can know which of them it was, but a majority settles it:
 
-    1. This server takes nothing of such a leader, no snapshot either: it may be the last one to have what was
-       acknowledged.
-    2. It gives that leader no answer and no vote. So a leader that a majority contradicts steps down, and another one
-       is elected; a leader that has a majority learns from the silence which servers do not count.
-    3. It still hears that leader, and so does not stand against it.
-    4. It answers no read from what it has, until a leader has all that is committed here, or it leads itself.
+    1. This server accepts nothing from such a leader, not even a snapshot, because this server may hold the last copy
+       of an acknowledged write.
+    2. This server neither answers that leader nor votes for it. If a majority contradicts the leader, the leader
+       therefore steps down and another server is elected. If the leader has a majority, the silence tells it which
+       servers do not count.
+    3. This server still notices that the leader is alive, so it does not start an election against the leader.
+    4. This server answers no read from its own state until a leader has everything that is committed here, or until
+       this server becomes the leader.
     """
 
     why: str = ""

@@ -234,60 +234,70 @@ class Transaction:
 
     # Most runs need none of these containers, so each is made on demand. A batch keeps all of its runs, and their
     # empty containers alone would keep the garbage collector busy.
-    guessed: set[str] = _NO_KEYS
-    """The keys that it has set, and taken to be new. The method has not seen that."""
-    other_scopes: set[str] = _NO_KEYS
-    """The prefixes of the instances that its method has called, apart from its own."""
-    expiries: dict[str, int] = _NO_ITEMS
-    """The TTL in ms of each key whose deadline it replaces; 0: none. Other keys keep theirs."""
-    is_query = False
-    used_get_many = False
-    """Whether its method has called `get_many`, so that a warning need not advise that."""
-    may_repair = True
-    has_repaired = False
-    """Whether it saves old rows unasked, since an index misses them. If it is refused, the call runs without that."""
-    held = ""
-    """The key of a consumer's claim that it takes to exist. The commit only counts it, so renewals do no harm."""
-    claim: Claim | None = None
-    """What its commit takes from a queue."""
     read_spans: list[Range] = _NO_RANGES
+    """The ranges of keys that the transaction has scanned. The commit checks that their rows have not changed."""
+    scanned: set[str] = _NO_KEYS
+    """The source's keys that scans and lookups have found. Recording stops once they are too many for a commit."""
     counted: list[Range] = _NO_RANGES
+    """The ranges whose keys the transaction has counted. The commit checks that the counts still hold."""
     skipped: dict[Range, int] = _NO_ITEMS
     """The counts that the transaction has learned from offsets. The source was never asked for these counts."""
-    scanned: set[str] = _NO_KEYS
-    """The source's keys in `read_spans`, until they are too many for a commit."""
-    longest_scan = Scan()
-    """Of those that have needed more than one page."""
-    heads: dict[str, str] = _NO_ITEMS
-    """The key of the item that it has seen at the head of a queue, by the queue's prefix."""
     indexes: dict[str, IndexReads] = _NO_ITEMS
-    """Its lookups, by the key of their index. The rows that they have found are in `scanned`."""
+    """The lookups that the commit checks, by the key of their index. The rows that they found are in `scanned`."""
+    guessed: set[str] = _NO_KEYS
+    """The keys that the transaction has set and assumed to be new, without showing that guess to the method."""
+    held = ""
+    """The key of a consumer's claim, which the transaction assumes to exist. The commit checks only that the claim
+    still exists, so renewing the claim causes no conflict."""
+    claim: Claim | None = None
+    """What the commit takes from a queue."""
+    expiries: dict[str, int] = _NO_ITEMS
+    """The new TTL in ms of each key whose deadline is replaced, or 0 for no deadline. Other keys keep their
+    deadlines."""
+    other_scopes: set[str] = _NO_KEYS
+    """The prefixes of the other instances that the method has called."""
+    is_query = False
+    """Whether the method is a query, which only reads."""
+    used_get_many = False
+    """Whether the method has called `get_many`, so that a warning need not advise that."""
+    may_repair = True
+    """Whether the transaction may rewrite old rows that an index misses, although the method has not changed them."""
+    has_repaired = False
+    """Whether the transaction rewrites such rows. If the commit is refused, the call runs again without repairs."""
+    longest_scan = Scan()
+    """The longest of the scans that needed more than one page."""
+    heads: dict[str, str] = _NO_ITEMS
+    """The key of the item that the transaction saw at the head of each queue, by the queue's prefix."""
     _cursors: dict[tuple[str, str, bool], _Candidates] = _NO_ITEMS
     """Scans that are past the deleted rows at their start. Without them, draining a queue takes quadratic time."""
     _has_broken_scan = False
-    """Whether the source has failed to give a page. A cursor of that scan would end too early."""
+    """Whether the source has failed to return a page. A cursor of that scan would end too early."""
     _flips: dict[str, list[int]] = _NO_ITEMS
-    """When each key was deleted, or set after that. Time is the number of scans that have begun."""
+    """When each key was deleted, or set again afterwards. Time is measured as the number of scans that have begun."""
     _sorted: _WrittenKeys | None = None
+    """The keys that this transaction and the pending transactions have written, sorted for scans and counts."""
     _undo: list[_UndoEntry] | None = None
-    """An entry for each change since the first savepoint began."""
+    """An entry for each change since the first savepoint began, so that the change can be rolled back."""
     savepoints_s = 0.0
-    """How long it has taken to begin savepoints and to roll them back."""
+    """The time spent on beginning savepoints and rolling them back."""
 
     def __init__(self, source: RowSource, pending: Pending | None = None, guesses: Guesses | None = None) -> None:
         self._source = source
         self.pending = pending or Pending()
+        """The writes of the earlier transactions that will be committed together with this transaction."""
         self.guesses = guesses
         self.keeps_pages = guesses is not None
-        """Whether its source can be asked for a page again without another fetch."""
+        """Whether the source can return a page again without another fetch."""
         self.prefetch_hints = guesses
-        """Where its loops note the ranges that they expect. A stale query has this too, but guesses nothing."""
+        """Where loops note the ranges that they expect to read. A stale query has hints too, but guesses nothing."""
         self.writes: dict[str, Write] = {}
+        """The changes that the commit will make, by key. None deletes the key."""
         self.read: dict[str, bytes | None] = {}
-        """The single keys that it has read or guessed, with their values."""
+        """The single keys that were read or guessed, with their values. The commit checks that they are unchanged."""
         self.pages: Pages | None = None
+        """The latest pages that scans have returned. Reading a key in these pages needs no request to the source."""
         self.saw_pending = False
-        """Whether it may have read a write of an earlier transaction."""
+        """Whether the transaction may have read a pending write of an earlier transaction."""
 
     def has_read(self, key: str) -> bool:
         """Whether a change of this key could change what it has read."""

@@ -48,7 +48,7 @@ unknown = $(error there is no $1 "$2"; see `make $3`)
 	$(call unknown,target,$@,help)
 
 ##@ Daily work
-.PHONY: help setup demo test unit lint format check reference docs release hooks clean
+.PHONY: help setup demo test unit faults lint format check reference docs release hooks clean
 
 help:
 	@sed '/^##@ Suites that/,$$d' Makefile | $(DESCRIBE) | expand -t 13
@@ -64,6 +64,9 @@ test: $(READY)  ## Run the tests, but the slow and long ones, on every processor
 
 unit: $(READY)  ## Run the unit tests alone
 	@$(RUN) -m pytest tests/unit
+
+faults: $(READY) ## The short chaos run: kill, pause and cut off servers (2 minutes)
+	@$(RUN) -m pytest tests/chaos
 
 lint: $(READY)  ## Style and types
 	@$(RUN) -m ruff check .
@@ -172,8 +175,8 @@ ifneq ($(SIZE),short)
 	@# Servers do not run on Windows, so only what clients import is checked for it.
 	@$(WINE) -m tests.laptops.client_modules > build/windows/client-modules.txt
 	@$(RUN) -m mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent @build/windows/client-modules.txt
-	@PYTHONPATH=tests/laptops/pretence:. PRETENDED_SYSTEM=darwin $(RUN) -m pytest $(AS_BOTH) $(AS_MACOS)
-	@$(WINE) -m pytest -p no:cacheprovider $(AS_BOTH)
+	@PYTHONPATH=tests/laptops/pretence:. PRETENDED_SYSTEM=darwin $(RUN) -m pytest -m "not slow and not long" $(AS_BOTH) $(AS_MACOS)
+	@$(WINE) -m pytest -p no:cacheprovider -m "not slow and not long" $(AS_BOTH)
 endif
 
 workflow: $(ACTIONLINT) ## Check the workflow for GitHub with actionlint (micromamba)

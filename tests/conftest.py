@@ -17,6 +17,7 @@ from hypothesis import settings
 from tests.support.launcher import end_launchers
 from tests.support.patient import sitecustomize as patient
 from tests.support.sample import sample
+from tests.support.selection import leave_out_costly_tests
 from transport.telemetry.logs import Rules
 
 LONG_TIMEOUT_S = 1_800
@@ -37,8 +38,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 @pytest.hookimpl(wrapper=True, specname="pytest_collection_modifyitems")
-def pytest_draw_sample(config: pytest.Config, items: list[pytest.Item]) -> Generator[None, None, None]:
-    """Draw the sample last, from the cases that -m and -k have left."""
+def pytest_select_tests(config: pytest.Config, items: list[pytest.Item]) -> Generator[None, None, None]:
+    """Mark the tests before -m and -k choose among them, and then draw the sample from the cases that are left."""
+    leave_out_costly_tests(config, items)
     collected = [*items]
     yield
     if key := config.getoption("--sample"):
@@ -167,5 +169,5 @@ def seed(request: pytest.FixtureRequest) -> int:
     """
     wanted = os.environ.get("QUORATE_SEED") or crc32(request.node.nodeid.encode())
     chosen = secrets.randbits(32) if wanted == "random" else int(wanted)
-    print(f"replay with: QUORATE_SEED={chosen} python -m pytest -m '' '{request.node.nodeid}'")
+    print(f"replay with: QUORATE_SEED={chosen} python -m pytest '{request.node.nodeid}'")
     return chosen

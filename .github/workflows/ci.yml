@@ -42,12 +42,12 @@ jobs:
           python -m pip install --constraint constraints.txt --group ${{ matrix.tools }} .
           quorate --version
       - name: Clients
-        run: python -m pytest tests/unit/transport/client tests/unit/quorate/test_{memory,sync_client,watch}.py
+        run: python -m pytest -m "not slow and not long" tests/unit/transport/client tests/unit/quorate/test_{memory,sync_client,watch}.py
       # The tests of host names are left out, because they listen on 127.0.0.2 and up, which macOS does not have.
       - name: Servers
         if: runner.os == 'macOS'
         run: |
-          python -m pytest tests/unit/quorate/test_sync_client_threads.py tests/cluster/test_forks.py
+          python -m pytest -m "not slow and not long" tests/unit/quorate/test_sync_client_threads.py tests/cluster/test_forks.py
           quorate cluster up 3
           quorate kv put greeting hello
           quorate cluster down

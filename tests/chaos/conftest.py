@@ -1,7 +1,8 @@
-"""Fixtures of the tests in this folder; what they are is in tests/support."""
+"""Fixtures of the tests in this folder, and the summary of their run."""
 
 from __future__ import annotations
 
+from tests.chaos.summary import pytest_terminal_summary, report_tallies
 from tests.support.fixtures import (
     cluster,
     earlier,
@@ -21,5 +22,7 @@ __all__ = [
     "old",
     "previous",
     "pytest_runtest_makereport",
+    "pytest_terminal_summary",
     "quick_starts",
+    "report_tallies",
 ]

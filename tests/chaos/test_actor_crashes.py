@@ -30,10 +30,11 @@ def crash(story: Story, server: Server, actor: str) -> None:
     before = server.actor(actor)["incarnation"]
     server.crash(actor)
     restarted(server, actor, before)
-    story.recovered(f"{actor} of {server} crashed")
+    story.recovered("actor crashed", f"{actor} of {server}")
 
 
 @pytest.mark.long
+@pytest.mark.basic_fault
 def test_actors_are_killed_in_every_role(cluster: Cluster, seed: int) -> None:
     """`actors kill` of every actor of the leader and of a follower, in any order: no number of kills is too many."""
     with chaos(cluster, seed) as story:
@@ -44,7 +45,7 @@ def test_actors_are_killed_in_every_role(cluster: Cluster, seed: int) -> None:
                     before = server.actor(actor)["incarnation"]
                     server.ask("actors.kill", {"target": f"{actor}@{before}"})
                     restarted(server, actor, before)
-                    story.recovered(f"{actor} of {server} ({role}) killed")
+                    story.recovered("actor killed", f"{actor} of the {role} {server}")
 
 
 @pytest.mark.slow

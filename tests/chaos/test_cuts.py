@@ -12,6 +12,7 @@ pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 
 @pytest.mark.long
 @pytest.mark.alone
+@pytest.mark.basic_fault
 def test_the_leader_is_cut_off(cluster: Cluster, seed: int) -> None:
     """A leader without a majority stops serving; the majority elects another; afterwards all are one cluster again."""
     with chaos(cluster, seed) as story:
@@ -55,13 +56,14 @@ def test_links_are_cut_one_way(cluster: Cluster, seed: int) -> None:
                 one, other = (leader, follower) if sends_nothing else (follower, leader)
                 cluster.cut(one, other, one_way=True)
                 story.load.more(100)
-                story.recovered(f"{one} unheard by {other}, round {number}")
+                story.recovered("link cut one way", f"{one} unheard by {other}, round {number}")
                 cluster.heal()
                 cluster.agree()
 
 
 @pytest.mark.long
 @pytest.mark.alone
+@pytest.mark.basic_fault
 def test_the_leader_hears_nobody(cluster: Cluster, seed: int) -> None:
     """A leader whom all hear and that hears none gets no majority's answer: it steps down, and another one leads."""
     with chaos(cluster, seed) as story:
@@ -72,6 +74,6 @@ def test_the_leader_hears_nobody(cluster: Cluster, seed: int) -> None:
                 cluster.cut(other, old, one_way=True)
             old.wait_status("it steps down", lambda said: said["role"] != "leader")
             cluster.leader(others)
-            story.recovered("leader deaf")
+            story.recovered("leader cut off from incoming messages")
             cluster.heal()
             cluster.agree()

@@ -13,6 +13,7 @@ from tests.support.fatal_steps import kill_at, killable
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 
 
+@pytest.mark.basic_fault
 def test_the_leader_is_killed(cluster: Cluster, seed: int) -> None:
     """SIGKILL of the leader: writes go on without it, nothing is lost, and it comes back with the same line."""
     with chaos(cluster, seed) as story:
@@ -38,7 +39,7 @@ def test_the_leader_is_killed_twice_in_a_row(cluster: Cluster, seed: int) -> Non
             cluster.agree()
             second = cluster.leader()
             second.kill()
-            story.recovered("its successor killed")
+            story.recovered("leader killed", "the successor")
             second.start()
             cluster.agree()
 

@@ -12,6 +12,7 @@ pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 
 @pytest.mark.slow
 @pytest.mark.alone
+@pytest.mark.basic_fault
 def test_the_leader_is_stopped_and_comes_back(cluster: Cluster, seed: int) -> None:
     """SIGSTOP of the leader: another one takes over, and the old one serves nobody from the past when it goes on."""
     with chaos(cluster, seed) as story:
@@ -20,7 +21,7 @@ def test_the_leader_is_stopped_and_comes_back(cluster: Cluster, seed: int) -> No
             others = [server for server in cluster.servers if server is not old]
             term = old.status()["term"]
             old.pause()
-            story.recovered("leader stopped")
+            story.recovered("leader paused")
             new = cluster.leader(others)
             assert new.status()["term"] > term
             others[0].put("while-stopped", f"by {new} in place of {old}")
@@ -41,7 +42,7 @@ def test_a_follower_is_stopped_and_comes_back(cluster: Cluster, seed: int) -> No
             term = leader.status()["term"]
             follower = story.rng.choice(cluster.followers())
             follower.pause()
-            story.recovered("follower stopped")
+            story.recovered("follower paused")
             leader.wait_member(follower, "suspect", "failed")
             follower.resume()
             cluster.agree()

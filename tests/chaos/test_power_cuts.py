@@ -13,6 +13,7 @@ pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 
 
 @pytest.mark.long
+@pytest.mark.basic_fault
 def test_all_servers_are_killed_at_once(cluster: Cluster, seed: int) -> None:
     """SIGKILL of all three within a moment, and the same command lines again: one cluster, nothing lost."""
     with chaos(cluster, seed) as story:
@@ -21,7 +22,7 @@ def test_all_servers_are_killed_at_once(cluster: Cluster, seed: int) -> None:
                 server.kill()
             for server in story.rng.sample(cluster.servers, 3):
                 server.start()
-            story.recovered("all killed and started again")
+            story.recovered("all servers killed at once")
             cluster.agree()
 
 
@@ -37,6 +38,6 @@ def test_a_majority_is_killed(cluster: Cluster, seed: int) -> None:
             with alone.client(1.0) as client, pytest.raises(QuorateError):
                 client.propose(delete("nothing"))
             first.start()
-            story.recovered("one of two started again")
+            story.recovered("majority killed", "one of two started again")
             second.start()
             cluster.agree()

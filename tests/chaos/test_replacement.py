@@ -45,7 +45,7 @@ class Changes:
         with self._lookout.down(victim):
             victim.kill()
             yield
-            self.story.recovered(f"{victim} killed")
+            self.story.recovered("server killed while another joins or leaves", victim.name)
             victim.start()
             cluster.agree()
 
@@ -61,10 +61,11 @@ class Changes:
         return joiner
 
     def shrink(self, leaver: Server) -> None:
-        """A server leaves for good."""
+        """A server leaves for good, after its replacement has joined."""
         self.cluster.servers.remove(leaver)
         wait_until(f"{leaver} leaves", lambda: self._left(leaver))
         assert leaver.wait_exit() == 0
+        self.story.faults["server replaced"] += 1
         self.cluster.agree()
 
     @staticmethod
@@ -88,6 +89,7 @@ def changing(cluster: Cluster, seed: int) -> Iterator[Changes]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("_round", ROUNDS)
+@pytest.mark.basic_fault
 def test_three_become_five_become_three_others(cluster: Cluster, seed: int, _round: int) -> None:
     """3 → 5 → 3: two join while others are killed, two of the first three leave while others are killed. Then the last
     one of these is replaced too; for long, all three are once more, one by one.

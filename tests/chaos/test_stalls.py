@@ -36,6 +36,7 @@ def stall(story: Story, stopped: Sequence[Server], what: str) -> None:
     failed_before = _failed(cluster)
     for server in stopped:
         server.pause()
+    story.faults[f"{what} stalled"] += 1
     pass_time(STALL_S)
     meanwhile = {other.name for other in others} if len(others) >= MIN_VOTERS else voters
     for other in others:
@@ -75,4 +76,4 @@ def test_stalls_cost_nobody_its_place(cluster: Cluster, seed: int, size: int) ->
             if IS_LONG:
                 stall(story, [story.rng.choice(cluster.followers())], "a follower")
             stall(story, cluster.servers, f"all {size}")
-            story.recovered("all stopped")
+            story.load.serves_again()

@@ -30,4 +30,4 @@ def test_ten_thousand_writes_survive(cluster: Cluster, seed: int) -> None:
         for server in cluster.servers:
             server.start()
         cluster.agree()
-        story.recovered("all killed")
+        story.recovered("all servers killed at once")

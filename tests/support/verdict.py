@@ -17,6 +17,14 @@ from tests.support.witness import Witness
 SHOWN = 5
 
 
+class LostWritesError(AssertionError):
+    """Some keys lack their last acknowledged write. `count` says how many."""
+
+    def __init__(self, lost: list[str]) -> None:
+        super().__init__(f"{len(lost)} acknowledged writes lost: {lost[:SHOWN]}")
+        self.count = len(lost)
+
+
 def check(cluster: Cluster, load: Load, witness: Witness) -> None:
     """Stop the load, wait until all servers that run agree, and raise AssertionError for what does not hold."""
     load.serves_again()
@@ -46,7 +54,8 @@ def check_state(state: State, load: Load) -> None:
             undead.append(f"{key} = {value!r}")
         elif value != load.acknowledged.get(key) and value not in load.unknown.get(key, ()):
             invented.append(f"{key} = {value!r}")
-    assert not lost, f"{len(lost)} acknowledged writes lost: {lost[:SHOWN]}"
+    if lost:
+        raise LostWritesError(lost)
     assert not undead, f"{len(undead)} writes applied that were refused: {undead[:SHOWN]}"
     assert not invented, f"{len(invented)} values that nobody wrote: {invented[:SHOWN]}"
     assert not load.wrong, f"{len(load.wrong)} reads missed what was acknowledged: {load.wrong[:SHOWN]}"

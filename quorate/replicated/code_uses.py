@@ -17,7 +17,7 @@ from typing import Final
 
 ANY: Final = "*"
 """The use of a value that is assigned, returned or passed to a function."""
-REFILLED: Final = "execute first"
+REFILLED: Final = "<refilled>"
 """The use of a cursor on which a function calls `execute` before anything else."""
 ADDING: Final = frozenset({"append", "appendleft", "extend", "extendleft", "add", "update", "__setitem__"})
 

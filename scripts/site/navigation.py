@@ -15,13 +15,11 @@ if TYPE_CHECKING:
     from sphinx.application import Sphinx
 
 CONTENTS: Final = "docs/README"
-MOVED: Final = "# This page has moved\n"
-"""The first line of a page that only keeps an old name working, because a released package points to that name."""
 
 
 def add_navigation(app: Sphinx, page: str, source: list[str]) -> None:
     """Append one hidden table of contents to the front page for each list of the manual's contents."""
-    if page.startswith("tests/") or source[0].startswith(MOVED):
+    if page.startswith("tests/"):
         # Links lead to these files, but they are not pages of the manual.
         source[0] = f"---\norphan: true\n---\n{source[0]}"
     if page != app.config.root_doc:

@@ -13,7 +13,6 @@ import pytest
 
 from actors.http.openapi import DOCUMENT
 from commands.root import root
-from scripts.site.navigation import MOVED
 from tests.ports import free_ports
 from tests.support.pages import CHANGELOG, PAGES, README, one_with, programs
 from tests.support.releases import VERSIONS
@@ -141,7 +140,7 @@ def test_the_readme_leads_to_every_page() -> None:
         new += links & PAGES.keys() - led_to
         led_to |= links
 
-    assert [page for page in PAGES.keys() - led_to if not PAGES[page].startswith(MOVED)] == []
+    assert PAGES.keys() - led_to == set()
 
 
 def test_old_releases_and_levels_stay_on_their_pages() -> None:

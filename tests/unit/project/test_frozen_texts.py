@@ -31,7 +31,6 @@ MESSAGE = re.compile(r"str\((error|exc)\w*\)|[\w.]+\.(message|strerror)")
 
 # What looks like a sentence and is no message: by file, the beginning of each.
 NO_MESSAGES: dict[str, tuple[str, ...]] = {
-    "scripts/site/navigation.py": ("# This page has moved",),
     "actors/backups/lease.py": ("restoring a log",),  # a line of the ownership lease's file
     "actors/http/certificates.py": ("PRIVATE KEY",),  # a label of PEM
     "commands/backups/moment.py": (r"\d{4}-?",),  # a pattern for times, with a comment

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from types import SimpleNamespace
 
-from scripts.site.navigation import MOVED, add_navigation
+from scripts.site.navigation import add_navigation
 from tests.unit.project.sources import ROOT, name
 
 
@@ -22,7 +22,7 @@ def navigation():
 
 def test_the_navigation_has_every_page_once():
     """A new page needs a line in docs/README.md."""
-    pages = [name(page) for page in (ROOT / "docs").rglob("*.md") if not page.read_text("utf-8").startswith(MOVED)]
+    pages = [name(page) for page in (ROOT / "docs").rglob("*.md")]
     pages += ["CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "bench/README.md"]
 
     assert sorted(page for page, _ in navigation()) == sorted(pages)

@@ -154,7 +154,8 @@ class Outside:
         if uses <= ADDING:  # The code only collects its results here.
             return
         items: Collection[Any] = dict.values(value) if isinstance(value, dict) else value
-        if self.uses.takes_items and not uses <= _LOOKUPS | _LOOPS:
+        # Callbacks are no data. A program pops them precisely so that each is called only once.
+        if self.uses.takes_items and not uses <= _LOOKUPS | _LOOPS and not any(map(callable, islice(items, 1))):
             self.drained.append(value)
         if is_own and "__contains__" in uses and uses & ADDING and not isinstance(value, dict):
             self.filters.append(value)

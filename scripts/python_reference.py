@@ -27,8 +27,8 @@ HEAD: Final = """\
 <!-- made by make reference -->
 
 This page describes Quorate's public Python interface. Import the names under [Tests](#tests) from `quorate.testing`,
-and all other names from `quorate`. These names will keep working in later releases, but anything that you import from
-another module may change. `quorate.__version__` tells you which release you have.
+the middleware from `quorate.web`, and all other names from `quorate`. These names will keep working in later releases,
+but anything that you import from another module may change. `quorate.__version__` tells you which release you have.
 
 For longer examples, see the guides to [replicated classes](replicated.md), [hosting](hosted.md) and
 [clients](../how-to/programs.md)."""
@@ -37,6 +37,7 @@ SECTIONS: Final = {
         "Replicated command query run_query run_command savepoint BoundMethod BoundQuery Table Index Counter "
         "change_rows singleton"
     ),
+    "Bookmarks": "Bookmark WSGIBookmarks ASGIBookmarks",
     "Queues": "Queue consume schedule Retry FailedItem",
     "Instances": "instance_name list_instances delete_instance",
     "Hosting": "hosted Hosted",
@@ -60,6 +61,8 @@ INTRODUCTIONS: Final = {
 }
 
 OTHER_HOMES: Final = {
+    "ASGIBookmarks": "quorate.web",
+    "WSGIBookmarks": "quorate.web",
     "BoundMethod": "quorate.replicated.methods",
     "BoundQuery": "quorate.replicated.methods",
     "MemoryClient": "quorate.testing",

@@ -11,8 +11,9 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
+from quorate.bookmarks import doubt_bookmarks
 from quorate.client import Client
-from quorate.replicated.backends import Backend, backend_for
+from quorate.replicated.backends import Backend, backend_for, run_marked, run_marked_async
 from quorate.replicated.calls.call import Invocation
 from quorate.replicated.calls.fence import current_guard
 from quorate.replicated.classes import Replicated
@@ -55,12 +56,12 @@ class _ListInstances:
 
     def __call__(self, cls: type[Replicated], client: AnyClient | Replicated) -> list[str]:
         backend, query = _listing(cls, client)
-        return backend.run(query).value
+        return run_marked(backend, query)
 
     async def aio(self, cls: type[Replicated], client: AnyClient | Replicated) -> list[str]:
         """The same from asyncio."""
         backend, query = _listing(cls, client)
-        return (await backend.run_async(query)).value
+        return await run_marked_async(backend, query)
 
 
 class _DeleteInstance:
@@ -185,6 +186,7 @@ class _Deletion:
         pass
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        doubt_bookmarks()
         if self._has_begun and isinstance(error, ClientError):
             raise OutcomeUnknown(
                 "the deletion has started and the servers will continue it, but they did not confirm that it has "

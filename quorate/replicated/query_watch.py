@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable, Hashable, Iterator
 from contextlib import closing
 from typing import Any, Final, Generic, TypeVar
 
+from quorate.bookmarks import doubt_bookmarks
 from quorate.replicated.backends import LAST_WRITE, Backend, LoopBody
 from quorate.replicated.encoding.values import copy_data
 from quorate.replicated.shared_watch import SharedResult, TaskWatcher, ThreadWatcher, Watcher
@@ -76,6 +77,7 @@ class _ResultFilter:
 
     def hand_out(self, answer: SharedResult) -> Any:
         """Begin a pass of the loop; returns a value that the loop may change."""
+        doubt_bookmarks()  # The loop's queries must not see an older state than this answer.
         self._write, self._body = LAST_WRITE.get(), LoopBody()
         value, copied = answer.outcome.value, copy_data(answer.outcome.value)
         self._value, own = (value, copied) if answer.is_shared else (copied, value)

@@ -254,6 +254,10 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/how-to/flask.md": {
         "Serve with Flask": [GUNICORN],
     },
+    "docs/how-to/bookmarks.md": {
+        "Keep reads on their host": [NotRun("Each line is for another framework.")],
+        "Without the middleware": ["unit/quorate/test_web.py::test_the_manuals_bookmark_travels_in_a_header"],
+    },
     "docs/how-to/celery.md": {
         "Call Quorate from Celery": [RECIPES + "test_an_order_is_shipped_by_one_task"] * 2,
     },

@@ -1,0 +1,195 @@
+"""The middleware's cookies never let a request read behind a write whose response has arrived."""
+
+from itertools import permutations
+from random import Random
+from types import SimpleNamespace
+from wsgiref.util import setup_testing_defaults
+from wsgiref.validate import validator
+
+import pytest
+
+from quorate import Bookmark, Replicated, command, delete_instance, query, web
+from quorate.bookmarks import BLOCK, parse
+from quorate.web import ASGIBookmarks, WSGIBookmarks
+from tests.support.pages import blocks
+
+HEADERS = [("Content-Type", "text/plain")]
+
+
+class Site(Replicated, name="site"):
+    visits: int = 0
+
+    @command
+    def write(self):
+        self.visits += 1
+
+    @query
+    def read(self):
+        return self.visits
+
+    @query
+    def fail(self):
+        raise LookupError
+
+
+def floor():
+    """The oldest revision that the next query may read. A linearizable query counts as infinite."""
+    cluster, revision = parse(BLOCK.get().position.text())
+    return revision if cluster == "memory" else float("inf")
+
+
+class Browser:
+    def __init__(self, **cookies):
+        self.cookies = cookies
+
+    def send(self, view):
+        """Return the Set-Cookie headers of a response, which has not arrived yet."""
+
+        def app(_environ, start_response):
+            start_response("200 OK", HEADERS)
+            self.floor = floor()
+            view()
+            return [b""]
+
+        return self.send_to(app)
+
+    def send_to(self, app):
+        def start_response(_status, given):
+            headers.extend(given)
+            return chunks.append
+
+        headers, chunks = [], []
+        environ = {"HTTP_COOKIE": "; ".join(map("=".join, self.cookies.items())), "QUERY_STRING": ""}
+        setup_testing_defaults(environ)
+        body = validator(WSGIBookmarks(validator(app)))(environ, start_response)
+        self.body = b"".join([*chunks, *body])
+        body.close()
+        return [value for name, value in headers if name == "Set-Cookie"]
+
+    def receive(self, headers):
+        for header in headers:
+            name, value = header.partition(";")[0].split("=")
+            self.cookies[name] = value
+            if "Max-Age=0" in header:
+                del self.cookies[name]
+
+    def visit(self, view):
+        self.receive(self.send(view))
+        return self.floor
+
+
+@pytest.fixture
+def site():
+    web._recent_writers.clear()
+    return Site.in_memory()
+
+
+def revision(site):
+    with Bookmark() as seen:
+        site.read()
+    return parse(str(seen))[1]
+
+
+def test_a_visitor_needs_one_ordinary_read_and_two_cookies(site):
+    browser = Browser()
+    assert browser.send(lambda: None) == []
+    assert browser.visit(site.read) == float("inf")
+    for _ in range(3):
+        browser.visit(site.write)
+        assert browser.visit(site.read) == revision(site)
+    assert len(browser.cookies) == 2
+    assert browser.send(site.read) == browser.send(lambda: None) == []
+
+
+@pytest.mark.parametrize("order", [*permutations(range(3))])
+def test_a_slow_response_does_not_replace_a_write(site, order):
+    browser = Browser()
+    browser.visit(site.read)
+    site.write()
+    responses = []
+    for view in site.read, site.write, site.write:
+        web._recent_writers.clear()  # Each request reaches another process.
+        responses.append(browser.send(view))
+    for number in order:
+        browser.receive(responses[number])
+    assert browser.visit(site.read) == revision(site)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_no_order_of_responses_loses_a_write(site, seed):
+    def write_and_fail():
+        site.write()
+        with pytest.raises(LookupError):
+            site.fail()
+
+    random, browser, under_way, acknowledged = Random(seed), Browser(), [], 0
+    for _ in range(150):
+        if random.random() < 0.5:
+            web._recent_writers.clear()
+        if under_way and random.random() < 0.5:
+            headers, written = under_way.pop(random.randrange(len(under_way)))
+            browser.receive(headers)
+            acknowledged = max(acknowledged, written)
+        else:
+            view = random.choice([site.read] * 4 + [site.write] * 3 + [write_and_fail, lambda: delete_instance(site)])
+            under_way.append((browser.send(view), 0 if view == site.read else revision(site)))
+            assert browser.floor >= acknowledged
+
+
+def test_many_parallel_writes_do_not_fill_the_browsers_cookies(site):
+    browser = Browser()
+    for headers in [browser.send(site.write) for _ in range(200)]:
+        browser.receive(headers)
+    assert len(browser.cookies) == 3
+
+
+@pytest.mark.parametrize("name", ["quorate", "quorate-7", "quorate-doubt"])
+@pytest.mark.parametrize("text", ["", "é\r\nX: y", "memory.999999", "other.1", "memory." + "9" * 9000], ids=range(5))
+def test_one_request_repairs_a_false_cookie(site, name, text):
+    browser = Browser(**{name: text})
+    browser.visit(site.read)
+    assert browser.visit(site.read) == revision(site)
+
+
+def test_a_generator_and_the_write_function_get_their_cookies(site):
+    def generator(_environ, start_response):
+        site.write()
+        start_response("200 OK", HEADERS)
+        yield b"a"
+        assert BLOCK.get() is None
+        yield b"b"
+
+    def writer(_environ, start_response):
+        write = start_response("200 OK", HEADERS)
+        site.write()
+        write(b"a")
+        return [b"b"]
+
+    browser = Browser()
+    for app in generator, writer:
+        browser.receive(browser.send_to(app))
+        assert (browser.body, browser.visit(site.read)) == (b"ab", revision(site))
+
+
+async def test_asgi_joins_cookie_headers_and_ends_the_block_with_the_headers(site):
+    async def app(scope, _receive, send):
+        if scope["type"] == "http":
+            assert floor() == 7
+            await site.write.aio()
+            await send({"type": "http.response.start", "status": 200})
+        assert not (BLOCK.get() and BLOCK.get().is_open)
+
+    async def send(message):
+        sent.extend(value.decode().partition(";")[0] for _, value in message["headers"])
+
+    sent, headers = [], [(b"cookie", b"quorate=memory.5~"), (b"cookie", b"quorate-7=memory.7")]
+    for kind in "websocket", "http":
+        await ASGIBookmarks(app)({"type": kind, "headers": headers}, None, send)
+    now = revision(site)
+    assert sent == [f"quorate=memory.{now}~", f"quorate-{now}=memory.{now}", "quorate-7="]
+
+
+def test_the_manuals_bookmark_travels_in_a_header(site):
+    names = {"view": lambda request: site.write() or request}
+    exec(blocks("docs/how-to/bookmarks.md", "Without the middleware")[0].text, names)
+    assert names["handle"](SimpleNamespace(headers={})).headers == {"X-Seen": f"memory.{revision(site)}"}

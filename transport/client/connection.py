@@ -107,6 +107,8 @@ class ClientLink:
         next_key: Callable[[ClusterKey | None], ClusterKey | None] = lambda _: None,
     ) -> None:
         self.address = str(address)
+        self.advertised = self.address
+        """The server's address in the member list. It equals `address` until the server has said otherwise."""
         self.is_up = False
         self.last_error = f"no server answers at {address}"
         self.refusals = 0
@@ -268,6 +270,7 @@ class ClientLink:
             self.other_cluster = ""
             self.takes_reports = True
             if is_up:
+                self.advertised = self.address  # The server may have moved, or a name may lead to another server now.
                 self._route.came_up()
                 self.refusals = 0
                 self.asks_for_keys = False

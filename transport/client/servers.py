@@ -2,6 +2,10 @@
 
 A client starts with the addresses that it was given, which are its *seeds*. It asks a server for the cluster's members,
 connects to them too, and prefers the leader. It asks again every few seconds, and whenever a server fails.
+
+A seed is often not the address that its server advertises. For example, a server that binds 0.0.0.0 is 127.0.0.1 to the
+programs on its host. The client then has two connections to that server. It chooses one of them for its calls, and
+`leader`, `followers` and `on_this_host` all use the address of that connection, so you can compare them.
 """
 
 from __future__ import annotations
@@ -117,7 +121,7 @@ class KnownServers:
         if self._meant is not None and self._calls.origin is CLIENT:
             return []  # A server of any cluster would take the report.
         up = [link for link in self.links.values() if link.is_up and not link.other_cluster]
-        working = [link for link in up if not self._is_stalled(link.address)]
+        working = self._without_stalled(up)
         return sorted(working, key=lambda link: (link is not local, link.address != self._preferred))
 
     def on_this_host(self) -> list[ClientLink]:
@@ -126,7 +130,24 @@ class KnownServers:
             return []  # Until the client knows its cluster, a server of another cluster would not refuse its reads.
         here = [link for link in self.links.values() if link.is_on_this_host]
         named = [link for link in here if link.where in self._seeds]
-        return [link for link in named or here if link.is_up]
+        return [link for link in named or here if link.is_up and self._address_for(link.advertised) == link.address]
+
+    def _address_for(self, advertised: str) -> str:
+        """Choose the address at which to call a member.
+
+        A seed on this host comes first, because the advertised address may lead through a router. A seed elsewhere
+        comes last, because it may be a load balancer.
+        """
+        up = [link for link in self.links.values() if link.is_up and link.advertised == advertised]
+        here = [link for link in up if link.is_on_this_host]
+        named = [link for link in here if link.where in self._seeds]
+        addresses = [link.address for link in named or here or up]
+        return addresses[0] if addresses and advertised not in addresses else advertised
+
+    def _is_preferred_server(self, link: ClientLink) -> bool:
+        """Whether a connection leads to the server that was asked last, by any of its addresses."""
+        preferred = self.links.get(self._preferred)
+        return preferred is not None and preferred.advertised == link.advertised
 
     def refused(self, address: str, why: str) -> None:
         """Turn to another server after this server has refused a request."""
@@ -149,7 +170,7 @@ class KnownServers:
 
     def _prefer_another_server(self) -> None:
         """Prefer another server, because the current server has no leader or is overloaded."""
-        others = [link.address for link in self.links.values() if link.is_up and link.address != self._preferred]
+        others = [link.address for link in self.links.values() if link.is_up and not self._is_preferred_server(link)]
         self.leader = ""
         if others:
             position = sum(address < self._preferred for address in others) % len(others)
@@ -204,9 +225,9 @@ class KnownServers:
         """Ask servers for their members. Return the address of the first server that knows a leader, or ""."""
         up = [link for link in self.links.values() if link.is_up]
         # A server that stands still would only use up the time.
-        lively = [link for link in up if not self._is_stalled(link.address)] or up
+        lively = self._without_stalled(up) or up
         # The preferred server comes last of its cluster: it may be the one that is failing, and not know.
-        for link in sorted(lively, key=lambda link: (bool(link.other_cluster), link.address == self._preferred)):
+        for link in sorted(lively, key=lambda link: (bool(link.other_cluster), self._is_preferred_server(link))):
             if await self._learn_from(link.address):
                 return link.address
         return ""
@@ -276,12 +297,41 @@ class KnownServers:
                 # The first cluster that answers is the client's: a server that is begun anew may be of another one.
                 cluster_id = (await self._ask_server(address, "status")).get("cluster_id")
                 self._calls.origin = of_cluster(cluster_id) if cluster_id else CLIENT
-            return self._learn(await self._ask_server(address, "members"))
+            rows = await self._ask_members(address)
         except ClientError:
             return False
+        has_leader = self._learn(rows)
+        if has_leader:
+            await self._identify_seeds({row["address"] for row in rows})
+        return has_leader
+
+    async def _identify_seeds(self, listed: set[str]) -> None:
+        """Find out which members are behind the connections whose addresses are not in the member list."""
+        for link in self._without_stalled([*self.links.values()]):
+            if link.is_up and not link.other_cluster and link.advertised not in listed:
+                with contextlib.suppress(ClientError):
+                    await self._ask_members(link.address)
+                if link.advertised in listed:
+                    self.look_around.set()
+
+    async def _ask_members(self, address: str) -> Sequence[Mapping[str, Any]]:
+        """Ask a server for its members, and note which of them is the server itself."""
+        call, answer = self._send_question(address, "members")
+        rows: Sequence[Mapping[str, Any]] = await answer
+        # If the question was refused or lost, another server may have answered it.
+        was_resent = call.may_be_applied or call.last_error is not None
+        if not was_resent and (link := self.links.get(address)):
+            link.advertised = next((row["address"] for row in rows if row.get("local")), address)
+        return rows
 
     async def _ask_server(self, address: str, op: str, *, of_any_cluster: bool = False) -> Any:
-        """Ask one server, and no other."""
+        """Ask one server, and return the answer."""
+        _, answer = self._send_question(address, op, of_any_cluster=of_any_cluster)
+        return await answer
+
+    def _send_question(
+        self, address: str, op: str, *, of_any_cluster: bool = False
+    ) -> tuple[Call, asyncio.Future[Any]]:
         promise = self._loop.create_future()
         now = self._loop.time()
         call = Call(op, {}, now + REFRESH_TIMEOUT_S, promise)
@@ -289,7 +339,7 @@ class KnownServers:
         if not self._calls.send_to(now, address, [call], origin=CLIENT if of_any_cluster else None):
             raise Unreachable(f"there is no connection to {address}")
         self._tick_soon()
-        return await promise
+        return call, promise
 
     def _learn(self, rows: Sequence[Mapping[str, Any]]) -> bool:
         live = [row for row in rows if row["status"] in _REACHABLE]
@@ -304,9 +354,9 @@ class KnownServers:
                 self._open_link(parse_address(row["address"]))
         # A server whose raft actor answers late knows no roles. That does not say that the followers have gone.
         if all(row["role"] is not None for row in live):
-            self.followers = [row["address"] for row in live if row["role"] == "follower"]
+            self.followers = [self._address_for(row["address"]) for row in live if row["role"] == "follower"]
         if leaders:
-            self.leader = leaders[0]
+            self.leader = self._address_for(leaders[0])
             self._resend_stalled()
             self._pump_soon()
         elif self._is_stalled(self.leader):
@@ -323,9 +373,14 @@ class KnownServers:
         leader = self.links.get(self.leader)
         if leader is None or not leader.is_up:
             return
-        for address in self.links:
-            if address != self.leader:
+        for address, link in self.links.items():
+            if link.advertised != leader.advertised:
                 self._calls.leave(self._loop.time(), address)
+
+    def _without_stalled(self, links: Sequence[ClientLink]) -> list[ClientLink]:
+        """Leave out all connections to a server that is stalled on any of them."""
+        stalled = {link.advertised for link in links if self._is_stalled(link.address)}
+        return [link for link in links if link.advertised not in stalled]
 
     def _is_stalled(self, address: str) -> bool:
         since = self._calls.waits_since(address)

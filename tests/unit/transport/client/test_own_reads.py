@@ -98,7 +98,9 @@ def test_only_a_connected_server_on_this_host_is_chosen() -> None:
     host = Host()
     read = host.ask(0)
     facts = ("far", True, False), ("own", False, True), ("near", True, True), ("leader", True, True)
-    links: list[Any] = [SimpleNamespace(address=at, where=at, is_up=up, is_on_this_host=here) for at, up, here in facts]
+    links: list[Any] = [
+        SimpleNamespace(address=at, advertised=at, where=at, is_up=up, is_on_this_host=here) for at, up, here in facts
+    ]
     client = Client("far:1")
     client._own_reads, client._calls.origin, client._servers.followers = host.reads, of_cluster("a"), ["own", "near"]
     for known, leader, chosen in ((2, "far", ""), (4, "far", "near"), (4, "leader", "leader")):

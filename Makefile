@@ -272,7 +272,7 @@ BENCHMARKS := $(FIGURES) bench-stalls bench-capacity bench-before bench-duration
 PUBLISH := --out docs/results
 .PHONY: $(BENCHMARKS)
 
-bench-calls: $(BENCH_READY) ## An application's calls beside PostgreSQL's; ROWS="booking hot-2ms" (3 minutes; Debian: postgresql, gcc)
+bench-calls: $(BENCH_READY) ## An application's calls beside PostgreSQL's; ROWS="booking hot-2ms" (6 minutes; Debian: postgresql, gcc)
 	@$(RUN) -m bench.calls $(or $(ROWS),$(PUBLISH))
 
 bench-work: $(BENCH_READY) ## Consumers, indexes, expiry and add, beside PostgreSQL and plain calls; ROWS="jobs idle" (3 minutes; Debian: postgresql)

@@ -9,6 +9,7 @@ Quorate's use `hosted()`. A proxy delays all that passes between hosts. Without 
 The web application is Flask under gunicorn, with 2 workers of 4 threads on a host. Of ten requests, seven read one of
 100,000 rows, two read a page of 20, and one changes a row and inserts another. Where it runs on all hosts, a third of
 the requests reach the leader or the primary without a delay. Among five servers, PostgreSQL waits for two standbys.
+The application that reads from PostgreSQL's local standby does not check that a visitor's writes have arrived there.
 
 A row's load and its baseline alternate in short runs. Every answer is checked, and after each row the shop's books
 must show every call once. Round trips are how much longer a call takes at 20 ms between hosts, divided by the delay
@@ -52,6 +53,7 @@ T = TypeVar("T")
 
 QUORATE: Final = "Quorate"
 POSTGRES: Final = "PostgreSQL"
+STANDBY: Final = "PostgreSQL's local standby"
 FAR_MS: Final = 20
 """The delay at which round trips are taken. It dwarfs the time that a call computes."""
 
@@ -80,9 +82,19 @@ def beside_postgres(title: str, kind: str, delay_ms: float = 0, processes: int =
     return Row(title, ours, POSTGRES, theirs, delay_ms, longer=4 if processes > 1 else 1)
 
 
-def _web(where: str, web_hosts: int) -> Row:
-    ours, theirs = (Calls(system, "visit", tasks=8, web_hosts=web_hosts) for system in (QUORATE, POSTGRES))
-    return Row(f"a Flask application {where}, 8 visitors, 90 % reads", ours, POSTGRES, theirs, 2, longer=2)
+def _web(visitors: int, delay_ms: float, web_hosts: int = 1) -> Row:
+    ours, theirs = (Calls(system, "visit", tasks=visitors, web_hosts=web_hosts) for system in (QUORATE, POSTGRES))
+    where = "a follower's host" if web_hosts == 1 else "all three hosts"
+    title = f"a Flask application on {where}, {visitors} visitor{'s' * (visitors > 1)}, 90 % reads"
+    return Row(title, ours, POSTGRES, theirs, delay_ms, longer=2)
+
+
+def _web_rows(suffix: str, visitors: int, delay_ms: float) -> dict[str, Row]:
+    """Flask without bookmarks, and with bookmarks beside both PostgreSQL's primary and its local standby."""
+    plain = _web(visitors, delay_ms)
+    marked = plain._replace(title=f"{plain.title}, with bookmarks", load=plain.load._replace(reads_locally=True))
+    standby = marked._replace(baseline_title=STANDBY, baseline=plain.baseline._replace(reads_locally=True))
+    return {f"web-{suffix}": plain, f"bookmarks-{suffix}": marked, f"standby-{suffix}": standby}
 
 
 ROWS: Final = {
@@ -93,8 +105,10 @@ ROWS: Final = {
     "page-2ms": beside_postgres("a page of 100 rows", "page", 2),
     "query-2ms": beside_postgres("a query of one row", "query", 2),
     "hot-2ms": beside_postgres("8 processes change one row", "hot row", 2, processes=8),
-    "web-2ms": _web("on a follower's host", 1),
-    "web-all-2ms": _web("on all three hosts", HOSTS),
+    **_web_rows("lone-2ms", 1, 2),
+    **_web_rows("2ms", 8, 2),
+    **_web_rows("20ms", 8, FAR_MS),
+    "web-all-2ms": _web(8, 2, HOSTS),
     "five-2ms": beside_postgres("a booking with five voters", "booking", 2)._replace(hosts=5),
     "booking": beside_postgres("a booking", "booking"),
     "transfer": beside_postgres("a transfer", "transfer"),
@@ -125,7 +139,8 @@ class Site:
             self.shop = QuorateShop(stack, folder, self.network)
         self.books = Counter[str]()
         self._system, self._stack = system, stack
-        self._web_ports: list[int] = []
+        self._web_ports: dict[bool, list[int]] = {}
+        """The ports of the applications that read locally, and of those that do not."""
 
     def add_parts(self) -> None:
         """Fill the large table, and wait for its index."""
@@ -139,10 +154,11 @@ class Site:
             return self.shop.door
         if not self._web_ports:
             self.shop.fill("articles", ARTICLES)
-        for door in self.shop.doors[::-1][len(self._web_ports) : load.web_hosts]:
-            self._web_ports.append(free_ports(1))
-            serve(self._stack, _folder(self._stack), door, self._web_ports[-1])
-        return Visitors(self._web_ports[: load.web_hosts])
+        ports = self._web_ports.setdefault(load.reads_locally, [])
+        for door in self.shop.doors[::-1][len(ports) : load.web_hosts]:
+            ports.append(free_ports(1))
+            serve(self._stack, _folder(self._stack), door, ports[-1], reads_locally=load.reads_locally)
+        return Visitors(ports[: load.web_hosts])
 
     def check(self) -> None:
         """Raises SampleError if a call was lost or took effect twice."""
@@ -227,7 +243,7 @@ def _folder(stack: ExitStack) -> Path:
 def compare(rows: list[Row], rounds: int, seconds: float) -> CallsResult:
     """Measure these rows. Only the clusters that neighbouring rows share run at a time."""
     require(["cc"] if any(row.delay_ms for row in rows) else [])
-    result = new_result(rounds, has_postgres=any(row.baseline_title == POSTGRES for row in rows))
+    result = new_result(rounds, has_postgres=any(row.baseline.system == POSTGRES for row in rows))
     for _, group in groupby(rows, lambda row: (bool(row.delay_ms), row.hosts)):
         with ExitStack() as stack:
             testbed = Testbed(stack, neighbours := list(group))

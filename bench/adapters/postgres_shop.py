@@ -25,6 +25,8 @@ from tests.support.process import Process, start_all, stop_all, wait_for
 _USER: Final = "nobody"
 """Runs the servers in place of root, whom PostgreSQL refuses."""
 _OPTIONS: Final[Mapping[str, Any]] = {"autocommit": True, "prepare_threshold": 0}
+_AT_STANDBY: Final = r"options='-c default_transaction_isolation=repeatable\\ read'"
+"""A standby refuses SERIALIZABLE."""
 _CONFLICTS: Final = psycopg.errors.SerializationFailure, psycopg.errors.DeadlockDetected
 _TABLES: Final = """
     CREATE TABLE items (id int PRIMARY KEY, name text, price int, stock int);
@@ -93,6 +95,8 @@ class PostgresDoor(NamedTuple):
     """The way to the primary from one host. A call that loses a conflict is made again."""
 
     dsn: str
+    own_dsn: str = ""
+    """The server on the same host."""
 
     def connect(self, stack: ExitStack) -> Caller:
         """A caller that blocks."""
@@ -141,8 +145,8 @@ class PostgresShop:
     def __init__(self, stack: ExitStack, folder: Path, network: Network) -> None:
         self._standbys = len(network.ports) - 1
         self.doors = [
-            PostgresDoor(f"host={HOST} port={port} user=shop dbname=postgres sslmode=disable")
-            for port in [network.ports[0], *[network.far_ports[0]] * self._standbys]
+            PostgresDoor(_dsn(network.far_ports[0] if host else port), f"{_dsn(port)} {_AT_STANDBY}")
+            for host, port in enumerate(network.ports)
         ]
         self.door = self.doors[-1]
         self._programs, self._prefix = postgres_programs(), _without_root(folder)
@@ -196,6 +200,10 @@ class PostgresShop:
 
     def _run(self, folder: Path, *command: str | Path) -> None:
         subprocess.run([*self._prefix, *command], check=True, stdout=subprocess.DEVNULL, cwd=folder)
+
+
+def _dsn(port: int) -> str:
+    return f"host={HOST} port={port} user=shop dbname=postgres sslmode=disable"
 
 
 def _without_root(folder: Path) -> list[str]:

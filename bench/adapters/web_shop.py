@@ -26,29 +26,36 @@ _REQUESTS_PER_CONNECTION: Final = 50
 """A connection stays with one worker. New ones even out the workers' shares."""
 _SHOP_FILE: Final = "shop.json"
 _LENGTH: Final = re.compile(rb"(?i)content-length: (\d+)")
+_COOKIE: Final = re.compile(rb"Set-Cookie: ([^=]+)=([^;]*)")
 _ANSWER: Final = msgspec.json.Decoder(Item | list[Item])
 
 
-def application(folder: str, door_class: str) -> Any:
+def application(folder: str, door_class: str, reads_locally: bool = False) -> Any:
     """What each worker of gunicorn runs. The folder has the door to its shop."""
     from flask import Flask  # Other rows do without it.
 
     stack = ExitStack()
     atexit.register(stack.close)
     door = msgspec.json.decode(Path(folder, _SHOP_FILE).read_bytes(), type=resolve_name(door_class))
-    call = door.connect_threads(stack)
-    app = Flask(__name__)
-    app.add_url_rule("/article/<int:key>", "article", lambda key: vars(call("article", key)))
-    app.add_url_rule("/shelf/<int:key>", "shelf", lambda key: [*map(vars, call("shelf", key))])
+    call = read = door.connect_threads(stack)
+    app: Any = Flask(__name__)
+    if reads_locally and hasattr(door, "own_dsn"):
+        read = door._replace(dsn=door.own_dsn).connect_threads(stack)
+    elif reads_locally:
+        from quorate.web import WSGIBookmarks  # bench/before.py runs this file with earlier releases too.
+
+        app.wsgi_app = WSGIBookmarks(app.wsgi_app)
+    app.add_url_rule("/article/<int:key>", "article", lambda key: vars(read("article", key)))
+    app.add_url_rule("/shelf/<int:key>", "shelf", lambda key: [*map(vars, read("shelf", key))])
     app.add_url_rule("/buy/<name>/<int:key>", "buy", lambda name, key: vars(call("buy", name, key)), methods=["POST"])
     Path(folder, f"{os.getpid()}.ready").touch()
     return app
 
 
-def serve(stack: ExitStack, folder: Path, door: Door, port: int) -> None:
+def serve(stack: ExitStack, folder: Path, door: Door, port: int, *, reads_locally: bool) -> None:
     """Run the application on one host until the stack ends. Returns when all workers are ready."""
     (folder / _SHOP_FILE).write_bytes(msgspec.json.encode(door, enc_hook=os.fspath))
-    arguments = str(folder), f"{type(door).__module__}:{type(door).__name__}"
+    arguments = str(folder), f"{type(door).__module__}:{type(door).__name__}", reads_locally
     command = [
         *(sys.executable, "-m", "gunicorn", f"--bind={HOST}:{port}", f"--workers={WORKERS}", f"--threads={THREADS}"),
         *("--graceful-timeout=2", "--keep-alive=30", "--no-control-socket", f"{__name__}:application{arguments!r}"),
@@ -77,7 +84,8 @@ class Visitors(NamedTuple):
 
     def visitor(self, stack: AsyncExitStack) -> AsyncCaller:
         """The requests of one visitor."""
-        connections = [*map(_Connection, self.ports)]
+        cookies: dict[bytes, bytes] = {}
+        connections = [_Connection(port, cookies) for port in self.ports]
         for connection in connections:
             stack.callback(connection.close)
         return lambda *call: choice(connections).ask(*call)
@@ -86,8 +94,8 @@ class Visitors(NamedTuple):
 class _Connection:
     """Just enough of HTTP. A full client would take the processors from what is measured."""
 
-    def __init__(self, port: int) -> None:
-        self._port, self._requests = port, 0
+    def __init__(self, port: int, cookies: dict[bytes, bytes]) -> None:
+        self._port, self._cookies, self._requests = port, cookies, 0
 
     async def ask(self, method: str, *arguments: object) -> object:
         if self._requests % _REQUESTS_PER_CONNECTION == 0:
@@ -95,10 +103,15 @@ class _Connection:
             self._reader, self._writer = await asyncio.open_connection(HOST, self._port)
         self._requests += 1
         line = f"{'POST' if method == 'buy' else 'GET'} /{method}/{'/'.join(map(str, arguments))}"
-        self._writer.write(f"{line} HTTP/1.1\r\nhost: shop\r\ncontent-length: 0\r\n\r\n".encode())
+        cookies = b"cookie: %s\r\n" % b"; ".join(map(b"=".join, self._cookies.items())) if self._cookies else b""
+        self._writer.write(b"%s HTTP/1.1\r\nhost: shop\r\n%scontent-length: 0\r\n\r\n" % (line.encode(), cookies))
         head = await self._reader.readuntil(b"\r\n\r\n")
         if not head.startswith(b"HTTP/1.1 200") or not (length := _LENGTH.search(head)):
             raise SampleError(f"{line} was answered with {head!r}")
+        for name, value in _COOKIE.findall(head):
+            self._cookies[name] = value
+            if not value:
+                del self._cookies[name]
         return _ANSWER.decode(await self._reader.readexactly(int(length[1])))
 
     def close(self) -> None:

@@ -240,6 +240,7 @@ class Calls(NamedTuple):
     """A load on a shop. Each process calls from its thread, or from so many `tasks`, beside so many `watches`.
 
     web_hosts: if not 0, the tasks are visitors of a web application on so many hosts.
+    reads_locally: whether that application uses bookmarks on Quorate, or reads from its host's standby on PostgreSQL.
     """
 
     system: str
@@ -248,6 +249,7 @@ class Calls(NamedTuple):
     tasks: int = 0
     watches: int = 0
     web_hosts: int = 0
+    reads_locally: bool = False
 
 
 Caller = Callable[..., Any]

@@ -33,6 +33,7 @@ The files are:
 - single_fetch.py: answers a query that needs one fetch, without a batch
 - fetcher.py: where and when a batch fetches rows
 - contention.py: when a call that has lost a conflict tries again
+- sleepers.py: parks the calls for a contested row behind the batch that waits for that row
 - frozen_view.py: keeps a long call's revision readable
 - index_builds.py: defines a missing index, and waits for its build
 - fence.py: the lock or claim that guards the calls of a singleton or a consumer

@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from itertools import product
 from math import inf
 from operator import attrgetter
 from time import monotonic
@@ -25,7 +26,7 @@ from msgspec.structs import replace
 
 from quorate.errors import Compacted, StoreFull
 from quorate.replicated.calls.call import Leave, MethodCall
-from quorate.replicated.calls.contention import Contention
+from quorate.replicated.calls.contention import Contention, OnSleep, used_ranges
 from quorate.replicated.calls.costs import traced_for
 from quorate.replicated.calls.fetcher import Cache, Fetcher
 from quorate.replicated.calls.index_builds import check_build, prepare_index
@@ -39,12 +40,14 @@ from quorate.replicated.calls.links import (
     decoded,
     is_unknown_command,
 )
-from quorate.replicated.transactions.transaction import Pending, Restart, encode_commit
+from quorate.replicated.calls.sleepers import Sleeper
+from quorate.replicated.transactions.transaction import Pending, Restart, Transaction, encode_commit
 from quorate.replicated.transactions.working_set import Question, is_long_scan
 from quorate.sync_client import run_at_once
 from storage.kv.messages.claim_protocol import Claimed
 from storage.kv.messages.commit_protocol import BEING_DELETED, Retry
 from storage.kv.messages.protocol import Changed, encode
+from storage.kv.tables.reservations import overlaps
 from transport.client.errors import BadRequest, ClientError, NoLeader, OutcomeUnknown, Refused, TooLarge
 from transport.protocol import ForStore
 
@@ -58,11 +61,22 @@ _chained_of = attrgetter("chained")
 
 
 class Batch:
-    """Calls of one instance on their way to an answer."""
+    """Calls of one instance on their way to an answer.
+
+    sleepers: the sleeping batches of the same batcher. A call that is parked behind one is removed from `calls`.
+    """
 
     _meets_others: Callable[[MethodCall], bool] | None = None
 
-    def __init__(self, link: Link, cache: Cache, calls: list[MethodCall]) -> None:
+    def __init__(
+        self,
+        link: Link,
+        cache: Cache,
+        calls: list[MethodCall],
+        sleepers: dict[Cache, Sleeper] | None = None,
+        on_sleep: OnSleep | None = None,
+    ) -> None:
+        self._given_calls, self._sleepers, self._on_sleep = calls, sleepers, on_sleep
         if any(map(_chained_of, calls)):
             calls = [one for call in calls for one in call.with_chained()]
         self._link, self._cache, self._working_set, self._calls = link, cache, cache.working_set, calls
@@ -240,6 +254,7 @@ class Batch:
                 return []
             if not await self._fetcher.fetch(open_calls):
                 self._working_set.guessed.clear()
+                calls = [*filter({*self._calls}.__contains__, calls)]  # Some may have been parked.
                 waiting, done, pending = dict.fromkeys(calls), [], Pending()
         # Calls that depend on each other get on by one for each fetch. Those that are left go into the next commit.
         if not done:
@@ -256,14 +271,22 @@ class Batch:
         calls = iter(waiting)
         # A call that is alone makes only the requests that its method asks for, so no refusal is due to a forecast.
         may_prefetch = len(self._calls) > 1
+        may_park = bool(self._sleepers)
         for call in calls:
             if (ahead := call.follows) and not (ahead in stopped or (ahead in done and ahead.transaction.writes)):
                 call.end(error=Leave.ALONE)
                 continue
-            if may_prefetch and call.prefetch(self._working_set, pending):
+            misses = len(self._working_set.missed) if may_park else 0
+            has_prefetched = may_prefetch and call.prefetch(self._working_set, pending)
+            if may_park and self._park(call, None, misses):
+                continue
+            if has_prefetched:
                 stopped[call] = None
                 continue
-            if not call.is_over and self._run(call, pending) and not self._fetch_error:
+            has_finished = not call.is_over and self._run(call, pending)
+            if may_park and not call.is_over and self._park(call, call.transaction, misses):
+                continue
+            if has_finished and not self._fetch_error:
                 if ahead in stopped:  # It has run only so that one fetch brings the rows of both.
                     stopped[call] = None
                 else:
@@ -286,6 +309,27 @@ class Batch:
                 return stopped | dict.fromkeys(calls)  # they would most likely stop at the same row
             dependent_miss = missed if is_dependent else None
         return stopped
+
+    def _park(self, call: MethodCall, run: Transaction | None, misses: int) -> bool:
+        """Park the call if it needs a row that a sleeping batch waits for; returns whether it was parked.
+
+        misses: how many of the working set's missed rows were asked for by earlier calls.
+        """
+        if not self._sleepers or self._cache in self._sleepers or call.was_turned_back or call.follows:
+            return False
+        if call.time_left < call.timeout_s / 2:  # It needs an attempt of its own, so that a timeout can name the row.
+            return False
+        # A call always waits for the same row, because the sleepers of two rows could pass it back and forth for ever.
+        needed = [call.parked_for] if call.parked_for else used_ranges(run, self._working_set.missed[misses:])
+        for sleeper, span in product(self._sleepers.copy().values(), needed):
+            if overlaps(sleeper.rows, *span):
+                del self._working_set.missed[misses:]
+                if self._calls is not self._given_calls:
+                    self._calls.remove(call)
+                call.parked_for = span
+                sleeper.park(call, self._given_calls)
+                return True
+        return False
 
     def _run(self, call: MethodCall, pending: Pending) -> bool:
         if not call.run(self._working_set, pending):
@@ -374,7 +418,8 @@ class Batch:
             return
         for call in calls:
             call.is_sent, call.was_turned_back = False, True
-        await self._contention.after_loss(calls, replace(result, wait_ms=0) if self._hands_back() else result)
+        retry = replace(result, wait_ms=0) if self._hands_back() else result
+        await self._contention.after_loss(calls, retry, self._on_sleep)
 
     def _note_commit(self, result: object, waited_s: float) -> None:
         for call in self._calls:

@@ -10,6 +10,8 @@ An exception can still skip any line here. So a batcher has no lock, and nobody 
 drive is a lease, which the next call takes over once it has run out, and waiting calls are reviewed by the clock. Two
 batches at once are safe: each has a cache of its own, and the store validates both.
 
+A batch that sleeps for a contested row gives the lease up, and takes it back when it ends (see sleepers.py).
+
 Only the first thread in line looks at the lease at every tick. The others sleep until their review is due: a crowd that
 polls would keep the GIL from the driver.
 """
@@ -20,8 +22,10 @@ import _thread
 import asyncio
 import os
 import threading
+from abc import ABC, abstractmethod
 from collections import deque
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from time import monotonic
 from types import MethodType
@@ -31,9 +35,11 @@ from quorate.internals import has_local_socket
 from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.call import Clock, Leave, MethodCall, Outcome
 from quorate.replicated.calls.fetcher import Cache
-from quorate.replicated.calls.links import LocalLink, LoopLink, blocking_link
+from quorate.replicated.calls.links import Link, LocalLink, LoopLink, blocking_link
 from quorate.replicated.calls.single_fetch import SingleFetch
+from quorate.replicated.calls.sleepers import Sleeper
 from quorate.sync_client import AnyClient, SyncClient, run_at_once
+from storage.kv.messages.commit_protocol import Range
 from transport.client.errors import ClientError, OutcomeUnknown
 from transport.system.greenlets import stay_in_process, wait_in_process
 from transport.system.threads import is_main_thread
@@ -42,6 +48,8 @@ from transport.util.interrupts import is_from_signal
 BATCH_CALLS_MAX: Final = 256
 LEASE_MAX_S: Final = 1.0
 """How long a batch holds up the next one: this long, or a quarter of the timeout if that is less."""
+SLEEPERS_MAX: Final = 8
+"""Further batches keep the lease while they sleep, because each sleeper takes up one of the store's reservations."""
 LONG_CALLS_MAX: Final = 16
 """The long calls of an event loop that get a thread at once."""
 DIRECT_CALLS_MAX: Final = 8
@@ -52,7 +60,7 @@ _TICK_S: Final = 0.1
 _SLEEP_MAX_S: Final = 10.0
 
 
-class _Batcher:
+class _Batcher(ABC):
     """The waiting calls, and the cache. To have the cache is to have the lease."""
 
     def __init__(self, scope: str, timeout_s: float) -> None:
@@ -63,6 +71,40 @@ class _Batcher:
         self._free = [self._cache]
         """The cache while nobody drives. One `pop` both tests for it and takes it."""
         self._lease_end = 0.0
+        self._sleepers: dict[Cache, Sleeper] = {}
+
+    @abstractmethod
+    def _start_driver(self, client: Any) -> None:
+        """Have the waiting calls run, if the lease is free."""
+
+    def _batch(self, client: AnyClient, link: Link, cache: Cache, calls: list[MethodCall]) -> Batch:
+        return Batch(link, cache, calls, self._sleepers, partial(self._step_aside, client, cache))
+
+    def _step_aside(self, client: AnyClient, cache: Cache, rows: list[Range]) -> None:
+        """Let other batches run while the batch with this cache waits for these rows."""
+        if (sleeper := self._sleepers.get(cache)) is None:
+            if len(self._sleepers) >= SLEEPERS_MAX:
+                return
+            sleeper = self._sleepers[cache] = Sleeper(self._waiting, self.clock.now() + self._lease_s)
+        sleeper.wait_for(rows)
+        # The others need a new cache, because a commit in the sleeper's name would end its reservation.
+        self._give_back(cache, is_whole=False)
+        self._start_driver(client)
+
+    def _step_back_in(self, cache: Cache) -> None:
+        """If the batch with this cache has slept, take the lease back, so that the parked calls can use its turn."""
+        if sleeper := self._sleepers.get(cache):
+            self._lease_end = self.clock.now() + self._lease_s
+            self._cache, self._free = cache, []
+            sleeper.wait_for([])
+            self._sleepers.pop(cache, None)
+
+    def _expire_sleepers(self, thread: int | None = None) -> None:
+        """Release the calls that have been parked for a whole lease, or behind a batch of this thread."""
+        for cache, sleeper in self._sleepers.copy().items():
+            if sleeper.until <= self.clock.now() or sleeper.thread == thread:
+                sleeper.wait_for([])
+                self._sleepers.pop(cache, None)
 
     def _take(self) -> Cache | None:
         now = self.clock.now()
@@ -176,26 +218,33 @@ class ThreadBatcher(_Batcher):
         caller = threading.get_ident()
         if self._lone_caller == caller:
             self._lease_end = 0.0  # A signal's handler cannot wait for the call that it has interrupted.
+        if self._sleepers:
+            self._expire_sleepers(caller)
         if (cache := self._take()) is None:
             self._wait(client, call)
             return
         is_whole = False
         try:
             self._lone_caller, calls = caller, [call]
-            run_at_once(Batch(blocking_link(client, calls), cache, calls).settle())
+            run_at_once(self._batch(client, blocking_link(client, calls), cache, calls).settle())
             is_whole = True
         finally:
-            self._lone_caller = 0
+            if self._lone_caller == caller:
+                self._lone_caller = 0
+            self._step_back_in(cache)
             self._give_back(cache, is_whole=is_whole)
             if self._waiting:
                 self._start_driver(client)
+        if not calls:
+            self._wait(client, call, is_parked=True)
 
-    def _wait(self, client: SyncClient, call: MethodCall) -> None:
+    def _wait(self, client: SyncClient, call: MethodCall, *, is_parked: bool = False) -> None:
         alarm = threading.Lock()
         alarm.acquire()
         call.wake = lambda: _release(alarm)
         try:
-            self._waiting.append(call)
+            if not is_parked:
+                self._waiting.append(call)
             while call.ending is None:
                 self._start_driver(client)
                 # On Windows, Ctrl-C reaches the main thread only between two waits.
@@ -219,6 +268,8 @@ class ThreadBatcher(_Batcher):
             first.wake()
 
     def _start_driver(self, client: SyncClient) -> None:
+        if self._sleepers:
+            self._expire_sleepers()
         if self._waiting and (cache := self._take()) and self._pid == os.getpid():
             try:
                 _thread.start_new_thread(self._drive, (client, cache))
@@ -239,7 +290,8 @@ class ThreadBatcher(_Batcher):
                 clock = Clock()
                 for call in calls:
                     call.batch_clock = clock
-                run_at_once(Batch(blocking_link(client, calls), cache, calls).settle())
+                run_at_once(self._batch(client, blocking_link(client, calls), cache, calls).settle())
+                self._step_back_in(cache)
             self._give_back(cache, is_whole=True)
             self._start_driver(client)  # for a call that came just now
         except BaseException as error:
@@ -248,6 +300,7 @@ class ThreadBatcher(_Batcher):
                 self._hub.loop.run_callback(self._hub.handle_system_error, type(error), error)
             elif calls:
                 _blame(calls, error)
+            self._step_back_in(cache)
             self._rescue(calls)
             self._give_back(cache, is_whole=False)
             self._start_driver(client)
@@ -287,7 +340,8 @@ class LoopBatcher(_Batcher):
         try:
             while self._next_batch(cache, calls := []):
                 began = self.clock.now()
-                await Batch(LoopLink(client, calls), cache, calls).settle()
+                await self._batch(client, LoopLink(client, calls), cache, calls).settle()
+                self._step_back_in(cache)
                 is_busy = len(calls) == BATCH_CALLS_MAX and not isinstance(calls[-1].ending, ClientError)
                 calls.clear()  # Each call is then freed as its task makes the next, and the garbage collector rests.
                 await asyncio.sleep(0)  # lets the callers that were just answered join the next batch
@@ -302,6 +356,7 @@ class LoopBatcher(_Batcher):
             # A loop passes on only these. Any other exception goes to a task, as it would without batches.
             is_for_loop = isinstance(error, KeyboardInterrupt | SystemExit | asyncio.CancelledError)
             is_blamed = not is_for_loop and _blame([*calls, *self._waiting], error)
+            self._step_back_in(cache)
             self._rescue(calls)
             self._give_back(cache, is_whole=False)
             if not is_blamed:
@@ -315,6 +370,7 @@ class LoopBatcher(_Batcher):
     def _tick(self, client: AnyClient) -> None:
         if self.open_calls and monotonic() >= self._next_tick:
             self._tick_soon(client)
+        self._expire_sleepers()
         self._start_driver(client)
         for call in self.open_calls:
             if call.time_left > call.timeout_s / 2:

@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import secrets
 from collections import deque
+from collections.abc import Callable
 from itertools import chain, takewhile
 from math import inf
 from time import monotonic
-from typing import Final
+from typing import Final, TypeAlias
 
 from quorate.errors import Conflict
 from quorate.replicated.calls.call import MethodCall
@@ -54,6 +55,9 @@ _LEAVERS: Final = 2
 _WATCHED: Final = 32
 """How many of its keys and ranges a loser looks at, once no more than _NEAR rivals are ahead."""
 _NEAR: Final = 2
+
+OnSleep: TypeAlias = Callable[[list[Range]], None]
+"""Is told which rows a batch waits for."""
 
 
 class Contender:
@@ -185,7 +189,7 @@ class Contention:
                 )
                 call.end(error=error or Conflict(f"{why}; nothing was written", self._working_set.revision))
 
-    async def after_loss(self, calls: list[MethodCall], retry: Retry) -> None:
+    async def after_loss(self, calls: list[MethodCall], retry: Retry, on_sleep: OnSleep | None) -> None:
         """Wait until the next attempt is due, or until one of these calls is late or turns out not to be contested."""
         self._losers = calls
         if not retry.is_blocked:
@@ -195,6 +199,8 @@ class Contention:
         if not retry.wait_ms:
             return
         self._has_waited = True
+        if on_sleep:
+            on_sleep(_awaited_rows(calls))
         # The wait began when the leader took the commit.
         due = monotonic() + retry.wait_ms / 1_000 - self._contender.commit_s / 2
         wait = _Wait(self._contender.step_s, due, is_blocked=retry.is_blocked, is_eager=self._is_eager)
@@ -205,6 +211,8 @@ class Contention:
             if is_last or left_s <= pause_s or await self._look(calls, wait):
                 break
             if len({bool(call.contested) for call in calls}) > 1:
+                if on_sleep:
+                    on_sleep(_awaited_rows(calls))
                 break
         self._is_eager = monotonic() >= due  # once its reservation has begun, no rival has a run
 
@@ -270,6 +278,35 @@ class _Wait:
 
 def _range_of(question: Question) -> Range:
     return (question, question + "\0") if isinstance(question, str) else question[:2]
+
+
+def used_ranges(run: Transaction | None, missed: list[Question]) -> list[Range]:
+    """The keys that a call has asked for, and those that its run has read or written."""
+    ranges = [*map(_range_of, missed)]
+    if run is not None:
+        ranges += [*map(_range_of, [*run.read, *run.writes]), *_scanned_ranges(run)]
+    return ranges
+
+
+def _scanned_ranges(run: Transaction) -> list[Range]:
+    lookups = [(start, end) for one in run.indexes.values() for start, end, _ in one.spans + one.counts]
+    return [*run.read_spans, *run.counted, *lookups]
+
+
+def _awaited_rows(calls: list[MethodCall]) -> list[Range]:
+    """Estimate the rows that these calls have lost on, because the answer to a commit does not name them.
+
+    A row that is only read, such as a setting, or only added to, such as a counter, is often common to calls that do
+    not conflict. So it counts only if it is known to be contested, or if the call has no other rows.
+    """
+    rows: list[Range] = []
+    for call in [call for call in calls if call.contested] or calls:
+        run = call.transaction
+        keys = [key for key in run.writes if key in run.read or key in run.guessed]
+        if call.contested:
+            keys.append(call.contested)
+        rows += [*map(_range_of, keys), *_scanned_ranges(run)] or used_ranges(run, [])
+    return joined(rows)
 
 
 def _note_contested(calls: list[MethodCall], contested: list[Range]) -> None:

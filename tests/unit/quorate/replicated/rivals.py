@@ -8,10 +8,12 @@ import time
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from random import Random
+from typing import TypeAlias
 
 import pytest
 
 from quorate import Client, Counter, Queue, Replicated, Table, command
+from storage.kv.state.records import value_of
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 
@@ -163,3 +165,29 @@ def now() -> float:
         return 0
     process = _process.get(None)
     return asyncio.get_running_loop().time() + (process.busy_s if process else 0)
+
+
+Method: TypeAlias = Callable[[Bank], Awaitable[object]]
+
+ROW_A = "replicated/bank/default/accounts/a"
+
+
+def bump(names: str, work_s: float = 0) -> Method:
+    """A call that reads and writes the row of each letter."""
+    return lambda bank: bank.bump.aio(names, work_s)
+
+
+def value_of_a(world: World) -> int:
+    """What the store has in the row a."""
+    return int(value_of(world.store.keyspace.record(ROW_A.encode()) or b""))
+
+
+async def pause_in_reservation(world: World, slow: Method, quick: Method) -> None:
+    """A process loses to the quick method after a run of 4 s, and stops for good in its next run."""
+    paused, rival = world.processes(2)
+    task = asyncio.create_task(paused.call(slow))
+    await asyncio.sleep(1)
+    await rival.call(quick)
+    await asyncio.sleep(3.5)
+    paused.is_paused = True
+    task.cancel()

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeAlias
+from collections.abc import Sequence
 
 import pytest
 
@@ -12,21 +11,18 @@ from quorate import Conflict
 from storage.kv.messages import protocol as kv
 from storage.kv.state.records import value_of
 from tests.unit.actors.runtime.virtual_time import story
-from tests.unit.quorate.replicated.rivals import HOP_S, Bank, Process, World, now
-
-Method: TypeAlias = Callable[[Bank], Awaitable[object]]
-
-ROW_A = "replicated/bank/default/accounts/a"
-
-
-def bump(names: str, work_s: float = 0) -> Method:
-    """A call that reads and writes the row of each letter."""
-    return lambda bank: bank.bump.aio(names, work_s)
-
-
-def value_of_a(world: World) -> int:
-    """What the store has in the row a."""
-    return int(value_of(world.store.keyspace.record(ROW_A.encode()) or b""))
+from tests.unit.quorate.replicated.rivals import (
+    HOP_S,
+    ROW_A,
+    Bank,
+    Method,
+    Process,
+    World,
+    bump,
+    now,
+    pause_in_reservation,
+    value_of_a,
+)
 
 
 async def contend(
@@ -149,17 +145,6 @@ async def test_processes_that_alternate_lose_no_commit_to_their_caches(monkeypat
     for one in processes * 20:
         await one.call(bump("a"))
     assert world.commits - before <= 42
-
-
-async def pause_in_reservation(world: World, slow: Method, quick: Method) -> None:
-    """A process loses to the quick method after a run of 4 s, and stops for good in its next run."""
-    paused, rival = world.processes(2)
-    task = asyncio.create_task(paused.call(slow))
-    await asyncio.sleep(1)
-    await rival.call(quick)
-    await asyncio.sleep(3.5)
-    paused.is_paused = True
-    task.cancel()
 
 
 @story

@@ -72,9 +72,8 @@ class _Visit:
         else:
             new[kept := _DOUBT] = secrets.token_hex(8)
         deleted = [f"{name}=; Path=/; Max-Age=0" for name in self._writes if name != kept]
-        return [f"{name}={value}; Path=/; HttpOnly; SameSite=Lax" for name, value in new.items()] + deleted[
-            :_DELETIONS_MAX
-        ]
+        added = [f"{name}={value}; Path=/; HttpOnly; SameSite=Lax" for name, value in new.items()]
+        return added + deleted[:_DELETIONS_MAX]
 
 
 class WSGIBookmarks:

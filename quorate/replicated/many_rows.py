@@ -29,6 +29,7 @@ from typing import Any, Final, NamedTuple, TypeVar, get_origin
 from msgspec import DecodeError, Struct, json
 from msgspec.structs import replace
 
+from quorate.bookmarks import doubt_bookmarks
 from quorate.client import Client
 from quorate.errors import Compacted, Conflict, Duplicate, StoreFull
 from quorate.replicated.backends import Backend, ClusterBackend
@@ -294,6 +295,8 @@ class _Walk:
     def step(self) -> Iterator[BoundMethod[[], _StepResult]]:
         """Surround the next call, whose result the caller puts into `answer`."""
         is_look = self._bookmark is None or self._looks_left > 0
+        if is_look:
+            doubt_bookmarks()  # A look finds the last row to change, so an old state would leave newer rows out.
         self._tried, self._is_in_change, self._inserts = [], False, None
         try:
             # A counted call runs alone, so this process's other calls neither queue behind it nor share its losses.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from contextvars import copy_context
@@ -244,19 +244,24 @@ def play(operations: Sequence[Operation], seeds: range, *, is_direct: bool = Fal
     """Check a history of these operations for each seed."""
     for seed in seeds:
         print("seed", seed)
-        with pytest.MonkeyPatch.context() as patch, asyncio.Runner(loop_factory=VirtualLoop) as loop:
-            for name, module in [*sys.modules.items()]:
-                if name.startswith("quorate.replicated.") and getattr(module, "monotonic", None) is time.monotonic:
-                    patch.setattr(module, "monotonic", loop.get_loop().time)
-            patch.setattr(runner.Runner, "_settle_long", _settle_long)
-            if is_direct:
-                patch.setattr(LoopBatcher, "join", _join_directly)
-            patch.setattr(renewals.Watchdog, "add", lambda *_: None)
-            patch.setattr(failures, "random", Random(seed))
-            patch.setattr(keyspace, "EXPIRED_KEYS_MAX", 1)  # Overdue rows are left over, as in a mass expiry.
-            if seed % 2:  # Commands keep reading at their own servers, although they lose by it.
-                patch.setattr(OwnServerNotes, "is_worth_trying", lambda _: True)
-            loop.run(_play(operations, seed))
+        simulate(_play(operations, seed), seed, is_direct=is_direct)
+
+
+def simulate(work: Coroutine[Any, Any, None], seed: int, *, is_direct: bool) -> None:
+    """Run calls in virtual time, in an order that follows from the seed."""
+    with pytest.MonkeyPatch.context() as patch, asyncio.Runner(loop_factory=VirtualLoop) as loop:
+        for name, module in [*sys.modules.items()]:
+            if name.startswith("quorate.replicated.") and getattr(module, "monotonic", None) is time.monotonic:
+                patch.setattr(module, "monotonic", loop.get_loop().time)
+        patch.setattr(runner.Runner, "_settle_long", _settle_long)
+        if is_direct:
+            patch.setattr(LoopBatcher, "join", _join_directly)
+        patch.setattr(renewals.Watchdog, "add", lambda *_: None)
+        patch.setattr(failures, "random", Random(seed))
+        patch.setattr(keyspace, "EXPIRED_KEYS_MAX", 1)  # Overdue rows are left over, as in a mass expiry.
+        if seed % 2:  # Commands keep reading at their own servers, although they lose by it.
+            patch.setattr(OwnServerNotes, "is_worth_trying", lambda _: True)
+        loop.run(work)
 
 
 async def _play(operations: Sequence[Operation], seed: int) -> None:

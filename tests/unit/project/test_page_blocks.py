@@ -255,7 +255,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Serve with Flask": [GUNICORN],
     },
     "docs/how-to/bookmarks.md": {
-        "Keep reads on their host": [NotRun("Each line is for another framework.")],
+        "Keep reads on their host": ["recipes/test_bookmarks.py::test_one_line_keeps_reads_on_their_host"],
         "Without the middleware": ["unit/quorate/test_web.py::test_the_manuals_bookmark_travels_in_a_header"],
     },
     "docs/how-to/celery.md": {

@@ -1,0 +1,231 @@
+"""Bookmarks beside real servers: what a query costs, and what visitors see during faults."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from contextvars import copy_context
+from random import Random
+
+import pytest
+
+from quorate import Bookmark, OutcomeUnknown, Refused, SyncClient, run_query
+from quorate.bookmarks import parse
+from quorate.internals import has_local_socket, has_own_server
+from quorate.replicated.calls.call import Invocation
+from quorate.replicated.calls.links import LocalLink, LoopLink
+from tests.cluster.harness import generate, lose, recover
+from tests.serializability.visitors import Board, Checker, without_comparison
+from tests.support.fetches import record_fetches
+from tests.support.slow_links import SLOW_LINKS, slow_down
+from tests.support.waiting import DEADLINE_S, wait_until
+from transport.client import own_server
+from transport.protocol import LINEARIZABLE, LOCAL
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+PATHS = {("single fetch", True), ("direct", True), ("shared", True), ("long", True), ("shared", False), ("long", False)}
+"""Each path of a query, with whether the call blocks."""
+RESTORED, RECOVERED = 1_000_000, 2_000_000
+
+
+@contextmanager
+def beside(server, **options):
+    with SyncClient(server.address, **{"timeout_s": DEADLINE_S} | options) as client:
+        wait_until("the client knows its own server", lambda: has_local_socket(client) and has_own_server(client))
+        yield client
+
+
+@pytest.fixture
+def client(shared):
+    with beside(shared.followers()[0]) as client:
+        Board.on(client).write(1)
+        yield client
+
+
+@pytest.fixture
+def cost(monkeypatch):
+    """Makes a call, and returns the consistencies of its fetches."""
+    fetches = record_fetches(monkeypatch.setattr)
+
+    def cost_of(call):
+        fetches.clear()
+        call()
+        return [*fetches]
+
+    return cost_of
+
+
+def reached(cost, read):
+    """Return the text of a bookmark that the local server has reached."""
+    with Bookmark() as seen:
+        wait_until("a query is local", lambda: cost(read) == [LOCAL])
+    return str(seen)
+
+
+@pytest.mark.parametrize("way", ["blocking", "aio", "run_query"])
+def test_a_bad_text_costs_one_ordinary_read(cost, client, way):
+    board = Board.on(client)
+    read = {
+        "blocking": board.one,
+        "aio": lambda: asyncio.run(board.one.aio()),
+        "run_query": lambda: run_query(board, lambda board: board.versions["first"]),
+    }[way]
+    ours, _ = parse(reached(cost, read))
+    malformed = [None, "", "nonsense", b"\xff", 7, "\udc80.1", f"{ours}.-1", f"{ours}.1\n", f"{ours}.\u0661"]
+    for text in [*malformed, f"{ours}.{'9' * 100_000}", f"{ours}.{'9' * 19}", "another.1"]:
+        with Bookmark(text) as seen:
+            assert cost(read) in ([LINEARIZABLE], [LOCAL, LINEARIZABLE])
+        with Bookmark(str(seen)):
+            reached(cost, read)
+    assert cost(read) == [LINEARIZABLE]
+
+
+def test_a_thread_uses_a_bookmark_only_if_it_is_given_one(cost, client):
+    def enter_and_write():
+        with seen:
+            board.write()
+
+    board = Board.on(client)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(board.one).result()  # In some builds of Python, a new thread inherits the context.
+        with Bookmark(text := reached(cost, board.one)) as seen:
+            assert pool.submit(cost, board.one).result() == [LINEARIZABLE]
+            assert pool.submit(copy_context().run, cost, board.one).result() == [LOCAL]
+            pool.submit(enter_and_write).result()
+            assert parse(str(seen)) > parse(text)
+            assert board.one()[0] == {2}
+            wait_until("this thread's block still reads locally", lambda: cost(board.one) == [LOCAL])
+            outliving = copy_context()
+        assert pool.submit(outliving.run, cost, board.one).result() == [LINEARIZABLE]
+
+
+def test_the_first_query_after_taking_a_lock_is_linearizable(cost, client):
+    board = Board.on(client)
+    with Bookmark(reached(cost, board.one)), client.lock("door"):
+        assert cost(board.one) == [LINEARIZABLE]
+
+
+def test_a_limited_key_reads_locally_and_gains_no_right(cost, cluster, tmp_path):
+    cluster.key = generate(tmp_path / "key")
+    rights = "--role", "read", "--prefix", "replicated/board/default/"
+    key = generate(tmp_path / "reader", "--client-of", str(cluster.key), *rights)
+    server = cluster.form(3).followers()[0]
+    with beside(server, key=cluster.key) as owner, beside(server, key=key) as reader:
+        Board.on(owner).write(1)
+        Board.on(owner, "secret").write(2)
+        with Bookmark(reached(cost, Board.on(reader).one)):
+            assert Board.on(reader).one()[0] == {1}
+            with pytest.raises(Refused):
+                Board.on(reader, "secret").one()
+
+
+@contextmanager
+def replicas_on(servers):
+    """Each host has threads with the local socket, threads without it, which share batches, and tasks."""
+    with ExitStack() as stack:
+        replicas = []
+        for server in servers:
+            near, far = (stack.enter_context(beside(server, timeout_s=3)) for _ in range(2))
+            far._thread().has_local_socket = lambda: False
+            replicas += [(Board.on(near), True), (Board.on(far), True), (Board.on(near), False)]
+        yield replicas
+
+
+def lose_answers(patch, link, rng):
+    async def propose(self, command):
+        result = await original(self, command)
+        if rng.random() < 0.2:
+            raise OutcomeUnknown("the answer was lost")
+        return result
+
+    original = link.propose
+    patch.setattr(link, "propose", propose)
+
+
+def write(server, version):
+    with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
+        wait_until("the version is written", lambda: Board.on(client).write(version))
+
+
+def lag(cluster, rng):
+    slow_down(cluster.servers, {(cluster.leader(), rng.choice(cluster.followers())): 0.06})
+
+
+def visit_until(what, checker, replicas, holds):
+    wait_until(what, lambda: asyncio.run(checker.run(replicas, 3)) or checker.broken or holds())
+    assert not checker.broken, f"a promise was broken: {checker.broken}"
+
+
+def visit_during(fault, checker, replicas):
+    with ThreadPoolExecutor(1) as pool:
+        happening = pool.submit(fault)
+        visit_until("the fault has happened", checker, replicas, happening.done)
+        happening.result()
+    enough = checker.answers + 50
+    visit_until("visitors are served", checker, replicas, lambda: checker.answers > enough)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(2))
+def test_no_visitor_goes_back_during_faults(cluster, tmp_path, monkeypatch, seed):
+    def restore():
+        assert cluster.leader().cli("restore", backup, "--replace", "--force").code == 0
+
+    def elect():
+        (leader := cluster.leader()).kill()
+        cluster.leader()
+        leader.start()
+        cluster.agree()
+
+    def cut_leader_off():
+        others = cluster.followers()
+        cluster.isolate(cluster.leader())
+        cluster.leader(others)
+
+    cluster.program, rng, checker, backup = SLOW_LINKS, Random(seed), Checker(Random(seed)), str(tmp_path / "backup")
+    first = cluster.form(3).leader()
+    write(first, RESTORED)  # The backup has a high version, so that versions also rise across the restore.
+    assert first.cli("backup", backup).code == 0
+    write(first, 1)
+    monkeypatch.setattr(own_server, "PATIENCE_S", 0.3)  # Otherwise, clients would avoid the server that lags.
+    for link in LocalLink, LoopLink:
+        lose_answers(monkeypatch, link, Random(seed))
+    with replicas_on(cluster.servers) as replicas:
+        lag(cluster, rng)
+        visit_until("each path has read locally", checker, replicas, lambda: checker.local_reads.keys() >= PATHS)
+        visit_until("an outcome is unknown", checker, replicas, lambda: checker.unknown_outcomes)
+        faults = [restore, elect, cut_leader_off]
+        for fault in rng.sample(faults, len(faults)):
+            visit_during(fault, checker, replicas)
+            cluster.heal()
+            cluster.agree()
+            lag(cluster, rng)
+        assert checker.latest >= RESTORED
+        survivor = rng.choice(cluster.followers())
+        visit_during(lambda: cluster.isolate(survivor), checker, replicas)
+
+    # The survivor lacks the last writes, so the visitors now carry bookmarks of a history that is lost.
+    lose(*(lost := [server for server in cluster.servers if server is not survivor]))
+    cluster.heal()
+    assert recover(survivor.address).code == 0
+    for index in range(len(lost)):
+        cluster.add(join=survivor, index=3 + index).start()
+    cluster.agree()
+    with replicas_on(cluster.running) as replicas:
+        lag(cluster, rng)
+        write(survivor, RECOVERED)
+        for visitor in checker.visitors:
+            visitor.version = RECOVERED
+        checker.local_reads.clear()
+        visit_until("reads are local again", checker, replicas, lambda: checker.local_reads)
+    assert {parse(visitor.text)[0] for visitor in checker.visitors} - {""} == {survivor.status()["cluster_id"]}
+
+
+@pytest.mark.long
+def test_the_checker_fails_without_the_comparison_of_revisions(cluster, monkeypatch):
+    monkeypatch.setattr(Invocation, "may_read_at", without_comparison)
+    cluster.program = SLOW_LINKS
+    write(cluster.form(3).leader(), 1)
+    lag(cluster, Random(0))
+    with replicas_on(cluster.servers) as replicas, pytest.raises(AssertionError, match="a promise was broken"):
+        visit_until("a visitor goes back", Checker(Random(0)), replicas, lambda: False)

@@ -1,0 +1,26 @@
+"""Records how the replicated calls of this process fetch their rows."""
+
+from quorate.replicated.calls import links
+from tests.support.waiting import DEADLINE_S
+from transport.client import own_server
+from transport.client.blocking import ClientThread
+from transport.protocol import LINEARIZABLE
+
+
+def record_fetches(patch=setattr):
+    """Return a list that gets the consistency of each fetch."""
+    fetches = []
+
+    def spy(owner, name, consistency_of):
+        def recorded(*arguments, **options):
+            fetches.append(consistency_of(arguments, options))
+            return original(*arguments, **options)
+
+        original = getattr(owner, name)
+        patch(owner, name, recorded)
+
+    patch(own_server, "PATIENCE_S", DEADLINE_S)  # On a busy machine, a late answer would add a fetch.
+    spy(links.Link, "read", lambda *_: LINEARIZABLE)
+    spy(links, "read_own", lambda _, options: options["consistency"])
+    spy(ClientThread, "read_own", lambda arguments, _: arguments[2])
+    return fetches

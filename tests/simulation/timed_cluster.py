@@ -91,6 +91,25 @@ class Cluster:
             return self.shows(process, key)
         return isinstance(decode_result(answer), Found)
 
+    @contextmanager
+    def reading(self, process: Process) -> Iterator[tuple[Callable[[], None], list[tuple[str, float]]]]:
+        """Yield a function that begins a read, and a list that gets the code and the duration of each finished read."""
+        clock, applier = self.simulation.clock, process.server.applier
+        take, began, finished = applier.take_answers, dict[int, float](), list[tuple[str, float]]()
+
+        def begin() -> None:
+            number = next(self._keys)
+            began[number] = clock.now
+            process.from_gateway(Read([(number, RAW + get("key"), LINEARIZABLE)]))
+
+        def take_others() -> list[tuple[int, str, bytes]]:
+            answers = take()
+            finished.extend((code, clock.now - began[number]) for number, code, _ in answers if number in began)
+            return [one for one in answers if one[0] not in began]
+
+        with mock.patch.object(applier, "take_answers", take_others):
+            yield begin, finished
+
     def _answer(self, process: Process, message: Callable[[int], Propose | Read]) -> tuple[str, bytes]:
         number = next(self._keys)
         heard: list[tuple[str, bytes]] = []

@@ -8,17 +8,18 @@ from actors.raft import turn as attesting
 from actors.raft.apply.applier import Applier, Query
 from actors.raft.core.core import RaftCore
 from actors.raft.core.leader import Leader
-from actors.raft.core.messages import ClockQuestion, Heartbeat, ReadIndexReply
+from actors.raft.core.messages import ClockQuestion, Heartbeat
 from actors.raft.core.reads import Reads
 from actors.raft.core.state import RaftState
 from actors.raft.proposals import Repeats
 from actors.raft.wall_clock import WallClock
 from storage.sessions import SessionMachine
-from tests.simulation.mutations.table import Patch, Table
+from tests.simulation.mutations.table import Patch, Table, rewritten
 from transport.client import quorum_reads as client_attested
 from transport.protocol import Attestation, encode_attestation
 
 MUTATIONS = Table()
+_ROUNDS = "../simulation/test_read_rounds.py"
 _READS = "actors/raft/core/test_follower_reads.py"
 
 
@@ -43,17 +44,33 @@ def answers_are_keyed_by_index_alone() -> Patch:
 @MUTATIONS.row(20, scenario="deposing")
 def a_read_is_not_confirmed() -> Patch:
     """a leader answers reads without asking whether it still leads"""
+    return rewritten(Reads, "_finish_rounds", "state.is_quorum(self._leader.acked(rounds[0].number))", "True")
 
-    def finish(self: Reads) -> None:
-        done, self._round = self._round, None
-        if done is None:
-            return
-        if done.reads.tokens:
-            self.ready.append((done.index, done.reads.tokens))
-        for peer, request in done.reads.asked:
-            self._state.outbox.send(peer, ReadIndexReply(self._state.engine.term, request, done.index))
 
-    return patch.object(Reads, "_finish_round", finish)
+@MUTATIONS.row(20, story=f"{_ROUNDS}::test_an_answer_confirms_no_later_round")
+def the_oldest_round_confirms_all() -> Patch:
+    """overlapping rounds finish with the oldest (it does harm only if an answer is delayed for a whole election)"""
+    confirm = "self._leader.confirm()"
+    return rewritten(Reads, "flush", confirm, f"min([{confirm}, *(one.number for one in self._rounds)])")
+
+
+@MUTATIONS.row(20)
+def overlapping_rounds_share_a_floor() -> Patch:
+    """a round takes the floor of the oldest round that is under way"""
+    floor = "self._leader.announcements.floor()"
+    return rewritten(Reads, "flush", floor, f"self._rounds[0].index if self._rounds else {floor}")
+
+
+@MUTATIONS.row(20, story=f"{_ROUNDS}::test_an_answer_confirms_no_later_round")
+def a_deposed_leader_forgets_later_rounds() -> Patch:
+    """a leader that steps down fails only its oldest round (simulated clients ask again after a silence)"""
+    return rewritten(Reads, "fail_all", "in self._rounds", "in [*self._rounds][:1]")
+
+
+@MUTATIONS.row(20, story=f"{_ROUNDS}::test_each_read_takes_one_round_trip")
+def rounds_do_not_overlap() -> Patch:
+    """a read waits for the previous read's round (that is only slow)"""
+    return rewritten(Reads, "flush", "ROUNDS_MAX", "1")
 
 
 @MUTATIONS.row(20, story="actors/raft/core/test_guard_clients.py::test_read_waits_for_a_round_of_heartbeats")
@@ -118,13 +135,13 @@ def a_new_leader_attests_at_once() -> Patch:
 @MUTATIONS.row(20, story="actors/raft/core/test_guard_clients.py::test_only_a_majority_of_voters_confirms_a_read")
 def a_minority_confirms_a_read() -> Patch:
     """one answer confirms a read, from any server (only a deposed leader with a follower shows it)"""
-    original, is_quorum = Reads._finish_round, RaftState.is_quorum
+    original, is_quorum = Reads._finish_rounds, RaftState.is_quorum
 
     def finish(self: Reads) -> None:
         with patch.object(RaftState, "is_quorum", lambda self, ids: bool(list(ids)) or is_quorum(self, ())):
             original(self)
 
-    return patch.object(Reads, "_finish_round", finish)
+    return patch.object(Reads, "_finish_rounds", finish)
 
 
 @MUTATIONS.row(20, scenario="deposing", seed=7)

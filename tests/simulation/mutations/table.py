@@ -3,9 +3,12 @@
 What lives here: the table's rows and how one is made.  What does not: the guards (the modules beside this one).
 """
 
+import inspect
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from textwrap import dedent
 from typing import Any
+from unittest.mock import patch
 
 from attrs import frozen
 
@@ -13,6 +16,16 @@ from tests.simulation.runner import STORM
 
 Patch = AbstractContextManager[Any]
 """Switches a guard off for as long as it is entered."""
+
+
+def rewritten(owner: object, name: str, old: str, new: str) -> Patch:
+    """A function with one expression replaced, so that its other conditions stay the product's."""
+    function = getattr(owner, name)
+    source = dedent(inspect.getsource(function))
+    assert source.count(old) == 1, f"{name} has changed: the mutation does not fit"
+    made: dict[str, Any] = {}
+    exec(source.replace(old, new), function.__globals__, made)
+    return patch.object(owner, name, made[name])
 
 
 @frozen

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 from unittest import mock
 from uuid import uuid4
@@ -14,6 +16,7 @@ import pytest
 from quorate import Replicated, SyncClient, Table, command, query, run_query
 from quorate.internals import has_local_socket
 from quorate.replicated.calls import batchers
+from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
 from tests.support.server import Server
 from tests.support.stepped_links import STEPPED_LINKS, Steps
@@ -38,6 +41,14 @@ TRIPS = {
     "command.aio": (0, 1, 1, 2, 2),
     "put": (0, 1, 2, 2, 2),
 }
+STAGGERED_TRIPS = 1.5
+"""Two queries take one round trip each, and the second begins half a round trip after the first."""
+APPLICATION = """
+import signal, quorate
+from quorate.internals import async_client
+print("hosted at", *async_client(quorate.hosted(timeout_s=80).start())._seeds, flush=True)
+signal.pause()
+"""
 PAUSES_S = [min(0.006 * 1.5**attempt, 0.4) for attempt in range(24)]
 
 
@@ -68,6 +79,19 @@ class Hall(Replicated, name="hall"):
         return self.queue[self.queue[self.queue[place]]]
 
 
+class RunServer(Server):
+    """A server under `quorate run` that listens on every interface, and advertises a name."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.variables = {}  # Fault hooks are only allowed on a loopback address.
+
+    @property
+    def command(self) -> list[str]:
+        options = [f"0.0.0.0:{self.port}" if word == self.address else word for word in super().command[1:]]
+        return ["run", *options, f"--advertise=localhost:{self.port}", "--", sys.executable, "-c", APPLICATION]
+
+
 def calls_of(client: SyncClient, loop: asyncio.Runner) -> dict[str, Callable[[], object]]:
     """A call of each kind."""
     hall = Hall.on(client)
@@ -93,26 +117,30 @@ def calls_of(client: SyncClient, loop: asyncio.Runner) -> dict[str, Callable[[],
     }
 
 
-def check_trips(steps: Steps, own: Server, place: str) -> None:
+def check_trips(steps: Steps, own: Server, place: str, key: Path | None = None) -> None:
     """Count each kind of call from this server's host, with ever longer pauses until two counts in a row are right."""
     make_link = ClientLink.__init__
 
     def make_stepped_link(link: Any, *arguments: Any, **options: Any) -> None:
         make_link(link, *arguments, **options)
-        if link.address != own.address:
+        if link.where.port != own.port:
             link.send = steps.stepped(link.send, link._loop)
             link._on_answer = steps.stepped(link._on_answer, link._loop)
 
     with (
         mock.patch.object(ClientLink, "__init__", make_stepped_link),
-        SyncClient(own.address, timeout_s=80) as client,
+        SyncClient(own.address, key=key, timeout_s=80) as client,
         asyncio.Runner(loop_factory=asyncio.new_event_loop) as loop,
     ):
         Hall.on(client).line_up()
         wait_until("it has the local socket", lambda: has_local_socket(client))
-        for kind, call in calls_of(client, loop).items():
+        calls = calls_of(client, loop)
+        cases = [(kind, call, float(TRIPS[kind][PLACES.index(place)])) for kind, call in calls.items()]
+        if place in ("leader", "follower of few"):
+            cases.append(("pair of concurrent queries", lambda: steps.staggered(calls["query"]), STAGGERED_TRIPS))
+        for kind, call, expected in cases:
             call()
-            expected, counted = TRIPS[kind][PLACES.index(place)], list[float]()
+            counted = list[float]()
             for pause_s in PAUSES_S:
                 counted.append(steps.count(call, pause_s) / 2)
                 if counted[-2:] == [expected] * 2:
@@ -121,14 +149,32 @@ def check_trips(steps: Steps, own: Server, place: str) -> None:
                 pytest.fail(f"{place}: a {kind} took {counted} round trips, not {expected}")
 
 
-def test_round_trips_from_one_voter_to_five_and_a_standby(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The cluster grows by one server at a time. Programs call beside the leader, and beside the newcomer."""
+@pytest.fixture
+def steps(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Steps:
+    """Make the cluster's messages cross in steps, and make clients wait for them."""
     for module in (own_server, quorum_reads, stale_reads):
         monkeypatch.setattr(module, "PATIENCE_S", 20)
     monkeypatch.setattr(batchers, "LEASE_MAX_S", 20)
     monkeypatch.setattr(CommitTimes, "tries_follower", lambda _: True)  # Tasks choose their way by the clock.
-    steps, cluster.program = Steps(cluster.folder), STEPPED_LINKS
+    cluster.program = STEPPED_LINKS
+    return Steps(cluster.folder)
 
+
+def test_round_trips_under_run_with_a_wildcard_and_a_key(cluster: Cluster, steps: Steps, tmp_path: Path) -> None:
+    """As in the README, `hosted()` reaches its server at an address that the member list does not have."""
+    cluster.server_class, cluster.key = RunServer, generate(tmp_path / "cluster.key")
+    rights = "--role=write", "--prefix=replicated/hall/", "--prefix=key"
+    limited = generate(tmp_path / "hall.key", "--client-of", str(cluster.key), *rights)
+    cluster.form(3)
+
+    for own, place in ((cluster.leader(), "leader"), (cluster.followers()[0], "follower of few")):
+        own.wait_log(f"hosted at {own.address}")
+        assert own.address not in [row["address"] for row in own.ask("members")]
+        check_trips(steps, own, place, limited)
+
+
+def test_round_trips_from_one_voter_to_five_and_a_standby(cluster: Cluster, steps: Steps) -> None:
+    """The cluster grows by one server at a time. Programs call beside the leader, and beside the newcomer."""
     check_trips(steps, cluster.form(1).leader(), "alone")
     for place in [*["follower of few"] * 2, *["follower of many"] * 2, "standby"]:
         cluster.form(1)

@@ -48,6 +48,16 @@ class Steps:
             outcome.result()
         return steps
 
+    def staggered(self, call: Callable[[], object]) -> None:
+        """Make a call in this step, and again from another thread in the next step."""
+        step = self._shared[0]
+        with ThreadPoolExecutor(1) as pool:
+            first = pool.submit(call)
+            while self._shared[0] == step and not first.done():
+                wait([first], _POLL_S)
+            call()
+            first.result()
+
     def stepped(self, deliver: Callable[..., Any], loop: asyncio.AbstractEventLoop | None = None) -> Callable[..., Any]:
         """A function that calls `deliver` in the next step, and keeps the order of its calls."""
         held = deque[tuple[int, Callable[[], object]]]()
@@ -70,7 +80,17 @@ class Steps:
         return hold
 
 
-if __name__ == "__main__":
+def step_this_server() -> None:
+    """Hold the messages of the server that this process is about to run."""
     shared = Steps(Path(sys.argv[sys.argv.index("--data-dir") + 1]).parent)
-    with mock.patch.object(Dialer, "send", shared.stepped(Dialer.send)):
+    mock.patch.object(Dialer, "send", shared.stepped(Dialer.send)).start()
+
+
+if __name__ == "__main__":
+    from commands.run.command import _SERVER
+
+    step_this_server()
+    # `quorate run` starts its server in a new interpreter.
+    stepped_main = "from tests.support.stepped_links import step_this_server; step_this_server(); main()"
+    with mock.patch("commands.run.command._SERVER", _SERVER.replace("main()", stepped_main)):
         runpy.run_module("cli", run_name="__main__")

@@ -16,7 +16,7 @@ from tests.simulation.runner import run_seeds
 from tests.simulation.schedule import Fault
 from tests.unit.project.sources import ROOT
 
-SEEDS = (*range(12), 24, 28, 74, 198)
+SEEDS = (*range(12), 16, 17, 24, 28, 74, 173)
 """Few that together have every kind of fault."""
 SEEDS_MAX = 600
 """So many are tried for the kinds that are missing: a change of the product makes other runs of the same seeds."""

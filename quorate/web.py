@@ -18,6 +18,7 @@ import re
 import secrets
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, MutableMapping
+from functools import lru_cache
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -34,6 +35,9 @@ _DOUBT: Final = "quorate-doubt"
 _DELETIONS_MAX: Final = 16
 """Proxies refuse a response with long headers, so later responses delete any further cookies."""
 
+_parse: Final = lru_cache(maxsize=256)(parse)
+"""Most requests bring the text of a recent response."""
+
 _recent_writers: Final[deque[int]] = deque(maxlen=256)
 """The hashes of the Cookie headers of the latest requests that wrote.
 
@@ -49,9 +53,9 @@ class _Visit:
         self._header = header
         cookies = dict(_COOKIE.findall(header))
         self._seen, self._token = cookies.pop(_SEEN, ""), cookies.pop(_DOUBT, "")[:16]
-        self._writes = {name: parse(text) for name, text in cookies.items()}
+        self._writes = {name: _parse(text) for name, text in cookies.items()}
         text, _, settled_token = self._seen.partition("~")
-        marks = [parse(text), *self._writes.values()]
+        marks = [_parse(text), *self._writes.values()]
         is_sure = settled_token == self._token and min(marks)[0] == max(marks)[0]
         self.position = Position(*max(marks)) if is_sure else Position("", 0)
 
@@ -62,7 +66,7 @@ class _Visit:
         text, new = self.position.text(), {}
         if text and (seen := f"{text}~{self._token}") != self._seen:
             new[_SEEN] = seen
-        cluster, revision = parse(text)
+        cluster, revision = _parse(text)
         if text and not self.position.may_have_written:
             true = {name: mark for name, mark in self._writes.items() if (cluster, 0) <= mark <= (cluster, revision)}
             kept = max(true, key=true.__getitem__, default="")

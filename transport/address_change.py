@@ -2,18 +2,23 @@
 
 A host without a carrier loses its address too, and may be left with Docker's bridge or a VPN.  So the mere presence of
 another address proves nothing.  A peer has to answer through it, or it has to be on the old address's interface.
+
+A floating address, such as keepalived's, comes and goes beside the host's own address.  Such hosts usually set
+`ip_nonlocal_bind`, which lets a socket bind any address, so only the list of interfaces shows what the host has.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 import socket as net
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from errno import EADDRNOTAVAIL
+from ipaddress import ip_address
 from math import inf
 from typing import Final
 
-from transport.address import Address
+from transport.address import Address, is_loopback
 from transport.own_address import own_hosts, resolved, source_towards
 from transport.system.interfaces import interface_hosts
 from transport.telemetry.logs import logger
@@ -23,6 +28,7 @@ GONE_S: Final = 10.0
 _LOOK_S: Final = 1.0
 _ANSWER_S: Final = 2.0
 _PROBES_MAX: Final = 32
+_DOCKER_BRIDGE: Final = re.compile(r"docker\d+|docker_gwbridge|br-[0-9a-f]{12}")
 
 Peers = Callable[[], Awaitable[Sequence[Address]]]
 
@@ -36,10 +42,11 @@ async def address_changes(own: Address, bind: Address, peers: Peers, *, can_move
     """
     given = [] if own.is_loopback else await resolved(own, bind)
     if not (hosts := [one.host for one in given if not one.is_loopback and _is_here(one.host)]):
-        return  # The address cannot change, or belongs to a router with NAT.
+        return  # The address cannot change, belongs to a router with NAT, or floats and is on another host now.
     moves, loop, gone_at = _Moves(hosts[0], own.port, peers, can_move=can_move), asyncio.get_running_loop(), inf
     while True:
         await asyncio.sleep(_LOOK_S)
+        moves.observe()
         is_here = any(map(_is_here, hosts))
         if not is_here and gone_at == inf:
             _log.warning("this host has lost the address %s: waiting until it returns or is replaced", hosts[0])
@@ -60,9 +67,16 @@ class _Moves:
     def __init__(self, host: str, port: int, peers: Peers, *, can_move: bool) -> None:
         self._used, self._peers, self._can_move = [host], peers, can_move
         self._wildcard = Address("::" if ":" in host else "0.0.0.0", port)
-        self._at_start = {*own_hosts(self._wildcard)}
+        interfaces, hosts = self._interfaces(), {*own_hosts(self._wildcard)}
+        self._interface_of = {host: interfaces.get(host, "")}
+        """The interface on which the server has used each address."""
+        siblings = [one for one in self._on_interfaces_of([host]) if one in hosts]
+        self._is_additional = len(siblings) > 1 and (self._wildcard.is_ipv6 or siblings[0] != host)
+        """Whether the first address may have been added to the host's own.  IPv6 has no primary address to tell by."""
+        self._at_start = hosts - {*siblings} if can_move else hosts
         """These replace nothing.  The set never grows, since DHCP may add an address before it removes the old."""
-        self._interface = self._interfaces().get(host, "")
+        self._beside = hosts
+        """The addresses that the host had together with the present address.  They may be floating addresses."""
         self._is_guess = can_move
         """Whether no route to a peer has confirmed the first address yet."""
         self._back_at: dict[str, float] = {}
@@ -72,16 +86,21 @@ class _Moves:
     def has_moved(self) -> bool:
         return len(self._used) > 1
 
+    def observe(self) -> None:
+        """Forget the addresses that the host has lost, so that they count as new if they return."""
+        if hosts := {*self._interfaces()}:
+            self._at_start &= hosts
+            self._beside = hosts if self._used[-1] in hosts else self._beside & hosts
+
     def note(self, host: str) -> None:
         if self._is_guess and _is_here(self._used[0]):
             self._at_start.discard(self._used.pop())
-            self._interface = self._interfaces().get(host, "")
         elif host in self._used:
             del self._used[self._used.index(host) :]
         elif self.has_moved and _is_here(self._used[-1]):
             self._used.pop()  # That address was a wrong choice, so the server must not move back to it.
         self._used.append(host)
-        self._at_start &= {*own_hosts(self._wildcard)}
+        self._interface_of[host] = self._interfaces().get(host, "")
         self._is_guess = False
 
     async def first_route(self) -> str:
@@ -113,7 +132,9 @@ class _Moves:
     async def replacement(self) -> str:
         """A new address that should take the place of the present address, or ""."""
         present = self._used[-1]
-        if not (gained := self._gained()):
+        is_here = _is_here(present)
+        on_interface = {*self._on_interfaces_of(self._used[:1] if is_here else self._used)}
+        if not (gained := self._candidates(on_interface)):
             return ""
         targets = await self._targets()
         routed = gained & {*map(source_towards, targets or [Address(self._used[0], self._wildcard.port)])}
@@ -121,16 +142,34 @@ class _Moves:
             if await _reaches(host, targets):
                 return "" if await _reaches(present, targets) else host
         # No peer answers if the server is alone, or if all hosts have got new addresses at once.
-        on_interface = {host for host, name in self._interfaces().items() if name and name == self._interface}
-        if _is_here(present) and (targets or present in on_interface):
+        has_peers = any(one.host not in self._used for one in targets)  # --peer may name this server too.
+        if is_here and (has_peers or present in on_interface):
             return ""
         found = on_interface & routed
-        if self._can_move:
-            found = found or on_interface & gained or (set() if targets or _is_here(present) else routed)
+        if self._can_move and not found:
+            found = {host for host in on_interface & gained if host not in self._beside or _has_subnet(host)}
+            found = found or (set() if has_peers or is_here else routed)
         return found.pop() if len(found) == 1 else ""
 
+    def _candidates(self, on_interface: set[str]) -> set[str]:
+        """The gained addresses that could replace the present address, if floating addresses are allowed for."""
+        gained = self._gained()
+        if not self._can_move and _can_bind(self._used[-1], in_doubt=True):
+            # The host is set up for floating addresses, so exit only if an interface's primary address was replaced.
+            gained = set() if self._is_additional else gained & on_interface
+        if self._can_move and (gained & on_interface) - self._beside:
+            return gained - (on_interface & self._beside)
+        return gained
+
     def _gained(self) -> set[str]:
-        return {*own_hosts(self._wildcard)} - self._at_start - {*self._used}
+        # A peer in a container on this host would answer through Docker's bridge even while the network is down.
+        bridges = {host for host, name in self._interfaces().items() if _DOCKER_BRIDGE.fullmatch(name)}
+        return {*own_hosts(self._wildcard)} - self._at_start - {*self._used} - bridges
+
+    def _on_interfaces_of(self, used: Sequence[str]) -> list[str]:
+        """The present addresses of the interfaces on which the server has used these addresses."""
+        names = {self._interface_of[host] for host in used}
+        return [host for host, name in self._interfaces().items() if name and name in names]
 
     def _interfaces(self) -> dict[str, str]:
         return interface_hosts(with_ipv6=self._wildcard.is_ipv6)
@@ -138,7 +177,7 @@ class _Moves:
     async def _targets(self) -> list[Address]:
         """The peers on other hosts.  A peer on this host would answer through any address."""
         found = await self._addresses()
-        return [one for one in found if one.host not in self._used and not _is_here(one.host)][:_PROBES_MAX]
+        return [one for one in found if not _is_here(one.host)][:_PROBES_MAX]
 
     async def _addresses(self) -> list[Address]:
         async def look_up(peer: Address) -> list[Address]:
@@ -169,8 +208,22 @@ async def _connects(host: str, target: Address) -> bool:
     return True
 
 
+def _has_subnet(host: str) -> bool:
+    """Whether the route to the neighbouring address starts here.  A floating address usually has no route (/32)."""
+    address = ip_address(host)
+    return any(source_towards(Address(str(address + step), 1)) == host for step in (-1, 1))
+
+
 def _is_here(host: str, *, in_doubt: bool = True) -> bool:
     """Whether this host has the address. Any other failure, such as a lack of descriptors, gives `in_doubt`."""
+    if not _can_bind(host, in_doubt=in_doubt):
+        return False
+    if not (hosts := interface_hosts(with_ipv6=":" in host)):
+        return in_doubt
+    return is_loopback(host) or str(ip_address(host.partition("%")[0])) in hosts
+
+
+def _can_bind(host: str, *, in_doubt: bool) -> bool:
     try:
         with net.socket(_family(host), net.SOCK_DGRAM) as probe:
             probe.bind((host, 0))

@@ -48,7 +48,7 @@ async def find_own_address(bind: Address, peers: Sequence[Address], patience_s: 
             if not all(peer.is_loopback for peer in peers):
                 # Some systems give a host's own name a loopback address, which no other host reaches.
                 targets = [address for address in targets if not address.is_loopback]
-            hosts = _towards(targets, bind) or own_hosts(bind)
+            hosts = _towards(targets, bind) or _without_secondaries(own_hosts(bind))
             if len(hosts) == 1:
                 return Address(hosts[0], bind.port)
             has = (
@@ -105,6 +105,13 @@ def own_hosts(bind: Address) -> list[str]:
     """The addresses of this host at which others could reach `bind`."""
     hosts = interface_hosts(with_ipv6=bind.is_ipv6)
     return _one_family(host for host in hosts if not is_loopback(host) and not ip_address(host).is_link_local)
+
+
+def _without_secondaries(hosts: Iterable[str]) -> list[str]:
+    """Keep only the first IPv4 address of each interface, because a further address may float between hosts."""
+    interfaces = interface_hosts(with_ipv6=False)
+    first = {name: host for host, name in reversed(interfaces.items())}
+    return [host for host in hosts if not interfaces.get(host) or first[interfaces[host]] == host]
 
 
 def _one_family(hosts: Iterable[str]) -> list[str]:

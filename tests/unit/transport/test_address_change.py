@@ -15,17 +15,25 @@ from transport.address_change import GONE_S, address_changes
 
 OLD, NEW, FAR, WIFI, BRIDGE, VPN = "10.0.0.1", "10.0.0.7", "10.5.0.1", "10.0.0.9", "172.17.0.1", "10.8.0.1"
 INTERFACES = {OLD: "eth0", NEW: "eth0", FAR: "eth0", WIFI: "wlan0", BRIDGE: "docker0", VPN: "tun0"}
+FLOATING, OTHER_WIFI, CONTAINER = "10.0.0.200", "10.6.0.1", "172.17.0.2"
+INTERFACES |= {FLOATING: "eth0", OTHER_WIFI: "wlan0"}
 PEER = "10.0.0.2"
 NO_DESCRIPTORS = "no descriptors"
 
 
+@pytest.fixture(params=[False, True], ids=["usual", "ip_nonlocal_bind"])
+def binds_anything(request):
+    return request.param
+
+
 @pytest.fixture
-def changes(monkeypatch):
+def changes(monkeypatch, binds_anything):
     """Take a made-up host through lists of addresses, and return where its server goes. The VPN has a default route."""
 
     def run(
         *history,
         first=(OLD,),
+        own=None,
         peers=(PEER,),
         answered=(OLD, NEW, WIFI),
         can_move=True,
@@ -35,14 +43,14 @@ def changes(monkeypatch):
         hosts, found = [*first], []
 
         def bind(address):
-            if NO_DESCRIPTORS in hosts or address[0] not in hosts:
+            if NO_DESCRIPTORS in hosts or not (binds_anything or address[0] in hosts):
                 raise OSError(EMFILE if NO_DESCRIPTORS in hosts else EADDRNOTAVAIL, "")
 
         def listed(*_, **__):
             return {} if NO_DESCRIPTORS in hosts else {host: INTERFACES[host] for host in hosts}
 
         def source(target):
-            direct = [] if vpn_takes_all and VPN in hosts else hosts
+            direct = [] if vpn_takes_all and VPN in hosts else [host for host in hosts if host != FLOATING]
             return next((host for host in direct if host[:-1] == target.host[:-1]), VPN if VPN in hosts else "")
 
         async def connects(host, target):
@@ -53,7 +61,7 @@ def changes(monkeypatch):
 
         async def follow():
             async for new in address_changes(
-                Address(first[0], 7946), Address("0.0.0.0", 7946), addresses, can_move=can_move
+                Address(own or first[0], 7946), Address("0.0.0.0", 7946), addresses, can_move=can_move
             ):
                 found.append(new.host)
 
@@ -62,14 +70,15 @@ def changes(monkeypatch):
             await asyncio.sleep(2)
             for hosts[:] in history:
                 await asyncio.sleep(step_s)
-            assert following.cancel()
+            is_watched = own in (None, *first)
+            assert following.cancel() if is_watched else following.result() is None
 
         sockets = vars(socket) | {"socket": lambda *_: nullcontext(SimpleNamespace(bind=bind))}
         monkeypatch.setattr(address_change, "net", SimpleNamespace(**sockets))
         monkeypatch.setattr(address_change, "_connects", connects)
         monkeypatch.setattr(address_change, "source_towards", source)
         monkeypatch.setattr(address_change, "own_hosts", listed)
-        monkeypatch.setattr(address_change, "interface_hosts", listed)
+        monkeypatch.setattr(address_change, "interface_hosts", lambda **_: listed() if hosts else {"127.0.0.1": "lo"})
         with Time(0) as time:
             time.run(live())
         return found
@@ -140,3 +149,41 @@ def test_a_server_that_started_before_its_network_leaves_the_bridge_for_good(cha
     """Docker translates the bridge's address, so the peers answer that address too."""
     history = [BRIDGE], [BRIDGE, OLD], [BRIDGE], [BRIDGE, OLD]
     assert changes(*history, first=(BRIDGE,), answered=(OLD, BRIDGE)) == [OLD]
+
+
+def test_a_server_moves_to_an_address_that_its_host_once_had(changes):
+    assert changes([OLD], [WIFI], first=(OLD, WIFI)) == [WIFI]
+    assert changes([OLD], [NEW], first=(OLD, NEW), can_move=False) == [NEW]
+    assert changes([NEW], [FAR], [OLD], [FAR], [NEW]) == [NEW, FAR, OLD, FAR, NEW]
+
+
+def test_a_peer_counts_although_it_has_an_earlier_address_of_this_host(changes):
+    assert changes([NEW], [WIFI], peers=(OLD, "10.3.0.2")) == [NEW, WIFI]
+
+
+def test_a_change_on_the_second_interface_is_followed_without_an_answer(changes):
+    assert changes([WIFI], [OTHER_WIFI]) == [WIFI, OTHER_WIFI]
+
+
+def test_a_secondary_address_with_a_subnet_takes_over(changes):
+    assert changes([NEW], first=(OLD, NEW)) == [NEW]
+    assert changes([OLD, FAR], [FAR]) == [FAR]
+
+
+def test_a_peer_in_a_local_container_does_not_draw_a_server_to_the_bridge(changes):
+    assert changes([OLD, BRIDGE], [BRIDGE], peers=(PEER, CONTAINER), answered=(OLD, BRIDGE)) == []
+
+
+@pytest.mark.parametrize("can_move", [True, False])
+@pytest.mark.parametrize("first", [(OLD,), (OLD, FLOATING)])
+def test_a_floating_address_neither_replaces_nor_hides_the_hosts_own(changes, first, can_move):
+    assert changes([OLD, FLOATING], [FLOATING], [FLOATING, NEW], first=first, can_move=can_move) == [NEW]
+
+
+@pytest.mark.parametrize("binds_anything", [True])
+@pytest.mark.parametrize("first", [(OLD,), (OLD, FLOATING), (WIFI, FLOATING)])
+def test_a_server_that_binds_a_floating_address_keeps_running(changes, first):
+    other = NEW if OLD in first else OTHER_WIFI
+    history = [first[0], FLOATING], [first[0]], [other], [other, FLOATING]
+    peers = PEER, "10.6.0.2"
+    assert changes(*history, first=first, own=FLOATING, peers=peers, answered=(other,), can_move=False) == []

@@ -94,6 +94,13 @@ def test_two_addresses_are_not_guessed_between(
         find(peers=peers, patience_s=0)
 
 
+def test_a_floating_address_does_not_make_the_choice_ambiguous(machine, monkeypatch):
+    machine.hosts = ["10.0.0.1", "10.0.0.7"]
+    monkeypatch.setattr(own_address, "interface_hosts", lambda **_: {"10.0.0.7": "eth0", "10.0.0.1": "eth0"})
+
+    assert find(peers=()) == "10.0.0.7"
+
+
 def test_peers_on_this_machine_are_reached_by_loopback() -> None:
     """The kernel's own routes say so."""
     assert find(peers=(Address("127.0.0.1", 7956),)) == "127.0.0.1"

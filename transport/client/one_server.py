@@ -166,7 +166,7 @@ class OneServerClient:
                 if answer.at in tried:
                     raise
 
-    def _connect_to(self, address: Address, deadline: float) -> None:
+    def _dial(self, address: Address) -> None:
         if self._dialled:
             # With a new socket: ZeroMQ may have given up for good, and the old monitor has old events.
             self._shut()
@@ -174,6 +174,9 @@ class OneServerClient:
         self._dialled = True
         self._socket.setsockopt(zmq.IPV6, int(address.is_ipv6))
         self._socket.connect(address.endpoint)
+
+    def _connect_to(self, address: Address, deadline: float) -> None:
+        self._dial(address)
         has_tried_tcp = False
         has_reason = False
         failures = 0
@@ -185,7 +188,11 @@ class OneServerClient:
             if event is not None and event & HANDSHAKE_REFUSED:
                 break
             if event is not None and event & DISCONNECTED and not has_reason:
-                break  # what is there speaks another protocol
+                # ZeroMQ gives up on what looks like another protocol, but the cause may be one damaged packet.
+                failures += 1
+                if failures < FAILED_HANDSHAKES_MAX:
+                    self._dial(address)
+                continue
             has_reason = event is not None and bool(event & HANDSHAKE_FAILED)
             if has_reason:
                 failures += 1

@@ -18,6 +18,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 import zmq
+from zmq.utils.monitor import parse_monitor_message
 
 from transport.address import Address, parse_address
 from transport.address_choice import Route, probe_soon
@@ -32,9 +33,8 @@ from transport.links.sockets import make_dealer
 from transport.telemetry.logs import logger
 from transport.wire import Letter, Stamp
 
-_FAILED: Final = int(
-    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH
-)
+_MONITORED: Final = int(zmq.EVENT_CONNECTED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED)
+"""EVENT_HANDSHAKE_FAILED_PROTOCOL would let a damaged packet abort the process (sockets.py)."""
 
 
 class HandshakeMonitor:
@@ -48,7 +48,8 @@ class HandshakeMonitor:
         self._socket = socket
         self._loop = loop
         self._on_failed = on_failed
-        self._monitor = socket.get_monitor_socket(_FAILED)
+        self._has_succeeded = False
+        self._monitor = socket.get_monitor_socket(_MONITORED)
         loop.add_reader(self._monitor.fileno(), self._look)
         loop.call_soon(self._look)  # attaching may have consumed the first edge of the fd
 
@@ -60,9 +61,12 @@ class HandshakeMonitor:
             self._monitor.close(0)
 
     def _look(self) -> None:
-        if not self._monitor.closed and int(self._monitor.get(zmq.EVENTS)) & zmq.POLLIN:
-            self.close()
-            self._on_failed()
+        while not self._monitor.closed and int(self._monitor.get(zmq.EVENTS)) & zmq.POLLIN:
+            event = parse_monitor_message(self._monitor.recv_multipart(zmq.NOBLOCK))["event"]
+            if event == zmq.EVENT_DISCONNECTED and not self._has_succeeded:
+                self.close()
+                self._on_failed()
+            self._has_succeeded = event == zmq.EVENT_HANDSHAKE_SUCCEEDED
 
 
 _log = logger("quorate.links")
@@ -83,7 +87,7 @@ _MUTE = "it answers, but no link comes up: it says nothing, so it is stalled or 
 _ONE_WAY = "it reaches this server, but cannot be reached: check its --advertise, and the firewall"
 _LARGE_LOST = (
     "the connection for log entries broke while the connection for heartbeats still works, so large packets may be "
-    "getting lost; check the MTU"
+    "getting lost or damaged; if this happens again, check the MTU"
 )
 _BOTH_END_S = 5.0
 """After the end of a process or host, both connections to it have ended within this time."""

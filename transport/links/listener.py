@@ -167,11 +167,12 @@ _UNNAMED_MAX = 3
 """Log after this many failed handshakes of unknown hosts.  Most hosts retry, and are identified then."""
 _MONITORED = (
     zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
-    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+    | zmq.EVENT_HANDSHAKE_SUCCEEDED
     | zmq.EVENT_ACCEPT_FAILED
     | zmq.EVENT_ACCEPTED
     | zmq.EVENT_DISCONNECTED
 )
+"""EVENT_HANDSHAKE_FAILED_PROTOCOL would let a damaged packet abort the process (sockets.py)."""
 
 
 class Listener:
@@ -212,10 +213,10 @@ class Listener:
         self._socket_recv = self._socket.recv
         self._readable = [(self._socket, int(zmq.POLLIN))]
         """For `zmq_poll`: `socket.get(zmq.EVENTS)` takes longer, since pyzmq looks its option up in an enum."""
-        self._callers: dict[int, str] = {}
-        """Where connections come from, by descriptor."""
-        self._protocol_error = 0
-        """Why the latest handshake failed, until its connection ends: only that event tells the descriptor."""
+        self._handshaking: dict[int, str] = {}
+        """The hosts of the connections that have certainly not finished their handshake, by descriptor."""
+        self._is_abandoned = False
+        """Whether the next connection to end was abandoned by its caller during the handshake."""
         self._unnamed = 0
         """How many failed handshakes in a row ended before their host was known."""
         self.unread = UnreadAnswers(limits)
@@ -549,36 +550,37 @@ class Listener:
             self._note(news["event"], news["value"])
         self._loop.call_soon(self._on_monitor)
 
-    def _note_failure(self, protocol_error: int, caller: str) -> None:
+    def _note_failure(self, caller: str) -> None:
         self._unnamed = 0 if caller else self._unnamed + 1
         if 0 < self._unnamed < _UNNAMED_MAX:
             self._drops.quietly("handshake failed")
             return
-        is_other_key = protocol_error == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC
-        why = "with another key" if is_other_key else "that does not speak ZeroMQ, or has no key"
+        keys = "with another key or no key" if self._secured else "with a key although this server has none"
+        why = f"{keys}, or from a program that does not speak ZeroMQ"
         self._drops.count("handshake failed", f"a connection from {caller or 'an unknown host'} {why}")
 
     def _note(self, event: int, value: int) -> None:
         if event == zmq.EVENT_ACCEPTED:
             self._cannot_accept = False
-            self._callers[value] = peer_of(value)[0]
+            self._handshaking[value] = peer_of(value)[0]
             self._connection(value)
         elif event == zmq.EVENT_DISCONNECTED:
             self._requests.ended(value)
-            caller = self._callers.pop(value, "")
-            protocol_error, self._protocol_error = self._protocol_error, 0
-            if protocol_error:
-                self._note_failure(protocol_error, caller)
+            caller = self._handshaking.pop(value, None)
+            if caller is not None and not self._is_abandoned and not self.expects_failures:
+                self._note_failure(caller)
+            self._is_abandoned = False
+        elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+            # The event does not say which connection it is about. Blaming none of them is safe, because a caller with
+            # the wrong key tries again.
+            self._handshaking.clear()
         elif event == zmq.EVENT_ACCEPT_FAILED:
             self._cannot_accept = True
             self._drops.count(
                 "connection not accepted", "the process may be out of file descriptors: raise `ulimit -n`"
             )
-        elif self.expects_failures:
-            return
-        elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-            self._protocol_error = value
-        elif event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
+        elif event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL and not self.expects_failures:
+            self._is_abandoned = True
             # Other servers do so when they look whether this one listens (dialer.py): normal in a healthy cluster.
             detail = (
                 "a connection ended early, which is normal for a probe by another server, a port scan or a health check"

@@ -13,6 +13,11 @@ Why each option is set (measured with libzmq 4.3.5):
 - AFFINITY: without it, a leader's heartbeats wait in the thread that decrypts its clients' frames.
 - ZAP_ENFORCE_DOMAIN: without it, a missing ZAP handler lets every key in.
 
+No monitor may subscribe to EVENT_HANDSHAKE_FAILED_PROTOCOL. libzmq also sends that event for a frame that it cannot
+decrypt, and sending it can overwrite `errno` with EAGAIN. libzmq then mistakes a damaged packet for a full queue, stops
+reading, and aborts the process as described under RCVHWM. So the monitors recognise a failed handshake by a connection
+that ends before its handshake has succeeded.
+
 No socket chooses its own routing id, and HANDOVER stays off: two sockets of one id lose every message of one of them.
 
 ZeroMQ signals an arrival once, and a read or send may take the signal: so a look at the socket follows each read, and

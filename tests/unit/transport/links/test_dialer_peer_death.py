@@ -132,6 +132,7 @@ async def test_a_cut_link_gives_no_evidence() -> None:
     process = await _start_peer(address)
     async with Server() as server:
         await until(lambda: server.tell(address) and server.link(address)["state"] == "up", "the link is up")
+        await until(lambda: not server.links._dialer._probes, "the probe of a slow handshake has ended")
         server.links.cut(address, inbound=True, outbound=False)
         await _kill(process)
         await until(lambda: server.link(address)["state"] == "down", "the link is down")

@@ -1,6 +1,9 @@
 """Bookmarks keep their promises beside simulated servers that lag, are cut off, and lose answers."""
 
+import asyncio
+import sys
 from contextvars import Context, copy_context
+from multiprocessing import get_context
 from random import Random
 
 import pytest
@@ -124,6 +127,16 @@ async def test_a_block_that_did_not_reach_its_view_loses_no_write(behind):
     copy_context().run(dependency.close)
     with Bookmark(str(seen)):
         assert await version(board) == 3
+
+
+@pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
+async def test_queries_are_plain_in_a_process_that_was_forked_inside_a_block(behind):
+    board, text = behind
+    child = get_context("fork").Process(target=lambda: sys.exit(10 + asyncio.run(version(board))), daemon=True)
+    with Bookmark(text):
+        child.start()
+    child.join()
+    assert child.exitcode == 10 + 2
 
 
 def test_a_memory_client_moves_a_bookmark():

@@ -319,6 +319,8 @@ class Batch:
             return False
         if call.time_left < call.timeout_s / 2:  # It needs an attempt of its own, so that a timeout can name the row.
             return False
+        if self._fetcher.view.is_open:  # The batch has to close its view, and it cannot send a request without a call.
+            return False
         # A call always waits for the same row, because the sleepers of two rows could pass it back and forth for ever.
         needed = [call.parked_for] if call.parked_for else used_ranges(run, self._working_set.missed[misses:])
         for sleeper, span in product(self._sleepers.copy().values(), needed):

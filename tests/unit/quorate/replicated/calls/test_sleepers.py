@@ -9,9 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from quorate import Conflict, SyncClient
+from quorate import Compacted, Conflict, SyncClient
 from quorate.replicated.calls import batchers
 from quorate.replicated.calls.call import Guard, Invocation
+from quorate.replicated.calls.frozen_view import FrozenView
 from quorate.replicated.calls.links import BlockingLink
 from quorate.replicated.calls.runner import runner_of
 from quorate.testing import Servers
@@ -104,6 +105,32 @@ async def test_parked_calls_name_the_row_when_they_time_out(monkeypatch):
     for call in calls:
         with pytest.raises(Conflict, match=ROW_A):
             await call
+
+
+@story
+async def test_a_batch_closes_its_view_although_its_only_call_needs_a_contested_row(monkeypatch):
+    async def read(query, **_):
+        queries.append(query)
+        if len(queries) == 1:
+            raise Compacted("the revision is gone", 1)
+        return await Process.read(process, query)
+
+    async def close(view):
+        await original_close(view)
+        closed.append(view)
+
+    def follow_pointer(transaction):
+        return increment(transaction.get("pointer").decode())(transaction)
+
+    world, queries, closed, original_close = World(monkeypatch, 1), [], [], FrozenView.close
+    monkeypatch.setattr(FrozenView, "close", close)
+    world.store.apply(kv.put("pointer", ROW_A.encode()))
+    process = Process(world, timeout_s=30)
+    sleeping = await start_sleeping(process, "a")
+    process.read = read
+    await runner_of(process).run_async(follow_pointer, "replicated/bank/default/")
+    await sleeping
+    assert (value_of_a(world), len(closed)) == (2, 1)
 
 
 def check_blocking_calls(address):

@@ -494,6 +494,12 @@ INTERNAL_SECTIONS: Final = {
             "further calls wait for up to half of their remaining time, and then run anyway",
         ),
         Limit(
+            "batches of one instance in a process that wait for contested rows while other calls go on",
+            _count,
+            "quorate.replicated.calls.batchers SLEEPERS_MAX",
+            "a further such batch holds up the instance's other commands for up to a second",
+        ),
+        Limit(
             "the writes of a `Client` that wait for an answer, together; the same for its reads",
             _size,
             "transport.limits BYTES_UNDER_WAY_MAX",

@@ -89,6 +89,8 @@ _LARGE_LOST = (
     "the connection for log entries broke while the connection for heartbeats still works, so large packets may be "
     "getting lost or damaged; if this happens again, check the MTU"
 )
+BROKEN_AFTER_S: Final = 0.5
+"""A link for entries is reported as broken if the link for heartbeats outlives it by this time."""
 _BOTH_END_S = 5.0
 """After the end of a process or host, both connections to it have ended within this time."""
 _ONE_WAY_S = 1.0
@@ -109,6 +111,7 @@ class Dialer:
         cuts: Cuts,
         on_dead: Callable[[str, str], None],
         on_no_link: Callable[[str, str], object],
+        on_broken: Callable[[str], object],
         clock: Callable[[], float],
     ) -> None:
         self._ctx = ctx
@@ -121,6 +124,7 @@ class Dialer:
         self._cuts = cuts
         self._on_dead = on_dead
         self._on_no_link = on_no_link
+        self._on_broken = on_broken
         self._clock = clock
         self._links: dict[_Lane, Link] = {}
         self._tried: dict[str, set[Address]] = {}  # by name: addresses where no link came up, or another server was
@@ -345,11 +349,17 @@ class Dialer:
         # A link that has carried nothing did not break: its handshake is slow.
         if link.frames and not link.urgent and other is not None and other.state is LinkState.UP:
             self._loop.call_later(_BOTH_END_S, self._compare_lanes, other, other.session)
+            if not link.stalled:  # A window also stays shut on a link that is merely slow.
+                self._loop.call_later(BROKEN_AFTER_S, self._report_broken, other, other.session)
         if link.stalled:
             self._drops.count("stalled link", f"{address} has acknowledged nothing; dialling again")
             self._close_link((address, link.urgent))
             self._dial(address, link.urgent)
         self._probe_soon(address)
+
+    def _report_broken(self, urgent: Link, session: int) -> None:
+        if urgent.state is LinkState.UP and urgent.session == session:
+            self._on_broken(urgent.address)
 
     def _compare_lanes(self, urgent: Link, session: int) -> None:
         """The link for entries has broken. If that for heartbeats holds, packets are lost by their size."""

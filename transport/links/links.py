@@ -32,6 +32,7 @@ class Links:
     on_frames(arrived): gets the frames that were let in, as many as were read in one go.
     on_dead(address, reason): reports evidence that the process behind an address is gone.
     on_no_link(address, reason): reports why no link comes up, which is no such evidence.
+    on_broken(address): reports that the connection for entries has ended, while the connection for heartbeats holds.
     clock(): monotonic seconds.
     """
 
@@ -45,6 +46,7 @@ class Links:
         on_dead: Callable[[str, str], None],
         on_no_link: Callable[[str, str], object],
         clock: Callable[[], float],
+        on_broken: Callable[[str], object] = lambda address: None,
     ) -> None:
         self._config = config
         self._cluster_id = cluster_id
@@ -58,6 +60,7 @@ class Links:
             cuts=self._cuts,
             on_dead=on_dead,
             on_no_link=on_no_link,
+            on_broken=on_broken,
             clock=clock,
         )
         self.send = self._dialer.send

@@ -50,6 +50,7 @@ class Server:
         self.frames: list[Arrival] = []
         self.dead: list[tuple[str, str]] = []
         self.no_link: list[tuple[str, str]] = []
+        self.broken: list[str] = []
         self.links = Links(
             self.ctx,
             LinkConfig(bind, bind, server_id, 1, ring or (Ring(key) if key else None), limits or LinkLimits()),
@@ -57,6 +58,7 @@ class Server:
             on_frames=self.frames.extend,
             on_dead=lambda address, reason: self.dead.append((address, reason)),
             on_no_link=lambda address, reason: self.no_link.append((address, reason)),
+            on_broken=self.broken.append,
             clock=clock,
         )
 

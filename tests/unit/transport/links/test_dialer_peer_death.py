@@ -178,6 +178,7 @@ async def test_a_peer_that_speaks_and_cannot_be_reached_is_told_from_a_dead_one(
 async def test_a_way_that_loses_large_packets_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     """The kernel ends the connection on which they wait, again and again, and heartbeats pass beside it."""
     monkeypatch.setattr(dialer, "_BOTH_END_S", 0.01)
+    monkeypatch.setattr(dialer, "BROKEN_AFTER_S", 0.0)
     async with Server("s1") as one, Server("s2") as two:
         one.tell(two, urgent=True)
         one.tell(two)
@@ -186,6 +187,7 @@ async def test_a_way_that_loses_large_packets_is_named(monkeypatch: pytest.Monke
         one.links._dialer._links[two.address, False].route.disconnect()
 
         await until(lambda: one.dropped("large packets lost"), "it is said")
+        assert one.broken == [two.address]
 
 
 async def test_a_name_that_is_not_known_is_reported_in_words(monkeypatch: pytest.MonkeyPatch) -> None:

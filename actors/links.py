@@ -12,7 +12,7 @@ from actors.gossip.messages import LookElsewhere, NoLink, SuspectDead
 from actors.identity import Identity
 from actors.keyring.keyring import Keyring
 from actors.keyring.messages import UseRing
-from actors.raft.core.messages import KeepLinks, PeerGone
+from actors.raft.core.messages import KeepLinks, LinkBroke, PeerGone
 from actors.runtime.actor import Actor, Context, Sender, handles
 from actors.runtime.system import System
 from transport.limits import LinkLimits
@@ -51,6 +51,7 @@ class LinksActor(Actor):
             on_frames=self._on_frames,
             on_dead=self._on_dead,
             on_no_link=lambda address, reason: self._gossip.tell(NoLink(address, reason)),
+            on_broken=lambda address: self._raft.tell(LinkBroke(address)),
             clock=context.now,
         )
 

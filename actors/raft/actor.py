@@ -51,6 +51,7 @@ from actors.raft.core.messages import (
     LeaderChanged,
     LevelAppend,
     LevelChunk,
+    LinkBroke,
     PeerGone,
     ProbeDisks,
     Propose,
@@ -405,6 +406,12 @@ class RaftActor(Actor):
         for peer in known:
             if self._address(peer) == msg.address:
                 self._core.peer_gone(self.context.now(), peer)
+
+    @handles(LinkBroke)
+    def _on_link_broke(self, msg: LinkBroke, sender: Sender) -> None:
+        for peer in self._core.state.peers:
+            if self._address(peer) == msg.address:
+                self._core.link_broke(self.context.now(), peer)
 
     @handles(Configure)
     def _on_configure(self, msg: Configure, sender: Sender) -> Json:

@@ -84,6 +84,8 @@ class RaftStatus(Struct, frozen=True, kw_only=True):
     quorum: bool = False
     storage_error: str = ""
     disk_stuck_s: float = 0.0
+    commit_stalled_s: int = 0
+    """How long the leader's entries have waited with none committed."""
     clock_offset_s: float = 0.0
     divergence: str = ""
     peers: list[PeerStatus] = []
@@ -197,6 +199,7 @@ def raft_status(core: RaftCore, applier: Applier, disk: Disk) -> RaftStatus:
         quorum=_has_quorum(core),
         storage_error=disk.error or disk.other_error,
         disk_stuck_s=round(core.stuck_disk.waited_s, 1) if core.stuck_disk.is_stuck and not disk.error else 0.0,
+        commit_stalled_s=state.commit_stalled_s if state.leader else 0,
         divergence=state.divergence.why,
         peers=[_peer(core, server) for server in configuration.servers],
     )
@@ -302,6 +305,7 @@ def _server_view(core: RaftCore, server: Server) -> ServerView:
         stored_s_ago=core.stalled_peers.stored_s_ago(server.id) if is_led else 0.0,
         side=next((number for number, side in enumerate(sides, 1) if any(one.id == server.id for one in side)), 0),
         is_loading=is_led and core.leader.progress[server.id].is_loading,
+        round_trip_s=min(core.leader.progress[server.id].latest_trips_s, default=None) if is_led else None,
     )
 
 

@@ -4,6 +4,7 @@ The server first tells all members that it is stopping, so that neither the curr
 
 1. If all servers are stopping, the server changes nothing, so that the cluster can start again as it was.
 2. A leader transfers its leadership to a voter that stays. It waits a while for a voter that has loaded its store.
+   Among equally fit voters it chooses the nearest, so that the leadership stays at its site.
 3. A voter waits as long as the leader can give its vote to a standby, or can do without that vote (plan.py).
 4. With `--leave-on-stop`, the server leaves the cluster.
 5. Without that option, a voter that the quorum needs waits as long as the leader can take the votes of silent servers.
@@ -139,9 +140,10 @@ class Handover:
             return status not in (Status.FAILED, Status.LEFT) and is_working(server, self.policy.heard_s)
         return status in _RUNNING
 
-    def _fitness(self, server: ServerView, status: str | None) -> tuple[int, bool, bool, int, str]:
+    def _fitness(self, server: ServerView, status: str | None) -> tuple[int, bool, bool, int, float, str]:
         is_up = status == Status.ALIVE and is_working(server, self.policy.heard_s / 2)
-        return -self._tries[server.id], is_up, not server.is_loading, server.match_index or 0, server.id
+        round_trip_s = inf if server.round_trip_s is None else server.round_trip_s
+        return -self._tries[server.id], is_up, not server.is_loading, server.match_index or 0, -round_trip_s, server.id
 
     def _may_save_quorum(self, now: float, view: RaftView, staying: Container[ServerView]) -> bool:
         voters = [server for server in view.servers if server.voter]

@@ -7,6 +7,7 @@ One seed decides everything that goes wrong. In a storm, the default scenario:
 - Servers crash, also all at once or in the middle of a write. They pause, and are replaced by a made-up next release.
 - Disks are slow or full, fail to sync, and lose what was not synced.
 - Links lose, delay, repeat and reorder messages. They are cut, also in one direction, and some are slow.
+- A host loses large packets, in one direction or both. If it leads a calm cluster, the others must commit within 15 s.
 - Clocks differ and drift by up to 5 %.
 - Evidence is false: a living server is taken for dead.
 - Operators add, move, promote, demote and remove servers, and hand leadership over.

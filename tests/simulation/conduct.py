@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from attrs import define, field
 
+from actors.raft.core.broken_links import BROKEN_S, SILENT_TIMEOUTS
 from actors.raft.core.entries import decode_commands
 from actors.raft.core.long_entries import SLOWER
 from actors.raft.core.messages import (
@@ -60,6 +61,9 @@ class _Books:
     resent_at: dict[str, tuple[int, object]] = field(factory=dict)
     """By peer: up to which append everything was sent again, of those that one Progress counts."""
     led: int = 0
+    link_broke_at: float = -inf
+    silent_until: float = -inf
+    """A leader that gives way asks nobody until then, so it cannot miss any answers."""
     won_at: float = 0.0
     compared: tuple[int, int] = (0, 0)
     """The term of a leader, and up to where the log is known to be that leader's."""
@@ -104,6 +108,8 @@ class Conduct:
             votes[message.request_term].add(source)
         elif isinstance(message, TimeoutNow):
             self._books.asked_to_stand = message.term
+        elif isinstance(message, HeartbeatReply) and message.link_broke:
+            self._books.link_broke_at = now
         self._core.receive(now, source, message)
         self._check_office(now)
         self._check_commit(message, before)
@@ -118,8 +124,13 @@ class Conduct:
 
     def tick(self, now: float) -> None:
         """Have the core's timers act; a leader that no majority answers is none any more (row 10)."""
-        self._core.tick(now)
         state, books = self._core.state, self._books
+        was_silent = state.outbox.is_silent
+        self._core.tick(now)
+        if state.outbox.is_silent and not was_silent:
+            if now - books.link_broke_at > BROKEN_S:
+                self._breach(Invariant.CHECK_QUORUM, "falls silent, although none of its links has broken")
+            books.silent_until = now + SILENT_TIMEOUTS * self._timing.election_max_s
         self._check_office(now)
         if state.engine.is_leader and self._core.is_halted:
             self._breach(Invariant.PERSIST_THEN_SPEAK, f"leads term {state.engine.term}, and its disk takes no writes")
@@ -127,7 +138,7 @@ class Conduct:
         if in_term == state.engine.term and now > until + SLACK_S and self._core.handover.is_under_way:
             self._breach(Invariant.TRANSFER, "hands over for more than an election timeout")
         since = now - self._timing.election_max_s - SLOWER * books.applying_s - SLACK_S
-        if state.engine.is_leader and books.won_at < since:
+        if state.engine.is_leader and max(books.won_at, books.silent_until) < since:
             for peer, counter in self._core.leader.progress.items():
                 if peer not in books.answered_at or books.answered_at[peer][1] is not counter:
                     books.answered_at[peer] = now, counter
@@ -144,6 +155,11 @@ class Conduct:
         """There is evidence against a peer."""
         self._core.peer_gone(now, peer)
         self._books.evidence_at = now
+
+    def link_broke(self, now: float, peer: str) -> None:
+        """A connection for entries has broken."""
+        self._core.link_broke(now, peer)
+        self._books.link_broke_at = now
 
     def transfer(self, now: float, target: str) -> str:
         """Begin to hand leadership over."""

@@ -12,6 +12,7 @@ from attrs import evolve
 from actors.gossip.member import Status
 from storage.sessions import SessionMachine
 from tests.simulation.clock import START_S
+from tests.simulation.large_packets import DIRECTIONS, links_of
 from tests.simulation.process import Process
 from tests.simulation.schedule import Fault, Strike
 
@@ -125,6 +126,13 @@ class Faults:
         half = set(random.Random(strike.how).sample(ids, len(ids) // 2))
         apart = {(one, other) for one in ids for other in ids if (one in half) != (other in half)}
         self._cut_for_a_while(apart, strike)
+
+    def _lose_large_packets(self, process: Process, strike: Strike) -> None:
+        """The size limit and the life of a blocked connection are small enough to matter in a short storm."""
+        network = self._simulation.network
+        network.break_s = strike.pick_span(0.3, 1.0, 2.0)
+        links = links_of(process.id, self._simulation.processes, _pick(DIRECTIONS, strike.how))
+        network.limit(links, _pick((80, 200), strike.other))
 
     def _cut_for_a_while(self, links: set[tuple[str, str]], strike: Strike) -> None:
         self._simulation.network.cut(links)
@@ -241,6 +249,7 @@ _STRIKES: Final[dict[Fault, Callable[[Faults, Process, Strike], bool | None]]] =
     Fault.CUT: Faults._cut,
     Fault.ISOLATE: Faults._isolate,
     Fault.SPLIT: Faults._split,
+    Fault.LARGE_LOST: Faults._lose_large_packets,
     Fault.RUMOUR: Faults._rumour,
     Fault.SLANDER: Faults._slander,
     Fault.LEAVE: Faults._leave,

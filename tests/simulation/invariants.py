@@ -58,7 +58,8 @@ class Invariant(StrEnum):
     TOLERANCE = "no promotion lowers the tolerance"
     """No dead server is promoted, and no living one makes the majority larger while a voter is dead."""
     AVAILABILITY = "writes go on"
-    """While a platform replaces and scales servers, a majority of the voters runs and no pause is long."""
+    """While a platform replaces and scales servers, a majority of the voters runs and no pause is long.
+    A majority with healthy links also commits again if its leader loses large packets."""
     READINESS = "servers become ready"
     """A platform never waits for ever."""
     VOTES = "votes are with the living"

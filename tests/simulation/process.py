@@ -452,6 +452,12 @@ class Process:
             self.simulation.count("refused connection heard of")
             self.wake()
 
+    def link_broke(self, peer: str) -> None:
+        """The kernel has ended a blocked connection for entries, unless the network was repaired before."""
+        if self.is_up and (self.id, peer) in self.simulation.network.size_limits:
+            self.server.conduct.link_broke(self.local_now(), peer)
+            self.wake()
+
     def member_changed(self, address: str, *, is_gone: bool) -> None:
         """Gossip has news."""
         if self.is_alive:

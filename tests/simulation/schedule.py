@@ -28,6 +28,7 @@ class Fault(StrEnum):
     CUT = "one-way cut"
     ISOLATE = "isolation"
     SPLIT = "split"
+    LARGE_LOST = "loss of large packets"
     RUMOUR = "false evidence of death"
     SLANDER = "false word of gossip"
     LEAVE = "leave"
@@ -84,6 +85,12 @@ class Strike:
     def pick_span(self, *spans_s: float) -> float:
         """One of these durations."""
         return spans_s[int(self.span * len(spans_s))]
+
+
+def loss_of_large_packets(rng: random.Random, weather: Weather) -> Strike:
+    """A fault that lasts until the storm ends. It begins early, because a leader takes seconds to react."""
+    at_s = rng.uniform(1.0, weather.storm_s / 2)
+    return Strike(at_s, Fault.LARGE_LOST, rng.random() < 0.8, rng.random(), rng.random(), rng.random(), rng.random())
 
 
 def schedule(rng: random.Random, weather: Weather) -> list[Strike]:

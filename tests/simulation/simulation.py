@@ -39,15 +39,17 @@ from tests.simulation.holding import HOLDERS, SimHolder, has_holders
 from tests.simulation.holding import verdict_on as verdict_on_holders
 from tests.simulation.invariants import Invariant, violated
 from tests.simulation.judge import Judge
+from tests.simulation.large_packets import DIRECTIONS, LARGE_WRITER, LargeWriter
 from tests.simulation.lease_book import LeaseBook
 from tests.simulation.ledger import Ledger
 from tests.simulation.process import NOBODY, Process
 from tests.simulation.prudence import Prudence
 from tests.simulation.releases import Releases, has_releases
-from tests.simulation.schedule import schedule
+from tests.simulation.schedule import loss_of_large_packets, schedule
 from tests.simulation.trace import SILENT, Trace
 from tests.simulation.watching import RANGES, SimWatcher, verdict_on
 from tests.simulation.weather import Weather, network_of
+from transport.links.dialer import BROKEN_AFTER_S
 from transport.protocol import Request, Response
 from transport.wire import decode_body, encode_body, kind_of
 
@@ -79,6 +81,8 @@ class Simulation:
         self.network = network_of(self._stream("network"), self.counts)
         self.network.bytes_per_s = self._stream("links").choice(LINKS)
         self.counts["link: slow"] += self.network.bytes_per_s < inf
+        self.network.on_blocked = self._break_later
+        self.large_writer = LargeWriter(self)
         self.rng = self._stream("servers")
         self.judge = Judge(ledger=Ledger(leases=LeaseBook(lambda: self.clock.now)))
         self.disk_s = self.weather.disk_s
@@ -121,6 +125,8 @@ class Simulation:
             self._check_history()
             self._check_locks()
             self._check_watches()
+            if self.HAS_EXTRAS and self.seed % 4 == 1:
+                self._check_sick_leader()
 
     @property
     def elapsed_s(self) -> float:
@@ -166,7 +172,10 @@ class Simulation:
         if self.etcd is not None:
             self.etcd.write()
         self._read(self._stream("reader"))
-        for strike in schedule(self._stream("faults"), self.weather):
+        strikes = schedule(self._stream("faults"), self.weather)
+        if self.seed % 4 == 3:
+            strikes.append(loss_of_large_packets(self._stream("packets"), self.weather))
+        for strike in strikes:
             self.clock.later(strike.at_s, partial(faults.strike, strike))
         self.clock.run_until(START_S + self.weather.storm_s)
 
@@ -218,6 +227,7 @@ class Simulation:
         if lasting := self.judge.ledger.leases.lasting:
             violated(Invariant.CONVERGENCE, f"leases that nobody renews have not ended: {lasting}")
         members = [member.id for member in members_of(self.servers, leader)]
+        self._answers.clear()
         for id_ in members:
             self.processes[id_].probe(Sender("", "", "", 0, routing_id=_PROBE))
         deadline = self.clock.now + SERVE_S
@@ -234,6 +244,13 @@ class Simulation:
             violated(Invariant.CONVERGENCE, f"no agreement after the last writes: {why}")
         if others := why_not_the_same(self.servers):
             violated(Invariant.STATE_MACHINE_SAFETY, f"{others} and {leader.id} differ in the end")
+
+    def _check_sick_leader(self) -> None:
+        """A majority with healthy links commits without its leader, which catches up after the repair."""
+        if len(leader_of(self.servers).configuration.voters) >= 3:
+            self.large_writer.check_sick_leader(self._stream("packets").choice(DIRECTIONS))
+            self.network.heal()
+            self._converge()
 
     def _check_history(self) -> None:
         history = History(self.history)
@@ -325,6 +342,10 @@ class Simulation:
         self.post(source, target, message)
         return True
 
+    def _break_later(self, source: str, target: str) -> None:
+        process = self.processes[source]
+        process.later(self.network.break_s + BROKEN_AFTER_S, partial(process.link_broke, target))
+
     def _deliver(self, source: str, target: str, message: object) -> None:
         process = self.processes[target]
         if not process.is_alive:
@@ -359,6 +380,9 @@ class Simulation:
             return
         if sender.routing_id == _PROBE:
             self._answers[source] += response.code == "ok"
+            return
+        if sender.routing_id == LARGE_WRITER.routing_id:
+            self.large_writer.answered(source, response)
             return
         if holder := self.holders.get(sender.routing_id):
             holder.answered(response)

@@ -39,6 +39,8 @@ KINDS = (
     "message: repeated",
     "message: overtaken",
     "message: cut off",
+    "message: too large",
+    "leader loses large packets for good",
     "client: frame lost",
     "snapshot taken",
     "snapshot restored",

@@ -13,5 +13,6 @@
 - snapshots.py: sending snapshots to other servers
 - lineage.py: which copies of the state may outvote another copy
 - stuck_disk.py, stalled_peers.py: a hanging disk on this server, and on a follower
+- broken_links.py: a leader whose heartbeats arrive, but whose entries do not
 - long_entries.py: entries that take so long to apply that a server seems dead
 """

@@ -19,7 +19,8 @@ stickiness from the Raft thesis (§9.6, §4.2.3).
    the votes can arrive.
 6. A server does not vote for a former leader that has contradicted the entries committed here (state.py).
 7. A server that is still loading its state votes, but gives the other servers two timeouts to replace a leader. After
-   that it stands for election too, because it may have the longest log.
+   that it stands for election too, because it may have the longest log. A server that has given way because of its
+   broken links does the same (broken_links.py).
 8. Entries that take long to apply extend the timeout (long_entries.py).
 """
 
@@ -91,7 +92,8 @@ class Election:
             self._asked_at = state.now
         self.reset()
         state.leader = None
-        gives_way = state.loads_until and state.now < state.leader_heard_at + 2 * state.timing.election_max_s
+        is_unfit = state.loads_until or state.now < state.holds_back_until
+        gives_way = is_unfit and state.now < state.leader_heard_at + 2 * state.timing.election_max_s
         if gives_way or not state.may_lead:
             return False
         self._stage = "pre"

@@ -60,19 +60,19 @@ class Follower:
         is_new = state.commits_wanted_until <= state.now
         state.commits_wanted_until = until
         if is_new:
-            self._report()
+            self.report()
 
     def loaded(self) -> None:
         """The state is loaded, so this server may be handed the lead."""
         self._state.loads_until = 0
         if self._said_loading:
-            self._report()
+            self.report()
 
-    def _report(self) -> None:
+    def report(self, *, link_broke: bool = False) -> None:
         """Tell the leader now what the answer to its next heartbeat would."""
         state = self._state
         if state.leader is not None and not state.engine.is_leader and state.leader not in state.divergence.leaders:
-            self._answer_round(state.leader, 0)
+            self._answer_round(state.leader, 0, link_broke=link_broke)
 
     def on_foreign_level(self, leader: str, level: int) -> None:
         """Report once that this server does not know the level of the leader's log."""
@@ -119,12 +119,15 @@ class Follower:
         self.hear_commit(heartbeat.commit)
         state.freshness.heard(state.now, heartbeat.commit + heartbeat.ahead)
         state.leader_applied = heartbeat.commit - heartbeat.unapplied
+        state.commit_stalled_s = heartbeat.stalled_s
         if heartbeat.wants_reply:
             self._answer_round(
                 leader, heartbeat.round, self._clocks.answer(heartbeat.clock) if heartbeat.clock else None
             )
 
-    def _answer_round(self, leader: str, round_: int, clock: ClockAnswer | None = None) -> None:
+    def _answer_round(
+        self, leader: str, round_: int, clock: ClockAnswer | None = None, *, link_broke: bool = False
+    ) -> None:
         state = self._state
         self._said_loading = state.loads_until > 0
         verified = state.verified_index
@@ -139,6 +142,7 @@ class Follower:
             is_loading=self._said_loading,
             unapplied=max(0, verified - state.freshness.applied_index),
             is_paused=self.is_paused,
+            link_broke=link_broke,
         )
         state.outbox.send(leader, reply)
 

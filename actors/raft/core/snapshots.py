@@ -110,7 +110,7 @@ class SnapshotSender:
         if not self._due or not self._state.journal.hard_state_is_durable:
             return []
         due, self._due = self._due, []
-        return due
+        return [] if self._state.outbox.is_silent else due
 
     def clear(self) -> None:
         """Drop all transfers, because this server no longer leads."""

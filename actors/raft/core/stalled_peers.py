@@ -54,6 +54,7 @@ class StalledPeers:
         has_committed, self._commit = commit > self._commit, commit
         majority_stores = has_committed or commit == state.journal.last_index
         self._waited_s = 0.0 if majority_stores else self._waited_s + period_s
+        state.commit_stalled_s = int(self._waited_s)
         needs_probe = False
         for peer, progress in self._leader.progress.items():
             lag = progress.lag
@@ -114,7 +115,7 @@ class StalledPeers:
         lag.is_stalled = True
         _log.warning(
             "%s counts as failed: it answers, but stays %d entries behind a majority that has stored them; check its "
-            "disk",
+            "disk and its MTU",
             self._state.configuration.name_of(peer),
             self._state.engine.commit - lag.match,
         )

@@ -158,6 +158,8 @@ class Outbox:
         """The write after which a message may leave; infinity when there is none."""
         self.is_mute = False
         """The disk refuses writes: promises are dropped, as if they were lost on the way."""
+        self.is_silent = False
+        """This leader gives way, so all its messages are dropped (broken_links.py)."""
 
     def send(self, peer: str, message: object) -> None:
         """Send a message that promises nothing, as soon as its term is on disk."""
@@ -182,7 +184,7 @@ class Outbox:
             _, peer, message = self._promises.popleft()
             released.append((peer, message))
         self.waits_for = self._promises[0][0] if self._promises else inf
-        return released
+        return [] if self.is_silent else released
 
 
 @define
@@ -220,6 +222,10 @@ class RaftState:
     """As follower: up to here our log is known to equal the log of this term's leader; 0 in a new term."""
     loads_until: int = 0
     """After a start or a leader's snapshot, the index up to which the state has yet to be loaded; then 0."""
+    commit_stalled_s: int = 0
+    """How long the leader's entries have waited with none committed, as of its last heartbeat."""
+    holds_back_until: float = -inf
+    """Until then this server lets the others stand for election first (broken_links.py)."""
     divergence: Divergence = field(factory=Divergence)
     freshness: Freshness = field(factory=Freshness)
     quarantine: Quarantine = field(factory=Quarantine)

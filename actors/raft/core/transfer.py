@@ -71,7 +71,7 @@ class Transfer:
             self.begin("")
 
     def successor(self) -> str | None:
-        """The other voter to hand over to, if there is one: heard last, loaded, and with most of the log."""
+        """The other voter to hand over to, if there is one: heard last, loaded, with most of the log, and nearest."""
         return max(self._state.configuration.voters - {self._state.self_id}, key=self._fitness, default=None)
 
     def ask_successor(self) -> None:
@@ -104,10 +104,11 @@ class Transfer:
         if state.engine.match_index[attempt.target] == state.journal.last_index:
             state.outbox.send(attempt.target, TimeoutNow(state.engine.term))
 
-    def _fitness(self, peer: str) -> tuple[bool, bool, int, str]:
+    def _fitness(self, peer: str) -> tuple[bool, bool, int, float, str]:
         progress = self._leader.progress[peer]
         is_fit = self._is_heard(peer) and not progress.is_in_quarantine and not progress.lag.is_stalled
-        return is_fit, not progress.is_loading, self._state.engine.match_index[peer], peer
+        round_trip_s = min(progress.latest_trips_s, default=inf)
+        return is_fit, not progress.is_loading, self._state.engine.match_index[peer], -round_trip_s, peer
 
     def _is_heard(self, peer: str) -> bool:
         last_ack = self._leader.progress[peer].last_ack

@@ -4,6 +4,7 @@ from unittest.mock import PropertyMock, patch
 
 from msgspec.structs import replace
 
+from actors.raft.core.broken_links import BrokenLinks
 from actors.raft.core.core import RaftCore
 from actors.raft.core.election import Election
 from actors.raft.core.engine import Engine
@@ -93,6 +94,12 @@ def leader_without_a_majority_leads_on() -> Patch:
 def proposals_are_taken_during_a_transfer() -> Patch:
     """a leader that hands over takes proposals all the while"""
     return patch.object(Transfer, "is_under_way", PropertyMock(return_value=False))
+
+
+@MUTATIONS.row(10, seed=5)
+def leader_with_broken_links_stays() -> Patch:
+    """a leader whose large packets are lost keeps sending heartbeats"""
+    return patch.object(BrokenLinks, "look", lambda self: None)
 
 
 @MUTATIONS.row(11, seed=3)

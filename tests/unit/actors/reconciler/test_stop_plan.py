@@ -42,6 +42,14 @@ def test_a_voter_stays_while_its_vote_can_go(voters: str, standbys: str, stoppin
     assert step_of(stage, stopping) == step_of(stage, stopping[::-1]) == "stop"
 
 
+@pytest.mark.parametrize(("far_s", "far_match", "successor"), [(0.08, 5, "b"), (None, 5, "b"), (0.08, 6, "c")])
+def test_the_round_trip_decides_between_equally_fit_successors(far_s, far_match, successor) -> None:
+    near = replace(server("b", match=5), round_trip_s=0.001)
+    far = replace(server("c", match=far_match), round_trip_s=far_s)
+    handover = Handover("a", policy(), leaves=False, began=NOW)
+    assert handover.next(NOW, map(member, "abc"), "a", view(server("a"), near, far)).successor.id == successor
+
+
 def test_a_stop_cuts_the_waits_for_a_failed_voter_and_a_new_standby_short() -> None:
     """Otherwise the quorum would end with the stopping server."""
     stage = Stage("abc")

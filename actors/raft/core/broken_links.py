@@ -1,0 +1,91 @@
+"""Lets a leader give way if its heartbeats arrive, but its entries or their acknowledgements do not.
+
+This happens on a host that loses large packets. Without these rules, its heartbeats would prevent an election.
+
+1. Time alone is no evidence, because a slow link or a stalled disk delays commits too. A link counts as *broken* only
+   if its connection for entries has ended while its connection for heartbeats held. The kernel ends a connection when
+   no byte is acknowledged for five seconds. A follower reports its own broken connection to the leader.
+2. A leader gives way if nothing has been committed for ``STALL_S``, it has no majority without the broken links, and
+   the voters that answer it are a majority without it.
+3. To give way, the leader falls silent, so that followers of any release elect another leader. It does not step down.
+   If the others cannot win, it continues in the same term and still answers reads. In a new term it could not, because
+   it would have to commit an entry first.
+4. A server that has given way lets the others stand first in the next elections (election.py).
+5. A new leader does not help if every host has the fault. So a server waits longer each time before it gives way again.
+"""
+
+from math import inf
+from typing import Final
+
+from actors.raft.core.leader import Leader
+from actors.raft.core.state import RaftState
+from transport.telemetry.logs import logger
+
+STALL_S: Final = 2
+BROKEN_S: Final = 12.0
+"""How long a link counts as broken. A lasting fault ends two more connections in this time."""
+SILENT_TIMEOUTS: Final = 3
+"""The silence lasts this many election timeouts, which leaves time for a split vote."""
+BACKOFF_MIN_S: Final = 30.0
+BACKOFF_MAX_S: Final = 600.0
+REPAIRED_S: Final = 60.0
+"""The fault counts as repaired if no link breaks for this long while this server leads."""
+
+_log = logger("quorate.raft")
+
+
+class BrokenLinks:
+    """Collects a leader's evidence of broken links, and decides when the leader is silent."""
+
+    def __init__(self, state: RaftState, leader: Leader) -> None:
+        self._state = state
+        self._leader = leader
+        self._broke_at = -inf
+        self._silent_until = -inf
+        self._next_try_at = -inf
+        self._backoff_s = BACKOFF_MIN_S
+
+    @property
+    def is_giving_way(self) -> bool:
+        """Whether this leader is silent, or its peers have not had the time to answer since."""
+        return self._state.now < self._silent_until + self._state.timing.election_max_s
+
+    def add(self, peer: str) -> None:
+        """Record that a connection for entries between this leader and a peer has broken."""
+        now, progress = self._state.now, self._leader.progress.get(peer)
+        if progress is None or not self._leader.is_heard(progress):
+            return
+        if now - self._broke_at > REPAIRED_S:
+            self._next_try_at, self._backoff_s = now, BACKOFF_MIN_S
+        self._broke_at = progress.link_broke_at = now
+
+    def look(self) -> None:
+        """Begin or end the silence. To be called once a heartbeat."""
+        state = self._state
+        if state.commit_stalled_s >= STALL_S and state.now >= self._next_try_at and self._is_in_the_way():
+            _log.warning(
+                "letting the other servers elect a leader, because nothing commits and the connections for log entries "
+                "break while heartbeats still arrive. Large packets may be getting lost, so check this host's MTU"
+            )
+            self._silent_until = state.now + SILENT_TIMEOUTS * state.timing.election_max_s
+            self._next_try_at = state.holds_back_until = self._silent_until + self._backoff_s
+            self._backoff_s = min(2 * self._backoff_s, BACKOFF_MAX_S)
+        state.outbox.is_silent = state.now < self._silent_until
+
+    def step_down(self) -> None:
+        """End the silence, because this server no longer leads."""
+        state = self._state
+        if self.is_giving_way:
+            state.leader_heard_at = state.now  # The head start of the other servers counts from here (rule 4).
+        self._silent_until, state.outbox.is_silent = -inf, False
+
+    def _is_in_the_way(self) -> bool:
+        """Whether broken links cost this leader its majority, while the other voters could form one (rule 2)."""
+        state, leader = self._state, self._leader
+        broken = {
+            peer
+            for peer, progress in leader.progress.items()
+            if leader.is_heard(progress) and state.now - progress.link_broke_at < BROKEN_S
+        }
+        working = set(leader.working_peers())
+        return not state.is_quorum(working - broken) and state.configuration.is_quorum(working | broken)

@@ -1,0 +1,216 @@
+"""A leader that loses large packets gives way, and events that only look similar cause no election."""
+
+from contextlib import contextmanager
+from itertools import permutations
+from unittest import mock
+
+import pytest
+from attrs import evolve
+
+from actors.config import RAFT_TIMING
+from actors.raft.core.leader import BATCH_BYTES, WINDOW_MESSAGES
+from tests.simulation import timed_cluster
+from tests.simulation.agreement import why_not_agreed
+from tests.simulation.large_packets import DIRECTIONS, PACKET_BYTES, links_of
+from tests.simulation.lifecycle import Lifecycle
+from tests.simulation.weather import CALM
+
+pytestmark = pytest.mark.slow
+
+WEATHER = evolve(CALM, disk_s=0.002, turn_s=0.002, batch_bytes=BATCH_BYTES, window_messages=WINDOW_MESSAGES)
+
+
+@contextmanager
+def running(profile="local", **changes):
+    """A calm cluster. In the end its network is repaired, and every server has to catch up."""
+    weather = evolve(WEATHER, timing=RAFT_TIMING[profile], **changes)
+    with mock.patch.object(timed_cluster, "CALM", weather), timed_cluster.running(1) as cluster:
+        cluster.simulation.network.kind = "reliable"
+        for process in cluster.all:
+            process.has_callers = False
+        cluster.run(3)
+        yield cluster
+        cluster.simulation.network.heal()
+        cluster.until(lambda: not why_not_agreed(cluster.simulation.servers))
+
+
+@contextmanager
+def elections(cluster, *allowed):
+    before = cluster.leader.server.term
+    yield
+    assert max(process.server.term for process in cluster.all) - before in allowed
+
+
+def lose_large_packets(cluster, *hosts):
+    for host in hosts:
+        cluster.simulation.network.limit(links_of(host.id, cluster.simulation.processes), PACKET_BYTES)
+
+
+def write(cluster, seconds, **options):
+    """Send a large write to the leader, and return whether it is acknowledged within this time."""
+    writer = cluster.simulation.large_writer
+    writer.acknowledged_at.clear()
+    writer.write(cluster.leader.id, timeout_ms=seconds * 1000, **options)
+    cluster.run(seconds)
+    return bool(writer.acknowledged_at)
+
+
+def answers_read(cluster):
+    """Whether the server that leads now answers a linearizable read within a second."""
+    with cluster.reading(max(cluster.all, key=lambda process: process.leads)) as (begin, finished):
+        begin()
+        cluster.run(1)
+    return [code for code, _ in finished] == ["ok"]
+
+
+def failed_checks(process):
+    report = Lifecycle(process).health()
+    return set() if report["healthy"] else {check["name"] for check in report["checks"] if not check["ok"]}
+
+
+@pytest.mark.parametrize("direction", DIRECTIONS)
+@pytest.mark.parametrize(("profile", "voters"), [("local", 3), ("local", 5), ("wan", 3)])
+def test_a_sick_leader_costs_one_election(profile, voters, direction):
+    with running(profile, voters=voters) as cluster, elections(cluster, 1):
+        cluster.simulation.large_writer.check_sick_leader(direction)
+        assert all(write(cluster, 5) for _ in range(3))
+
+
+def test_a_server_that_gave_way_lets_the_others_win_the_next_elections():
+    """No large entry follows the first, so its log is as long as theirs."""
+    with running() as cluster:
+        sick = cluster.leader
+        lose_large_packets(cluster, sick)
+        write(cluster, 10)
+        for _ in range(6):
+            assert cluster.leader is not sick
+            cluster.leader.restart_raft(0.0)
+            cluster.run(3)
+
+
+def test_a_slow_link_causes_no_election():
+    with running() as cluster, elections(cluster, 0):
+        cluster.simulation.network.bytes_per_s = 1_000
+        assert all(write(cluster, 10) for _ in range(3))
+
+
+def test_a_large_command_on_a_slow_link_causes_no_election():
+    with running() as cluster, elections(cluster, 0):
+        cluster.simulation.network.bytes_per_s = 20_000
+        leader = cluster.leader
+        assert not write(cluster, 20, size=500_000)
+        cluster.run(30)
+        assert cluster.holds(leader, "large")
+
+
+def test_a_snapshot_that_the_majority_needs_causes_no_election():
+    with running(chunk_bytes=256 << 10) as cluster, elections(cluster, 0):
+        leader = cluster.leader
+        behind, stuck = (process for process in cluster.all if process is not leader)
+        behind.crash(0, is_torn=False)
+        cluster.run(2)
+        assert write(cluster, 5, size=200_000)
+        leader.take_snapshot(0)
+        cluster.run(1)
+        cluster.simulation.network.bytes_per_s = 20_000
+        stuck.server.disk.stuck_until = cluster.simulation.clock.now + 20
+        behind.start()
+        assert not write(cluster, 8)
+        assert behind.id in leader.server.core.sender.outgoing
+        cluster.simulation.network.heal()
+        cluster.run(30)
+        assert cluster.holds(behind, "large")
+
+
+def test_one_sick_follower_causes_no_election_even_if_the_other_disk_stalls():
+    with running() as cluster, elections(cluster, 0):
+        sick, other = (process for process in cluster.all if process is not cluster.leader)
+        lose_large_packets(cluster, sick)
+        assert all(write(cluster, 5) for _ in range(3))
+        assert not failed_checks(cluster.leader)
+        other.server.disk.stuck_until = cluster.simulation.clock.now + 15
+        assert write(cluster, 17)
+
+
+@pytest.mark.parametrize("spares_leader", [False, True])
+def test_a_stall_of_disks_fails_health_and_causes_no_election(spares_leader):
+    with running() as cluster, elections(cluster, 0):
+        for process in cluster.all:
+            if not (spares_leader and process.leads):
+                process.server.disk.stuck_until = cluster.simulation.clock.now + 20
+        assert not write(cluster, 4)
+        assert not any("commits" in failed_checks(process) for process in cluster.all)
+        cluster.run(2)
+        assert all("commits" in failed_checks(process) for process in cluster.all)
+        assert write(cluster, 16)
+        assert not any(failed_checks(process) for process in cluster.all)
+
+
+def test_a_brief_fault_causes_no_election():
+    with running() as cluster, elections(cluster, 0):
+        leader = cluster.leader
+        lose_large_packets(cluster, leader)
+        assert not write(cluster, 5)
+        cluster.simulation.network.heal()
+        cluster.run(0.5)
+        for peer in leader.server.core.state.peers:
+            leader.server.conduct.link_broke(leader.local_now(), peer)
+        assert write(cluster, 15)
+
+
+@pytest.mark.parametrize("why", ["a follower is dead", "the followers are apart"])
+def test_a_leader_that_nobody_can_replace_keeps_its_term_and_answers_reads(why):
+    with running() as cluster, elections(cluster, 0):
+        leader = cluster.leader
+        followers = [process for process in cluster.all if process is not leader]
+        if why == "a follower is dead":
+            followers[0].crash(0, is_torn=False)
+        else:
+            cluster.simulation.network.cut(set(permutations(process.id for process in followers)))
+        lose_large_packets(cluster, leader)
+        assert not write(cluster, 50)
+        assert answers_read(cluster)
+        assert "commits" in failed_checks(leader) & failed_checks(followers[1])
+        cluster.simulation.start(followers[0])
+        cluster.run(1)
+
+
+def test_small_writes_continue_after_one_large_write_if_every_host_is_sick():
+    with running() as cluster, elections(cluster, 1):
+        lose_large_packets(cluster, *cluster.all)
+        assert not write(cluster, 15)
+        assert write(cluster, 15, size=1)
+
+
+def test_elections_become_rare_and_reads_continue_if_every_host_is_sick():
+    with running() as cluster:
+        lose_large_packets(cluster, *cluster.all)
+
+        def keep_writing():
+            if cluster.simulation.network.size_limits:
+                for process in cluster.all:
+                    cluster.simulation.large_writer.write(process.id)
+                cluster.simulation.clock.later(2, keep_writing)
+
+        keep_writing()
+        for most in (9, 3):
+            with elections(cluster, *range(most + 1)):
+                for _ in range(10):
+                    cluster.run(10)
+                    assert any(answers_read(cluster) for _ in range(15))
+
+
+@pytest.mark.parametrize("choose_far", [min, max])
+def test_a_leader_hands_over_to_the_voter_that_is_near_now(choose_far):
+    with running() as cluster:
+        leader, network = cluster.leader, cluster.simulation.network
+        far, arrivals = choose_far(leader.server.core.state.peers), network.arrivals
+
+        def delayed(_, now, source, target, message, **options):
+            return [at + 0.04 * (far in (source, target)) for at in arrivals(now, source, target, message, **options)]
+
+        with mock.patch.object(type(network), "arrivals", delayed), elections(cluster, 1):
+            cluster.run(3)
+            leader.transfer("")
+            cluster.run(3)
+        assert cluster.leader.id not in (leader.id, far)

@@ -556,7 +556,7 @@ class Listener:
             self._drops.quietly("handshake failed")
             return
         keys = "with another key or no key" if self._secured else "with a key although this server has none"
-        why = f"{keys}, or from a program that does not speak ZeroMQ"
+        why = f"{keys}, or from a program that does not speak ZeroMQ, such as a port scanner or an HTTP health check"
         self._drops.count("handshake failed", f"a connection from {caller or 'an unknown host'} {why}")
 
     def _note(self, event: int, value: int) -> None:

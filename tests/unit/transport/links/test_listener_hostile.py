@@ -228,3 +228,10 @@ async def test_garbage_on_a_port_with_a_key(rss_growth_max_kib: int) -> None:
         assert other.tell(server, b"fine")
         await until(lambda: server.frames, "the server still serves")
         assert server.dropped("handshake failed") == 3
+
+
+async def test_the_warning_about_an_http_request_does_not_blame_only_the_key(caplog):
+    async with Server() as server:
+        for _ in range(3):
+            await _throw(server.address, b"GET /health HTTP/1.0\r\n\r\n", then_wait=True)
+        await until(lambda: "an HTTP health check" in caplog.text, "the cause is named")

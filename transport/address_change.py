@@ -26,6 +26,9 @@ from transport.telemetry.logs import logger
 GONE_S: Final = 10.0
 """An address has to be gone for so long before another replaces it, because renewing a DHCP lease can leave a gap."""
 _LOOK_S: Final = 1.0
+_LISTING_SHARE: Final = 0.002
+"""The share of time for routine listings of the interfaces, which block the event loop and are slow on large hosts."""
+_LISTING_PAUSE_MAX_S: Final = 10.0
 _ANSWER_S: Final = 2.0
 _PROBES_MAX: Final = 32
 _DOCKER_BRIDGE: Final = re.compile(r"docker\d+|docker_gwbridge|br-[0-9a-f]{12}")
@@ -44,16 +47,20 @@ async def address_changes(own: Address, bind: Address, peers: Peers, *, can_move
     if not (hosts := [one.host for one in given if not one.is_loopback and _is_here(one.host)]):
         return  # The address cannot change, belongs to a router with NAT, or floats and is on another host now.
     moves, loop, gone_at = _Moves(hosts[0], own.port, peers, can_move=can_move), asyncio.get_running_loop(), inf
+    list_at = loop.time()
     while True:
         await asyncio.sleep(_LOOK_S)
-        moves.observe()
-        is_here = any(map(_is_here, hosts))
+        is_here, now = any(map(_is_here, hosts)), loop.time()
+        should_list = not is_here or now >= list_at
+        if should_list:
+            moves.observe()
+            list_at = now + min((loop.time() - now) / _LISTING_SHARE, _LISTING_PAUSE_MAX_S)
         if not is_here and gone_at == inf:
             _log.warning("this host has lost the address %s: waiting until it returns or is replaced", hosts[0])
         gone_at = inf if is_here else min(gone_at, loop.time())
         new = await moves.first_route() or await moves.way_back()
         # After a move the search goes on, because the right address may appear later than a wrong address.
-        if not new and (loop.time() - gone_at >= GONE_S or (is_here and moves.has_moved)):
+        if not new and (loop.time() - gone_at >= GONE_S or (is_here and moves.has_moved and should_list)):
             new = await moves.replacement()
         if new and is_here == any(map(_is_here, hosts)):  # The probes took time.
             moves.note(new)
@@ -162,9 +169,12 @@ class _Moves:
         return gained
 
     def _gained(self) -> set[str]:
+        gained = {*own_hosts(self._wildcard)} - self._at_start - {*self._used}
+        if _DOCKER_BRIDGE.fullmatch(self._interface_of[self._used[-1]]) and not self._is_guess:
+            return gained  # The server belongs on a bridge, and Docker may recreate that bridge with another subnet.
         # A peer in a container on this host would answer through Docker's bridge even while the network is down.
         bridges = {host for host, name in self._interfaces().items() if _DOCKER_BRIDGE.fullmatch(name)}
-        return {*own_hosts(self._wildcard)} - self._at_start - {*self._used} - bridges
+        return gained - bridges
 
     def _on_interfaces_of(self, used: Sequence[str]) -> list[str]:
         """The present addresses of the interfaces on which the server has used these addresses."""
@@ -218,6 +228,8 @@ def _is_here(host: str, *, in_doubt: bool = True) -> bool:
     """Whether this host has the address. Any other failure, such as a lack of descriptors, gives `in_doubt`."""
     if not _can_bind(host, in_doubt=in_doubt):
         return False
+    if source_towards(Address(host, 1)) == host:
+        return True  # This is much cheaper than the list, but does not find a secondary address.
     if not (hosts := interface_hosts(with_ipv6=":" in host)):
         return in_doubt
     return is_loopback(host) or str(ip_address(host.partition("%")[0])) in hosts

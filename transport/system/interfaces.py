@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import socket as net
 from contextlib import suppress
+from ipaddress import IPv6Address
+from pathlib import Path
 
 
 def interface_hosts(*, with_ipv6: bool) -> dict[str, str]:
@@ -19,7 +21,7 @@ def interface_hosts(*, with_ipv6: bool) -> dict[str, str]:
     except ImportError:
         return dict.fromkeys(_named_hosts(with_ipv6=with_ipv6), "")
     except OSError:
-        return {}
+        return _ipv6_hosts() if with_ipv6 else {}
     families = (net.AF_INET, net.AF_INET6) if with_ipv6 else (net.AF_INET,)
     # A link-local address comes with its zone (fe80::1%eth0), and an alias with its label (eth0:1).
     return {
@@ -28,6 +30,14 @@ def interface_hosts(*, with_ipv6: bool) -> dict[str, str]:
         for one in found
         if one.family in families
     }
+
+
+def _ipv6_hosts() -> dict[str, str]:
+    """Linux shows the IPv6 addresses even in a sandbox that forbids the netlink socket which psutil needs."""
+    with suppress(OSError):
+        lines = Path("/proc/net/if_inet6").read_text(encoding="ascii", errors="replace").splitlines()
+        return {str(IPv6Address(int(fields[0], 16))): fields[-1] for fields in map(str.split, lines)}
+    return {}
 
 
 def _named_hosts(*, with_ipv6: bool) -> list[str]:

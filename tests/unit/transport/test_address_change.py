@@ -187,3 +187,36 @@ def test_a_server_that_binds_a_floating_address_keeps_running(changes, first):
     history = [first[0], FLOATING], [first[0]], [other], [other, FLOATING]
     peers = PEER, "10.6.0.2"
     assert changes(*history, first=first, own=FLOATING, peers=peers, answered=(other,), can_move=False) == []
+
+
+def test_a_server_on_a_bridge_follows_it_to_another_subnet(changes, monkeypatch):
+    renumbered = "172.30.0.1"
+    monkeypatch.setitem(INTERFACES, renumbered, "docker0")
+    assert changes([OLD, renumbered], first=(BRIDGE, OLD), peers=(CONTAINER,)) == [renumbered]
+
+
+def test_a_host_with_many_interfaces_rarely_lists_them(monkeypatch):
+    listings = []
+
+    def slow_listing(**_):
+        listings.append(clock.now)
+        clock.now += 0.02
+        return {OLD: "eth0"}
+
+    async def sleep(seconds):
+        clock.now += seconds
+        if clock.now > 60:
+            raise TimeoutError
+
+    async def watch():
+        await anext(address_changes(Address(OLD, 7946), Address(OLD, 7946), None, can_move=False))
+
+    clock = SimpleNamespace(now=0.0, time=lambda: clock.now)
+    monkeypatch.setattr(address_change, "asyncio", SimpleNamespace(sleep=sleep, get_running_loop=lambda: clock))
+    monkeypatch.setattr(address_change, "interface_hosts", slow_listing)
+    monkeypatch.setattr(address_change, "own_hosts", lambda _: [OLD])
+    monkeypatch.setattr(address_change, "source_towards", lambda _: OLD)
+    monkeypatch.setattr(address_change, "_can_bind", lambda *_, **__: True)
+    with pytest.raises(TimeoutError):
+        asyncio.run(watch())
+    assert 5 <= len(listings) <= 10

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from unittest.mock import Mock
 
 import pytest
 from attrs import Factory, define
@@ -117,3 +118,12 @@ def test_a_name_gives_the_addresses_at_which_equal_servers_listen(
     machine.answers = [["10.0.0.2", "fd00::2"]]
 
     assert [one.host for one in asyncio.run(servers_of(NAME, Address(bind, 7946)))] == hosts
+
+
+def test_an_ipv6_address_is_found_in_a_sandbox_without_netlink(monkeypatch, tmp_path):
+    listing = tmp_path / "if_inet6"
+    listing.write_text("fd000000000000000000000000000005 02 40 00 80     eth0\n")
+    monkeypatch.setattr("psutil.net_if_addrs", Mock(side_effect=OSError))
+    monkeypatch.setattr("transport.system.interfaces.Path", lambda _: listing)
+
+    assert asyncio.run(find_own_address(Address("::", 7946), ())).host == "fd00::5"

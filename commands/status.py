@@ -49,6 +49,8 @@ def health(remote: Remote, ready: bool) -> None:
         raise UnhealthyError(f"{report['node']} is unhealthy: replicas")
     if report.get("other_clusters") and not ready:
         raise UnhealthyError(f"{report['node']} is unhealthy: it has met another cluster")
+    if report.get("commit_stall") and not ready:
+        raise UnhealthyError(f"{report['node']} is unhealthy: commits")
 
 
 @click.command()

@@ -210,7 +210,7 @@ def _turned_away(refusal: Row) -> str:
 
 def health_view(health: Row) -> str:
     """The verdict, and the checks with their results."""
-    is_healthy = health["healthy"] and not health.get("differences") and not health.get("other_clusters")
+    is_healthy = health["healthy"] and not any(map(health.get, ("differences", "other_clusters", "commit_stall")))
     head = f"{health['node']} is {'healthy' if is_healthy else 'UNHEALTHY'}"
     if is_healthy and not health["ready"]:
         head += ", but not ready"
@@ -219,6 +219,7 @@ def health_view(health: Row) -> str:
     lines += [f"[i]progress: {one}" for one in convert(health.get("progress", ()), list[Progress])]
     lines += [f"[-]replicas: {line}" for line in health.get("differences", ())]
     lines += [f"[-]cluster: {line}" for line in health.get("other_clusters", ())]
+    lines += [f"[-]commits: {health['commit_stall']}"] if health.get("commit_stall") else []
     lines += [f"[!]alarm: {alarm}" for alarm in health.get("alarms", ())]
     lines += [f"[!]warning: {warning}" for warning in health.get("warnings", ())]
     return "\n".join([head, *lines])

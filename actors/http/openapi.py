@@ -206,6 +206,7 @@ SCHEMAS: Final[Json] = {
             "alarms": _list(_STRING),
             "differences": _list(_STRING),
             "other_clusters": _list(_STRING),
+            "commit_stall": _STRING,
             "warnings": _list(_STRING),
             "unshipped_s": {"type": "number"},
             "progress": _list(_object({"what": _STRING, **_all({"type": ["integer", "null"]}, "percent", "left_s")})),

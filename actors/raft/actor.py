@@ -52,8 +52,11 @@ from actors.raft.core.messages import (
     LevelAppend,
     LevelChunk,
     LinkBroke,
+    LinkProbe,
     PeerGone,
+    ProbeArrived,
     ProbeDisks,
+    ProbeLinks,
     Propose,
     RaftStatusRequest,
     RaftView,
@@ -282,7 +285,7 @@ class RaftActor(Actor):
 
     @handles(
         VoteRequest, VoteReply, TimeoutNow, Append, AppendReply, Heartbeat, HeartbeatReply, ReadIndex, ReadIndexReply,
-        SnapshotChunk, SnapshotReply, LevelAppend, LevelChunk, Synced,
+        SnapshotChunk, SnapshotReply, LevelAppend, LevelChunk, Synced, ProbeLinks, LinkProbe, ProbeArrived,
     )  # fmt: skip
     def _on_peer(self, msg: Any, sender: Sender) -> None:
         server = sender.server

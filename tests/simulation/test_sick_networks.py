@@ -8,6 +8,7 @@ import pytest
 from attrs import evolve
 
 from actors.config import RAFT_TIMING
+from actors.console.views import health_view
 from actors.raft.core.leader import BATCH_BYTES, WINDOW_MESSAGES
 from tests.simulation import timed_cluster
 from tests.simulation.agreement import why_not_agreed
@@ -55,17 +56,23 @@ def write(cluster, seconds, **options):
     return bool(writer.acknowledged_at)
 
 
-def answers_read(cluster):
-    """Whether the server that leads now answers a linearizable read within a second."""
-    with cluster.reading(max(cluster.all, key=lambda process: process.leads)) as (begin, finished):
-        begin()
-        cluster.run(1)
-    return [code for code, _ in finished] == ["ok"]
+def longest_read_s(cluster, seconds):
+    """Read at the leader five times a second, beside large writes. Every read has to succeed."""
+    leader = cluster.leader
+    with cluster.reading(leader) as (begin, finished):
+        for _ in range(seconds):
+            cluster.simulation.large_writer.write(leader.id)
+            for _ in range(5):
+                begin()
+                cluster.run(0.2)
+    assert [code for code, _ in finished] == ["ok"] * 5 * seconds
+    return max(took_s for _, took_s in finished)
 
 
 def failed_checks(process):
-    report = Lifecycle(process).health()
-    return set() if report["healthy"] else {check["name"] for check in report["checks"] if not check["ok"]}
+    """The lines that the command `health` marks as failed."""
+    lines = health_view(Lifecycle(process).health()).splitlines()
+    return {line[3:].partition(":")[0] for line in lines if line.startswith("[-]") and "UNHEALTHY" in lines[0]}
 
 
 @pytest.mark.parametrize("direction", DIRECTIONS)
@@ -99,6 +106,11 @@ def test_a_large_command_on_a_slow_link_causes_no_election():
         cluster.simulation.network.bytes_per_s = 20_000
         leader = cluster.leader
         assert not write(cluster, 20, size=500_000)
+        for process in cluster.all:
+            report = Lifecycle(process).health()
+            assert report["commit_stall"]
+            assert report["healthy"]
+            assert "commits" not in {check["name"] for check in report["checks"]}
         cluster.run(30)
         assert cluster.holds(leader, "large")
 
@@ -158,46 +170,33 @@ def test_a_brief_fault_causes_no_election():
         assert write(cluster, 15)
 
 
-@pytest.mark.parametrize("why", ["a follower is dead", "the followers are apart"])
+@pytest.mark.parametrize("why", ["a follower is dead", "the followers are apart", "one way between them is sick"])
 def test_a_leader_that_nobody_can_replace_keeps_its_term_and_answers_reads(why):
     with running() as cluster, elections(cluster, 0):
         leader = cluster.leader
         followers = [process for process in cluster.all if process is not leader]
         if why == "a follower is dead":
             followers[0].crash(0, is_torn=False)
+        elif why == "one way between them is sick":
+            cluster.simulation.network.limit({(followers[0].id, followers[1].id)}, PACKET_BYTES)
         else:
             cluster.simulation.network.cut(set(permutations(process.id for process in followers)))
         lose_large_packets(cluster, leader)
-        assert not write(cluster, 50)
-        assert answers_read(cluster)
+        assert longest_read_s(cluster, 30) < 0.2
         assert "commits" in failed_checks(leader) & failed_checks(followers[1])
         cluster.simulation.start(followers[0])
         cluster.run(1)
 
 
-def test_small_writes_continue_after_one_large_write_if_every_host_is_sick():
-    with running() as cluster, elections(cluster, 1):
-        lose_large_packets(cluster, *cluster.all)
-        assert not write(cluster, 15)
-        assert write(cluster, 15, size=1)
-
-
-def test_elections_become_rare_and_reads_continue_if_every_host_is_sick():
-    with running() as cluster:
-        lose_large_packets(cluster, *cluster.all)
-
-        def keep_writing():
-            if cluster.simulation.network.size_limits:
-                for process in cluster.all:
-                    cluster.simulation.large_writer.write(process.id)
-                cluster.simulation.clock.later(2, keep_writing)
-
-        keep_writing()
-        for most in (9, 3):
-            with elections(cluster, *range(most + 1)):
-                for _ in range(10):
-                    cluster.run(10)
-                    assert any(answers_read(cluster) for _ in range(15))
+@pytest.mark.parametrize(("voters", "sick"), [(3, 3), (5, 5), (5, 3)])
+def test_reads_never_pause_and_nobody_is_elected_until_a_majority_is_healthy(voters, sick):
+    with running(voters=voters) as cluster:
+        with elections(cluster, 0):
+            lose_large_packets(cluster, *sorted(cluster.all, key=lambda process: not process.leads)[:sick])
+            assert longest_read_s(cluster, 30) < 0.2
+        with elections(cluster, 1):
+            cluster.simulation.network.size_limits.clear()
+            cluster.simulation.large_writer.check_sick_leader("both")
 
 
 @pytest.mark.parametrize("choose_far", [min, max])

@@ -49,7 +49,7 @@ SERF_NAMES: Final = {
 COUNTED: Final = (Status.ALIVE, Status.SUSPECT, Status.FAILED, Status.LEAVING, Status.LEFT)
 
 COMMIT_STALL_MAX_S: Final = 5
-"""A server is unhealthy once writes have waited this long with none committed."""
+"""The command `health` fails once writes have waited this long with none committed."""
 
 LOOP_LAG_MAX_S: Final = 1.0
 """A server whose event loop is later than this may lose leadership, and suspect members that are well."""
@@ -252,7 +252,7 @@ def health_report(
 ) -> Json:
     """The answer to `health`: all checks and their results.
 
-    healthy: this server works, and its cluster has a quorum and commits.  ready: it also listens at all its ports, is
+    healthy: this server works, and its cluster has a leader and a quorum.  ready: it also listens at all its ports, is
     a member, is in the Raft configuration, has applied nearly all committed entries, and waits for no vote.  `why_wait`
     is from its `Readiness` (actors/reconciler/readiness.py).  An argument is None where its actor does not answer.
     `unjoined`: why this server has no cluster yet.  `why_replaced`: as in its `OwnershipVerdict`.
@@ -280,6 +280,7 @@ def health_report(
         # These fail the command `health`, but no probe: a restart would not end them.
         "differences": [*raft.differences] if raft else [],
         "other_clusters": view.other_clusters if view else [],
+        "commit_stall": _commit_stall(raft),
         # Problems that an operator should see, but that fail no probe and change no exit code.
         "warnings": [*server.container_warnings(), *server.system.loop_warnings(), *of_raft, *server.survivor.warnings],
     }
@@ -456,7 +457,6 @@ def _raft_checks(raft: RaftStatus | None, why_none: str) -> list[Json]:
     return [
         _check("leader", bool(leader), f"{leader} leads in term {raft.term}" if leader else "no leader is known"),
         _quorum_check(raft, why_none),
-        *_commit_checks(raft),
         _disk_check(raft),
         _check("history", not raft.divergence, raft.divergence or "no leader has contradicted a committed entry"),
         *([_check("replica", ok=False, detail=raft.quarantine)] if raft.quarantine else ()),
@@ -464,14 +464,13 @@ def _raft_checks(raft: RaftStatus | None, why_none: str) -> list[Json]:
     ]
 
 
-def _commit_checks(raft: RaftStatus) -> list[Json]:
-    if raft.commit_stalled_s < COMMIT_STALL_MAX_S:
-        return []
-    detail = (
+def _commit_stall(raft: RaftStatus | None) -> str:
+    if raft is None or raft.commit_stalled_s < COMMIT_STALL_MAX_S:
+        return ""
+    return (
         f"writes are waiting, but {raft.leader} has committed nothing for {raft.commit_stalled_s} s: check the voters' "
         "disks, and the speed and the MTU of the network between them"
     )
-    return [_check("commits", ok=False, detail=detail)]
 
 
 def _disk_check(raft: RaftStatus) -> Json:

@@ -86,6 +86,8 @@ function showVerdict(health, status) {
     notice("bad", "No quorum", `${status.why_no_quorum}.`);
   } else if (!health.healthy) {
     notice("bad", "Unhealthy", sentence(failing));
+  } else if (health.commit_stall) {
+    notice("bad", "Writes are stalled", `${health.commit_stall}.`);
   } else if (health.other_clusters?.length) {
     notice("bad", "Two clusters", `${health.other_clusters.join("; ")}.`);
   } else if (health.alarms?.length) {

@@ -5,25 +5,31 @@ This happens on a host that loses large packets. Without these rules, its heartb
 1. Time alone is no evidence, because a slow link or a stalled disk delays commits too. A link counts as *broken* only
    if its connection for entries has ended while its connection for heartbeats held. The kernel ends a connection when
    no byte is acknowledged for five seconds. A follower reports its own broken connection to the leader.
-2. A leader gives way if nothing has been committed for ``STALL_S``, it has no majority without the broken links, and
-   the voters that answer it are a majority without it.
-3. To give way, the leader falls silent, so that followers of any release elect another leader. It does not step down.
-   If the others cannot win, it continues in the same term and still answers reads. In a new term it could not, because
-   it would have to commit an entry first.
-4. A server that has given way lets the others stand first in the next elections (election.py).
-5. A new leader does not help if every host has the fault. So a server waits longer each time before it gives way again.
+2. A leader is *in the way* if nothing has been committed for ``STALL_S``, it has no majority without the broken links,
+   and the voters that answer it are a majority without it.
+3. An election pauses reads, and does not help if every host has the fault. So the leader first asks the other voters to
+   send each other a large message. It gives way only if one of them has exchanged such messages with a majority that
+   would vote for that voter.
+4. To give way, the leader falls silent. It does not step down, so if the election fails after all, it continues in the
+   same term and answers reads again. In a new term it could not, because it would have to commit an entry first.
+5. A server that has given way lets the others stand first in the next elections (election.py). It also waits longer
+   each time before it gives way again.
 """
 
 from math import inf
 from typing import Final
 
 from actors.raft.core.leader import Leader
+from actors.raft.core.messages import LinkProbe, ProbeArrived, ProbeLinks
 from actors.raft.core.state import RaftState
 from transport.telemetry.logs import logger
 
 STALL_S: Final = 2
 BROKEN_S: Final = 12.0
 """How long a link counts as broken. A lasting fault ends two more connections in this time."""
+PROBE_BYTES: Final = 10_000
+"""A probe fills even a jumbo frame."""
+PROBE_EVERY_S: Final = 5.0
 SILENT_TIMEOUTS: Final = 3
 """The silence lasts this many election timeouts, which leaves time for a split vote."""
 BACKOFF_MIN_S: Final = 30.0
@@ -44,6 +50,9 @@ class BrokenLinks:
         self._silent_until = -inf
         self._next_try_at = -inf
         self._backoff_s = BACKOFF_MIN_S
+        self._probed_at = -inf
+        self._arrived: dict[tuple[str, str], bool] = {}
+        """The latest probes that arrived, by source and target: whether the target would vote for the source."""
 
     @property
     def is_giving_way(self) -> bool:
@@ -63,21 +72,70 @@ class BrokenLinks:
         """Begin or end the silence. To be called once a heartbeat."""
         state = self._state
         if state.commit_stalled_s >= STALL_S and state.now >= self._next_try_at and self._is_in_the_way():
-            _log.warning(
-                "letting the other servers elect a leader, because nothing commits and the connections for log entries "
-                "break while heartbeats still arrive. Large packets may be getting lost, so check this host's MTU"
-            )
-            self._silent_until = state.now + SILENT_TIMEOUTS * state.timing.election_max_s
-            self._next_try_at = state.holds_back_until = self._silent_until + self._backoff_s
-            self._backoff_s = min(2 * self._backoff_s, BACKOFF_MAX_S)
+            if state.now - self._probed_at >= PROBE_EVERY_S:
+                self._ask_for_probes()
+            elif any(self._could_lead(voter) for voter in self._other_followers()):
+                self._give_way()
         state.outbox.is_silent = state.now < self._silent_until
+
+    def send_probes(self, sender: str, request: ProbeLinks) -> None:
+        """As a follower, send a large message to the other voters (rule 3)."""
+        state, journal = self._state, self._state.journal
+        if request.term == state.engine.term and sender == state.leader:
+            probe = LinkProbe(request.term, journal.last_index, journal.last_term, state.may_lead, bytes(PROBE_BYTES))
+            for voter in self._other_followers():
+                state.outbox.send(voter, probe)
+
+    def on_probe(self, sender: str, probe: LinkProbe) -> None:
+        """As a follower, tell the leader that a large message has arrived."""
+        state, journal = self._state, self._state.journal
+        if probe.term == state.engine.term and state.leader is not None and not state.engine.is_leader:
+            is_up_to_date = (probe.last_term, probe.last_index) >= (journal.last_term, journal.last_index)
+            # The report waits for the disk, because a server with a stuck disk could not vote either.
+            state.outbox.promise(state.leader, ProbeArrived(probe.term, sender, probe.may_lead and is_up_to_date))
+
+    def on_probe_arrived(self, sender: str, report: ProbeArrived) -> None:
+        """As the leader, record that a large message has passed between two followers."""
+        if report.term == self._state.engine.term and report.source in self._leader.progress:
+            self._arrived[report.source, sender] = report.would_vote
 
     def step_down(self) -> None:
         """End the silence, because this server no longer leads."""
         state = self._state
         if self.is_giving_way:
-            state.leader_heard_at = state.now  # The head start of the other servers counts from here (rule 4).
+            state.leader_heard_at = state.now  # The head start of the other servers counts from here (rule 5).
         self._silent_until, state.outbox.is_silent = -inf, False
+        self._probed_at = -inf
+
+    def _other_followers(self) -> list[str]:
+        state = self._state
+        return sorted(state.configuration.voters - {state.self_id, state.leader})
+
+    def _ask_for_probes(self) -> None:
+        state = self._state
+        self._probed_at = state.now
+        self._arrived.clear()
+        for voter in self._other_followers():
+            state.outbox.send(voter, ProbeLinks(state.engine.term))
+
+    def _could_lead(self, candidate: str) -> bool:
+        """Whether large messages pass in both directions between this voter and a majority that would elect it."""
+        supporters = {
+            voter
+            for voter in self._other_followers()
+            if self._arrived.get((candidate, voter)) and (voter, candidate) in self._arrived
+        }
+        return self._state.configuration.is_quorum({candidate, *supporters})
+
+    def _give_way(self) -> None:
+        state = self._state
+        _log.warning(
+            "letting the other servers elect a leader, because nothing commits and the connections for log entries "
+            "break while heartbeats still arrive. Large packets may be getting lost, so check the MTU of this host"
+        )
+        self._silent_until = state.now + SILENT_TIMEOUTS * state.timing.election_max_s
+        self._next_try_at = state.holds_back_until = self._silent_until + self._backoff_s
+        self._backoff_s = min(2 * self._backoff_s, BACKOFF_MAX_S)
 
     def _is_in_the_way(self) -> bool:
         """Whether broken links cost this leader its majority, while the other voters could form one (rule 2)."""

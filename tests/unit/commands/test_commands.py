@@ -129,6 +129,14 @@ def test_health_has_its_own_exit_code(play: Play) -> None:
     assert result.stderr == "error: one is unhealthy: leader\n"
 
 
+def test_stalled_commits_fail_health_but_not_the_readiness_probe(play: Play) -> None:
+    play.answers["health"] = {"node": "one", "healthy": True, "ready": True, "checks": [], "commit_stall": "for 6 s"}
+    result = play.run("health")
+
+    assert (result.exit_code, result.stdout) == (5, "one is UNHEALTHY\n[-]commits: for 6 s\n")
+    assert play.run("health", "--ready").exit_code == 0
+
+
 def test_health_tells_a_server_that_is_not_ready_from_an_unhealthy_one(play: Play) -> None:
     """The first line and the error agree, so that nobody stops the next server of an upgrade too early."""
     check = {"name": "applied", "ok": False, "detail": "it is behind"}

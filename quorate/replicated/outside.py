@@ -146,7 +146,9 @@ class Outside:
                     self._note_data(cell, is_own)
         for name in (variables.keys() & in_code.of.keys()) | in_code.globals:
             value = variables[name] if name in variables else function.__globals__.get(name)
-            if self._may_capture or type(value) is FunctionType or (name in variables and not is_own):
+            # A callback that is passed to a method may draw the next item for each run, as a test's stand-in does.
+            is_of_callback = name in variables and not is_own and in_code.of[name] != {"__next__"}
+            if self._may_capture or is_of_callback or type(value) is FunctionType:
                 uses = self.uses.of.get(name, _ANY) if ANY in in_code.of[name] else in_code.of[name]
                 self._add(value, uses, is_own and name in variables)
 

@@ -20,13 +20,13 @@ from attrs import define
 
 from transport.address import Address
 from transport.limits import LinkLimits
-from transport.links.unread import Connection, borrowed, inode_of
+from transport.links.unread import Connection, UnreadAnswers, borrowed, inode_of
 from transport.system.descriptors import open_descriptors
 from transport.system.filters import DISCARD_ALL, DISCARD_RESETS, HAS_FILTERS, Filter, set_filter
 from transport.system.forks import OWN_KEEPCNT
 from transport.system.greenlets import original
 from transport.system.memory import resident_bytes
-from transport.system.tcp import bytes_read
+from transport.system.tcp import bytes_queued, bytes_read
 from transport.telemetry.logs import logger
 
 _CHECK_S: Final = 0.1
@@ -38,12 +38,23 @@ _PAUSE_FACTOR: Final = 10
 _log = logger("quorate.links")
 
 
-def ignore_resets(connection: Connection) -> None:
-    """Prepare a connection for the close of its socket with unsent frames.
+def prepare_close(unread: UnreadAnswers) -> None:
+    """Prepare the connections with unsent frames for the close of their socket.
 
-    ZeroMQ stops reading it while those leave, as it would at a full queue. So a reset could abort the process.
+    ZeroMQ stops reading a connection while those frames leave, as it would at a full queue. So a reset could abort the
+    process. If the kernel does not let us discard resets, a client that is behind with its answers is disconnected.
     """
-    _filter(connection.fd, connection.inode, DISCARD_RESETS)
+    dropped = []
+    unread.total()  # This measures again which clients are behind.
+    for routing_id, reader in unread.readers.items():
+        connection, is_behind = reader.connection, routing_id in unread.behind
+        has_unsent = is_behind or bytes_queued(connection.fd)
+        if has_unsent and not _filter(connection.fd, connection.inode, DISCARD_RESETS) and is_behind:
+            connection.drop("it has not read its answers, and this server is stopping")
+            dropped.append(connection)
+    deadline = time.monotonic() + _CHECK_S
+    while any(inode_of(one.fd) == one.inode for one in dropped) and time.monotonic() < deadline:
+        time.sleep(0.001)  # ZeroMQ's thread has to see the end while it still reads.
 
 
 @define
@@ -199,8 +210,10 @@ class Brake:
                 _filter(fd, inode, None)
 
 
-def _filter(fd: int, inode: int, program: Filter | None) -> None:
-    """Set or remove the filter of a socket, unless it has ended."""
+def _filter(fd: int, inode: int, program: Filter | None) -> bool:
+    """Set or remove the filter of a socket, unless it has ended. Returns whether that has worked."""
     if inode_of(fd) == inode:
         with suppress(OSError), borrowed(fd) as same:
             set_filter(same, program)
+            return True
+    return False

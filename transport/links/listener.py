@@ -26,7 +26,7 @@ from zmq.utils.monitor import parse_monitor_message
 from transport.address import Address, parse_address
 from transport.keys import ClusterKey
 from transport.limits import CURVE_BYTES, LIMITED_BYTES_MAX, LinkLimits
-from transport.links.brake import Brake, ignore_resets
+from transport.links.brake import Brake, prepare_close
 from transport.links.context import Cuts, Drops
 from transport.links.link import ACK_KIND, WHO_KIND
 from transport.links.local_listener import LocalListener
@@ -35,7 +35,6 @@ from transport.links.sockets import CLIENT_USER, LIMITED_USER, SERVER_USER, make
 from transport.links.unread import Connection, UnreadAnswers, UnreadRequests, peer_of, port_of
 from transport.liveness import STALL_CHECK_S
 from transport.protocol import GATEWAY, LIMITED_REQUEST, REQUEST, Code, Response
-from transport.system.tcp import bytes_queued
 from transport.telemetry.logs import logger
 from transport.util.text import shortened
 from transport.wire import (
@@ -299,9 +298,8 @@ class Listener:
         self._loop.remove_reader(self._socket.fileno())
         self._loop.remove_reader(self._monitor.fileno())
         self._end_monitor()
-        for routing_id, reader in self.unread.readers.items():
-            if linger_ms and (routing_id in self.unread.behind or bytes_queued(reader.connection.fd)):
-                ignore_resets(reader.connection)
+        if linger_ms:
+            prepare_close(self.unread)
         self._socket.close(linger_ms)
 
     def _end_monitor(self) -> None:

@@ -1,10 +1,15 @@
-"""Socket filters, by which the kernel discards a TCP connection's packets.  Only Linux has them."""
+"""Socket filters, by which the kernel discards a TCP connection's packets.  Only Linux has them.
+
+Recent kernels attach a filter to a TCP socket only for a process with CAP_NET_ADMIN. Any process may demand a minimum
+TTL, though. The highest minimum discards all ordinary packets, because systems send them with a TTL of 64 or 128.
+"""
 
 from __future__ import annotations
 
 import ctypes
 import socket as net
 import struct
+from contextlib import suppress
 from typing import Final
 
 from transport.system import IS_LINUX
@@ -13,6 +18,7 @@ HAS_FILTERS: Final = IS_LINUX
 
 _SO_ATTACH_FILTER: Final = 26
 _SO_DETACH_FILTER: Final = 27
+_IP_MINTTL, _IPV6_MINHOPCOUNT, _HIGHEST_TTL = 21, 73, 255
 _INSTRUCTION: Final = struct.Struct("HBBI")
 _LOAD_BYTE, _JUMP_IF_SET, _KEEP_BYTES = 0x30, 0x45, 0x06
 _TCP_FLAGS_AT, _TCP_RESET = 13, 0x04
@@ -40,6 +46,19 @@ def set_filter(socket: net.SocketType, program: Filter | None) -> None:
     if not HAS_FILTERS:
         return
     if program is None:
+        _demand_ttl(socket, 0)
         socket.setsockopt(net.SOL_SOCKET, _SO_DETACH_FILTER, bytes(4))
-    else:
+        return
+    try:
         socket.setsockopt(net.SOL_SOCKET, _SO_ATTACH_FILTER, program.option)
+    except PermissionError:
+        if program is not DISCARD_ALL:
+            raise
+        _demand_ttl(socket, _HIGHEST_TTL)
+
+
+def _demand_ttl(socket: net.SocketType, ttl: int) -> None:
+    # A socket of IPv6 can carry IPv4 too, and a socket of IPv4 refuses the second option.
+    for level, option in (net.IPPROTO_IP, _IP_MINTTL), (net.IPPROTO_IPV6, _IPV6_MINHOPCOUNT):
+        with suppress(OSError):
+            socket.setsockopt(level, option, ttl)

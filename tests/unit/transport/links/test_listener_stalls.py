@@ -20,6 +20,7 @@ from transport.client.dealer import MONITORED, make_client_socket
 from transport.keys import generate, parse
 from transport.limits import LinkLimits
 from transport.links.sockets import make_dealer, make_router
+from transport.system import filters
 from transport.system.tcp import bytes_moved, bytes_queued
 
 MIB = 1 << 20
@@ -168,6 +169,27 @@ async def test_a_closing_server_survives_a_reset_by_one_that_has_not_read(who):
             _, errors = await process.communicate(b"\n")
 
             assert process.returncode == 0, errors
+
+
+@pytest.mark.slow_after(1)
+@pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
+def test_packets_are_discarded_if_the_kernel_refuses_a_filter(host):
+    class Unprivileged(socket.socket):
+        def setsockopt(self, level, option, value):
+            if (level, option) == (socket.SOL_SOCKET, filters._SO_ATTACH_FILTER):
+                raise PermissionError
+            super().setsockopt(level, option, value)
+
+    with (
+        socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET) as port,
+        socket.create_connection(port.getsockname()[:2]) as client,
+        Unprivileged(fileno=port.accept()[0].detach()) as accepted,
+    ):
+        filters.set_filter(accepted, filters.DISCARD_ALL)
+        assert is_held_back(client)
+        with suppress(FileNotFoundError):  # There is no filter to remove.
+            filters.set_filter(accepted, None)
+        block_until(lambda: not bytes_queued(client.fileno()), "the packets pass again")
 
 
 async def test_the_sockets_of_the_program_are_left_as_they_are(monkeypatch):

@@ -87,7 +87,7 @@ def an_earlier_round_confirms_a_read() -> Patch:
     return patch.object(Leader, "_begin_round", begin_round)
 
 
-@MUTATIONS.row(20, seed=1)
+@MUTATIONS.row(20, seed=8)
 def a_new_leader_reads_at_once() -> Patch:
     """a leader reads before an entry of its term is committed"""
     original = Reads.flush
@@ -152,7 +152,7 @@ def any_followers_request_confirms_a_read() -> Patch:
     )
 
 
-@MUTATIONS.row(20, scenario="deposing", seed=12)
+@MUTATIONS.row(20, scenario="deposing", seed=55)
 def a_new_leader_gives_an_index_at_once() -> Patch:
     """a follower gets an index before an entry of the leader's term is committed"""
     return patch.object(Reads, "_needs_no_round", lambda self, peer: self._state.is_quorum([peer]))

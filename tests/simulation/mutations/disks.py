@@ -33,7 +33,7 @@ def a_term_is_spoken_in_before_it_is_on_disk() -> Patch:
     return patch.object(Journal, "hard_state_is_durable", PropertyMock(return_value=True))
 
 
-@MUTATIONS.row(22, seed=1)
+@MUTATIONS.row(22, seed=2)
 def a_leader_counts_what_its_disk_has_not() -> Patch:
     """a leader counts itself for entries that are on their way to its disk"""
 

@@ -60,7 +60,7 @@ def nobody_asks_before_standing() -> Patch:
     return patch.object(Election, "tick", tick)
 
 
-@MUTATIONS.row(8)
+@MUTATIONS.row(8, seed=3)
 def a_heard_leader_is_voted_against() -> Patch:
     """a vote is given while a leader is heard"""
     return patch.object(RaftState, "hears_leader", lambda self: self.engine.is_leader)

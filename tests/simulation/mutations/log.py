@@ -75,7 +75,7 @@ def acknowledgement_rewinds() -> Patch:
     return patch.object(Engine, "acknowledge", acknowledge)
 
 
-@MUTATIONS.row(4, seed=1)
+@MUTATIONS.row(4)
 def every_mismatch_sends_again() -> Patch:
     """every message behind a gap asks for all of it again"""
 

@@ -41,7 +41,7 @@ def a_new_leader_changes_at_once() -> Patch:
     return patch.object(MembershipChanges, "_why_not_now", why_not_now)
 
 
-@MUTATIONS.row(13, seed=67)
+@MUTATIONS.row(13, seed=128)
 def a_truncated_change_stays_in_force() -> Patch:
     """a configuration outlives the entry that held it"""
     return patch.object(ConfigurationLog, "truncate_from", lambda self, index: False)
@@ -76,7 +76,7 @@ def a_standby_votes_with_its_leader() -> Patch:
     return patch.object(Engine, "reconfigure", reconfigure)
 
 
-@MUTATIONS.row(15, seed=9)
+@MUTATIONS.row(15, seed=17)
 def a_standby_stands() -> Patch:
     """a server without a vote stands for election"""
     original = Election.tick

@@ -79,7 +79,9 @@ def a_vote_is_added_beside_a_dead_voter() -> Patch:
     return patch.object(ClusterView, "doubtful_voters", return_value=[])
 
 
-@MUTATIONS.row(15, scenario="platform", seed=2)
+@MUTATIONS.row(
+    15, story="actors/reconciler/test_readiness_and_votes.py::test_no_fifth_vote_is_given_beside_a_silent_voter"
+)
 def a_fifth_vote_is_added_beside_a_silent_voter() -> Patch:
     """a standby gets a fifth vote, and is ready, while one of four voters does not answer"""
     original = plan._candidate

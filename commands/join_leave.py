@@ -27,7 +27,7 @@ def join(remote: Remote, peers: tuple[str, ...]) -> None:
         raise QuorateError(f"{remote.address} joined none of {', '.join(peers)}")
 
 
-@click.command()
+@click.command(context_settings={"allow_extra_args": True})
 @remote_command(timeout_s=30.0)
 def leave(remote: Remote) -> None:
     """Remove a server from its cluster permanently.
@@ -36,6 +36,12 @@ def leave(remote: Remote) -> None:
     a new member. To stop a server only for a while, use Ctrl-C or SIGTERM instead. To remove a server that has
     died, use 'force-leave'.
     """
+    if click.get_current_context().args:
+        # After click's own error, you would leave the name out and remove the healthy server.
+        raise click.UsageError(
+            "'leave' takes no name, because it removes the running server at --address. To remove a dead server, use "
+            "'force-leave NAME'"
+        )
     with remote.client() as client:
         client.advice = (
             "'leave' removes the server at --address, so that server must be running. To remove a dead server, run "

@@ -98,6 +98,8 @@ def test_three_servers_survive_a_killed_leader_and_a_killed_actor(shell: Termina
     shell.until(members, r"\bfailed\b")
     refused = shell.run("python cli.py leave --address 127.0.0.1:7946")
     assert (refused.returncode, "force-leave NAME" in refused.stderr) == (3, True)
+    refused = shell.run("python cli.py leave first --address 127.0.0.1:7956")
+    assert (refused.returncode, "force-leave NAME" in refused.stderr) == (2, True)
 
     shell.start(starts[0])
     shell.until(get.replace(":7956", ":7946"), "^hello$")

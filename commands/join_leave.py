@@ -44,7 +44,7 @@ def leave(remote: Remote) -> None:
         )
     with remote.client() as client:
         client.advice = (
-            "'leave' removes the server at --address, so that server must be running. To remove a dead server, run "
+            "'leave' removes the server at --address, so start that server first. To remove a dead server, run "
             "'force-leave NAME' with the --address of a running server"
         )
         answer = client.call("leave")

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from quorate.testing import Servers, quorate_servers
-from tests.support.command import environment
+from tests.support.command import ROOT, environment
 from tests.support.local_reader import LOCAL_READER
 
 __all__ = ["quorate_servers"]
@@ -136,3 +136,14 @@ def test_greenlets_get_their_own_answers_by_the_local_socket(cluster):
         subprocess.run([sys.executable, "-c", GREENLETS, own.address, str(own.pid)], check=True, timeout=90)
     finally:
         own.resume()
+
+
+def test_greenlets_pass_a_sleeping_batch():
+    program = (
+        "from gevent import monkey; monkey.patch_all(); import runpy, sys;"
+        "runpy.run_path(sys.argv[1])['check_blocking_calls'](sys.argv[2])"
+    )
+    story = ROOT / "tests/unit/quorate/replicated/calls/test_sleepers.py"
+    with Servers() as servers:
+        command = [sys.executable, "-c", program, story, servers.addresses[0]]
+        subprocess.run(command, env=environment(), check=True, timeout=60)

@@ -1,8 +1,6 @@
 """A batch that sleeps for a contested row holds up only the calls for that row."""
 
 import asyncio
-import subprocess
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -18,7 +16,6 @@ from quorate.replicated.calls.runner import runner_of
 from quorate.testing import Servers
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import Retry
-from tests.support.command import environment
 from tests.unit.actors.runtime.virtual_time import story
 from tests.unit.quorate.replicated.rivals import (
     HOP_S,
@@ -174,14 +171,3 @@ def check_blocking_calls(address):
 def test_threads_pass_a_sleeping_batch():
     with Servers() as servers:
         check_blocking_calls(servers.addresses[0])
-
-
-@pytest.mark.slow
-def test_greenlets_pass_a_sleeping_batch():
-    program = (
-        "from gevent import monkey; monkey.patch_all(); import runpy, sys;"
-        "runpy.run_path(sys.argv[1])['check_blocking_calls'](sys.argv[2])"
-    )
-    with Servers() as servers:
-        command = [sys.executable, "-c", program, __file__, servers.addresses[0]]
-        subprocess.run(command, env=environment(), check=True, timeout=60)

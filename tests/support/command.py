@@ -50,8 +50,10 @@ def environment(more: Mapping[str, str] | None = None) -> dict[str, str]:
 
     aiohttp reads all certificates of the machine when it is imported, which takes a sixth of a server's start. Nobody
     here uses them, so there are none.
+
+    With PYTHONUNBUFFERED, `print` writes each word separately, so a test could read half of a line from a log.
     """
-    kept = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
+    kept = {name: value for name, value in os.environ.items() if not name.startswith(("QUORATE_", "PYTHONUNBUFFERED"))}
     return kept | {"SSL_CERT_FILE": os.devnull} | dict(more or {})
 
 

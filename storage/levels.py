@@ -218,6 +218,9 @@ JOB_KEYS_LEVEL: Final = 8
 
 # --- level 9 ----------------------------------------------------------------------------------------------------------
 
+EXPIRY_DEBT_LEVEL: Final = 9
+"""From this level on, a commit helps a mass expiry by the cost of its own rows, instead of by their number."""
+
 JOB_NOTES_LEVEL: Final = 9
 """From this level on, the key of a job remembers its failures, a cancellation, and how long it has been due."""
 
@@ -271,6 +274,7 @@ NEW_AT: Final = {
         "jobs with a key, and a Retry that uses up no attempt",
     ),
     9: (
+        "cheap commands that stay cheap during a mass expiry",
         "failed attempts that still count after a job is replaced",
         "a cancel that also ends the retries of a replaced job",
     ),

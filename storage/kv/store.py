@@ -91,8 +91,9 @@ from storage.kv.messages.protocol import (
 )
 from storage.kv.snapshot import compared_chunks, read_snapshot, write_snapshot
 from storage.kv.state.claims import apply_claim
+from storage.kv.state.expiry_debt import pay_for_writes
 from storage.kv.state.history import CHANGE_BYTES, LEFT_OUT, SPARED_MS, KeyChange, KeyChanges
-from storage.kv.state.indexes import STEP_ENTRIES_MAX
+from storage.kv.state.indexes import KEYS_PER_ENTRY
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.leases import ENDED_KEYS_MAX, LEASES_MAX, TTL_MAX_MS, TTL_MIN_MS, Lease, keys_with_locks_last
 from storage.kv.state.read_views import LIST_VIEWS_MAX
@@ -106,6 +107,7 @@ from storage.levels import (
     DEPTH_LIMIT_LEVEL,
     ENTRY_STEPS_LEVEL,
     ETCD_LEVEL,
+    EXPIRY_DEBT_LEVEL,
     FAIR_RESERVATIONS_LEVEL,
     FINISHES_STEPS_LEVEL,
     FIRST_LEVEL,
@@ -127,8 +129,6 @@ PUT_RESULT_BYTES: Final = len(encode(Changed(NUMBER_MAX)))
 
 _FEW_KEYS: Final = 32
 _LEASES_COMPARED: Final = 1_024
-_KEYS_PER_ENTRY: Final = ENDED_KEYS_MAX // STEP_ENTRIES_MAX
-"""When a lease ends, an entry of an index counts as this many keys."""
 _decode_put = msgspec.msgpack.Decoder(Put | PutMany).decode
 _TESTS: Final[dict[str, Callable[[Any, Any], bool]]] = {"==": eq, "!=": ne, "<": lt, ">": gt}
 
@@ -214,12 +214,12 @@ class KeyValueStore(StateMachine):
             self._keys.settle(_written_keys(decoded))
             if isinstance(decoded, KeyedCommit):
                 self._keys.settle(replaced_jobs(self._keys, decoded))
-            if self.has_scheduler:
+            if self.has_scheduler and self._level < EXPIRY_DEBT_LEVEL:
                 self._keep_up_with(decoded)
         return encode((self._handlers.get(type(decoded)) or self._etcd.apply)(decoded))
 
     def _keep_up_with(self, command: object) -> None:
-        """Remove an overdue key for each deadline that a command sets, so that no load can outrun the expiry."""
+        """Remove an overdue key for each deadline that a command sets. Later levels use state/expiry_debt.py."""
         request = command.request if isinstance(command, Limited) else command
         owed = sum(map(bool, request.expiries.values())) if isinstance(request, TimedCommit) else 0
         owed = min(owed, ROWS_WRITTEN_MAX)  # The command has not been checked yet.
@@ -454,7 +454,11 @@ class KeyValueStore(StateMachine):
         return Answered(succeeded, self._keys.revision, results)
 
     def _commit(self, command: Commit) -> KvResult:
-        return apply_commit(self._keys, command, level=self._level)
+        keys, before = self._keys, self._keys.revision
+        result = apply_commit(keys, command, level=self._level)
+        if keys.overdue_ms and self.has_scheduler and self._level >= EXPIRY_DEBT_LEVEL:
+            pay_for_writes(keys, map(key_bytes, command.writes), before)
+        return result
 
     def _claim(self, command: Claim) -> KvResult:
         return apply_claim(self._keys, command, may_take_at(self._level))
@@ -580,13 +584,13 @@ class KeyValueStore(StateMachine):
             self._keys.settle(sorted(keys))
         # In order from level 2 on, as watchers of etcd see them.
         self._keys.remove_all(self._keys.revision + 1, sorted(keys) if self._keys.has_versions else keys)
-        return len(keys) + 1 + entries * _KEYS_PER_ENTRY
+        return len(keys) + 1 + entries * KEYS_PER_ENTRY
 
     def _affordable(self, lease: Lease, most: int) -> tuple[int, int]:
         """How many keys of a lease cost as much as `most` keys without indexes, and how many entries they have."""
         count = entries = 0
         for key in keys_with_locks_last(lease):
-            if count + entries * _KEYS_PER_ENTRY >= most:
+            if count + entries * KEYS_PER_ENTRY >= most:
                 break
             count += 1
             entries += self._keys.indexes.stored_step_cost(self._keys.records, key)

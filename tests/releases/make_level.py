@@ -425,6 +425,17 @@ def with_job_keys(run: Callable[[int, Plain], Plain]) -> None:
         claims += [claim for claim, _ in run(50, ["claim", queue, 500, [f"t{number}"], endings])[2].values()]
 
 
+def with_expiry_debts(run: Callable[[int, Plain], Plain]) -> None:
+    """Commits of several sizes while rows with many index entries are overdue."""
+    scope, definition = "replicated/n/i/", b'[[0,"each:plain",null]]'
+    run(0, ["put", f"{scope}~index/t/{sha256(definition).hexdigest()[:16]}", definition])
+    rows = {f"{scope}t/{row}": msgspec.json.encode([[*range(20)]]) for row in range(300)}
+    run(0, ["commit_timed", 0, [], [], [], [], rows, [], None, dict.fromkeys(rows, 1)])
+    for count in range(100):
+        rows = {f"{scope}plain/{row}": bytes(20 * row) for row in range(count)}
+        run(1, ["commit_timed", 0, [], [], [], [], rows, [], None, dict.fromkeys(rows, 10)])
+
+
 def with_job_notes(run: Callable[[int, Plain], Plain]) -> None:
     """A failing job that is replaced during its pauses and after them, and whose successor is sometimes cancelled."""
     queue, side, digest = "replicated/m/i/q/", "replicated/m/i/~queue/q/", "a" * 32
@@ -453,6 +464,7 @@ SCENARIOS = (
     (7, with_composed_letters),
     (8, with_rival_operations),
     (8, with_job_keys),
+    (9, with_expiry_debts),
     (9, with_job_notes),
     (4, with_indexes),
 )

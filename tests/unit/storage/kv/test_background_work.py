@@ -9,9 +9,16 @@ from storage.envelope import OPEN, RAW, SESSION
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import TimedCommit
+from storage.kv.messages.index_entries import Definition, IndexPart
+from storage.kv.messages.keys import prefix_span
 from storage.kv.store import KeyValueStore, Work
+from storage.levels import LEVEL
 from storage.sessions import SessionMachine
 from transport import protocol
+
+ADS = "replicated/c/i/ads/"
+JOBS = "replicated/c/i/~queue/q/delayed/"
+HOUR_MS = 3_600_000
 
 
 @pytest.fixture(autouse=True)
@@ -21,10 +28,19 @@ def small_steps(monkeypatch):
     monkeypatch.setattr("storage.kv.state.keyspace.EXPIRED_KEYS_MAX", 10)
 
 
+def commit(prefix, count, ttl_ms, value=b"1", **fields):
+    writes = {f"{prefix}{number}/": value for number in range(count)}
+    return TimedCommit(writes=writes, expiries=dict.fromkeys(writes, ttl_ms), **fields)
+
+
+def ad(words):
+    return b'{"words":%a}' % [*range(words)]
+
+
 class Log:
     """Applies one entry each millisecond."""
 
-    def __init__(self, level=8):
+    def __init__(self, level=LEVEL):
         self.store = KeyValueStore()
         self.applier = Applier(SessionMachine(self.store))
         self.applier.enter(level)
@@ -41,9 +57,17 @@ class Log:
     def run(self, command):
         return self.apply(RAW + kv.encode(command)).get(self.applier.applied)
 
-    def write(self, prefix, count, ttl_ms=0):
-        writes = {f"{prefix}{number}/": b"1" for number in range(count)}
-        self.run(TimedCommit(writes=writes, expiries=dict.fromkeys(writes, ttl_ms)))
+    def write(self, prefix, count, ttl_ms=0, value=b"1"):
+        self.run(commit(prefix, count, ttl_ms, value))
+
+    def expire_ads(self, count, value):
+        index = Definition([IndexPart("words", "each:plain")])
+        self.run(kv.Put(index.key(ADS), index.value))
+        self.write(ADS, count, ttl_ms=1, value=value)
+        self.apply()
+
+    def stored(self, prefix):
+        return self.store.keyspace.records.count(*prefix_span(prefix.encode()))
 
     def lease(self, count, ttl_ms=1_000):
         lease = kv.decode_result(self.run(kv.Grant(ttl_ms))).lease
@@ -63,11 +87,44 @@ def test_an_ordinary_entry_takes_no_step_from_level_8_on(level, removed):
     assert before - len(log.store) == removed
 
 
-def test_writers_cannot_outrun_the_expiry_even_without_steps():
-    log = Log()
+@pytest.mark.parametrize("level", [8, 9])
+def test_writers_cannot_outrun_the_expiry_even_without_steps(level):
+    log = Log(level)
     for number in range(20):
         log.write(f"{number}/", 50, ttl_ms=1)
     assert len(log.store) == 50
+
+
+@pytest.mark.parametrize("row", [ad(40), bytes(20_000)], ids=["indexed", "large"])
+@pytest.mark.parametrize("commands", [1, 100])
+@pytest.mark.parametrize(("level", "most"), [(8, 101), (9, 3)])
+def test_cheap_commands_do_not_pay_for_costly_rows_from_level_9_on(level, most, commands, row):
+    log = Log(level)
+    log.expire_ads(120, row)
+    before = log.stored(ADS)
+    log.apply(*(RAW + kv.encode(commit(f"{JOBS}{one}-", 100 // commands, HOUR_MS)) for one in range(commands)))
+    assert log.stored(JOBS) == 100
+    assert most - 2 <= before - log.stored(ADS) <= most
+
+
+@pytest.mark.parametrize(("words", "rows"), [(1, 1), (9, 1), (10, 1), (20, 1), (1, 15)])
+def test_writers_remove_as_many_index_entries_as_they_add(words, rows):
+    log = Log()
+    log.expire_ads(400, ad(10))
+    before, commands = log.stored(ADS), 1_500 // (words * rows)
+    log.apply(*(RAW + kv.encode(commit(f"{ADS}new/{one}-", rows, HOUR_MS, ad(words))) for one in range(commands)))
+    assert before + commands * rows - log.stored(ADS) == pytest.approx(150, rel=0.25)
+
+
+def test_a_write_that_keeps_a_deadline_pays_but_a_lost_commit_and_lasting_rows_do_not():
+    log = Log()
+    log.write(f"{ADS}new/", 20, HOUR_MS)
+    log.expire_ads(100, ad(10))
+    before, update = log.stored(ADS), commit(f"{ADS}new/", 20, HOUR_MS, ad(10), present=["missing"])
+    log.apply(RAW + kv.encode(update), RAW + kv.encode(commit("lasting/", 500, 0)))
+    assert before - log.stored(ADS) == 1  # Each entry removes one row.
+    log.run(TimedCommit(writes=update.writes))
+    assert before - log.stored(ADS) == 2 + 20
 
 
 @pytest.mark.parametrize("backlog", ["rows/", "replicated/c/i/~queue/other/delayed/"])

@@ -316,6 +316,8 @@ class RaftActor(Actor):
             self._applier.refuse([key for key, _ in msg.batch], "no_leader")
             return
         self._is_writing = True
+        for peer in msg.forwarders:
+            self._core.leader.note_call(peer)
         if self._quota.limit:
             msg = Propose([(key, with_quota(envelope, self._quota.limit)) for key, envelope in msg.batch])
         if self._quota.is_full:

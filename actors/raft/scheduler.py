@@ -2,7 +2,7 @@
 
 1. A deadline gets its entry at once, whatever work is under way. So a lock ends on time during an index build.
 2. Only one step is in flight, and the kinds of work take turns.
-3. The next step also waits for the followers, because their clients would otherwise wait behind a pile of steps.
+3. The next step also waits for the followers that clients depend on, so that no call waits behind a pile of steps.
 4. Each request of a client lengthens the pause after a step. Without clients there is no pause.
 5. Both waits are limited, so the work finishes under any load.
 
@@ -49,6 +49,11 @@ LONGEST_WAIT_S: Final = 2.0
 """The limit of a pause, and of the wait for followers. A step seems very long if the process was frozen during it."""
 BUSY_S: Final = 1.0
 """For how long after their last requests clients are expected to send more."""
+CALLERS_S: Final = 30.0
+"""For how long after a call a follower counts as having clients, so that steps do not pile up between rare calls.
+
+Watches and stale reads count only while the follower reports them, because a scrape of the metrics makes stale reads.
+"""
 _SHORTEST_WAIT_S: Final = 0.002
 _STEPS_KEPT: Final = 64
 
@@ -164,10 +169,15 @@ class Scheduler:
 
     def _lagging(self, now: float) -> list[str]:
         """The followers for which the next step waits."""
-        leader = self._core.leader
+        state, leader = self._core.state, self._core.leader
         if now >= leader.step.applied_at + min(FOLLOWER_PATIENCE * leader.step.took_s, LONGEST_WAIT_S):
             return []
-        return [peer for peer in self._followers_with_clients(now) if self._lags(peer, now)]
+        working = leader.working_peers()
+        lagging = [peer for peer in working if self._serves(peer) and self._lags(peer, now)]
+        # Every write needs a majority, so the clients of other servers may depend on a voter that has no clients.
+        delays_writes = now < self._busy_until and not state.is_quorum({*working} - {*lagging})
+        needed = state.configuration.voters if delays_writes else ()
+        return [peer for peer in lagging if peer in needed or self._has_clients(peer, now)]
 
     def _lags(self, peer: str, now: float) -> bool:
         """A distant follower's reports are old, so it may seem to lag by the steps that fit into a round trip."""
@@ -177,15 +187,13 @@ class Scheduler:
             allowed += 1  # This saves time in a quiet cluster.
         return progress.applied < self._step_indexes[min(allowed, len(self._step_indexes) - 1)]
 
-    def _followers_with_clients(self, now: float) -> list[str]:
-        """A follower reports only its readers, so in a busy cluster any follower may have clients."""
-        leader, found = self._core.leader, []
-        for peer in leader.working_peers():
-            progress = leader.progress[peer]
-            serves = not (progress.is_loading or progress.has_snapshot_pending or progress.is_in_quarantine)
-            if serves and (progress.wants_news or now < self._busy_until):
-                found.append(peer)
-        return found
+    def _has_clients(self, peer: str, now: float) -> bool:
+        progress = self._core.leader.progress[peer]
+        return progress.wants_news or now < progress.called_at + CALLERS_S
+
+    def _serves(self, peer: str) -> bool:
+        progress = self._core.leader.progress[peer]
+        return not (progress.is_loading or progress.has_snapshot_pending or progress.is_in_quarantine)
 
     def _next_work(self) -> Work | None:
         possible = [work for work in self._applier.backlog if work != Work.EXPIRY or self._wall_clock.expiry_time_ms()]

@@ -526,6 +526,8 @@ class Process:
         if self.server.running is None:
             return  # the caller that waits for the answer hears that Raft has died
         if isinstance(message, Propose):
+            for peer in message.forwarders:
+                self.server.core.leader.note_call(peer)
             self.server.proposing.waiting.extend(message.batch)
         elif isinstance(message, Expect):
             expect_forwarded(message, self.server.core, self.server.applier)

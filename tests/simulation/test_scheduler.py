@@ -11,17 +11,20 @@ from actors.gateway.admission.calls import TRY_ELSEWHERE
 from actors.raft.core.entries import decode_commands, time_of, work_of
 from actors.raft.core.messages import Propose
 from actors.raft.core.state import RaftState
+from actors.raft.turn import NEWS_S
 from storage.envelope import RAW
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.commit_protocol import TimedCommit
 from storage.kv.messages.index_entries import Definition, IndexPart
-from storage.kv.messages.protocol import encode
+from storage.kv.messages.protocol import encode, put
 from storage.kv.store import Work
 from tests.simulation.agreement import why_not_agreed, why_not_the_same
 from tests.simulation.ledger import Ledger
 from tests.simulation.network import Network
+from tests.simulation.process import NOBODY
 from tests.simulation.timed_cluster import HOUR_MS, running
 from tests.simulation.weather import CALM
+from transport.protocol import LINEARIZABLE, LOCAL, STALE, Request, encode_payload
 
 TABLE = "replicated/site/main/users/"
 STEP_S = 0.03
@@ -122,10 +125,47 @@ def test_the_share_of_the_steps_depends_on_the_clients(cluster, load, least, mos
     assert least < 12 * STEP_S / seconds_to_finish(cluster, load) <= most
 
 
-def test_steps_do_not_pile_up_at_a_slow_follower(cluster):
+def forward_a_write(cluster, process):
+    """It has no session, like a write through HTTP or etcd's API, so the follower's Raft learns nothing of it."""
+    process.request(NOBODY, Request(next(NUMBERS), "propose", encode_payload([put("forwarded", b"")]), 1_000))
+    cluster.until(lambda: cluster.holds(process, "forwarded"))
+
+
+def read_a_while_ago(cluster, process, how=LINEARIZABLE):
+    cluster.shows(process, "visits", how)
+    cluster.run(NEWS_S + 1)
+
+
+def read_locally(cluster, process):
+    read_a_while_ago(cluster, process, LOCAL)
+
+
+def read_stale(cluster, process):
+    cluster.shows(process, "visits", STALE)
+
+
+def need_for_the_majority(cluster, process):
+    others = [one for one in cluster.all if one not in (process, cluster.leader)]
+    for one in others:
+        slow_down(one, 0.16)
+
+
+def test_a_slow_follower_without_clients_does_not_hold_up_the_work(cluster, monkeypatch):
+    monkeypatch.setattr("actors.raft.scheduler.CALLERS_S", NEWS_S)
+    slow = cluster.follower
+    read_a_while_ago(cluster, slow)
+    for one in cluster.all:
+        slow_down(one, 0.1 if one is slow else 0.01)
+    begin_build(cluster, 13)
+    assert seconds_to_finish(cluster, write) < 12 * 0.06
+
+
+@pytest.mark.parametrize("use", [forward_a_write, read_a_while_ago, read_locally, read_stale, need_for_the_majority])
+def test_steps_do_not_pile_up_at_a_slow_follower(cluster, use):
     slow, piles = cluster.follower, []
     for one in cluster.all:
         slow_down(one, 0.08 if one is slow else 0.01)
+    use(cluster, slow)
     begin_build(cluster, 8)
     seconds_to_finish(cluster, lambda _: (write(cluster), rest(cluster), piles.append(unapplied_steps(cluster, slow))))
     assert max(piles) == 1
@@ -135,6 +175,7 @@ def test_a_very_slow_follower_gets_shorter_pauses(cluster):
     slow = cluster.follower
     for one in cluster.all:
         slow_down(one, 0.08 if one is slow else 0.008)
+    forward_a_write(cluster, slow)
     begin_build(cluster, 13)
     assert 0.5 < 12 * 0.08 / seconds_to_finish(cluster, write) < 0.8
 
@@ -155,6 +196,7 @@ def distant_server(monkeypatch):
 def test_a_distant_follower_does_not_slow_the_work_down(distant_server, cluster):
     assert cluster.leader.id != distant_server()
     for one in cluster.all:
+        cluster.shows(one, "visits")
         slow_down(one, STEP_S)
     begin_build(cluster, 13)
     assert 12 * STEP_S / seconds_to_finish(cluster, write) > 0.2
@@ -162,6 +204,7 @@ def test_a_distant_follower_does_not_slow_the_work_down(distant_server, cluster)
 
 def test_a_follower_that_applies_nothing_does_not_stop_the_work(cluster, monkeypatch):
     slow_down(cluster.leader, 0.005)
+    forward_a_write(cluster, cluster.follower)
     with monkeypatch.context() as patch:
         patch.setattr(cluster.follower.server.core, "committed", lambda _: [])
         begin_build(cluster, 4)

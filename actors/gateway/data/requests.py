@@ -189,6 +189,7 @@ class GatewayCore:
         self.has_more = False
         """Whether more requests are to be given up than one turn may: the next `tick` goes on with them."""
         self._proposals: list[tuple[int, bytes]] = []
+        self._forwarders: tuple[str, ...] = ()
         self._queries: list[tuple[int, bytes, str]] = []
         self._effects: list[Effect] = []
         """Answers and forwards for the next flush."""
@@ -251,6 +252,8 @@ class GatewayCore:
             self._queries.extend((key, query, LINEARIZABLE) for key, query in batch)
         else:
             self._proposals.extend(batch)
+            if sender.server not in self._forwarders:
+                self._forwarders += (sender.server,)
 
     def results(self, now: float, msg: Results) -> None:
         """This server's Raft answers."""
@@ -365,8 +368,8 @@ class GatewayCore:
             self._dispatch(now)
         effects, self._effects = self._effects, []
         if self._proposals:
-            effects.append(ToRaft(Propose(self._proposals)))
-            self._proposals = []
+            effects.append(ToRaft(Propose(self._proposals, self._forwarders)))
+            self._proposals, self._forwarders = [], ()
         if self._queries:
             effects.append(ToRaft(Read(self._queries)))
             self._queries = []

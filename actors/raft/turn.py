@@ -29,10 +29,13 @@ def answer_local(read: Read, core: RaftCore, applier: Applier, *, differs: bool 
 
     `differs` says whether a comparison has found that this server's state differs from that of the other servers.
     """
-    core.state.news_wanted_until = core.state.now + NEWS_S
     linearizable: list[Query] = []
     for key, query, consistency in read.batch:
-        if core.state.quarantine.why and consistency != ATTESTED:
+        if consistency == ATTESTED:
+            _attest((key, query), core, applier)
+            continue  # The leader's clients ask for this, and need none of a follower's data.
+        core.state.news_wanted_until = core.state.now + NEWS_S
+        if core.state.quarantine.why:
             applier.refuse([key], "diverged", core.state.quarantine.why.encode())
         elif consistency == LINEARIZABLE:
             if (differs or core.state.dispute) and not core.state.engine.is_leader:
@@ -45,8 +48,6 @@ def answer_local(read: Read, core: RaftCore, applier: Applier, *, differs: bool 
             else:
                 core.follower.want_commits(core.state.now + NEWS_S)
                 applier.read_at(core.state.engine.commit, (key, query))
-        elif consistency == ATTESTED:
-            _attest((key, query), core, applier)
         elif core.state.divergence.why:
             applier.refuse([key], "diverged", core.state.divergence.why.encode())
         else:

@@ -9,14 +9,14 @@ from attrs import evolve
 from actors.config import RaftTiming
 from actors.gateway.admission.calls import TRY_ELSEWHERE
 from actors.raft.core.entries import decode_commands, time_of, work_of
-from actors.raft.core.messages import Propose
+from actors.raft.core.messages import Propose, Read
 from actors.raft.core.state import RaftState
 from actors.raft.turn import NEWS_S
 from storage.envelope import RAW
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.commit_protocol import TimedCommit
 from storage.kv.messages.index_entries import Definition, IndexPart
-from storage.kv.messages.protocol import encode, put
+from storage.kv.messages.protocol import encode, get, put
 from storage.kv.store import Work
 from tests.simulation.agreement import why_not_agreed, why_not_the_same
 from tests.simulation.ledger import Ledger
@@ -24,7 +24,7 @@ from tests.simulation.network import Network
 from tests.simulation.process import NOBODY
 from tests.simulation.timed_cluster import HOUR_MS, running
 from tests.simulation.weather import CALM
-from transport.protocol import LINEARIZABLE, LOCAL, STALE, Request, encode_payload
+from transport.protocol import ATTESTED, LINEARIZABLE, LOCAL, STALE, Request, encode_payload
 
 TABLE = "replicated/site/main/users/"
 STEP_S = 0.03
@@ -154,6 +154,7 @@ def test_a_slow_follower_without_clients_does_not_hold_up_the_work(cluster, monk
     monkeypatch.setattr("actors.raft.scheduler.CALLERS_S", NEWS_S)
     slow = cluster.follower
     read_a_while_ago(cluster, slow)
+    slow.from_gateway(Read([(1 << 50, RAW + get("visits"), ATTESTED)]))  # A client of the leader confirms a read.
     for one in cluster.all:
         slow_down(one, 0.1 if one is slow else 0.01)
     begin_build(cluster, 13)

@@ -18,11 +18,11 @@ def pay_for_writes(keys: Keyspace, written: Iterable[bytes], after: int) -> None
     owed = 0
     for key in written:
         if (record := keys.records.get(key)) and deadline_of(record) and revision_of(record) > after:
-            owed += _removal_cost(keys, key)
+            owed += _removal_cost(keys, key, record)
     while owed > 0 and (due := keys.next_due(owed)):
         paid = []
         for key in due:
-            cost = _removal_cost(keys, key)
+            cost = _removal_cost(keys, key, keys.records.get(key) or b"")
             if cost <= owed or _rounds_up(owed, cost, keys.revision):
                 paid.append(key)
             if (owed := owed - cost) <= 0:
@@ -30,9 +30,8 @@ def pay_for_writes(keys: Keyspace, written: Iterable[bytes], after: int) -> None
         keys.settle(paid)
 
 
-def _removal_cost(keys: Keyspace, key: bytes) -> int:
+def _removal_cost(keys: Keyspace, key: bytes, record: bytes) -> int:
     """The unit is a small key without index entries."""
-    record = keys.records.get(key) or b""
     return 1 + len(record) // ROW_BYTES + KEYS_PER_ENTRY * keys.indexes.step_cost(key, record)
 
 

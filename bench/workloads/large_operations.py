@@ -21,6 +21,7 @@ from msgspec import json
 from bench.workloads.filled_store import CLASS, PATIENCE_S, FilledStore, Site, User, batches
 from quorate import Client, Put, change_rows, delete_instance, list_instances
 from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, TimedCommit, Write
+from storage.kv.messages.index_entries import Definition, IndexPart
 from storage.kv.messages.protocol import Changed, ChangesIn, decode_result, encode
 from storage.kv.state.claims import state_prefix
 from storage.kv.state.keyspace import CHECKED_KEYS_MAX
@@ -28,6 +29,9 @@ from storage.kv.state.leases import LEASES_MAX
 
 _PART: Final = 10
 """An operation that has to write its rows first takes one row in so many, to keep the run short."""
+_ADS: Final = 2_000
+_REMINDERS: Final = 1_500
+"""A command is one transaction, so 4,000 jobs would use up the limit of a wait even if nothing expired."""
 
 
 def fill(store: FilledStore) -> None:
@@ -110,7 +114,25 @@ def expire(store: FilledStore) -> None:
     """Let a part of the rows expire at the same moment."""
     keys = store.keys[::_PART]
     left = store.stored_keys() - len(keys)
-    with store.measured(since=_write_with_one_deadline(store, keys)):
+    with store.measured(since=_write_with_one_deadline(store, keys, store.new_row)):
+        store.until("the rows have expired", lambda: store.stored_keys() <= left)
+
+
+def schedule_during_expiry(store: FilledStore) -> None:
+    """Schedule many jobs in one command, while rows with 40 indexed words each are expiring."""
+
+    def new_ad() -> bytes:
+        return json.encode({"words": [f"w{store.random.randrange(20_000)}" for _ in range(40)]})
+
+    table, index = "replicated/board/main/ads/", Definition([IndexPart("words", "each:plain")])
+    store.client.kv.put(index.key(table), index.value)
+    delayed = state_prefix("replicated/mail/main/reminders/", "delayed")
+    jobs: dict[str, Write] = {f"{delayed}{number:032x}/": b"1" for number in range(_REMINDERS)}
+    left = store.stored_keys() + len(jobs)
+    deadline = _write_with_one_deadline(store, [f"{table}{number}" for number in range(_ADS)], new_ad)
+    with store.measured(since=deadline):
+        store.until("the rows are overdue", lambda: not store.count(table))
+        _commit(store, TimedCommit(writes=jobs, expiries=dict.fromkeys(jobs, round(1000 * PATIENCE_S))))
         store.until("the rows have expired", lambda: store.stored_keys() <= left)
 
 
@@ -118,7 +140,7 @@ def jobs_fall_due(store: FilledStore) -> None:
     """Let delayed items fall due at the same moment, in one queue or in the queues of many instances."""
     queues = [f"{CLASS}{key.split('/')[2]}/jobs/" for key in store.keys[::_PART]]
     keys = [f"{state_prefix(queue, 'delayed')}{number:032x}/" for number, queue in enumerate(queues)]
-    with store.measured(since=_write_with_one_deadline(store, keys)):
+    with store.measured(since=_write_with_one_deadline(store, keys, store.new_row)):
         # The leader would give way to so many ordinary reads, as it does to an application's.
         store.until("the items are ready", lambda: store.count(queues[-1], is_stale=True) == queues.count(queues[-1]))
 
@@ -266,13 +288,13 @@ def _commit(store: FilledStore, commit: TimedCommit) -> None:
     assert isinstance(result, Changed), result
 
 
-def _write_with_one_deadline(store: FilledStore, keys: list[str]) -> float:
+def _write_with_one_deadline(store: FilledStore, keys: list[str], new_row: Callable[[], bytes]) -> float:
     """Write the keys, and return their deadline. A trial tells how far off it must be for the writes to end first."""
 
     def write(part: list[str], deadline: float) -> None:
         for batch in batches(part):
             left_ms = max(1, round(1000 * (deadline - time.monotonic())))
-            writes: dict[str, Write] = {key: store.new_row() for key in batch}
+            writes: dict[str, Write] = {key: new_row() for key in batch}
             _commit(store, TimedCommit(writes=writes, expiries=dict.fromkeys(batch, left_ms)))
 
     began = time.monotonic()
@@ -311,6 +333,7 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "delete-instance": delete_instances,
     "end-lease": end_lease,
     "expire": expire,
+    "expire-and-schedule": schedule_during_expiry,
     "jobs-due": jobs_fall_due,
     "snapshot": snapshot,
     "catch-up": catch_up,

@@ -13,6 +13,7 @@
 - deadlines.py, timers.py: the kinds of deadline, and which keys are due next
 - queue_timers.py: those timers by queue, so that the queues take turns
 - overdue.py: how reads skip keys that are due and not removed yet
+- expiry_debt.py: how many of those keys a commit has to remove
 - leases.py: leases and their keys
 - history.py, history_block.py: the latest changes
 - tombstones.py, read_views.py: what watches and paged reads need beyond those

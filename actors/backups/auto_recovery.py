@@ -13,8 +13,9 @@ cluster, as they do after the loss of all servers. The survivor gives up its vot
 7. The target has the entries that it has only stored (uncommitted.py). The latest log goes first (`_why_not_next`).
 8. It has neither voted nor stored an entry meanwhile (actors/server/survivor.py).
 
-Survivors may be late, and so may a whole majority. If a successor already has every write in a late server's log, rules
-3 to 5 do not apply, and the server only waits until the successor has a quorum (`_why_not_join`).
+Survivors may be late, and so may a whole majority. If a successor has every write that a late server knows to be
+committed, rules 3 to 5 and 7 do not apply, and the server only waits until the successor has a quorum
+(`_why_not_join`). Any further entries stay in the copy of its files.
 """
 
 from __future__ import annotations
@@ -54,12 +55,13 @@ def why_stay(prospect: Prospect, evidence: Evidence, restart_s: float) -> str:
         return prospect.why_needed
     if prospect.has_successor:
         # A majority first elects a leader, because only then does each of its servers know what the others have.
-        return ("" if evidence.own.quorum else why_majority_runs(evidence)) or _why_not_join(evidence)
+        why = "" if evidence.own.quorum else why_majority_runs(evidence)
+        return why or _with_failed_lookups(_why_not_join(evidence), evidence)
     return (
         _why_alive(evidence)
         or why_in_doubt(evidence)
         or _why_others_stay(evidence.own, _others(evidence))
-        or _why_no_founders(evidence)
+        or _with_failed_lookups(_why_no_founders(evidence), evidence)
         or _why_too_early(prospect, evidence, restart_s)
         or _why_not_next(evidence)
     )
@@ -111,6 +113,19 @@ def _others(evidence: Evidence) -> list[Standing]:
     """The servers that answer and belong to this cluster, or to none."""
     ours = "", evidence.own.cluster_id
     return [*{one.id: one for one in evidence.answers.values() if one.cluster_id in ours}.values()]
+
+
+def _with_failed_lookups(why: str, evidence: Evidence) -> str:
+    """Add the lookups that fail to a reason that depends on DNS.
+
+    A deleted name is normal after a blue-green deploy, so it counts only if none of this server's peers has an address.
+    """
+    own = evidence.own
+    failed = evidence.unresolved.union(() if _listed(own, evidence) else own.peer_options)
+    if not (why and failed):
+        return why
+    names = ", ".join(map(escaped, sorted(failed)))
+    return f"the DNS lookup fails for {names} (check DNS and --peer), and {why}"
 
 
 def _why_not_join(evidence: Evidence) -> str:
@@ -231,7 +246,8 @@ def _why_too_early(prospect: Prospect, evidence: Evidence, restart_s: float) -> 
     if lacking := _lacking_replacements(evidence):
         more = counted(lacking, "more empty server")
         if _may_be_cut_off(evidence):
-            return f"{STILL_LISTED}. Bring them back, or replace them by starting {more}"
+            why = f"{STILL_LISTED}. Bring them back, or replace them by starting {more}"
+            return _with_failed_lookups(why, evidence)
         if min(prospect.silent_s, evidence.listed_s_ago) < restart_s:
             return (
                 f"the missing voters may only be restarting, so they have {restart_s:g} s to return. If they are "

@@ -2,6 +2,7 @@
 
 import asyncio
 from math import inf
+from unittest import mock
 
 import pytest
 from attrs import evolve
@@ -149,6 +150,19 @@ async def test_the_wait_for_missing_voters_adds_up_in_a_crash_loop(world):
             server.kill()
         others = [server.host.start() for server in others]
     assert any(map(copies, others))
+    await come_back(world, others)
+
+
+@story
+async def test_a_survivor_names_the_lookup_that_it_waits_for(world):
+    lost, others = await grow_to_six(world)
+    lose(world, lost)
+    world.dns_hangs = True
+    why = f"the DNS lookup fails for {others[0].host.dns_name}"
+    with mock.patch("actors.server.survivor._log") as log:
+        await stays(others[0], why)
+    assert why in str(log.mock_calls)
+    world.dns_hangs = False
     await come_back(world, others)
 
 

@@ -195,6 +195,27 @@ def test_time_alone_gives_no_voter_up(evidence):
     assert objection(after(0), evidence), "the other survivors run 0.7.0"
 
 
+@pytest.mark.parametrize("has_successor", [False, True])
+@pytest.mark.parametrize(
+    "evidence",
+    [
+        three_of_six("BG", {"B": "", "G": "abs"}, unresolved=frozenset("B")),
+        three_of_six("B", {"B": ""}),
+        replace(among({"a": "BG"}, {"B": "", "G": "a"}), unresolved=frozenset("B")),
+    ],
+    ids=["one of two names", "the only name was deleted", "a lone survivor"],
+)
+def test_the_reason_names_the_lookup_that_fails(evidence, has_successor):
+    prospect = replace(after(1e9), has_successor=has_successor)
+    assert "the DNS lookup fails for B (" in why_stay(prospect, evidence, RESTART_S)
+
+
+def test_a_failed_lookup_does_not_matter_once_the_voters_are_replaced():
+    evidence = replace(among(dict.fromkeys("axy", "BG"), {"B": "", "G": "axy"}), unresolved=frozenset("B"))
+    assert "DNS" not in why_stay(replace(after(0), is_free=False), evidence, RESTART_S)
+    assert not why_stay(after(0), evidence, RESTART_S)
+
+
 def test_a_read_from_before_a_freeze_proves_nothing():
     assert shipped().prospect(RAFT, LastWrite(2, 7), FRESH_S).why_needed
 

@@ -7,6 +7,7 @@ The test has two steps. The *plan* needs only listings, so a leader makes a plan
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 from actors.backups.lease import NAME, LeaseRefusedError, OwnershipLease, decode, is_latest_gone
 from storage.backup.catalog import Backup, recent_backups
@@ -17,6 +18,9 @@ from storage.backup.retention import Log
 from storage.backup.segments import route
 from storage.backup.target import Target, TargetError, in_thread
 from transport.util.text import escaped
+
+TRIAL_BUFFER_BYTES: Final = 4 << 20
+"""A trial runs beside a store that may be full, so it has smaller buffers than a real restore."""
 
 
 def why_no_plan(lease: OwnershipLease, backups: Sequence[Backup], log: Log) -> str:
@@ -44,7 +48,8 @@ async def why_not_restorable(target: Target, scratch: Scratch, state: tuple[str,
         lease = decode(stored.data, str(target)) if stored else None
         if why := _why_no_base(lease, await recent_backups(target)):
             return why
-        async with fetched(target, scratch, reaches=lease.shipped if lease else 0) as found:
+        reaches = lease.shipped if lease else 0
+        async with fetched(target, scratch, reaches=reaches, buffer_bytes=TRIAL_BUFFER_BYTES) as found:
             await in_thread(lambda: _read_through(found))
     except TargetError:
         raise

@@ -14,7 +14,6 @@ that cannot be answered yet, snapshot_tasks.py handles snapshots, and status.py 
 backups and about starting a new cluster go to backup_source.py, bootstrap.py and restoring.py.
 """
 
-import gc
 import os
 import time
 from collections.abc import Callable, Iterable
@@ -106,7 +105,7 @@ from storage.quota import with_quota, without_additions
 from storage.sessions import SessionMachine
 from storage.state_machine import StateMachine
 from transport.protocol import AGE_UNKNOWN_MS, LimitedRequest, Request
-from transport.system.memory import trim_heap
+from transport.system.freeing import free_cycles
 from transport.telemetry.logs import logger
 from transport.wire import Json
 
@@ -119,16 +118,6 @@ _REPLICATION_MESSAGES = (Append, AppendReply)
 """The message types that replicate a write."""
 
 _log = logger("quorate.raft")
-
-
-def _free_dropped_state() -> None:
-    """Make room for the replay. A store refers to itself, and may be among the objects that the collector skips."""
-    was_frozen = gc.get_freeze_count() > 0
-    gc.unfreeze()
-    gc.collect()
-    if was_frozen:
-        gc.freeze()
-    trim_heap()  # Another thread loads the next store, and cannot reuse what this thread has freed.
 
 
 class RaftActor(Actor):
@@ -190,13 +179,13 @@ class RaftActor(Actor):
         if self._hint is not None:
             self._hint.open()
         if self._replays.index:
-            _free_dropped_state()
+            free_cycles()
         loaded: RaftLoaded = await self.context.ref("persistence").ask(
             RaftLoad(self.context.incarnation), timeout_s=LOAD_TIMEOUT_S
         )
         is_large = loaded.snapshot is not None and loaded.snapshot.size >= FREED_BYTES_MIN
         if is_large and self.context.incarnation > 1 and not self._replays.index:
-            _free_dropped_state()  # after a quarantine or a crash
+            free_cycles()  # after a quarantine or a crash
         now = self.context.now()
         self._core = RaftCore(
             self._identity.id, loaded, self._timing, self.context.rng, now, incarnation=self.context.incarnation

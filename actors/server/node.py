@@ -60,6 +60,7 @@ from transport.system import require_posix
 from transport.system.clock import boot_time
 from transport.system.forked_loop import drop_tasks, part
 from transport.system.forks import tell_forks
+from transport.system.freeing import free_cycles
 from transport.system.memory import MemoryUse, resident_bytes
 from transport.telemetry.logs import logger
 from transport.util.public import public
@@ -247,6 +248,8 @@ class Node:
 
     async def _run(self, found_cluster: bool) -> None:
         """Make the actors, and start them."""
+        if hasattr(self, "system"):
+            free_cycles()  # There may be no memory for a second store beside that of the previous actors.
         self.system = System(
             server_id=lambda: self.identity.id,
             address=lambda: self.identity.address,

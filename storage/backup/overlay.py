@@ -11,6 +11,7 @@ import os
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from itertools import chain
+from math import inf
 from operator import itemgetter
 from typing import BinaryIO, Final, TypeAlias
 
@@ -48,10 +49,10 @@ _decode_run_block: Final = Decoder(list[Change]).decode
 
 
 class Overlay:
-    """The frames of one walk (chain.py). spill: an empty file."""
+    """The frames of one walk (chain.py). spill: an empty file. buffer_bytes: a limit for the first run."""
 
-    def __init__(self, spill: BinaryIO) -> None:
-        self._spill = spill
+    def __init__(self, spill: BinaryIO, buffer_bytes: float = inf) -> None:
+        self._spill, self._buffer_bytes = spill, buffer_bytes
         self._held: dict[bytes, Change] = {}
         self._held_bytes = 0
         self._runs: list[list[tuple[int, int]]] = []
@@ -70,7 +71,8 @@ class Overlay:
             lease = lease_of(record) if record else 0
             self._held[key] = key, record, lease and frame.ttls_ms.get(lease, TTL_MIN_MS)
             self._held_bytes += len(key) + len(record or b"") + _CHANGE_OVERHEAD_BYTES
-        if self._held_bytes > HELD_BYTES_MAX:
+        # The runs grow, because the merge needs memory for each run, and a long log would give too many small runs.
+        if self._held_bytes > min(HELD_BYTES_MAX, self._buffer_bytes + len(self._runs) * BLOCK_BYTES):
             self._write_run()
 
     @property

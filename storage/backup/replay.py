@@ -130,9 +130,14 @@ async def fetched(
     at: float | None = None,
     reaches: int = 0,
     on_progress: OnProgress = lambda *_: None,
+    *,
+    buffer_bytes: float = inf,
 ) -> AsyncIterator[Found]:
-    """Like `replayed`, for a caller that uses `Found.read`. That saves the time and the room for a second file."""
-    log, backups = LogReader(target), await recent_backups(target, at)
+    """Like `replayed`, for a caller that uses `Found.read`. That saves the time and the room for a second file.
+
+    buffer_bytes: a lower limit than usual for what is read ahead, and for the changes that gather in memory.
+    """
+    log, backups = LogReader(target, buffer_bytes), await recent_backups(target, at)
     for attempt in range(1, TRIES + 1):
         with ExitStack() as files:
             try:
@@ -162,7 +167,8 @@ async def list_window(folder: Target, first: int) -> tuple[list[Part], int | Non
 class LogReader:
     """Reads the parts of a target's log in order, several at a time. It lists older ones only as it gets to them."""
 
-    def __init__(self, target: Target) -> None:
+    def __init__(self, target: Target, buffer_bytes: float = inf) -> None:
+        self.buffer_bytes = buffer_bytes
         self.parts: Sequence[Part] = ()
         """Those of the last `list`."""
         self._folder = target.below(FOLDER)
@@ -205,9 +211,10 @@ class LogReader:
     async def _fetch(self, parts: Sequence[Part]) -> AsyncGenerator[tuple[Part, Stored | None]]:
         reads: deque[asyncio.Task[Stored | None]] = deque()
         begun = ahead_bytes = 0
+        ahead_max = min(AHEAD_BYTES_MAX, self.buffer_bytes)
         try:
             for part in parts:
-                while begun < len(parts) and len(reads) < READS_MAX and ahead_bytes < AHEAD_BYTES_MAX:
+                while begun < len(parts) and len(reads) < READS_MAX and ahead_bytes < ahead_max:
                     reads.append(asyncio.create_task(self._read(parts[begun])))
                     begun, ahead_bytes = begun + 1, ahead_bytes + parts[begun].entry.size
                 yield part, await reads.popleft()
@@ -282,7 +289,7 @@ class _Replay:
             self._bases.setdefault("", None)
             return next(reversed(self._bases))
         walk = Walk(base, head, self._until)
-        overlay = Overlay(files.enter_context(self._scratch()))
+        overlay = Overlay(files.enter_context(self._scratch()), self._log.buffer_bytes)
         is_alone = head.app or head.doubt or head.stale
         number = first_number(base, self._backups)
         lacks, number = ("", number) if is_alone else await self._follow(walk, overlay, number)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import re
 import threading
 from collections.abc import Iterator, Mapping
@@ -17,6 +18,7 @@ from storage.disk.quarantine import QUARANTINE_FILE
 from storage.disk.serf_db import SerfDb, SerfWrite
 from storage.errors import WriteError
 from storage.kv.messages.protocol import get, put
+from storage.kv.state.keyspace import Keyspace
 from tests.cluster.harness import lose, recover
 from tests.support.cluster import Cluster
 from tests.support.command import run
@@ -206,6 +208,21 @@ async def test_a_program_with_a_node_goes_on(cluster: Cluster) -> None:
         assert not ending.done()
         node.request_stop()
         assert await ending == 0
+
+
+async def test_a_node_frees_its_old_store_when_its_actors_start_again(cluster: Cluster) -> None:
+    async with Node(NodeConfig(data_dir=cluster.folder / "node", bind=f"{HOST}:{cluster.port(0)}")) as node:
+        await node.propose(put("seat", b"ann"))
+        gc.collect()
+        before = sum(type(one) is Keyspace for one in gc.get_objects())
+        gc.freeze()  # as in a server's process
+        try:
+            await node._restart(lambda _path: None)
+            await node.read(get("seat"))
+            gc.collect()
+        finally:
+            gc.unfreeze()
+        assert sum(type(one) is Keyspace for one in gc.get_objects()) <= before
 
 
 def test_hosted_programs_go_on_with_their_clients(cluster: Cluster) -> None:

@@ -1,4 +1,4 @@
-"""Frees a large structure without holding the event loop up, and returns its memory to the system."""
+"""Frees a large structure, and returns its memory to the system."""
 
 import asyncio
 import gc
@@ -9,6 +9,16 @@ from transport.system.memory import trim_heap
 
 OBJECTS_PER_STEP: Final = 1_024
 """An object that the garbage collector does not know counts as one, such as a block with all its pages."""
+
+
+def free_cycles() -> None:
+    """Free the store of a stopped actor. A store refers to itself, and may be among the collector's frozen objects."""
+    was_frozen = gc.get_freeze_count() > 0
+    gc.unfreeze()
+    gc.collect()
+    if was_frozen:
+        gc.freeze()
+    trim_heap()  # Another thread loads the next store, and cannot reuse what this thread has freed.
 
 
 async def free_in_steps(dropped: list[object]) -> None:

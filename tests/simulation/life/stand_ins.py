@@ -86,6 +86,7 @@ def for_world(world):
         "actors.server.survivor.Survivor._ask_all": _ask_all,
         "storage.backup.bucket_target.BucketTarget": lambda _: world.bucket.target(_process().fate_of_request),
         "storage.disk.raft_db.RaftDb.prepare_write": watched_write,
+        "actors.server.node.free_cycles": lambda: None,
         "storage.disk.raft_db.SqliteFile": _MemoryFile,
         "storage.disk.serf_db.SqliteFile": _MemoryFile,
         "storage.disk.data_dir.DataDir._renew_files": _nothing,

@@ -1,12 +1,16 @@
 """A base and the log give a state that the cluster once had, or say what is missing."""
 
+import asyncio
 import random
+import tempfile
+import tracemalloc
 
 import pytest
 
 from storage.backup import overlay, replay
 from storage.backup.chain import moment_text
 from storage.backup.file_format import BackupReader
+from storage.backup.folder_target import FolderTarget
 from storage.backup.replay import BrokenLogError, DamagedBaseError
 from storage.backup.segments import LogError, Segment, merge, part_name, segments_in
 from storage.backup.target import Target, TargetError
@@ -46,6 +50,23 @@ def test_each_moment_of_a_random_log_comes_back_though_memory_holds_few_changes(
     for at, rows in states.items():
         assert log.restored(at + rng.choice([0, 0.99])) == rows
         assert (log.found.head.made_at, log.found.lacks) == (at, "")
+
+
+@pytest.mark.slow
+def test_small_buffers_keep_most_of_the_log_out_of_memory(log):
+    for number in range(80):
+        log.write(**{f"{number}/{row}": "x" * 20_000 for row in range(10)})
+
+    async def count_keys():
+        async with replay.fetched(FolderTarget(log.folder), tempfile.TemporaryFile, buffer_bytes=1 << 20) as found:
+            return sum(map(len, found.read().pairs()))
+
+    tracemalloc.start()
+    try:
+        assert asyncio.run(count_keys()) == len(log.rows)
+        assert tracemalloc.get_traced_memory()[1] < 12_000_000  # of 16 MB
+    finally:
+        tracemalloc.stop()
 
 
 def test_a_base_from_later_in_the_same_second_is_not_taken(log):

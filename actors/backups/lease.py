@@ -80,6 +80,7 @@ class OwnershipLease(Struct, frozen=True):
     uncommitted: for some previous owners, the writes that were restored beyond that revision. A leader of 0.7.0 drops
         this field, and returning servers that have those writes then keep their data.
     terms: for some previous owners, a Raft term such that all that was committed in earlier terms was restored.
+        Only servers of 0.8.0 use it, to decide whether they join the successor.
     """
 
     cluster_id: str

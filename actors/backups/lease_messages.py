@@ -6,7 +6,6 @@ from msgspec import Struct, field
 
 from actors.progress import Progress
 from actors.verdict import Succession
-from storage.backup.segments import Uncommitted
 from transport.wire import message
 
 ASK_TIMEOUT_S: Final = 60.0
@@ -94,12 +93,6 @@ class Prospect(Struct, frozen=True):
     """How long the ownership lease still has to stay unchanged until it expires."""
     is_released: bool = False
     """True if the cluster has stopped in order, so that the target has every acknowledged write."""
-    restored: int | None = None
-    """The last committed revision of this cluster that the successor has."""
-    uncommitted: Uncommitted | None = None
-    """What the successor has beyond that revision."""
-    restored_term: int = 0
-    """The successor has all that this cluster committed in earlier terms than this."""
 
 
 @message("mark.news_request", retry=False)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
-from storage.backup.segments import Uncommitted
 from transport.wire import message
 
 
@@ -90,13 +89,10 @@ class HandOverLog(Struct, frozen=True):
 
     The answer is a Json with the reason why the survivor must keep its log, or "". It is None if the writes do not fit
     onto the target's log, so that only `recover` can keep them.
-    restored, uncommitted: as in a `Prospect`. If there is a successor, the log is only compared with what that has.
     """
 
     last_term: int
     last_index: int
-    restored: int | None = None
-    uncommitted: Uncommitted | None = None
 
 
 @message("shipper.tail", retry=False)

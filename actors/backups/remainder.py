@@ -45,7 +45,6 @@ class Remainder:
         self._restored: int | None = None
         """The revision of this cluster from which a successor has gone on."""
         self._uncommitted: Uncommitted | None = None
-        self._restored_term = 0
         self._shipped_index = -1
         self._ship_error, self._ships_at = "", -inf
         self._trial_error, self._retrial_at = "", inf
@@ -68,7 +67,6 @@ class Remainder:
         else:
             self._restored = found.previous_owners[me.cluster_id]
             self._uncommitted = (found.uncommitted or {}).get(me.cluster_id)
-            self._restored_term = (found.terms or {}).get(me.cluster_id, 0)
 
     def observation_failed(self, why: str) -> None:
         """Take a failure of that read."""
@@ -134,9 +132,6 @@ class Remainder:
             is_blocked=is_blocked,
             silent_s=silent_s,
             is_released=self._is_released,
-            restored=self._restored,
-            uncommitted=self._uncommitted,
-            restored_term=self._restored_term,
         )
 
     def _is_shipped(self, raft: RaftStatus) -> bool:

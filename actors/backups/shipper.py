@@ -19,7 +19,7 @@ from actors.backups.messages import Based, HandOverLog, IsOutrun, Mistrust, Ship
 from actors.backups.reach import NOT_COMPARABLE, reach_of
 from actors.backups.shipping import BACKLOG_BYTES_MAX, BACKLOG_BYTES_MIN, Confirm, End, Find, Recall, Shipping, Step
 from actors.backups.spool import ASK_TIMEOUT_S, OwnCopy
-from actors.backups.uncommitted import SUCCESSOR_LACKS, is_restored, next_segment
+from actors.backups.uncommitted import next_segment
 from actors.config import NodeConfig
 from actors.identity import Identity
 from actors.raft.apply.changes import Cut, CutNow, CutRequest, Preview, PreviewRequest
@@ -140,8 +140,6 @@ class ShipperActor(Actor):
         try:
             if not (preview := await self._preview_of(msg)):
                 return Json("this server has not finished applying its log")
-            if msg.restored is not None:
-                return Json("" if is_restored(preview.last_write, msg.restored, msg.uncommitted) else SUCCESSOR_LACKS)
             return Json(None if preview.frames and await self._ship_uncommitted(preview) else "")
         except (BackupError, QuorateError, AskError) as error:
             return Json(f"the last entries of this server's log have not been shipped yet: {error}")

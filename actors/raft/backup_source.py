@@ -29,6 +29,7 @@ class BackupSource:
         self._now, self._reply, self._identity = parts.context.now, parts.context.reply, parts.identity
         self._core, self._applier, self._keyspace = parts.core, parts.applier, parts.applier.keyspace
         self._comparison, self._restoring, self._restorer = parts.comparison, parts.restoring, restorer
+        self._auto_recovers = parts.config.auto_recover
         self._views = Views()
         self._tap = Tap(parts.identity.time_of_day, lambda: parts.context.ref("shipper").tell(CutNow()))
 
@@ -102,6 +103,10 @@ class BackupSource:
         ships = sender.is_local and self._identity.app == STORE and state.cluster_level >= SHIPS_FROM_LEVEL
         if not ships or keys is None or self._applier.holds_reads or self._restoring.refuses_clients():
             return Cut(ships, is_loading=self._applier.holds_reads)
+        if self._auto_recovers:
+            # If these changes never reach the target, the server must know even after a restart that they were
+            # committed. Otherwise it would join a successor that lacks them.
+            state.journal.save_commit()
         term = state.engine.term
         is_in_term = state.journal.term_at(self._applier.applied) == term
         return Cut(

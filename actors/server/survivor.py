@@ -49,7 +49,7 @@ from actors.backups.uncommitted import DOES_NOT_FIT
 from actors.gossip.member import Status
 from actors.progress import Tracker
 from actors.raft.core.configuration import Configuration
-from actors.raft.core.entries import configuration_of, is_configuration
+from actors.raft.core.entries import configuration_of, decode_commands, is_configuration
 from actors.raft.core.messages import RaftStatusRequest
 from actors.raft.recovery import Evidence, Peer, RecoveryError, Standing, plan_recovery, why_not_recover
 from actors.raft.status import RaftStatus
@@ -298,15 +298,18 @@ class Survivor:
         return prospect
 
     async def _why_log_needed(self, raft: RaftStatus) -> str:
-        """Have the log's uncommitted writes shipped. Returns why the target or the successor lacks them, or ""."""
+        """Have the log's uncommitted writes shipped. Returns why the server must still keep its log, or ""."""
         prospect = await self._prospect()
         has_ended = prospect.is_released and not prospect.has_successor
         is_all_committed = raft.quorum and raft.sealed and raft.configuration_committed
         if prospect.why_needed or has_ended or is_all_committed or self.is_recovering or not raft.serves:
             return prospect.why_needed
-        if prospect.has_successor and raft.last_term < prospect.restored_term:
-            return ""  # A later leader has committed or replaced these entries, and the successor has the outcome.
-        question = HandOverLog(raft.last_term, raft.last_index, prospect.restored, prospect.uncommitted)
+        if prospect.has_successor:
+            # Almost every leader that is cut off has uncommitted entries, so they do not keep a server out. But if the
+            # old cluster has a leader again, that leader is about to commit or replace them.
+            latest: RaftStatus = await self._ask_actor("raft", RaftStatusRequest())
+            return "the old cluster is still committing its last entries" if latest.quorum else ""
+        question = HandOverLog(raft.last_term, raft.last_index)
         why: str | None = (await self._ask_actor("shipper", question, TRIAL_TIMEOUT_S)).value
         if why is None and raft.last_term < self._latest_terms.get(self._host.identity.cluster_id, 0):
             why = ""  # A log with a later term has every acknowledged write of this log, and it was shipped first.
@@ -352,13 +355,17 @@ class Survivor:
 
     async def _step_aside(self, raft: RaftStatus, *, has_successor: bool) -> None:
         host, left = self._host, self._host.identity.cluster_id
+        may_lose_writes = False
 
         def empty(path: Path) -> None:
+            nonlocal may_lose_writes
             stopped = read_sound(path)
             if _has_gone_on(raft, stopped.raft, is_replaced=has_successor):
                 raise RecoveryError("it has voted or stored entries in the meantime")
             self.copy = str(stopped.back_up_once().absolute())
             if has_successor:
+                uncommitted = (data for data, index, _ in stopped.raft.entries if index > raft.commit_index)
+                may_lose_writes = any(map(decode_commands, uncommitted))
                 with suppress(OSError):
                     (path / WATCHED).unlink()  # It says that this server's cluster was replaced.
             begin_anew(path)
@@ -374,12 +381,21 @@ class Survivor:
                 await asyncio.sleep(RETRIAL_S)
             return
         _log.warning(
-            "cluster %s %s, and the backup target has all the writes of this server. Restarting this server as a new, "
-            "empty one; its old files are kept in %s",
+            "cluster %s %s, and the backup target has every write that this server knows to be committed. Restarting "
+            "this server as a new, empty one; its old files are kept in %s",
             left,
             "was replaced" if has_successor else "has lost its majority",
             self.copy,
         )
+        if may_lose_writes:
+            _log.warning(
+                "%s may hold writes that the successor lacks. This server does not know whether they were committed, "
+                "so they have either failed or were acknowledged at the last moment. The next automatic recovery "
+                "deletes this folder. To read it, copy it to a new folder DIR. Then, without any QUORATE_ variables, "
+                "run `quorate recover --data-dir DIR`, `quorate start --data-dir DIR --bind 127.0.0.1:7990` and "
+                "`quorate export old.jsonl --address 127.0.0.1:7990`",
+                self.copy,
+            )
         self._audit("recover.auto", left, OK)
         self._start_following(left)
 

@@ -1,7 +1,8 @@
-"""--auto-recover keeps the writes that survivors have only stored, and old servers rejoin only if nothing is lost."""
+"""--auto-recover keeps the writes that survivors have only stored, and old servers keep their committed writes."""
 
 import asyncio
 from math import inf
+from unittest.mock import patch
 
 import pytest
 
@@ -20,7 +21,7 @@ from tests.simulation.life.steps import (
     stays,
     write_unshipped,
 )
-from tests.simulation.life.story import story
+from tests.simulation.life.story import Story, story
 
 pytestmark = pytest.mark.slow
 
@@ -69,18 +70,54 @@ async def test_a_whole_cluster_rejoins_although_its_leases_expire_meanwhile(worl
     await come_back(world, [*world.servers, *bring_back(old)])
 
 
-@story
-async def test_old_servers_keep_a_write_that_the_successor_lacks_alone_and_together(world):
-    leader, follower, behind = old = await serve(world, **AUTO)
-    behind.host.island = 1
-    await world.propose(put("acknowledged at the last moment", b"x"))
+async def replace_all_after_a_write(world, after_s):
+    """The successor lacks an acknowledged write, which the leader and the first follower have stored."""
+    old = await serve(world, **AUTO)
+    old[-1].host.island = 1
+    for server in old:
+        server.host.reaches_bucket = False
+    await world.propose(put("acknowledged", b"x"))
+    await asyncio.sleep(after_s)
     lose(world, old)
     await come_back(world, start(world, **AUTO))
-    (leader,) = bring_back([leader])
-    await stays(leader, "the successor is missing writes")
-    assert leader.raft.applied_index < leader.raft.state.journal.last_index
+    return old
+
+
+@story
+async def test_old_servers_keep_a_write_that_the_successor_lacks_alone_and_together(world):
+    """No later entry has taken the commit index to the disk, but the restarted leader must still know it."""
+    leader, follower, behind = old = await replace_all_after_a_write(world, 1.1)
+    await stays(bring_back([leader])[0], "the successor is missing writes")
     await stays(bring_back([follower, behind])[1], "the successor is missing writes")
     assert not any(map(copies, old))
+
+
+@story
+async def test_a_returning_majority_finds_out_that_its_last_write_was_committed(world):
+    leader, _, behind = old = await replace_all_after_a_write(world, 0)
+    await stays(bring_back([leader, behind])[0], "the successor is missing writes")
+    assert not any(map(copies, old))
+
+
+@pytest.mark.parametrize(("restarts", "writes"), [(False, True), (True, True), (True, False)])
+def test_a_former_leader_joins_and_warns_if_it_has_an_unacknowledged_write(restarts, writes):
+    async def tell():
+        former, lost, survivor = await serve(world, **AUTO)
+        former.host.island, former.host.reaches_bucket = 1, False
+        lose(world, [lost])
+        if writes:
+            assert not await former.call(lambda node: node.propose(put("never committed", b"x"), timeout_s=1), 10)
+        if restarts:
+            lose(world, [former])
+        await come_back(world, successor := [survivor, *start(world, 2, **AUTO)])
+        with patch("actors.server.survivor._log") as log:
+            await come_back(world, [*successor, *bring_back([former])])
+        (copy,) = copies(former)
+        assert str(copy) in str(log.warning.mock_calls)
+        assert ("recover --data-dir" in str(log.warning.mock_calls)) == writes
+
+    world = Story()
+    world.run(tell)
 
 
 async def diverge(world):

@@ -76,7 +76,7 @@ class Journal(EngineJournal):
         self.durable_index = self.last_index
         self.is_write_due = False
         """Whether something has changed that must be on disk. The commit index is a hint (a restart finds it again), so
-        it never causes a write of its own. Nor does the cluster id, which is needed as soon as there is a log; and the
+        only `save_commit` gives it a write of its own. The cluster id is not needed until there is a log, and the
         level changes with what the log holds."""
 
     # --- reading --------------------------------------------------------------------------------------------------
@@ -237,6 +237,10 @@ class Journal(EngineJournal):
             raise AssertionError(f"entry {index} is no fresh no-op")
         self._log[-1] = entry = (data, index, term)
         return entry
+
+    def save_commit(self) -> None:
+        """Write the commit index if it has changed, without waiting for the next entry."""
+        self.is_write_due |= self._unsaved.commit
 
     def take_level(self, level: int) -> None:
         """Save the level of the configuration in force when it changes; the first call says what is on disk."""

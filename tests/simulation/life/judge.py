@@ -80,7 +80,7 @@ class Judge:
         """The keys of survivors that have made way for a successor, each with a host that had it."""
         self.owner, self.at_target = "", set()
         """The cluster of the ownership lease, and the keys in any segment or base."""
-        self._last_segment = (0, "")
+        self._last_segment, self._previous_owners = (0, ""), {}
         self.has_only_passing_faults = True
         self._could_meet_since = {}
         """By a process of a replaced cluster: since when its peers have led it to a server of the successor."""
@@ -107,6 +107,9 @@ class Judge:
     def can_ship(self, cluster):
         """Whether this cluster has the ownership lease, and the log's last segment."""
         return cluster == self.owner == self._last_segment[1]
+
+    def has_successor(self, cluster):
+        return cluster != self.owner and self._previous_owners.get(cluster) is not None
 
     @property
     def latest(self):
@@ -188,7 +191,7 @@ class Judge:
     def stored(self, name, data):
         if name == lease.NAME:
             found = lease.decode(data, name)
-            self.owner = found.cluster_id
+            self.owner, self._previous_owners = found.cluster_id, found.previous_owners
             if found.cluster_id == self.latest:
                 self._ended = self.latest if found.released else ""
             elif not found.restoring:

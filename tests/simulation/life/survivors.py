@@ -2,7 +2,7 @@
 
 1. It ships what it has applied within `SHIP_S`, if the target answers and the log there can be continued.
 2. It gives its copy up only with `--auto-recover`, and then nothing that it had applied is lost. Neither is an
-   acknowledged write that it had only stored.
+   acknowledged write that it had only stored, unless another cluster had already taken the target over.
 3. It keeps its copy while a majority of the voters reaches the bucket or itself, or merely restarts.
 """
 
@@ -36,6 +36,7 @@ class Copy:
     revision: int = -1
     keys: frozenset = frozenset()
     unapplied: frozenset = frozenset()
+    """The keys that it has only stored, and can still ship."""
     could_ship_since: float = 0.0
     reasons_to_stay: dict = field(factory=dict)
     """Each with the time since which it holds."""
@@ -70,7 +71,7 @@ class Survivors:
         if (store := process.store).revision != copy.revision:
             copy.revision = store.revision
             copy.keys = frozenset(item.key for item in decode_result(store.read(list_keys())).items)
-        copy.unapplied = _unapplied_keys(process.raft)
+        copy.unapplied = frozenset() if self._judge.has_successor(copy.cluster) else _unapplied_keys(process.raft)
         reasons = ["it has a leader"] if state.leader else self._reasons_to_stay(host, copy)
         copy.reasons_to_stay = {why: copy.reasons_to_stay.get(why, now) for why in reasons}
         if state.leader or not (self._judge.can_ship(copy.cluster) and process.has_bucket_for(0.0)):

@@ -9,6 +9,7 @@ from actors.backups.lease_messages import Prospect
 from actors.backups.ownership import Ownership
 from actors.backups.remainder import Remainder
 from actors.config import NodeConfig
+from actors.raft.core.journal import Journal
 from actors.server.survivor import Survivor
 from storage.backup.segments import Frame
 from storage.disk.recovery import Stopped
@@ -189,6 +190,12 @@ def a_vote_cancels_nothing() -> Patch:
 def any_successor_will_do() -> Patch:
     """a late survivor gives up writes that were not restored"""
     return patch.object(Remainder, "_successor_lacks", return_value=False)
+
+
+@_fails("old_servers_keep_a_write_that_the_successor_lacks_alone_and_together", LOGS)
+def a_restart_forgets_the_last_commit() -> Patch:
+    """the commit index reaches the disk only with the next entry"""
+    return patch.object(Journal, "save_commit")
 
 
 @_fails("a_lost_majority_comes_back_twice_and_one_copy_is_kept")

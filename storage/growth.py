@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
-from storage.kv.messages.commit_protocol import Commit, KeyedCommit, appended_key
+from storage.kv.messages.commit_protocol import Commit, KeyedCommit, TopicCommit, appended_key
 from storage.kv.messages.keys import key_bytes
 from storage.kv.state.deadlines import is_claim
 from storage.kv.state.keyspace import Keyspace
@@ -19,6 +19,7 @@ from storage.kv.state.leases import LEASE_BYTES
 from storage.kv.state.pages import LARGE_BYTES
 from storage.kv.state.records import is_lock, value_of
 from storage.kv.tables.keyed_commits import jobs_error, plain_writes
+from storage.kv.tables.topic_commits import with_messages_as_rows
 
 KEY_OVERHEAD_BYTES: Final = 100
 LOCK_BYTES_MAX: Final = 1 << 10
@@ -73,6 +74,8 @@ def memory_at_level_7(keys: Keyspace) -> int:
 
 def growth_of(command: object, keys: Keyspace) -> Growth:
     """The growth by a decoded command. Of a transaction, the worse branch counts."""
+    if type(command) is TopicCommit:
+        command = with_messages_as_rows(keys, command)
     if type(command) is KeyedCommit and not jobs_error(command):  # A job that replaces another adds little or nothing.
         command = Commit(counts=command.counts, writes=plain_writes(keys, command, {}, 0))
     branches = _branches(command)

@@ -277,6 +277,7 @@ NEW_AT: Final = {
         "cheap commands that stay cheap during a mass expiry",
         "failed attempts that still count after a job is replaced",
         "a cancel that also ends the retries of a replaced job",
+        "topics",
     ),
 }
 """What users gain with each level, as `status` says it."""

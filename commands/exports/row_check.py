@@ -51,7 +51,7 @@ class RowCheck:
         if key_path.name not in self._shapes.versions or key_path.state in ("failed", "errors"):
             return None
         if (key := (key_path.name, key_path.field, key_path.row is None)) not in self._fields:
-            kinds = ("value", "Counter") if key_path.row is None else ("Table", "Queue")
+            kinds = ("value", "Counter") if key_path.row is None else ("Table", "Queue", "Topic")
             versions = [
                 shape
                 for shape in reversed(self._shapes.versions[key_path.name])

@@ -59,7 +59,7 @@ class ValueTooLargeError(TooLarge, ValueError):
 
 
 class Container:
-    """The base of the three views."""
+    """The base of the views of tables, counters, queues and topics."""
 
     __slots__ = ("_codec", "_key", "_keys", "_rows")
     _rows: Rows

@@ -71,7 +71,7 @@ class _DeleteInstance:
 
     Other calls see either the whole instance or an empty instance, never a part of it. Once the deletion has started,
     the servers finish it even if your process exits. You can keep using the object afterwards, and it starts out empty.
-    Only the counters of `Table.add` are kept, so that no key is handed out twice.
+    Only the counters of `Table.add` and the last ids of topics are kept, so that no key or id is handed out twice.
     """
 
     def __call__(self, instance: Replicated) -> None:

@@ -32,6 +32,7 @@ from storage.kv.messages.commit_protocol import (
     KeyedCommit,
     OffsetFetch,
     TimedCommit,
+    TopicCommit,
     ViewFetch,
 )
 from storage.kv.messages.index_entries import INDEX_FOLDER
@@ -103,6 +104,7 @@ from storage.kv.tables.commits import apply_commit, fetch
 from storage.kv.tables.keyed_commits import replaced_jobs
 from storage.kv.tables.lookups import first_duplicates
 from storage.kv.tables.reservations import may_take_at, reserved_ms
+from storage.kv.tables.topic_commits import with_messages_as_rows
 from storage.levels import (
     DEPTH_LIMIT_LEVEL,
     ENTRY_STEPS_LEVEL,
@@ -210,6 +212,8 @@ class KeyValueStore(StateMachine):
             decoded = self._decode_command(command)
         except UNDECODABLE as error:
             return _undecodable(_why_undecodable(command, self._commands, error))
+        if type(decoded) is TopicCommit:
+            decoded = with_messages_as_rows(self._keys, decoded)
         if self._keys.overdue_ms:
             self._keys.settle(_written_keys(decoded))
             if isinstance(decoded, KeyedCommit):

@@ -450,6 +450,16 @@ def with_job_notes(run: Callable[[int, Plain], Plain]) -> None:
         run(0, ["txn", [], [["get", locator]], []])
 
 
+def with_topics(run: Callable[[int, Plain], Plain]) -> None:
+    """Messages of two topics that share commits and expire, and a last id that is damaged."""
+    rng, topics = Random(0), ["replicated/t/i/a/", "replicated/t/i/b/"]
+    for number in range(40):
+        messages = [[rng.choice(topics), rng.choice((300, 10**9)), b"%d" % number] for _ in range(number % 4)]
+        run(50, ["commit_topic", 0, [], [], [], [], {}, [], None, {}, [], [], {}, messages, rng.randbytes(6)])
+        last_id = "replicated/t/i/.keys/a/last"
+        run(0, ["txn", [], [["put", last_id, b"?"] if number == 30 else ["get", last_id]], []])
+
+
 SCENARIOS = (
     (4, at_level_4),
     (4, with_deadlines),
@@ -466,6 +476,7 @@ SCENARIOS = (
     (8, with_job_keys),
     (9, with_expiry_debts),
     (9, with_job_notes),
+    (9, with_topics),
     (4, with_indexes),
 )
 """Each with its first level. `with_indexes` comes last, because it leaves a build unfinished for the snapshot."""

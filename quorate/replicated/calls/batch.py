@@ -33,6 +33,7 @@ from quorate.replicated.calls.index_builds import check_build, prepare_index
 from quorate.replicated.calls.links import (
     NO_DEADLINES,
     NO_JOB_KEYS,
+    NO_TOPICS,
     CountsRefused,
     IndexUnready,
     Link,
@@ -401,9 +402,10 @@ class Batch:
         sent = monotonic()
         answer = await self._link.propose(ForStore(command))
         pending = runs[0].pending
-        if (pending.expiries or pending.locators or self._contention.is_wide) and is_unknown_command(answer):
-            if pending.locators or any(pending.expiries.values()):
-                raise Refused(NO_JOB_KEYS if pending.locators else NO_DEADLINES)
+        needs_level = pending.expiries or pending.locators or pending.topics or self._contention.is_wide
+        if needs_level and is_unknown_command(answer):
+            if pending.topics or pending.locators or any(pending.expiries.values()):
+                raise Refused(NO_TOPICS if pending.topics else NO_JOB_KEYS if pending.locators else NO_DEADLINES)
             # The commit validates each row that was deleted and set again, so none can get a deadline meanwhile.
             self._contention.narrow()
             answer = await self._link.propose(ForStore(commit(self._contention.ticket(runs, took_s), is_old=True)))

@@ -24,7 +24,7 @@ _LIMITS: Final = ("ge", "gt", "le", "lt", "min_length", "max_length", "multiple_
 """The constraints on a value.  msgspec and Pydantic have the same names for them."""
 _QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
 _KINDS: Final[dict[Any, str]] = {NoneType: "None", Any: "any", object: "any", msgspec.Raw: "any", bytearray: "bytes"}
-_PARTS: Final = {"Table": 2, "Queue": 1, "Counter": 1, "value": 1, "dict": 2, "list": 1, "set": 1}
+_PARTS: Final = {"Table": 2, "Queue": 1, "Topic": 1, "Counter": 1, "value": 1, "dict": 2, "list": 1, "set": 1}
 
 Renames = Collection[tuple[Any, Mapping[str, str]]]
 """The annotations of records, each with the stored names of its renamed fields."""

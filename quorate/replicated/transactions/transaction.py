@@ -35,6 +35,7 @@ from storage.kv.messages.commit_protocol import (
     Rows,
     Ticket,
     TimedCommit,
+    TopicCommit,
     WideTicket,
     Write,
 )
@@ -46,6 +47,7 @@ from storage.kv.messages.job_keys import (
 )
 from storage.kv.messages.keys import KEY_BYTES_MAX
 from storage.kv.messages.protocol import LIST_LIMIT_MAX, Failed, encode
+from storage.kv.messages.topic_keys import STAMP_BYTES, id_after, last_id_in, last_id_key
 from storage.kv.tables.commits import added, commit_error
 from storage.kv.tables.reservations import joined
 from transport.client.errors import TooLarge
@@ -151,6 +153,10 @@ class Pending:
     """Where they put rows in each index that a later transaction has used, by the index's key."""
     locators: set[str] = _NO_KEYS
     """Those of the keyed jobs that they may have added. Such a write is the key of the job, not a value to store."""
+    topics: dict[str, int] = _NO_ITEMS
+    """The prefixes whose appended rows are messages, each with the milliseconds for which its topic keeps them."""
+    stamp = b""
+    """The mark in the ids of those messages."""
 
     def __init__(self) -> None:
         self.writes: dict[str, Write] = {}
@@ -609,6 +615,19 @@ class Transaction:
         self.pending.appended[key] = prefix
         return key
 
+    def publish(self, topic: str, value: bytes, keep_ms: int) -> None:
+        """Add a message to the topic with this prefix, without reading the topic."""
+        if not self.pending.topics:
+            self.pending.topics, self.pending.stamp = {}, secrets.token_bytes(STAMP_BYTES)
+        self.pending.topics[topic] = keep_ms
+        self.append(topic, value)
+
+    def last_message_id(self, topic: str) -> str:
+        """The id of a topic's last message, which may be a message of this commit."""
+        stored = last_id_in(self._read(last_id_key(topic)))
+        published = topic in self.pending.topics and len(self._written_in(topic, prefix_end(topic)))
+        return id_after(stored, self.pending.stamp, published) if published else stored
+
     def note_locator(self, locator: str) -> None:
         """Have the commit go as a `KeyedCommit`, and treat a write of this key as the key of a job."""
         self.pending.locators = self.pending.locators or set()
@@ -853,9 +872,7 @@ def encode_commit(
         commit.counts.append((start, end, run.skipped.get((start, end)) or source.count(start, end)))
     commit.counts.extend((run.held, run.held + "\0", 1) for run in runs if run.held)
     commit.writes.update(pending.writes)
-    for key, prefix in pending.appended.items():
-        if isinstance(value := commit.writes.pop(key, None), bytes):
-            commit.appends.append((prefix, value))
+    messages = _take_appended(commit, pending) if pending.appended else None
     if pending.expiries or lookups:
         writes = commit.writes
         expiries = {
@@ -867,14 +884,26 @@ def encode_commit(
             commit = TimedCommit(**asdict(commit), expiries=expiries, lookups=[*lookups])
     commit = _with_claims(commit, pending.claims) if pending.claims or type(ticket) is WideTicket else commit
     commit = _with_index_counts(commit, index_counts) if index_counts else commit
-    return _within_limits(_with_jobs(commit, pending) if pending.locators and pending.has_keyed_writes() else commit)
+    commit = _with_jobs(commit, pending) if pending.locators and pending.has_keyed_writes() else commit
+    return _within_limits(TopicCommit(**asdict(commit), messages=messages, stamp=pending.stamp) if messages else commit)
+
+
+def _take_appended(commit: Commit, pending: Pending) -> list[tuple[str, int, bytes]]:
+    """Take the provisional keys out of a commit's writes. Items go to its `appends`, and messages are returned."""
+    messages = []
+    for key, prefix in pending.appended.items():
+        if isinstance(value := commit.writes.pop(key, None), bytes):
+            if prefix in pending.topics:
+                messages.append((prefix, pending.topics[prefix], value))
+            else:
+                commit.appends.append((prefix, value))
+    return messages
 
 
 def _with_jobs(commit: Commit, pending: Pending) -> KeyedCommit:
     keyed = KeyedCommit(**asdict(commit))
-    positions = {
-        key: at for at, key in enumerate(key for key in pending.appended if pending.writes.get(key) is not None)
-    }
+    items = (key for key, prefix in pending.appended.items() if prefix not in pending.topics)
+    positions = {key: at for at, key in enumerate(key for key in items if pending.writes.get(key) is not None)}
     for locator in sorted(pending.locators):
         if isinstance(write := keyed.writes.pop(locator, None), bytes):
             job = write.decode()

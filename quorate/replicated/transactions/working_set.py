@@ -28,6 +28,7 @@ from storage.kv.messages.commit_protocol import (
     Rows,
 )
 from storage.kv.messages.index_entries import is_lookup
+from storage.kv.messages.topic_keys import last_id_key
 from transport.limits import COMMAND_BYTES_MAX
 
 Question: TypeAlias = str | PageRequest | OffsetPage | Range
@@ -272,6 +273,8 @@ class WorkingSet:
                 self._known[key] = write, 0 if write is None else revision
         for key in pending.locators:  # Only the store knows their new values.
             self._known.pop(key, None)
+        for topic in pending.topics:
+            self._known.pop(last_id_key(topic), None)
 
     def trim(self) -> None:
         """Keep only the latest single rows, within the limits, and let later batches ask for lacking indexes again."""

@@ -16,6 +16,7 @@ from storage.kv.messages.job_keys import (
     queue_of,
 )
 from storage.kv.messages.keys import KEY_BYTES_MAX, key_bytes, key_text
+from storage.kv.messages.topic_keys import STAMP_BYTES, last_id_key
 
 ROWS_READ_MAX: Final = 10_000
 """Keys that one commit validates, alone or in ranges."""
@@ -235,6 +236,20 @@ class KeyedCommit(CountedCommit, tag="commit_keyed", array_like=True, frozen=Tru
         """The keys and prefixes that a client needs a right to. A replaced job can be anywhere in its queue."""
         queues = dict.fromkeys(map(queue_of, self.jobs))
         return [*super().named_keys, *queues, *map(side_prefix, queues), *self.jobs]
+
+
+class TopicCommit(KeyedCommit, tag="commit_topic", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A commit that publishes messages (topic_keys.py), from level 9 on."""
+
+    messages: list[tuple[str, int, bytes]] = []
+    """Each message has the prefix of its topic, the milliseconds for which it is kept, and its value."""
+    stamp: Annotated[bytes, Meta(min_length=STAMP_BYTES, max_length=STAMP_BYTES)] = bytes(STAMP_BYTES)
+
+    @property
+    def named_keys(self) -> list[str]:
+        """The keys and prefixes that a client needs a right to."""
+        topics = {topic: last_id_key(topic) for topic, _, _ in self.messages}
+        return [*super().named_keys, *topics, *topics.values()]
 
 
 class Retry(Struct, tag="retry", array_like=True, frozen=True):

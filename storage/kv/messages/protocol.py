@@ -30,6 +30,7 @@ from storage.kv.messages.commit_protocol import (
     OffsetFetch,
     Retry,
     TimedCommit,
+    TopicCommit,
     Unindexed,
     ViewFetch,
 )
@@ -363,7 +364,7 @@ Limitable: TypeAlias = (
     | CountedCommit
 )
 """What `Limited` can contain. It is decoded at every level, so a later command there would divide the servers."""
-Command: TypeAlias = Limitable | KeyedCommit
+Command: TypeAlias = Limitable | KeyedCommit | TopicCommit
 COMMANDS: Final[dict[int, tuple[type[msgspec.Struct], ...]]] = {
     1: (Put, PutMany, Delete, Cas, PutIf, DeleteIf, Txn, Grant, Renew, Revoke),
     2: get_args(etcd.Command),
@@ -372,6 +373,7 @@ COMMANDS: Final[dict[int, tuple[type[msgspec.Struct], ...]]] = {
     5: (CountedCommit,),
     6: (),
     8: (KeyedCommit,),
+    9: (TopicCommit,),
 }
 """By the level that brought them. A command never changes: a new one has a new tag (storage/levels.py)."""
 Query: TypeAlias = (

@@ -1,0 +1,241 @@
+"""Makes the requests for all of a client's listeners to one topic.
+
+A feed watches the topic, and keeps its latest messages for a few seconds. It has no queue for each listener. A listener
+takes what follows its own id, and fetches a page from the store if the feed does not have that. So a slow listener
+delays nobody, and nothing depends on the servers' history, which can shrink at any time.
+
+The requests run on the client's loop. Listeners read `tip` and call `messages_after` from any thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Iterable, Mapping
+from concurrent.futures import Future
+from contextlib import suppress
+from contextvars import Context
+from typing import Final, NamedTuple
+from weakref import WeakSet
+
+from quorate.client import Client
+from quorate.errors import Compacted
+from quorate.internals import feeds_of, loop_of, next_changes, spawn
+from quorate.replicated.calls.client_loop import call_soon, make_future, submit
+from quorate.replicated.calls.fence import wait_while_held
+from quorate.replicated.following.change_feed import LINGER_S
+from quorate.replicated.transactions.transaction import prefix_end
+from quorate.results import result_of
+from quorate.watch import Watch, is_transient
+from storage.kv.messages.commit_protocol import Fetch, Fetched
+from storage.kv.messages.protocol import encode
+from storage.kv.messages.topic_keys import ids_in, last_id_in, last_id_key, message_key
+from transport.client.errors import ClientError
+from transport.protocol import ForStore
+
+RETRY_S: Final = 0.1
+_PAGE_MESSAGES: Final = 256
+_RECENT_BYTES: Final = 4 << 20
+_MESSAGE_BYTES: Final = 400
+"""About what a recent message takes in memory beside its value."""
+
+
+class Message(NamedTuple):
+    """A message as it is stored."""
+
+    id: str
+    value: bytes
+
+
+class Page(NamedTuple):
+    """The messages that follow an id without a gap, and the topic's last id, as of one revision."""
+
+    messages: list[Message]
+    last_id: str
+    revision: int
+
+
+class Tip:
+    """The topic's last id as of a revision. The feed replaces the whole object, so that threads see a matching pair."""
+
+    def __init__(self, last_id: str, revision: int) -> None:
+        self.last_id, self.revision = last_id, revision
+        self.is_outdated = False
+        self._threads: set[Future[None]] = set()
+        self._loops: dict[asyncio.AbstractEventLoop, asyncio.Event] = {}
+
+    def outdate(self) -> None:
+        """Wake everyone who waits for a later tip. All tasks of an event loop cost only one wake-up."""
+        self.is_outdated = True
+        for loop, event in self._loops.copy().items():
+            call_soon(loop, event.set)
+        for future in self._threads.copy():
+            if future.set_running_or_notify_cancel():
+                future.set_result(None)
+
+    async def wait_in_task(self) -> None:
+        """Wait until the tip is outdated."""
+        loop = asyncio.get_running_loop()
+        if loop not in self._loops:
+            for other in filter(lambda one: one.is_closed(), self._loops.copy()):
+                self._loops.pop(other, None)
+            self._loops[loop] = asyncio.Event()
+        if not self.is_outdated:
+            await self._loops[loop].wait()
+
+    def wait_in_thread(self) -> None:
+        """Block until the tip is outdated."""
+        self._threads.add(future := make_future())
+        try:
+            if not self.is_outdated:
+                wait_while_held(future)
+        finally:
+            self._threads.discard(future)
+
+
+def feed_of(client: Client, topic: str) -> TopicFeed:
+    """The client's running feed of the topic with this prefix."""
+    feeds = feeds_of(client)
+    feed: TopicFeed | None = feeds.get((TopicFeed, topic))
+    if feed is None:
+        feed = feeds.setdefault((TopicFeed, topic), new := TopicFeed(client, topic))
+        if feed is new:
+            new.start()
+    return feed
+
+
+class TopicFeed:
+    """Follows a topic until it has no listener left, or its watch fails for good."""
+
+    def __init__(self, client: Client, topic: str) -> None:
+        self._client, self._topic = client, topic
+        self.listeners: WeakSet[object] = WeakSet()
+        self.tip = Tip("", -1)
+        self.error: BaseException | None = None
+        self._recent: OrderedDict[str, Message] = OrderedDict()
+        """The latest messages, each under the id that it follows."""
+        self._recent_bytes = self._added_since_sweep = 0
+        self._fetches: dict[str, asyncio.Task[Page]] = {}
+
+    def start(self) -> None:
+        """Begin to follow the topic."""
+        try:
+            submit(self._client, self._follow, Context()).add_done_callback(lambda done: self._end(done.exception()))
+        except BaseException:
+            self._end(None)
+            raise
+
+    def messages_after(self, position: str, tip: Tip) -> list[Message]:
+        """The next messages up to a tip, as far as the feed has them."""
+        return _chain(self._recent, position, tip.last_id, _PAGE_MESSAGES)
+
+    def fetch(self, position: str) -> Future[Page]:
+        """Ask the store for the page after an id. For "", ask only for the last id."""
+        return submit(self._client, lambda: self._shared_fetch(position), Context())
+
+    async def _shared_fetch(self, position: str) -> Page:
+        if not position and position in self._fetches:
+            # That fetch began earlier, so its last id may lie before a message that the caller has published.
+            await asyncio.wait([self._fetches[position]])
+        if position not in self._fetches:
+            self._fetches[position] = spawn(self._client, self._fetch(position))
+            self._fetches[position].add_done_callback(lambda _: self._fetches.pop(position))
+        return await asyncio.shield(self._fetches[position])
+
+    async def _fetch(self, position: str) -> Page:
+        page = message_key(self._topic, position), prefix_end(self._topic), False, _PAGE_MESSAGES
+        query = ForStore(encode(Fetch([last_id_key(self._topic)], [page] if position else [], [])))
+        while True:
+            try:
+                fetched = result_of(await self._client.read(query), Fetched)
+                break
+            except Compacted:  # The instance is being deleted.
+                await asyncio.sleep(RETRY_S)
+        last_id = last_id_in(fetched.rows[0][0])
+        links = self._links(row for rows, _ in fetched.pages for row in rows)
+        return Page(_chain(links, position, last_id, _PAGE_MESSAGES), last_id, fetched.revision)
+
+    def _links(self, rows: Iterable[tuple[str, bytes | None]]) -> dict[str, Message | None]:
+        """The messages among these rows, each under the id that it follows.
+
+        If a backup was restored on top of later data, two messages can follow one id. That counts as a gap.
+        """
+        links: dict[str, Message | None] = {}
+        for key, value in rows:
+            if value is not None and (ids := ids_in(key[len(self._topic) :])):
+                links[ids[0]] = None if ids[0] in links else Message(ids[1], value)
+        return links
+
+    async def _follow(self) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as lifetime:
+                self._sweeper = loop_of(self._client).call_later(LINGER_S, self._sweep, lifetime)
+                try:
+                    await self._watch_for_ever()
+                finally:
+                    self._sweeper.cancel()
+
+    async def _watch_for_ever(self) -> None:
+        while True:
+            try:
+                await self._watch_until_gap()
+            except Compacted:
+                pass  # The listeners fetch what the watch has missed.
+            except ClientError as error:
+                if not (is_transient(error) and self._client.is_open):
+                    raise
+                await asyncio.sleep(RETRY_S)
+            self._recent, self._recent_bytes = OrderedDict(), 0
+
+    async def _watch_until_gap(self) -> None:
+        _, last_id, revision = await self._fetch("")
+        self._move(last_id, revision)
+        watch = Watch(self._client, self._topic, is_prefix=True, after=revision, result=result_of)
+        while True:
+            answer = await next_changes(watch)
+            watch.revision = max(watch.revision, answer.revision)
+            if not (links := self._links((change.key, change.value) for change in answer.changes)):
+                continue
+            if len(messages := _chain(links, last_id, "", len(links))) < len(links):
+                return
+            for message in messages:
+                self._recent[last_id], last_id = message, message.id
+                self._recent_bytes += _MESSAGE_BYTES + len(message.value)
+            self._added_since_sweep += len(messages)
+            while self._recent_bytes > _RECENT_BYTES:
+                self._forget_oldest()
+            self._move(last_id, watch.revision)
+            await asyncio.sleep(0)  # The listeners go before the next request.
+
+    def _move(self, last_id: str, revision: int) -> None:
+        earlier, self.tip = self.tip, Tip(last_id, revision)
+        earlier.outdate()
+
+    def _forget_oldest(self) -> None:
+        self._recent_bytes -= _MESSAGE_BYTES + len(self._recent.popitem(last=False)[1].value)
+
+    def _sweep(self, lifetime: asyncio.Timeout) -> None:
+        """Forget the messages from before the previous sweep, and end the feed if nobody listens."""
+        while len(self._recent) > self._added_since_sweep:
+            self._forget_oldest()
+        self._added_since_sweep = 0
+        if self.listeners:
+            self._sweeper = loop_of(self._client).call_later(LINGER_S, self._sweep, lifetime)
+        else:
+            lifetime.reschedule(0)
+
+    def _end(self, error: BaseException | None) -> None:
+        """Wake the listeners, which raise the error, or else begin a new feed."""
+        if feeds_of(self._client).get((TopicFeed, self._topic)) is self:
+            del feeds_of(self._client)[TopicFeed, self._topic]
+        self.error = error
+        self.tip.outdate()
+
+
+def _chain(links: Mapping[str, Message | None], position: str, last_id: str, most: int) -> list[Message]:
+    """The messages that follow each other from one id on, up to the last id or to a gap."""
+    messages: list[Message] = []
+    while position != last_id and len(messages) < most and (message := links.get(position)):
+        messages.append(message)
+        position = message.id
+    return messages

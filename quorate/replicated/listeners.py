@@ -1,0 +1,157 @@
+"""`listen`: one reader's place in a topic. The requests are shared (following/topic_feed.py)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from concurrent.futures import Future
+from copy import copy
+from typing import Generic, Self, TypeVar
+
+from quorate.bookmarks import doubt_bookmarks
+from quorate.client import Client
+from quorate.errors import Compacted
+from quorate.internals import async_client
+from quorate.replicated.calls.client_loop import wait_for
+from quorate.replicated.calls.fence import current_guard
+from quorate.replicated.following.topic_feed import RETRY_S, Message, Page, TopicFeed, feed_of
+from quorate.replicated.methods import is_method_running
+from quorate.replicated.topics import Topic, TopicReference
+from quorate.sync_client import run_at_once
+from quorate.watch import is_transient
+from storage.kv.messages.topic_keys import is_id
+from transport.client.errors import ClientError
+from transport.system.greenlets import sleep_in_process
+
+V = TypeVar("V")
+
+
+class listen(Generic[V]):  # noqa: N801 - programs call it like a function
+    """Iterate over the messages of a topic, each as a pair of its id and the message.
+
+    Write `async for id, message in listen(room.said)`. With a `SyncClient`, a plain `for` works too. All listeners get
+    each message once, and in the same order. Once the loop has reached the cluster, it waits through outages.
+
+    The loop raises Compacted instead of skipping a message that has expired or was deleted, and also if a restore has
+    undone the message at which the loop stands.
+
+    after: The id of the last message that you have seen, or the topic's `last_id`. A malformed id raises ValueError.
+        If it is None or empty, you get the messages from now on. On an event loop, this call does not wait for the
+        cluster, so "now" is a round trip later.
+    """
+
+    def __init__(self, topic: Topic[V], *, after: str | None = None) -> None:
+        if is_method_running():
+            raise TypeError("listen cannot be part of a transaction. Call it outside your commands and queries")
+        if not isinstance(topic, TopicReference):
+            raise TypeError(f"listen takes the Topic of an object, such as Room.on(client).said, not {topic!r:.80}")
+        self._topic: TopicReference = topic
+        self._position = _checked_id(after)
+        """The id of the last message that the listener has taken; "" until it knows where to begin."""
+        self._taken: deque[Message] = deque()
+        self._revision: int | None = None
+        """The revision of the listener's last page."""
+        self._is_at_end = self._is_waiting = False
+        self._fetching: Future[Page] | None = None if after else self._feed().fetch("")
+        if self._fetching and not (asyncio._get_running_loop() or isinstance(topic.backend.client, Client)):
+            wait_for(self._fetching)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __aiter__(self) -> Self:
+        return self
+
+    def __next__(self) -> tuple[str, V]:
+        if isinstance(self._topic.backend.client, Client):
+            raise TypeError("a Client cannot make blocking calls. Write `async for`, or use a SyncClient")
+        return run_at_once(self._next(blocks=True))
+
+    async def __anext__(self) -> tuple[str, V]:
+        if not self._taken:
+            await asyncio.sleep(0)  # A busy topic must not starve the other tasks.
+        return await self._next(blocks=False)
+
+    async def _next(self, *, blocks: bool) -> tuple[str, V]:
+        """A cancellation or an interrupt loses no message, so a program may wait with a timeout, and then go on."""
+        if self._is_waiting:
+            raise RuntimeError("another task or thread is waiting on this listener. Call listen once for each of them")
+        try:
+            self._is_waiting = True
+            while not self._taken:
+                await self._advance(blocks=blocks)
+        finally:
+            self._is_waiting = False
+        current_guard()
+        doubt_bookmarks()  # The loop's queries must see the command that has published the message.
+        message = self._taken.popleft()
+        try:
+            return message.id, self._topic.codec.decode(message.value, message.id)
+        except Exception as error:
+            error.add_note(f"To skip this message, listen again with after={message.id!r}")
+            raise
+
+    async def _advance(self, *, blocks: bool) -> None:
+        """Take the next messages from the feed or from the store, or else wait until there may be some."""
+        feed = self._feed()
+        tip = feed.tip
+        # The first page always comes from the store, because the feed may still have messages that are gone there.
+        if self._revision is not None and tip.revision > self._revision and not self._fetching:
+            self._take(Page(feed.messages_after(self._position, tip), tip.last_id, self._revision))
+        if self._taken:
+            return
+        if not self._is_at_end:
+            await self._fetch(feed, blocks=blocks)
+            return
+        if blocks:
+            tip.wait_in_thread()
+        else:
+            await tip.wait_in_task()
+        if feed.error:
+            raise copy(feed.error)
+
+    async def _fetch(self, feed: TopicFeed, *, blocks: bool) -> None:
+        current_guard()
+        if self._fetching is None or self._fetching.cancelled():
+            self._fetching = feed.fetch(self._position)
+        try:
+            page = wait_for(self._fetching) if blocks else await asyncio.shield(asyncio.wrap_future(self._fetching))
+        except ClientError as error:
+            self._fetching = None
+            # The first fetch is not repeated, because the address may be wrong.
+            if self._revision is None or not (is_transient(error) and self._topic.backend.is_open):
+                raise copy(error) from None
+            if blocks:
+                sleep_in_process(RETRY_S)
+            else:
+                await asyncio.sleep(RETRY_S)
+            return
+        self._fetching, self._position = None, self._position or page.last_id
+        self._take(page)
+        if not (page.messages or self._is_at_end):
+            raise Compacted(
+                f"{self._topic.codec.label} cannot continue after {self._position}. The next message has expired or "
+                "was deleted, or the id is from before a restore or from another topic. Read the state again together "
+                "with the topic's last_id, and listen after that id"
+            )
+
+    def _take(self, page: Page) -> None:
+        if page.messages:
+            self._taken, self._position = deque(page.messages), page.messages[-1].id
+        self._revision, self._is_at_end = page.revision, self._position == page.last_id
+
+    def _feed(self) -> TopicFeed:
+        """The feed is looked up each time, because a fork or a new connection begins another feed."""
+        feed = feed_of(async_client(self._topic.backend.client), self._topic.prefix)
+        feed.listeners.add(self)
+        return feed
+
+
+def _checked_id(after: object) -> str:
+    if not isinstance(after, str | None):
+        raise TypeError(f"after must be the id of a message as a str, not {type(after).__name__}")
+    if after and not is_id(after):
+        raise ValueError(
+            f"{after[:80]!r} is not the id of a message. Pass an id that listen has yielded, or the topic's last_id"
+        )
+    return after or ""

@@ -1,0 +1,78 @@
+"""`Topic`, as a method sees it, and as a handle names it for `listen`.
+
+The keys are described in storage/kv/messages/topic_keys.py.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
+
+from quorate.replicated.containers import Container
+from quorate.replicated.encoding.values import ValueCodec
+from quorate.replicated.queues import delay_ms_of
+from quorate.replicated.rows import Rows
+
+if TYPE_CHECKING:
+    from quorate.replicated.backends import Backend
+
+V = TypeVar("V")
+
+
+class Topic(Container, Generic[V]):
+    """A stream of messages, each of which reaches every listener.
+
+        said: Topic[str] = Topic(keep_s=600)
+
+    Outside a method, all you can do with `room.said` is pass it to `listen`.
+
+    keep_s: For how many seconds the store keeps a message, so that a listener can resume after a break.
+    """
+
+    __slots__ = ("_keep_ms",)
+
+    def __init__(self, *, keep_s: float) -> None:
+        self._key, self._keep_ms = "of a class", delay_ms_of(keep_s, "the keep_s of a Topic")
+        if not self._keep_ms:
+            raise ValueError("the keep_s of a Topic must be above 0, because listeners need time to fetch a message")
+
+    def publish(self, message: V) -> None:
+        """Send a copy of the message to all listeners, if the command commits. Publishers never conflict."""
+        codec = self._codec
+        value = codec.without_dropped(codec.encode(message))
+        self._rows.writer(codec.label).publish(self._key, value, self._keep_ms)
+
+    @property
+    def last_id(self) -> str:
+        """The id after which to listen for everything that follows the state that this method sees.
+
+        An empty topic has such an id too. A command that reads it conflicts with other publishers, so read it in a
+        query where you can.
+        """
+        return self._rows.reader().last_message_id(self._key)
+
+
+def open_topic(declared: Topic[Any], rows: Rows, prefix: str, codec: ValueCodec) -> Topic[Any]:
+    """The view of a declared topic for one run of a method."""
+    view: Topic[Any] = object.__new__(Topic)
+    view._rows, view._key, view._codec, view._keep_ms = rows, prefix, codec, declared._keep_ms
+    return view
+
+
+class TopicReference(Topic[Any]):
+    """A topic outside of a method, as in `listen(room.said)`. It cannot be read or changed."""
+
+    __slots__ = ("backend", "codec", "prefix")
+
+    def __init__(self, backend: Backend, prefix: str, codec: ValueCodec) -> None:
+        self.backend = backend
+        self.prefix = self._key = prefix
+        self.codec = self._codec = codec
+
+    if not TYPE_CHECKING:
+
+        @property
+        def _rows(self) -> NoReturn:
+            raise AttributeError(
+                f"{self.codec.label} can be used only inside a @command or a @query, through its `self`. Outside a "
+                "method, you can only pass it to `listen`"
+            )

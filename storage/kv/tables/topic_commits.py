@@ -1,0 +1,32 @@
+"""Gives the messages of a commit their keys (storage/kv/messages/topic_keys.py).
+
+The store does this, because publishers would conflict if each had to read the topic's last id. From then on, a message
+is an ordinary row that expires.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import astuple, replace
+
+from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, KeyedCommit, TopicCommit
+from storage.kv.messages.keys import key_bytes
+from storage.kv.messages.topic_keys import id_after, last_id_in, last_id_key, message_key
+from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.records import value_of
+
+
+def with_messages_as_rows(keys: Keyspace, commit: TopicCommit) -> KeyedCommit:
+    """A commit that writes the same as this commit would in the store's present state."""
+    writes, expiries, last_ids = commit.writes.copy(), commit.expiries.copy(), dict[str, str]()
+    # This many messages and their last id are already too many rows, so the store will refuse the result.
+    for topic, keep_ms, value in commit.messages[:ROWS_WRITTEN_MAX]:
+        if not (previous := last_ids.get(topic)):
+            record = keys.record(key_bytes(last_id_key(topic)))
+            previous = last_id_in(record and value_of(record))
+        key = message_key(topic, previous, commit.stamp)
+        writes[key], expiries[key] = value, keep_ms
+        last_ids[topic] = id_after(previous, commit.stamp)
+    for topic, last_id in last_ids.items():
+        writes[last_id_key(topic)] = last_id.encode()
+    inherited = astuple(commit)[: len(KeyedCommit.__struct_fields__)]
+    return replace(KeyedCommit(*inherited), writes=writes, expiries=expiries)

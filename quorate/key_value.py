@@ -302,8 +302,9 @@ class KeyValue:
             async for update in await client.kv.watch("jobs/", prefix=True):
                 print(update.revision, update.changes)
 
-        Each update contains all the changes that one command made. You get each change once and in order, even if
-        servers die.
+        Each update contains all the changes of one commit. You get each update once and in order, even if servers die.
+        Concurrent calls of a replicated class can share a commit, so a watch may show only a row's last value. If you
+        need every event, publish it to a `Topic`.
 
         after: Starts after this revision instead of now. To continue a watch later or in another program, pass the
             `revision` of that watch.

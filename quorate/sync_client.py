@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from copy import copy
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Generic, Self, TypeAlias, TypeVar
+from typing import Any, Generic, Self, TypeAlias, TypeVar, cast
 
 from quorate.client import Client
 from quorate.key_value import KeyValue
@@ -22,7 +24,7 @@ from quorate.settings.destination import from_environment
 from quorate.watch import Update, Watch
 from storage.kv.messages.protocol import Answered, Compare, Found, Leased, Op, Page
 from transport.address import parse_addresses
-from transport.client.blocking import BlockingClient, BlockingResult, ClientThread
+from transport.client.blocking import AwaitedResult, BlockingClient, BlockingResult, ClientThread
 from transport.client.errors import TurnedAway
 from transport.client.held_key import held
 from transport.client.meant_cluster import MeantCluster
@@ -305,6 +307,8 @@ class SyncWatch:
 
     Read it with `for update in watch`. You get every `Update` exactly once and in order. If you leave the loop, a
     second `for` over the same watch continues where the first loop stopped.
+
+    `async for` waits without blocking your event loop. Only the call of `kv.watch` blocks, for one round trip.
     """
 
     def __init__(self, watch: Watch) -> None:
@@ -321,6 +325,14 @@ class SyncWatch:
         updates = aiter(self._watch)
         while True:
             yield run_at_once(anext(updates))
+
+    async def __aiter__(self) -> AsyncIterator[Update]:
+        """The same updates for a task."""
+        watch = copy(self._watch)
+        watch._client, watch.sleep = _AwaitedMachine(cast("_Machine", watch._client)._client), asyncio.sleep
+        async for update in watch:
+            self._watch.revision = update.revision
+            yield update
 
 
 class _Held(Generic[H]):
@@ -386,12 +398,56 @@ class _Held(Generic[H]):
         finally:
             self._thread = None
 
+    async def __aenter__(self) -> Self:
+        if self._is_entered:
+            raise RuntimeError(ENTERED_TWICE)
+        self._block = self._held_for_task()
+        await self._block.__aenter__()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self._block.__aexit__(kind, error, trace)
+
+    @asynccontextmanager
+    async def _held_for_task(self) -> AsyncIterator[None]:
+        """The release runs on the client's loop, so it goes on if the task is cancelled again, or if its loop ends."""
+
+        def cancel_body(_: object) -> None:
+            with suppress(RuntimeError, AssertionError):  # The block has ended meanwhile.
+                body.reschedule(0)
+
+        thread = self._thread = self._client._thread()
+        has_begun, is_over = AwaitedResult[H](thread.loop), AwaitedResult[None](thread.loop)
+        release = self._release = asyncio.Event()
+        try:
+            thread.start(partial(self._hold, thread.client, has_begun), is_over, has_begun)
+            self._held = await has_begun.outcome()
+        except BaseException:
+            self._thread = None
+            thread.stop(is_over)
+            raise
+        is_cancelled = False
+        try:
+            async with asyncio.timeout(None) as body:
+                is_over.arrival.add_done_callback(cancel_body)
+                yield
+        except asyncio.CancelledError:
+            is_cancelled = True  # The cancellation has come from outside, so it must not turn into LeaseLost.
+            raise
+        finally:
+            is_holder, self._thread = self._is_entered, None
+            if is_holder:
+                thread.later(release.set)
+                await (asyncio.shield(is_over.arrival) if is_cancelled else is_over.outcome())
+
 
 class SyncLease(_Held[Lease]):
     """A lease that is renewed automatically while you are inside its `with` block.
 
     You get a lease from `client.lease(ttl_s=10)`. If the lease is lost, your code is not interrupted. Instead,
-    `is_held` becomes False, and LeaseLost is raised when the block exits.
+    `is_held` becomes False, and LeaseLost is raised when the block exits. With `async with`, it behaves like a `Lease`.
     """
 
     @property
@@ -410,7 +466,7 @@ class SyncLock(_Held[Lock]):
     waiters have had their turn.
 
     If the lock is lost, your code is not interrupted. Instead, `is_held` becomes False, and LeaseLost is raised when
-    the block exits.
+    the block exits. With `async with`, it behaves like a `Lock`.
 
     A `SyncLock` object stands for one holder, so each thread must create its own object with the same name.
     """
@@ -458,6 +514,13 @@ class _Machine:
 
     async def call(self, op: str, arguments: Any = None, *, timeout_s: float | None = None) -> Any:
         return self._client._thread().ask(op, arguments, timeout_s)
+
+
+class _AwaitedMachine(_Machine):
+    """Lets a `Watch` wait on the caller's event loop."""
+
+    async def call(self, op: str, arguments: Any = None, *, timeout_s: float | None = None) -> Any:
+        return await self._client._thread().ask_from_task(op, arguments, timeout_s)
 
 
 async def _sleep(seconds: float) -> None:

@@ -27,7 +27,7 @@ _TRANSIENT: Final = (NoLeader, Overloaded, OutcomeUnknown, Unreachable)
 
 
 class Update(Struct, frozen=True):
-    """All the changes that one command made to the watched keys."""
+    """All the changes that one commit made to the watched keys."""
 
     revision: int
     changes: tuple[Change, ...]

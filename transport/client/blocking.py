@@ -91,6 +91,28 @@ class BlockingResult(Generic[T]):
             del self  # else the traceback would keep this, and this the traceback
 
 
+class AwaitedResult(BlockingResult[T]):
+    """The result of a call, for which a task waits on another event loop than the client's."""
+
+    __slots__ = ("arrival",)
+
+    def __init__(self, loop: EnteredLoop) -> None:
+        super().__init__(loop)
+        self.arrival: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    def _end(self) -> None:
+        self.drop()
+        with suppress(RuntimeError):  # The task's loop has ended.
+            self.arrival.get_loop().call_soon_threadsafe(self.arrival.set_result, None)
+
+    async def outcome(self) -> T:
+        """Wait until the result has arrived, and return it."""
+        await asyncio.shield(self.arrival)
+        if self._error is not None:
+            raise self._error
+        return self._result
+
+
 class _LocalPromise:
     """The promise of a call that its own thread carries out.  It gets a `BlockingResult` if it goes to the loop."""
 
@@ -153,6 +175,17 @@ class ClientThread(Generic[C]):
         answer: BlockingResult[Any] = BlockingResult(self.loop)
         answer.call = self.client._make_call(op, body, timeout_s, answer)
         return self._await(answer, self._begin)
+
+    async def ask_from_task(self, op: str, body: Any, timeout_s: float | None) -> Any:
+        """The answer to one call, for a task on another event loop."""
+        answer: AwaitedResult[Any] = AwaitedResult(self.loop)
+        answer.call = self.client._make_call(op, body, timeout_s, answer)
+        try:
+            self.loop.enter(self._begin, answer.call)
+            return await answer.outcome()
+        finally:
+            if not answer.done():
+                self.later(self._give_up, answer)
 
     def _await(self, answer: BlockingResult[Any], begin: Callable[[Call], None]) -> Any:
         has_begun = False

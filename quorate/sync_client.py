@@ -413,6 +413,7 @@ class _Held(Generic[H]):
     @asynccontextmanager
     async def _held_for_task(self) -> AsyncIterator[None]:
         """The release runs on the client's loop, so it goes on if the task is cancelled again, or if its loop ends."""
+        body = asyncio.timeout(None)
 
         def cancel_body(_: object) -> None:
             with suppress(RuntimeError, AssertionError):  # The block has ended meanwhile.
@@ -430,7 +431,7 @@ class _Held(Generic[H]):
             raise
         is_cancelled = False
         try:
-            async with asyncio.timeout(None) as body:
+            async with body:
                 is_over.arrival.add_done_callback(cancel_body)
                 yield
         except asyncio.CancelledError:
@@ -447,7 +448,8 @@ class SyncLease(_Held[Lease]):
     """A lease that is renewed automatically while you are inside its `with` block.
 
     You get a lease from `client.lease(ttl_s=10)`. If the lease is lost, your code is not interrupted. Instead,
-    `is_held` becomes False, and LeaseLost is raised when the block exits. With `async with`, it behaves like a `Lease`.
+    `is_held` becomes False, and LeaseLost is raised when the block exits. The body of an `async with` is cancelled,
+    however.
     """
 
     @property
@@ -466,7 +468,7 @@ class SyncLock(_Held[Lock]):
     waiters have had their turn.
 
     If the lock is lost, your code is not interrupted. Instead, `is_held` becomes False, and LeaseLost is raised when
-    the block exits. With `async with`, it behaves like a `Lock`.
+    the block exits. The body of an `async with` is cancelled, however.
 
     A `SyncLock` object stands for one holder, so each thread must create its own object with the same name.
     """

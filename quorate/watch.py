@@ -38,7 +38,9 @@ class Update(Struct, frozen=True):
 class WatchClient(Protocol):
     """The part of a client that a watch needs."""
 
-    is_open: bool
+    @property
+    def is_open(self) -> bool:
+        """Whether the client can still make calls."""
 
     async def call(self, op: str, arguments: Any = None, *, timeout_s: float | None = None) -> Any:
         """The answer of a server to one operation."""

@@ -5,7 +5,7 @@ Each part imports only those below it:
 - workers/: consumers of queues, and singletons
 - the files here: what a program declares and calls
 - samples/: the sample rows of `check_shape`
-- following/: keeps up with the store's changes, for `watch` and `stale`
+- following/: keeps up with the store's changes, for `watch`, `listen` and `stale`
 - calls/: takes a call to the cluster, and retries it after a conflict
 - transactions/: the reads and writes of one run, as keys and bytes
 - encoding/: the stored form of keys, rows and indexes
@@ -26,6 +26,7 @@ The files here:
 - containers.py: `Table` and `Counter`
 - new_keys.py: the keys that `Table.add` gives
 - queues.py: `Queue`; pickles of `FailedItem` name this module
+- topics.py, listeners.py: `Topic` and `listen`
 - indexes.py: `Index`, and the checks of unique ones
 - list_ranges.py: gives a row with a list one place in a range
 - rows.py: the decoded rows of one run

@@ -12,7 +12,7 @@ from quorate.bookmarks import doubt_bookmarks
 from quorate.client import Client
 from quorate.errors import Compacted
 from quorate.internals import async_client
-from quorate.replicated.calls.client_loop import wait_for
+from quorate.replicated.calls.client_loop import is_on_loop, wait_for
 from quorate.replicated.calls.fence import current_guard
 from quorate.replicated.following.topic_feed import RETRY_S, Message, Page, TopicFeed, feed_of
 from quorate.replicated.methods import is_method_running
@@ -53,7 +53,7 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
         """The revision of the listener's last page."""
         self._is_at_end = self._is_waiting = False
         self._fetching: Future[Page] | None = None if after else self._feed().fetch("")
-        if self._fetching and not (asyncio._get_running_loop() or isinstance(topic.backend.client, Client)):
+        if self._fetching and not (is_on_loop() or isinstance(topic.backend.client, Client)):
             wait_for(self._fetching)
 
     def __iter__(self) -> Self:

@@ -29,6 +29,8 @@ class Topic(Container, Generic[V]):
     """
 
     __slots__ = ("_keep_ms",)
+    _rows: Rows
+    _codec: ValueCodec
 
     def __init__(self, *, keep_s: float) -> None:
         self._key, self._keep_ms = "of a class", delay_ms_of(keep_s, "the keep_s of a Topic")

@@ -15,7 +15,7 @@ from quorate.internals import loop_of, spawn
 from transport.client.blocking import CLOSED
 from transport.client.entered_loop import RestingLoop, rest_loops
 from transport.client.errors import Unreachable
-from transport.system.greenlets import make_signal, original
+from transport.system.greenlets import hub_of_caller, make_signal, original
 
 T = TypeVar("T")
 
@@ -60,6 +60,15 @@ def call_soon(loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -
     """Have a loop call a function, from any thread, unless the loop has ended."""
     with suppress(RuntimeError):
         loop.call_soon_threadsafe(function)
+
+
+def is_on_loop() -> bool:
+    """Whether the caller is a coroutine or a callback.  Under gevent, the loop may be that of another greenlet."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return hub_of_caller() is None
 
 
 def wait_for(future: Future[T]) -> T:

@@ -22,13 +22,13 @@ from quorate.errors import LeaseLost
 from quorate.internals import loop_of, release
 from quorate.key_value import check_key, check_ttl
 from quorate.lock import check_name
-from quorate.replicated.calls.client_loop import call_soon, submit, wait_for
+from quorate.replicated.calls.client_loop import call_soon, is_on_loop, submit, wait_for
 from quorate.replicated.calls.fence import FENCE, ClaimFence, Fence
 from quorate.replicated.workers.background import Background, until_stop
 from quorate.replicated.workers.django_connections import await_as_request, call_as_request
 from quorate.sync_client import AnyClient
 from transport.client.errors import ClientError, Unreachable
-from transport.system.greenlets import hub_of_caller, thread_starter
+from transport.system.greenlets import thread_starter
 from transport.telemetry.logs import logger, with_error_texts
 from transport.util.annotations import signature_of
 
@@ -104,7 +104,7 @@ class singleton(Background):  # noqa: N801 - it is used like a function, as cont
         fence = _own_fence("wait_until_lost")
         if timeout_s is not None and not timeout_s >= 0:
             raise ValueError(f"timeout_s must be 0 or more seconds, or None, not {timeout_s!r:.80}")
-        if _is_on_loop():
+        if is_on_loop():
             raise RuntimeError(
                 "wait_until_lost would block the event loop. A coroutine is cancelled when the lock is lost, so "
                 "write `await asyncio.Event().wait()` instead"
@@ -215,15 +215,6 @@ def _own_fence(name: str) -> Fence:
             f"singleton.{name} was called outside a singleton's work. Call it inside the work, or in a fenced function"
         )
     return fence
-
-
-def _is_on_loop() -> bool:
-    """Whether the caller is a coroutine or a callback.  Under gevent, the loop may be that of another greenlet."""
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return hub_of_caller() is None
 
 
 def _check_work(work: Callable[[], object]) -> None:

@@ -5,6 +5,7 @@
 - etcd_protocol.py, watch_protocol.py, catalog_protocol.py: those of etcd's API, of watches and of the status page
 - keys.py: keys as bytes and as text
 - job_keys.py: how the key of a job is stored
+- topic_keys.py: the keys and ids of a topic's messages
 - row_keys.py: the spelling of a table's keys
 - key_counters.py: the counters of `Table.add`, which a restore never lowers
 - index_entries.py: the definition of an index, and a row's entries in it

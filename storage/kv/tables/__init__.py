@@ -3,6 +3,7 @@
 - commits.py: fetches rows, and validates and applies a transaction
 - reservations.py: gives a call that has lost a conflict its turn
 - keyed_commits.py: what a commit does to jobs with a key
+- topic_commits.py: gives the messages of a commit their keys
 - lookups.py: reads an index as a range of keys
 - offsets.py: finds the row at which a page with an offset begins
 - catalog.py: finds the classes, fields and queues among the keys, for the status page

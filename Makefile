@@ -275,7 +275,7 @@ PUBLISH := --out docs/results
 bench-calls: $(BENCH_READY) ## An application's calls beside PostgreSQL's; ROWS="booking hot-2ms" (6 minutes; Debian: postgresql, gcc)
 	@$(RUN) -m bench.calls $(or $(ROWS),$(PUBLISH))
 
-bench-work: $(BENCH_READY) ## Consumers, indexes, expiry and add, beside PostgreSQL and plain calls; ROWS="jobs idle" (3 minutes; Debian: postgresql)
+bench-work: $(BENCH_READY) ## Consumers, topics, indexes, expiry and add, beside PostgreSQL, Redis and plain calls; ROWS="jobs idle" (5 minutes; Debian: postgresql, redis-server)
 	@$(RUN) -m bench.work $(or $(ROWS),$(PUBLISH))
 
 bench-million: $(BENCH_READY) ## Calls on a million rows beside PostgreSQL's; ROWS="lookup expiry claim" (3 minutes; Debian: postgresql)

@@ -18,6 +18,7 @@ PACKAGES = {
     "ip": "iproute2",
     "linux.uml": "user-mode-linux",
     "mkfs.ext4": "e2fsprogs",
+    "redis-server": "redis-server",
     "serf": "serf",
     "spin": "spin",
     "valgrind": "valgrind",

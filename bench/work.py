@@ -1,4 +1,4 @@
-"""What consumers, indexes and expiry cost, beside PostgreSQL's SKIP LOCKED and beside plain calls.
+"""What consumers, topics, indexes and expiry cost, beside PostgreSQL's SKIP LOCKED, Redis Streams and plain calls.
 
     python -m bench.work [--out docs/results] [ROW ...]
 
@@ -19,6 +19,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property, partial
 from itertools import count
 from multiprocessing.managers import SyncManager
+from operator import sub
 from pathlib import Path
 from random import randrange
 from statistics import median
@@ -32,6 +33,7 @@ from bench.calls import POSTGRES, QUORATE, alternate, new_result, run_command
 from bench.harness.sample import SampleError
 from bench.harness.slow_link import Network
 from bench.reports.calls import CallsResult, Comparison, Run
+from bench.workloads.broadcasts import Broadcast, QuorateBroadcast
 from bench.workloads.service import (
     Handled,
     JobQueue,
@@ -52,6 +54,8 @@ JOBS_PER_S_MAX: Final = 20_000
 """A queue is filled for this rate. A run fails if it empties the queue."""
 IDLE_S: Final = 0.01
 """The pause before each item for an idle consumer."""
+CROWD_IDLE_S: Final = 0.05
+"""A thousand listeners are done with a message by then, so they cannot save requests by falling behind."""
 
 
 class Testbed:
@@ -160,6 +164,55 @@ class Testbed:
         times_s = [at - began[job] for job, at in handled]
         return Run(1 / median(times_s), median(times_s), max(times_s))
 
+    @cached_property
+    def _redis_port(self) -> int:
+        from bench.adapters.redis_stream import start_redis  # Other rows do without Redis.
+
+        return start_redis(self._stack, self._hosts()[0])
+
+    def _new_broadcast(self, listeners: int = 1, *, by_redis: bool = False) -> Broadcast:
+        if by_redis:
+            from bench.adapters.redis_stream import RedisStream
+
+            return RedisStream(self._redis_port, f"run {self.new_key()}")
+        self._shop.settle()
+        return QuorateBroadcast(self._shop.door, f"run {self.new_key()}", listeners)
+
+    def publishes(self, seconds: float, *, by_redis: bool = False) -> Run:
+        """Publish one message after another."""
+        with ExitStack() as stack:
+            publish = self._new_broadcast(by_redis=by_redis).publisher(stack)
+            return self.repeat(lambda: publish(self.new_key()), seconds)
+
+    def _deliver(self, broadcast: Broadcast, messages: int, pause_s: float) -> tuple[list[float], float]:
+        """How long each message takes to another process, and the processor time of Quorate's servers for all."""
+        manager, pool = self._processes
+        start, began = manager.Barrier(2), []
+        heard = pool.submit(broadcast.hear, messages, start)
+        with ExitStack() as stack:
+            publish = broadcast.publisher(stack)
+            with suppress(BrokenBarrierError):  # The listener has failed, and its own error says more.
+                start.wait(PATIENCE_S)
+            used_s = self._shop.processor_s()
+            sleep(CONSUMERS_WARM_UP_S)
+            for number in range(messages):
+                began.append(monotonic())
+                publish(number)
+                sleep(pause_s)
+            return [*map(sub, heard.result(), began)], self._shop.processor_s() - used_s
+
+    def lone_messages(self, seconds: float, *, by_redis: bool = False) -> Run:
+        """From the start of a command that publishes, to a listener in another process."""
+        times_s, _ = self._deliver(
+            self._new_broadcast(by_redis=by_redis), max(3, round(seconds / IDLE_S / 1.5)), IDLE_S
+        )
+        return Run(1 / median(times_s), median(times_s), max(times_s))
+
+    def crowd(self, seconds: float, listeners: int) -> Run:
+        """Messages for each second of the servers' processor time, which includes the start of the listeners."""
+        messages = max(3, round(2 * seconds / CROWD_IDLE_S))
+        return Run(messages / self._deliver(self._new_broadcast(listeners), messages, CROWD_IDLE_S)[1])
+
     def writes(self, seconds: float, table: str) -> Run:
         """Add rows to a table."""
         keys = []
@@ -199,7 +252,7 @@ class Testbed:
 
         return self.repeat(look_up, seconds)
 
-    def repeat(self, call: Callable[[], None], seconds: float) -> Run:
+    def repeat(self, call: Callable[[], object], seconds: float) -> Run:
         """Make one call after another."""
         self._shop.settle()
         times_s: list[float] = []
@@ -249,6 +302,8 @@ def _adds(processes: int) -> Row:
     return Row(f"`add` by {processes} processes at once", ours, "inserts by `uuid4()`", theirs)
 
 
+_TO_LISTENER: Final = "a message's way to an idle listener, as 1 / median time"
+
 ROWS: Final = {
     "jobs": _beside_postgres("does nothing", 0),
     "jobs-command": _beside_postgres("writes a row, exactly once", None),
@@ -280,6 +335,20 @@ ROWS: Final = {
         partial(Testbed.lone_items, is_consumed=True),
         "a lone command",
         partial(Testbed.lone_items, is_consumed=False),
+    ),
+    "publish": Row("a publish", Testbed.publishes, "a plain write", partial(Testbed.writes, table="plain")),
+    "listener": Row(
+        _TO_LISTENER, Testbed.lone_messages, "a lone command", partial(Testbed.lone_items, is_consumed=False)
+    ),
+    "listeners": Row(
+        "messages to 1,000 listeners, by the servers' processor time",
+        partial(Testbed.crowd, listeners=1_000),
+        "one listener",
+        partial(Testbed.crowd, listeners=1),
+    ),
+    "publish-redis": Row("a publish", Testbed.publishes, "Redis Streams", partial(Testbed.publishes, by_redis=True)),
+    "listener-redis": Row(
+        _TO_LISTENER, Testbed.lone_messages, "Redis Streams", partial(Testbed.lone_messages, by_redis=True)
     ),
 }
 

@@ -9,6 +9,8 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+import psutil
+
 from bench.harness.slow_link import Network
 from bench.workloads.shop import ITEMS, PATIENCE_S, WATCHED, AsyncCaller, Caller, Calls, Shop
 from quorate import NodeConfig, SyncClient, hosted
@@ -105,6 +107,11 @@ class QuorateShop:
     def settle(self) -> None:
         """Return when all vote and the first leads, so that every run has the same places."""
         wait_for(self._servers, "all voters", self._first_leads, period_s=0.05)
+
+    def processor_s(self) -> float:
+        """The processor time that the servers have used so far."""
+        pids = (int((door.settings["data_dir"] / "lock").read_text()) for door in self.doors)
+        return sum(sum(psutil.Process(pid).cpu_times()[:2]) for pid in pids)
 
     def _first_leads(self) -> bool:
         roles = {member["name"]: member["role"] for member in self._client.call("members")}

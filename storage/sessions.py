@@ -11,16 +11,19 @@ clock, and are in the snapshot.
 5. A session whose client acknowledges nothing takes no more than `sequences_max` commands and `session_bytes_max`.
 6. An exception of a program's own state machine is the command's outcome, unless it depends on the machine. Those, and
    all exceptions of the store and of the sessions, are let through: the state must not be used any more.
+
+Most sessions belong to clients that have gone, but a server cannot tell those from idle clients. So it keeps older
+sessions packed as bytes, which take a third of the memory. Packing changes no answer and no snapshot.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict, defaultdict
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain, islice, repeat
+from itertools import chain, repeat
 from math import ceil
 from struct import Struct
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 from attrs import frozen
@@ -68,6 +71,7 @@ from transport.util.decoding import UNDECODABLE, Decode, decoder
 Record = tuple[bytes, int, dict[int, bytes | Failure]]
 """A session's id, its first unacknowledged sequence, and what became of those from there on."""
 
+_Gathered = TypeVar("_Gathered")
 _MAGIC: Final = b"QSM2"
 _HEADER: Final = Struct(">4sQQ")
 _NUMBER: Final = Struct(">I")
@@ -105,13 +109,26 @@ def _short_records(records: Iterable[Record]) -> Iterator[Record]:
         yield name, below, some
 
 
-def read_sessions(chunks: Iterable[bytes]) -> tuple[int, int, list[Record], Iterator[bytes]]:
-    """The last session's number, the log's time, the sessions, and the chunks after them. Raises BadSnapshotError."""
+def read_sessions(
+    chunks: Iterable[bytes], gather: Callable[[Iterator[Record]], _Gathered]
+) -> tuple[int, int, _Gathered, Iterator[bytes]]:
+    """The last session's number, the log's time, the sessions, and the chunks after them. Raises BadSnapshotError.
+
+    gather: takes all sessions while they are read, as `list` does.
+    """
     stream = ChunkStream(chunks)
     magic, last_number, time_ms = _HEADER.unpack(stream.take(_HEADER.size))
     if magic != _MAGIC:
         raise BadSnapshotError("the snapshot begins with an unknown header, so it was written by another release")
-    records: list[Record] = []
+    sessions = gather(_whole_records(stream))
+    stream.check("what the snapshot holds of sessions")
+    if not stream.is_between_chunks():
+        raise BadSnapshotError("there is more data after the end of the sessions")
+    return last_number, time_ms, sessions, stream.untouched()
+
+
+def _whole_records(stream: ChunkStream) -> Iterator[Record]:
+    whole: Record | None = None
     while (length := _NUMBER.unpack(stream.take(_NUMBER.size))[0]) != 0:
         try:
             record = _decode(stream.take(length))
@@ -119,14 +136,15 @@ def read_sessions(chunks: Iterable[bytes]) -> tuple[int, int, list[Record], Iter
             raise BadSnapshotError(f"a session of the snapshot does not decode: {error}") from error
         if len(record[0]) != SESSION_ID_BYTES:
             raise BadSnapshotError("a session of the snapshot has no proper id")
-        if records and records[-1][0] == record[0]:
-            records[-1][2].update(record[2])
+        if whole is None:
+            whole = record
+        elif whole[0] == record[0]:
+            whole[2].update(record[2])
         else:
-            records.append(record)
-    stream.check("what the snapshot holds of sessions")
-    if not stream.is_between_chunks():
-        raise BadSnapshotError("there is more data after the end of the sessions")
-    return last_number, time_ms, records, stream.untouched()
+            yield whole
+            whole = record
+    if whole is not None:
+        yield whole
 
 
 # --- the state machine ------------------------------------------------------------------------------------------------
@@ -136,6 +154,10 @@ _RESULT_OVERHEAD_BYTES: Final = 64
 """About what a kept result takes beside its bytes."""
 _SESSION_BYTES: Final = 400
 """About what a session takes beside its results."""
+_PACKED_SESSION_BYTES: Final = 160
+_UNPACKED_MAX: Final = 1_024
+"""A session is packed again after this many other sessions have been unpacked."""
+_decode_packed = msgspec.msgpack.Decoder(tuple[int, dict[int, bytes | Failure]]).decode
 _TOGETHER_FROM: Final = 8
 """Fewer puts are applied quicker one by one."""
 
@@ -177,12 +199,11 @@ class _Share:
 class _Session:
     """What is remembered of one session: the outcomes from the first unacknowledged sequence on."""
 
-    __slots__ = ("acknowledged", "outcomes", "share", "size")
+    __slots__ = ("acknowledged", "outcomes", "size")
 
     def __init__(self, acknowledged: int = 1, outcomes: dict[int, bytes | Failure] | None = None) -> None:
         self.acknowledged = acknowledged
         self.outcomes = outcomes or {}
-        self.share: _Share | None = None
         self.size = sum(map(_cost, self.outcomes.values()))
 
     def forget_below(self, sequence: int) -> None:
@@ -198,6 +219,19 @@ class _Session:
                 result_bytes += len(outcome)
         self.size -= (count - len(outcomes)) * _RESULT_OVERHEAD_BYTES + result_bytes
         self.acknowledged = sequence
+
+    def packed(self) -> _Session | bytes:
+        """This session as bytes, unless its results are too large to be copied quickly."""
+        return self if self.size > _RECORD_BYTES else _encode((self.acknowledged, self.outcomes))
+
+
+def _unpacked(session: _Session | bytes) -> _Session:
+    return _Session(*_decode_packed(session)) if isinstance(session, bytes) else session
+
+
+def _bytes_saved(session: _Session, kept: _Session | bytes) -> int:
+    """How much less memory a session takes in the form in which it is kept."""
+    return _SESSION_BYTES + session.size - _PACKED_SESSION_BYTES - len(kept) if isinstance(kept, bytes) else 0
 
 
 class SessionMachine(StateMachine):
@@ -216,10 +250,12 @@ class SessionMachine(StateMachine):
         self.time_ms = 0
         """The log's time (actors/raft/turn.py). The snapshot has it for the next leader."""
         self._last_number = 0
-        self._sessions: dict[bytes, _Session] = {}
+        self._sessions: dict[bytes, _Session | bytes] = {}
         """By id, the least recently used first."""
         self._size = 0
-        """The size of all sessions."""
+        """The size of all sessions, whether they are packed or not."""
+        self._unpacked_names: deque[bytes] = deque()
+        self._saved_bytes = 0
         self._shares: defaultdict[bytes, _Share] = defaultdict(_Share)
         """The share of each limited key file, by its owner tag."""
 
@@ -245,7 +281,7 @@ class SessionMachine(StateMachine):
     @property
     def session_memory(self) -> int:
         """About how many bytes the sessions take, with the results that they remember."""
-        return _SESSION_BYTES * len(self._sessions) + self._size
+        return _SESSION_BYTES * len(self._sessions) + self._size - self._saved_bytes
 
     def advance(self, time_ms: int) -> None:
         """Set the log's time for the commands that follow."""
@@ -324,6 +360,8 @@ class SessionMachine(StateMachine):
         session = self._sessions.pop(batch.session, None)
         if session is None:
             return EXPIRED
+        if isinstance(session, bytes):
+            session = self._unpack(batch.session, session)
         self._sessions[batch.session] = session
         if not self.is_used:
             self._note_use()
@@ -333,9 +371,9 @@ class SessionMachine(StateMachine):
         together = self._apply_together(session, batch) if len(batch.commands) >= _TOGETHER_FROM else None
         outcomes = together or self._apply_once(session, batch.first, batch.commands)
         self._size += session.size - before
-        if session.share is not None:
-            session.share.names.move_to_end(batch.session)
-            session.share.size += session.size - before
+        if self._shares and (share := self._shares.get(batch.session[:OWNER_BYTES])):
+            share.names.move_to_end(batch.session)
+            share.size += session.size - before
         if self._size > self._limits.results_bytes_max or len(self._sessions) > self._sessions_max:
             self._expire()
         return SESSION + _encode(outcomes)
@@ -390,9 +428,9 @@ class SessionMachine(StateMachine):
 
     def recall(self, session: bytes, first: int, end: int) -> bytes | None:
         """The answer that `apply` would give again to these commands; None unless all of them were applied."""
-        known = self._sessions.get(session)
-        if known is None:
+        if session not in self._sessions:
             return None
+        known = _unpacked(self._sessions[session])
         outcomes: list[Outcome] = []
         for sequence in range(first, end):
             outcome = known.outcomes.get(sequence)
@@ -424,27 +462,30 @@ class SessionMachine(StateMachine):
         return write_sessions(self._last_number, self.time_ms, records)
 
     def _records(self) -> Iterator[Record]:
-        # The server stands still here. Flat lists take a tenth of the memory that a copy of each dict would.
-        names, known = list(self._sessions), self._sessions.values()
-        acknowledged = [one.acknowledged for one in known]
-        kept = [one.outcomes for one in known]
-        pairs = zip([*chain.from_iterable(kept)], [*chain.from_iterable(map(dict.values, kept))], strict=True)
-        rows = zip(names, acknowledged, [*map(len, kept)], strict=True)
-        return ((name, below, dict(islice(pairs, count))) for name, below, count in rows)
+        # The server stands still here. Packed sessions never change, so only the others have to be copied.
+        names = list(self._sessions)
+        copies = [
+            one if isinstance(one, bytes) else (one.acknowledged, one.outcomes.copy())
+            for one in self._sessions.values()
+        ]
+        states = (_decode_packed(one) if isinstance(one, bytes) else one for one in copies)
+        return ((name, *state) for name, state in zip(names, states, strict=True))
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace everything. Raises BadSnapshotError, with everything as before."""
-        last_number, time_ms, records, rest = read_sessions(chunks)
+        last_number, time_ms, sessions, rest = read_sessions(
+            chunks, lambda records: {name: _Session(below, outcomes).packed() for name, below, outcomes in records}
+        )
         self._note_use()
         self._inner.restore(rest)
         self._last_number, self.time_ms = last_number, time_ms
         if self._timed is not None:
             self._timed.time_ms = time_ms
-        self._sessions = {name: _Session(acknowledged, outcomes) for name, acknowledged, outcomes in records}
-        self._size = sum(session.size for session in self._sessions.values())
+        self._sessions, self._size, self._saved_bytes = sessions, 0, 0
+        self._unpacked_names.clear()
         self._shares.clear()
-        for name in self._sessions:
-            self._add_to_share(name)
+        for name, kept in sessions.items():
+            self._count(name, kept)
 
     def _is_outcome(self, error: Exception) -> bool:
         return self._store is None and not depends_on_machine(error)
@@ -457,17 +498,31 @@ class SessionMachine(StateMachine):
     def _open(self, nonce: bytes, owner: bytes) -> bytes:
         self._last_number += 1
         name = owner + self._last_number.to_bytes(_NUMBER_BYTES - len(owner), "big") + nonce
-        self._sessions[name] = _Session()
-        self._add_to_share(name)
+        self._sessions[name] = kept = _Session().packed()
+        self._count(name, kept)
         self._expire()
         return name
 
-    def _add_to_share(self, name: bytes) -> None:
+    def _count(self, name: bytes, kept: _Session | bytes) -> None:
+        """Add a new session to the totals, and to its owner's share."""
+        session = _unpacked(kept)
+        self._size += session.size
+        self._saved_bytes += _bytes_saved(session, kept)
         if any(owner := name[:OWNER_BYTES]):
-            session = self._sessions[name]
-            session.share = self._shares[owner]
-            session.share.names[name] = None
-            session.share.size += session.size
+            self._shares[owner].names[name] = None
+            self._shares[owner].size += session.size
+
+    def _unpack(self, name: bytes, packed: bytes) -> _Session:
+        """Unpack a session for its next commands, and pack the session that has been unpacked for the longest time."""
+        if len(self._unpacked_names) >= _UNPACKED_MAX:
+            oldest = self._unpacked_names.popleft()
+            if isinstance(other := self._sessions.get(oldest), _Session):
+                self._sessions[oldest] = kept = other.packed()
+                self._saved_bytes += _bytes_saved(other, kept)
+        self._unpacked_names.append(name)
+        session = _unpacked(packed)
+        self._saved_bytes -= _bytes_saved(session, packed)
+        return session
 
     def _apply_alone(self, command: bytes) -> bytes:
         """Apply a command that belongs to no session."""
@@ -543,12 +598,14 @@ class SessionMachine(StateMachine):
             self._size > limits.results_bytes_max and len(self._sessions) > 1
         ):
             oldest = next(iter(self._first_to_expire()))
-            session = self._sessions.pop(oldest)
+            kept = self._sessions.pop(oldest)
+            session = _unpacked(kept)
             self._size -= session.size
-            if session.share is not None:
-                del session.share.names[oldest]
-                session.share.size -= session.size
-                if not session.share.names:
+            self._saved_bytes -= _bytes_saved(session, kept)
+            if share := self._shares.get(oldest[:OWNER_BYTES]):
+                del share.names[oldest]
+                share.size -= session.size
+                if not share.names:
                     del self._shares[oldest[:OWNER_BYTES]]
 
     def _first_to_expire(self) -> Iterable[bytes]:

@@ -131,7 +131,7 @@ def content(server: Server) -> dict[str, Any]:
         chunks = [file.chunk(snapshot.index, number) or b"" for number in range(snapshot.staged)]
     finally:
         file.close()
-    last_number, time_ms, sessions, rest = read_sessions(chunks)
+    last_number, time_ms, sessions, rest = read_sessions(chunks, list)
     # How far a server remembers past changes is its own affair.
     keys = read_snapshot(rest)
     return {

@@ -70,7 +70,7 @@ def test_sessions_are_what_their_snapshot_says(seed: int) -> None:
     rng = Random(seed)
     for _ in range(100):
         records, number, time_ms = sessions_of(rng), rng.getrandbits(64), rng.getrandbits(64)
-        *read, rest = read_sessions([*write_sessions(number, time_ms, records), b"its", b"own"])
+        *read, rest = read_sessions([*write_sessions(number, time_ms, records), b"its", b"own"], list)
         assert (read, list(rest)) == ([number, time_ms, records], [b"its", b"own"])
 
 
@@ -78,7 +78,7 @@ def test_sessions_are_what_their_snapshot_says(seed: int) -> None:
     ("make", "read"),
     [
         (lambda rng: b"".join(store_of(rng).snapshot()), restored),
-        (lambda rng: b"".join(write_sessions(7, 9, sessions_of(rng))), read_sessions),
+        (lambda rng: b"".join(write_sessions(7, 9, sessions_of(rng))), lambda chunks: read_sessions(chunks, list)),
     ],
     ids=["store", "sessions"],
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import tracemalloc
 from collections.abc import Iterable
 
 import pytest
@@ -255,7 +256,38 @@ def test_sessions_are_in_the_snapshot() -> None:
     assert other.send(first, 1, b"c") == [b"3"]
     assert other.open() == bench.open()
     assert other.send(second, 2, b"b") is None
-    assert other.machine._size == sum(session.size for session in other.machine._sessions.values())
+    assert other.machine._size == bench.machine._size > 0
+
+
+@pytest.mark.slow
+def test_sessions_of_past_clients_take_little_memory(monkeypatch):
+    """Half of the sessions expire, so the count has to fall correctly too."""
+    monkeypatch.setattr("storage.sessions._UNPACKED_MAX", 8)
+    bench = Bench(sessions_max=2_000)
+    tracemalloc.start()
+    try:
+        for _ in range(4_000):
+            bench.send(bench.open(), 1, b"a", b"b")
+            bench.diary.lines.clear()
+        real, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert real < 2_000 * 220
+    assert bench.machine.session_memory == pytest.approx(real, rel=0.25)
+
+
+def test_an_idle_client_continues_and_its_late_copies_are_not_applied(monkeypatch):
+    monkeypatch.setattr("storage.sessions._UNPACKED_MAX", 1)
+    bench = Bench()
+    idle = bench.open()
+    bench.send(idle, 1, b"a")
+    bench.send(idle, 2, b"b", b"raise", acknowledged=2)
+    answers = bench.send(idle, 1, b"a", b"b", b"raise")
+    bench.send(bench.open(), 1, b"other")
+
+    assert decode_outcomes(bench.machine.recall(idle, 1, 4)[1:]) == answers
+    assert bench.send(idle, 1, b"a", b"b", b"raise", b"c") == [*answers, b"4"]
+    assert bench.diary.lines == [b"a", b"b", b"other", b"c"]
 
 
 def test_a_snapshot_is_as_of_its_call() -> None:

@@ -21,6 +21,11 @@ SESSIONS_MAX = 3
 SEQUENCES_MAX = 6
 
 
+@pytest.fixture(autouse=True)
+def _pack_early(monkeypatch):
+    monkeypatch.setattr("storage.sessions._UNPACKED_MAX", 2)
+
+
 class ClientModel:
     """One session's client: which commands it made, and what it has been told."""
 

@@ -81,6 +81,7 @@ def traced(work):
 def test_what_clients_can_grow_is_counted_and_never_copied_as_a_whole(fill, monkeypatch):
     monkeypatch.setattr(SortedMap, "budget", Budget(200_000))
     monkeypatch.setattr("storage.kv.state.index_maps.OPEN_MAX", 8)
+    monkeypatch.setattr("storage.sessions._UNPACKED_MAX", 8)
     machine, loaded = made(), made()
     fill(machine)
     machine.inner.keyspace.history = History(machine.inner.revision)

@@ -268,7 +268,7 @@ NEW_AT: Final = {
         "indexes that treat composed and decomposed letters as equal when they ignore case",
     ),
     8: (
-        "a memory budget that counts leased keys and sessions",
+        "a memory budget that counts leased keys",
         "snapshots that hold leases and sessions in pieces",
         "large operations that take turns and leave most of the time to clients",
         "jobs with a key, and a Retry that uses up no attempt",

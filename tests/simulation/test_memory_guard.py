@@ -29,6 +29,7 @@ def container(limit=LIMIT):
         "transport.system.memory",
         _limits=lambda _: [MemoryUse((memory.mib + memory.others) * MIB, limit)],
         anonymous_bytes=lambda: memory.mib * MIB,
+        thread_time=lambda: 0,
     ):
         try:
             yield memory
@@ -114,6 +115,35 @@ async def test_the_peak_of_another_program_leaves_no_trace(world):
         assert history.floor == 0
         assert all(now < then for now, then in zip(await sizes_after(12, 190), before, strict=True))
         assert await sizes_after(0, 0) == before
+
+
+@story
+async def test_a_peak_leaves_a_history_of_many_small_changes_alone(world):
+    with container(512 * MIB) as memory:
+        await world.found(1, backup_to="", history_size=None)
+        for _ in range(80):
+            await world.propose(encode(Txn([], [Put(f"row {number}", b"x") for number in range(100)], [])))
+        memory.others = 440
+        await asyncio.sleep(15)
+        await world.propose(delete("nothing"))
+        history = world.leader.node.system._cells["raft"]._life.actor._applier.keyspace().history
+        assert history.retention.size == 8 * MIB
+        assert history.floor == 0
+        assert len(history) >= 8_000
+
+
+@story
+async def test_waiting_for_a_processor_does_not_put_off_the_return_of_freed_memory(world):
+    with container() as memory:
+        await fill(world, memory)
+        guard = world.leader.node.system._cells["raft"]._life.actor._parts.guard
+        clock, waits = guard._now, []
+        world.patch(guard, "_now", lambda: clock() + sum(waits))
+        world.patch("actors.raft.memory.guard.trim_heap", lambda: waits.append(0.4) or 0.001)
+        assert (await status(world))["store_full"]
+        assert waits
+        world.patch("actors.raft.memory.guard.trim_heap", lambda: setattr(memory, "mib", 50) or 0.001)
+        assert not (await status(world))["store_full"]
 
 
 @story

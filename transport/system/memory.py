@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
+from time import thread_time
 from typing import Any, Final, NamedTuple
 
 from transport.system import IS_LINUX, IS_WINDOWS
@@ -54,10 +55,15 @@ def free_swap_bytes() -> int:
     return 0
 
 
-def trim_heap() -> None:
-    """Have glibc return freed memory to the kernel.  By itself it returns only the end of its heap."""
+def trim_heap() -> float:
+    """Have glibc return freed memory to the kernel.  By itself it returns only the end of its heap.
+
+    The result is the processor time that this took, in seconds.
+    """
+    started = thread_time()
     if IS_LINUX and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
         trim(ctypes.c_size_t(0))
+    return thread_time() - started
 
 
 @cache

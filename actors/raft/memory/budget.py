@@ -1,8 +1,8 @@
 """How much memory the store's data may take. This is a pure core; guard.py feeds it.
 
 1. The store counts the memory of its data (storage/growth.py). The count follows writes and deletes at once.
-2. A server's budget is what is left of its limit after other processes, the sessions, the server itself, and its
-   working memory (gauge.py). A part of that stays free for the store's peaks. Of several limits, the tightest counts.
+2. A server's budget is what is left of its limit after other processes, the server itself, and its working memory
+   (gauge.py). A part of that stays free for the store's peaks. Of several limits, the tightest counts.
 3. The measured use is the last safeguard: the store is also full when the limit is nearly reached, whatever the cause.
 4. The voters report to each other. The cluster has the room that a majority has, so a minority refuses nothing.
 5. A store that is small beside the limit is never full, because refusing its writes would save no server.

@@ -5,9 +5,8 @@ The budget sets aside only the working memory that suits what the other processe
 memory really has to shrink. It shrinks only as far as the data needs the room, because a history that was dropped does
 not come back.
 
-Sessions count as another process does, and not as data, because no client can delete them to make room. For
-the same reason they take at most a quarter of the budget: otherwise the sessions of many short-lived clients would fill
-a small container's store for good. The measured margin still covers all of their memory.
+Sessions do not lower the budget, because no client can delete them to make room. They take their room from the working
+memory instead. If that has reached its smallest size, the measured margin covers the rest.
 """
 
 from __future__ import annotations
@@ -16,14 +15,14 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from msgspec.structs import replace
-
 from actors.config import MEMORY_PER_LOG, RaftTiming, default_history_bytes
 from actors.raft.memory.budget import EMPTY_SERVER_BYTES, LASTING_S, LEFT_BYTES_MIN, PEAK_FACTOR, Usage, usable_bytes
 from storage.kv.state.sorted_map import hot_budget_bytes
 from transport.system.memory import MemoryReading
 
-_SESSIONS_SHARE_MAX: Final = 0.25
+_SMALL_HISTORY_SHARE: Final = 1 / 128
+_SMALL_HISTORY_BYTES: Final = 32 << 20
+"""A history within this share of the limit and within this size never shrinks, because it fits into the reserve."""
 
 
 class WorkingMemory(NamedTuple):
@@ -43,6 +42,12 @@ class WorkingMemory(NamedTuple):
         """The smaller of each size."""
         return WorkingMemory(*map(min, self, other))
 
+    def towards(self, other: WorkingMemory, most: float) -> WorkingMemory:
+        """Move all sizes towards the other sizes in proportion, by at most so many bytes in total."""
+        distance = abs(sum(other) - sum(self))
+        share = most / distance if most < distance else 1
+        return WorkingMemory(*(own + int((goal - own) * share) for own, goal in zip(self, other, strict=True)))
+
 
 class Gauge:
     """Finds one server's budget under each of its limits. wanted: the working memory that it was configured with."""
@@ -61,48 +66,44 @@ class Gauge:
 
     def usage(self, size: int, held: int) -> Usage:
         """The usage under the limit that allows the least data."""
-        usages = self._usages(size, held, self._others())
-        pairs = zip(usages, self._usages(size, held, self._others(counts_sessions=False)), strict=True)
-        return _tightest(
-            [replace(one, budget=max(one.budget, (1 - _SESSIONS_SHARE_MAX) * whole.budget)) for one, whole in pairs]
-        )
+        return _tightest(self._usages(size, held))
 
     def usage_at_level_7(self, size: int, held: int) -> Usage:
-        """The same, but only the fullest limit has a budget and sessions are not counted, as in 0.7.0."""
-        reading, usages = self._recent[-1][1], self._usages(size, held, self._others(counts_sessions=False))
+        """The same, but only the fullest limit has a budget, as in 0.7.0."""
+        reading, usages = self._recent[-1][1], self._usages(size, held)
         pairs = zip(usages, reading.uses, strict=True)
         return _tightest([usage if use is reading.fullest else usage.exempt() for usage, use in pairs])
 
     def working_memory(self, held: int) -> WorkingMemory:
         """The sizes that fit beside so much data. A history above the default size is the first to shrink."""
-        usage = min(self._usages(0, held, self._others()), key=lambda one: one.budget)
-        least, default = self._least(usage.left), self._default
-        spare = max(0, usage.budget - held) * PEAK_FACTOR
-        missing = sum(default) - sum(least)
+        usage = min(self._usages(0, held), key=lambda one: one.budget)
+        set_aside, default = self._suited_to(usage.left), self._default
+        sessions = min(size for _, _, size in self._recent)
+        spare = max(0, usage.budget - held) * PEAK_FACTOR - sessions
+        missing = sum(default) - sum(set_aside)
         if spare >= missing:
             history = default.history + int((spare - missing) / PEAK_FACTOR)
             return default._replace(history=min(history, self._wanted.history))
-        return WorkingMemory(
-            *(low + int((high - low) * spare / missing) for low, high in zip(least, default, strict=True))
-        )
+        sizes = set_aside.towards(default if spare > 0 else self._suited_to(LEFT_BYTES_MIN), abs(spare))
+        small_history = min(int(_SMALL_HISTORY_SHARE * usage.limit), _SMALL_HISTORY_BYTES, default.history)
+        return sizes._replace(history=max(sizes.history, small_history))
 
-    def _others(self, *, counts_sessions: bool = True) -> list[int]:
+    def _others(self) -> list[int]:
         """What others take of each limit. The lowest recent use counts, so that a brief peak changes nothing."""
-        sessions = min(size for _, _, size in self._recent) if counts_sessions else 0
         return [
-            sessions + max(0, min(one.uses[at].used - one.own for _, one, _ in self._recent))
+            max(0, min(one.uses[at].used - one.own for _, one, _ in self._recent))
             for at in range(len(self._recent[-1][1].uses))
         ]
 
-    def _usages(self, size: int, held: int, others: Sequence[int]) -> list[Usage]:
+    def _usages(self, size: int, held: int) -> list[Usage]:
         usages = []
-        for use, taken in zip(self._recent[-1][1].uses, others, strict=True):
+        for use, taken in zip(self._recent[-1][1].uses, self._others(), strict=True):
             usable, left = usable_bytes(use.limit), max(use.limit - taken, LEFT_BYTES_MIN)
-            budget = max(0, usable - taken - EMPTY_SERVER_BYTES - sum(self._least(left))) / PEAK_FACTOR
+            budget = max(0, usable - taken - EMPTY_SERVER_BYTES - sum(self._suited_to(left))) / PEAK_FACTOR
             usages.append(Usage(size, held, budget, usable - use.used, use.limit, left))
         return usages
 
-    def _least(self, left: int) -> WorkingMemory:
+    def _suited_to(self, left: int) -> WorkingMemory:
         return WorkingMemory.under(left).at_most(self._default)
 
 

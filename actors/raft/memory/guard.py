@@ -21,6 +21,7 @@ from storage.backup.restorable_store import RestorableStore
 from storage.backup.staging import Abort, Begin, decode_step
 from storage.envelope import RESTORE
 from storage.growth import growth_of, memory_at_level_7, memory_of, size_of
+from storage.kv.state.history import ROOM_PER_CHANGE
 from storage.kv.state.indexes import RAW_INDEX_FOLDER
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.sorted_map import HOT_BUDGET, hot_budget_bytes
@@ -44,7 +45,7 @@ _TRIM_PAUSE_FACTOR: Final = 50
 _STRICTER_SHARE: Final = 0.01
 """Level 8 makes a cluster exempt only if its rules cost more room than this share of the data."""
 _NAMED_SHARE: Final = 0.1
-"""The alarm names the sessions if they are as large as this share of the budget."""
+"""The alarm names the sessions if memory has run out, and they are as large as this share of the budget."""
 _ADVICE: Final = "delete data, or raise the servers' memory limit"
 
 _log = logger("quorate.storage")
@@ -76,6 +77,8 @@ class MemoryGuard:
         limit = memory_limit()
         self._wanted = WorkingMemory(hot_budget_bytes(limit), config.history_bytes, config.raft_timing.snapshot_bytes)
         self._gauge = Gauge(self._wanted, default_history_bytes(limit))
+        self._changes_min = min(config.history_bytes, default_history_bytes(limit)) // ROOM_PER_CHANGE
+        """A shortage lowers only the history's bytes, because dropping small changes would free almost nothing."""
         self._reading = meter.read() if self._is_on else MemoryReading()
         self.log_bytes_max = maxsize
         """The log's part of the working memory, if that has shrunk."""
@@ -88,8 +91,8 @@ class MemoryGuard:
         self._has_earlier_rules = False
         """Whether the cluster has served below level 8, and this guard has yet to change to that level's rules."""
         self._upgraded_at = -inf
-        self._loaded_history: tuple[float, int] | None = None
-        """The time of the first reading, and the size of the history then."""
+        self._loaded_history: tuple[float, int, int] | None = None
+        """The time of the first reading, and the size and the length of the history then."""
         self._logged = False, False
         self._note_level()
 
@@ -142,17 +145,18 @@ class MemoryGuard:
     def _measure(self, now: float, keys: Keyspace) -> Usage:
         is_large = self._own.held >= SMALL_SHARE * self._own.limit
         if is_large and self._own.margin < self._own.limit / 2 and now >= self._trim_at:
-            trim_heap()
-            self._trim_at = now + max(_TRIM_S, _TRIM_PAUSE_FACTOR * (self._now() - now))
+            # The clock would also count the wait for a processor, and freed memory counts as used during the pause.
+            processor_s = trim_heap()
+            self._trim_at = now + max(_TRIM_S, _TRIM_PAUSE_FACTOR * processor_s)
         if self._is_on:
             is_idle = self._own.limit and not self._unmeasured
             self._reading = self._meter.newer_than(self._reading) if is_idle else self._meter.read()
         if not self._reading.uses:
-            self._resize(keys, self._wanted)
+            self._resize(now, keys, self._wanted)
             return Usage(size_of(keys))
         held = memory_of(keys)
         self._gauge.note(now, self._reading, self._session_bytes())
-        self._resize(keys, self._sparing_loaded_history(now, keys, self._gauge.working_memory(held)))
+        self._resize(now, keys, self._gauge.working_memory(held))
         if self._core.state.cluster_level < PIECES_LEVEL:
             return self._gauge.usage_at_level_7(size_of(keys), memory_at_level_7(keys))
         return self._gauge.usage(size_of(keys), held)
@@ -161,14 +165,16 @@ class MemoryGuard:
         machine = self._machine()
         return machine.session_memory if isinstance(machine, SessionMachine) else 0
 
-    def _sparing_loaded_history(self, now: float, keys: Keyspace, sizes: WorkingMemory) -> WorkingMemory:
-        """The first readings may show only a peak of another program, and a dropped history does not come back."""
-        since, size = self._loaded_history = self._loaded_history or (now, min(keys.history.size, self._wanted.history))
-        return sizes._replace(history=max(sizes.history, size)) if now < since + LASTING_S else sizes
-
-    def _resize(self, keys: Keyspace, sizes: WorkingMemory) -> None:
+    def _resize(self, now: float, keys: Keyspace, sizes: WorkingMemory) -> None:
+        history, size, count = keys.history, sizes.history, self._changes_min
+        self._loaded_history = self._loaded_history or (now, history.size, len(history))
+        since, loaded_size, loaded_count = self._loaded_history
+        if now < since + LASTING_S:
+            # The first readings may show only a peak of another program, and a dropped history does not come back.
+            size = min(max(size, loaded_size), self._wanted.history)
+            count = min(max(count, loaded_count), self._wanted.history // ROOM_PER_CHANGE)
+        history.retention = history.retention._replace(size=size, changes_min=count)
         HOT_BUDGET.withhold(self._wanted.hot - sizes.hot)
-        keys.history.retention = keys.history.retention._replace(size=sizes.history)
         self.log_bytes_max = sizes.log if sizes.log < self._wanted.log else maxsize
 
     @property
@@ -296,7 +302,7 @@ class MemoryGuard:
     def _alarm(self) -> str:
         usage = self._budget.usage
         taken = f"its data uses {amount(int(usage.held))} of memory, and its budget is {amount(int(usage.allowed))}"
-        if (sessions := self._session_bytes()) >= _NAMED_SHARE * usage.allowed:
+        if usage.margin <= 0 and (sessions := self._session_bytes()) >= _NAMED_SHARE * usage.allowed:
             taken += f" beside {amount(sessions)} for the sessions of clients"
         if self._budget.is_full:
             return f"the store is full and refuses growth, because {taken}: {_ADVICE}"

@@ -72,6 +72,8 @@ class Retention(NamedTuple):
 
     age_ms: int = 0
     size: int = maxsize
+    changes_min: int = 0
+    """This many changes may stay if their bytes fit, even if the size has no ROOM_PER_CHANGE for each of them."""
 
 
 class KeyChanges(Struct, tag="key_changes", array_like=True, frozen=True):
@@ -235,7 +237,8 @@ class History:
 
     def _is_due(self, oldest: HistoryBlock) -> bool:
         count, size, retention = len(self) - self._spared, self.size - self._spared_bytes, self.retention
-        if oldest.revisions[-1] < self._compacted or size > retention.size or count > retention.size // ROOM_PER_CHANGE:
+        count_max = max(retention.changes_min, retention.size // ROOM_PER_CHANGE)
+        if oldest.revisions[-1] < self._compacted or size > retention.size or count > count_max:
             return True
         return (count > CHANGES_MAX or size > BYTES_MAX) and oldest.time_ms + retention.age_ms <= self._time_ms
 

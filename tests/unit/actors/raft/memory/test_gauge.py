@@ -24,11 +24,28 @@ def budget(gauge):
 
 
 def test_the_budget_sets_aside_only_what_suits_the_memory_that_is_left():
-    assert budget(gauged((512, 330))) == budget(gauged((512, 310), sessions=20)) == pytest.approx(35 * MIB, rel=0.02)
+    assert budget(gauged((512, 330))) == pytest.approx(35 * MIB, rel=0.02)
 
 
-def test_sessions_leave_a_small_container_most_of_its_budget():
-    assert budget(gauged((128, 0), sessions=30)) == 0.75 * budget(gauged((128, 0)))
+def test_sessions_leave_a_small_container_its_budget():
+    assert budget(gauged((128, 0), sessions=30)) == budget(gauged((128, 0)))
+
+
+@pytest.mark.parametrize(("limit", "others", "sessions"), [(256, 0, 25), (512, 330, 12), (1024, 0, 42)])
+def test_sessions_take_their_room_from_the_working_memory(limit, others, sessions):
+    without, gauge = gauged((limit, others)), gauged((limit, others), sessions=sessions)
+    full = budget(gauge)
+    assert sum(without.working_memory(full)) - sum(gauge.working_memory(full)) == pytest.approx(sessions * MIB)
+
+
+def test_sessions_leave_the_server_enough_working_memory_to_run():
+    gauge = gauged((128, 0), sessions=42)
+    assert gauge.working_memory(budget(gauge)) == WorkingMemory.under(96 * MIB)
+
+
+@pytest.mark.parametrize(("limit", "history"), [(512, 8), (2048, 16), (16384, 32)])
+def test_a_history_that_is_small_beside_the_limit_never_shrinks(limit, history):
+    assert gauged((limit, limit - OWN)).working_memory(MIB).history == history * MIB
 
 
 @pytest.mark.parametrize(("limit", "others"), [(256, 0), (512, 330), (1024, 500), (8192, 7500)])

@@ -222,7 +222,10 @@ class _Session:
 
     def packed(self) -> _Session | bytes:
         """This session as bytes, unless its results are too large to be copied quickly."""
-        return self if self.size > _RECORD_BYTES else _encode((self.acknowledged, self.outcomes))
+        if self.size > _RECORD_BYTES:
+            return self
+        # The encoder allocates up to half as much again as it needs, and only a copy gives that back.
+        return bytes(memoryview(_encode((self.acknowledged, self.outcomes))))
 
 
 def _unpacked(session: _Session | bytes) -> _Session:

@@ -276,6 +276,20 @@ def test_sessions_of_past_clients_take_little_memory(monkeypatch):
     assert bench.machine.session_memory == pytest.approx(real, rel=0.25)
 
 
+def test_packing_does_not_make_large_results_larger(monkeypatch):
+    monkeypatch.setattr("storage.sessions._UNPACKED_MAX", 1)
+    bench = Bench()
+    monkeypatch.setattr(bench.diary, "apply", lambda _: bytes(20_000))
+    tracemalloc.start()
+    try:
+        for _ in range(100):
+            bench.send(bench.open(), 1, b"a")
+        real, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert real == pytest.approx(100 * 20_000, rel=0.1)
+
+
 def test_an_idle_client_continues_and_its_late_copies_are_not_applied(monkeypatch):
     monkeypatch.setattr("storage.sessions._UNPACKED_MAX", 1)
     bench = Bench()

@@ -94,7 +94,7 @@ from storage.kv.snapshot import compared_chunks, read_snapshot, write_snapshot
 from storage.kv.state.claims import apply_claim
 from storage.kv.state.expiry_debt import pay_for_writes
 from storage.kv.state.history import CHANGE_BYTES, LEFT_OUT, SPARED_MS, KeyChange, KeyChanges
-from storage.kv.state.indexes import KEYS_PER_ENTRY
+from storage.kv.state.indexes import STEP_ENTRIES_MAX
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.leases import ENDED_KEYS_MAX, LEASES_MAX, TTL_MAX_MS, TTL_MIN_MS, Lease, keys_with_locks_last
 from storage.kv.state.read_views import LIST_VIEWS_MAX
@@ -131,6 +131,8 @@ PUT_RESULT_BYTES: Final = len(encode(Changed(NUMBER_MAX)))
 
 _FEW_KEYS: Final = 32
 _LEASES_COMPARED: Final = 1_024
+_KEYS_PER_ENTRY: Final = ENDED_KEYS_MAX // STEP_ENTRIES_MAX
+"""When a lease ends, an entry of an index counts as this many keys."""
 _decode_put = msgspec.msgpack.Decoder(Put | PutMany).decode
 _TESTS: Final[dict[str, Callable[[Any, Any], bool]]] = {"==": eq, "!=": ne, "<": lt, ">": gt}
 
@@ -588,13 +590,13 @@ class KeyValueStore(StateMachine):
             self._keys.settle(sorted(keys))
         # In order from level 2 on, as watchers of etcd see them.
         self._keys.remove_all(self._keys.revision + 1, sorted(keys) if self._keys.has_versions else keys)
-        return len(keys) + 1 + entries * KEYS_PER_ENTRY
+        return len(keys) + 1 + entries * _KEYS_PER_ENTRY
 
     def _affordable(self, lease: Lease, most: int) -> tuple[int, int]:
         """How many keys of a lease cost as much as `most` keys without indexes, and how many entries they have."""
         count = entries = 0
         for key in keys_with_locks_last(lease):
-            if count + entries * KEYS_PER_ENTRY >= most:
+            if count + entries * _KEYS_PER_ENTRY >= most:
                 break
             count += 1
             entries += self._keys.indexes.stored_step_cost(self._keys.records, key)

@@ -434,6 +434,10 @@ def with_expiry_debts(run: Callable[[int, Plain], Plain]) -> None:
     for count in range(100):
         rows = {f"{scope}plain/{row}": bytes(20 * row) for row in range(count)}
         run(1, ["commit_timed", 0, [], [], [], [], rows, [], None, dict.fromkeys(rows, 10)])
+    for count in (600, 20, 1):
+        jobs = {f"{scope}~queue/q/delayed/{count}-{job}/": b"1" for job in range(count)}
+        rows = jobs | {f"{scope}t/{count}": msgspec.json.encode([[1, 2], "x" * 5_000])}
+        run(10, ["commit_timed", 0, [], [], [], [], rows, [], None, dict.fromkeys(rows, 1)])
 
 
 def with_job_notes(run: Callable[[int, Plain], Plain]) -> None:

@@ -2,24 +2,44 @@
 
 While overdue keys are left, a commit removes as much as its own keys will cost to remove when they expire. So the work
 that is left does not grow, and a cheap commit stays cheap, even if the overdue rows have many index entries.
+
+Delayed jobs and rows are counted separately, because moving a job to its queue costs several times as much as removing
+a row.
 """
 
 from collections.abc import Iterable
 from hashlib import sha256
+from typing import Final
 
-from storage.kv.state.indexes import KEYS_PER_ENTRY
+from storage.kv.state.deadlines import is_waiting_item
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.records import deadline_of, revision_of
-from storage.kv.state.table_index import ROW_BYTES
+from storage.kv.state.overdue import EXPIRED_KEYS_MAX
+from storage.kv.state.records import deadline_of, revision_of, value_of
+
+_BYTES_PER_KEY: Final = 2_048
+"""Removing this many bytes of a large row takes about as long as removing a small key."""
 
 
 def pay_for_writes(keys: Keyspace, written: Iterable[bytes], after: int) -> None:
     """Remove overdue keys in return for the written keys that have a deadline and have changed after this revision."""
-    owed = 0
+    jobs = cost = 0
     for key in written:
         if (record := keys.records.get(key)) and deadline_of(record) and revision_of(record) > after:
-            owed += _removal_cost(keys, key, record)
-    while owed > 0 and (due := keys.next_due(owed)):
+            if is_waiting_item(key):
+                jobs += 1
+            else:
+                cost += _removal_cost(keys, key, record)
+    _move_jobs(keys, jobs)
+    _remove_rows(keys, cost)
+
+
+def _move_jobs(keys: Keyspace, owed: int) -> None:
+    while owed > 0 and (due := keys.records.timers.due_item_count(keys.wall_ms)):
+        owed -= keys.expire_due(min(owed, due))  # A step begins with the jobs.
+
+
+def _remove_rows(keys: Keyspace, owed: int) -> None:
+    while owed > 0 and (due := keys.records.timers.due_rows(keys.wall_ms, min(owed, EXPIRED_KEYS_MAX))):
         paid = []
         for key in due:
             cost = _removal_cost(keys, key, keys.records.get(key) or b"")
@@ -31,8 +51,9 @@ def pay_for_writes(keys: Keyspace, written: Iterable[bytes], after: int) -> None
 
 
 def _removal_cost(keys: Keyspace, key: bytes, record: bytes) -> int:
-    """The unit is a small key without index entries."""
-    return 1 + len(record) // ROW_BYTES + KEYS_PER_ENTRY * keys.indexes.step_cost(key, record)
+    """The unit is a small key. If index entries counted for more, an indexed commit would remove too many such keys."""
+    entries = sum(index.items_in(value_of(record)) or 1 for index in keys.indexes.of_row(key))
+    return 1 + entries + len(record) // _BYTES_PER_KEY
 
 
 def _rounds_up(owed: int, cost: int, revision: int) -> bool:

@@ -43,8 +43,6 @@ Each entry may lie in a page of its own, so the entries cost much more than the 
 """
 STEP_ITEMS_MAX: Final = 4_096
 """Below that level, only the items of indexed lists count, and this is their limit."""
-KEYS_PER_ENTRY: Final = 8
-"""Removing an entry of an index counts as removing this many keys."""
 COUNTED_BUILDS: Final = 64
 """The memory of so many builds is looked at. There may be a hundred thousand after a restore."""
 POSTPONED_ENTRIES: Final = 16_384

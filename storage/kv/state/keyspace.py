@@ -272,14 +272,10 @@ class Keyspace:
         ):
             self._expire_all(self.records.timers.ended_claims(self.time_ms, EXPIRED_KEYS_MAX))
 
-    def next_due(self, most: int) -> list[bytes]:
-        """The first keys that are due, as far as they fit into one step."""
-        due = self.records.timers.due(self.wall_ms, min(most, EXPIRED_KEYS_MAX), self.level)
-        return self.indexes.first_to_remove(self.records, due)
-
     def expire_due(self, most: int = maxsize) -> int:
         """Take a step in removing the keys that are due; returns how many it removed."""
-        if removed := self.next_due(most):
+        due = self.records.timers.due(self.wall_ms, min(most, EXPIRED_KEYS_MAX), self.level)
+        if removed := self.indexes.first_to_remove(self.records, due):
             self._expire_all(removed)
         self._note_overdue()
         return len(removed)

@@ -84,7 +84,11 @@ class Timers:
             items = [timer[DEADLINE_BYTES:] for timer in islice(self._queues.in_turns(end, most), most)]
         else:
             items = _keys(islice(self._waiting_items.pairs(b"", end), most))
-        return items + _keys(islice(self._expiring_keys.pairs(b"", end), most - len(items)))
+        return items + self.due_rows(wall_ms, most - len(items))
+
+    def due_rows(self, wall_ms: int, most: int) -> list[bytes]:
+        """The first keys that are due, without the waiting items."""
+        return _keys(islice(self._expiring_keys.pairs(b"", _timer(wall_ms + 1)), most))
 
     def has_item_between(self, after_ms: int, until_ms: int) -> bool:
         """Whether a waiting item has its deadline in this range."""

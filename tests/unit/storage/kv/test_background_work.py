@@ -88,30 +88,43 @@ def test_an_ordinary_entry_takes_no_step_from_level_8_on(level, removed):
 
 
 @pytest.mark.parametrize("level", [8, 9])
-def test_writers_cannot_outrun_the_expiry_even_without_steps(level):
+@pytest.mark.parametrize("prefix", ["rows/", JOBS])
+def test_writers_cannot_outrun_the_expiry_even_without_steps(level, prefix):
     log = Log(level)
     for number in range(20):
-        log.write(f"{number}/", 50, ttl_ms=1)
-    assert len(log.store) == 50
+        log.write(f"{prefix}{number}-", 50, ttl_ms=1)
+    assert log.stored(prefix) == 50
 
 
-@pytest.mark.parametrize("row", [ad(40), bytes(20_000)], ids=["indexed", "large"])
+@pytest.mark.parametrize(("row", "cost"), [(ad(40), 41), (bytes(20_000), 11)], ids=["indexed", "large"])
+def test_a_costly_row_removes_a_small_key_for_each_entry_and_moves_no_jobs(row, cost):
+    log = Log()
+    log.expire_ads(0, b"")
+    log.write("rows/", 500, ttl_ms=2)
+    log.write(JOBS, 500, ttl_ms=1)
+    log.apply()
+    jobs = log.stored(JOBS)
+    log.write(ADS, 1, HOUR_MS, row)
+    assert (500 - log.stored("rows/"), jobs - log.stored(JOBS)) == (cost, 1)  # Each entry moves one job.
+
+
+@pytest.mark.parametrize("row", [ad(40), bytes(80_000)], ids=["indexed", "large"])
 @pytest.mark.parametrize("commands", [1, 100])
-@pytest.mark.parametrize(("level", "most"), [(8, 101), (9, 3)])
-def test_cheap_commands_do_not_pay_for_costly_rows_from_level_9_on(level, most, commands, row):
+@pytest.mark.parametrize(("cheap", "level", "most"), [(JOBS, 8, 101), (JOBS, 9, 1), ("rows/", 9, 4)])
+def test_cheap_commands_do_not_pay_for_costly_rows_from_level_9_on(cheap, level, most, commands, row):
     log = Log(level)
     log.expire_ads(120, row)
     before = log.stored(ADS)
-    log.apply(*(RAW + kv.encode(commit(f"{JOBS}{one}-", 100 // commands, HOUR_MS)) for one in range(commands)))
-    assert log.stored(JOBS) == 100
+    log.apply(*(RAW + kv.encode(commit(f"{cheap}{one}-", 100 // commands, HOUR_MS)) for one in range(commands)))
+    assert log.stored(cheap) == 100
     assert most - 2 <= before - log.stored(ADS) <= most
 
 
 @pytest.mark.parametrize(("words", "rows"), [(1, 1), (9, 1), (10, 1), (20, 1), (1, 15)])
-def test_writers_remove_as_many_index_entries_as_they_add(words, rows):
+def test_writers_remove_as_many_rows_and_index_entries_as_they_add(words, rows):
     log = Log()
     log.expire_ads(400, ad(10))
-    before, commands = log.stored(ADS), 1_500 // (words * rows)
+    before, commands = log.stored(ADS), 150 * (1 + 10) // ((1 + words) * rows)
     log.apply(*(RAW + kv.encode(commit(f"{ADS}new/{one}-", rows, HOUR_MS, ad(words))) for one in range(commands)))
     assert before + commands * rows - log.stored(ADS) == pytest.approx(150, rel=0.25)
 

@@ -183,9 +183,14 @@ class ClientThread(Generic[C]):
         try:
             self.loop.enter(self._begin, answer.call)
             return await answer.outcome()
-        finally:
+        except asyncio.CancelledError:
+            # A task is cancelled only while it waits, so nothing needs a repair, which would cost a new session.
+            self.later(lambda: answer.done() or answer.drop())
+            raise
+        except BaseException:
             if not answer.done():
                 self.later(self._give_up, answer)
+            raise
 
     def _await(self, answer: BlockingResult[Any], begin: Callable[[Call], None]) -> Any:
         has_begun = False

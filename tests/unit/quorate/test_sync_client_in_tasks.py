@@ -6,6 +6,7 @@ from contextlib import suppress
 import pytest
 
 from quorate import Bookmark, LeaseLost, LockBusy, SyncClient, Unreachable
+from quorate.internals import async_client
 from quorate.testing import MemoryClient, Servers
 from tests.support.chat import Room
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -93,3 +94,14 @@ async def test_a_watch_lets_other_tasks_run_and_continues_after_a_cancellation(c
         assert (update.changes[0].value, update.revision) == (value, watch.revision)
     with pytest.raises(Unreachable):
         await asyncio.gather(anext(aiter(watch)), asyncio.to_thread(client.close))
+
+
+async def test_a_cancelled_watch_does_not_cost_the_client_its_session(servers):
+    with SyncClient(*servers.addresses, timeout_s=DEADLINE_S) as client:
+        client.kv.put("visitor", "came")
+        assert (session := async_client(client)._calls.session)
+        for _ in range(3):
+            with suppress(TimeoutError):
+                await asyncio.wait_for(anext(aiter(client.kv.watch("quiet"))), 0.01)
+            client.kv.put("visitor", "left")
+        assert async_client(client)._calls.session is session

@@ -14,6 +14,7 @@ from quorate.errors import Compacted
 from quorate.internals import async_client
 from quorate.replicated.calls.client_loop import is_on_loop, wait_for
 from quorate.replicated.calls.fence import current_guard
+from quorate.replicated.following.listener_starts import note_start
 from quorate.replicated.following.topic_feed import RETRY_S, Message, Page, TopicFeed, feed_of
 from quorate.replicated.methods import is_method_running
 from quorate.replicated.topics import Topic, TopicReference
@@ -37,7 +38,7 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
 
     after: The id of the last message that you have seen, or the topic's `last_id`. A malformed id raises ValueError.
         If it is None or empty, you get the messages from now on. On an event loop, this call does not wait for the
-        cluster, so "now" is a round trip later.
+        cluster, so "now" is a round trip later, but before your task's next command or query on this client.
     """
 
     def __init__(self, topic: Topic[V], *, after: str | None = None) -> None:
@@ -53,7 +54,9 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
         """The revision of the listener's last page."""
         self._is_at_end = self._is_waiting = False
         self._fetching: Future[Page] | None = None if after else self._feed().fetch("")
-        if self._fetching and not (is_on_loop() or isinstance(topic.backend.client, Client)):
+        if self._fetching and (is_on_loop() or isinstance(topic.backend.client, Client)):
+            note_start(topic.backend.client, self._fetching)
+        elif self._fetching:
             wait_for(self._fetching)
 
     def __iter__(self) -> Self:

@@ -3,6 +3,7 @@
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import Context
 from itertools import islice
 from uuid import uuid4
 
@@ -195,6 +196,25 @@ async def test_waiting_with_a_timeout_loses_no_message(room):
         await saying
     texts += [(await anext(listener))[1].text for _ in range(20 - len(texts))]
     assert texts == [*map(str, range(20))]
+
+
+@pytest.mark.parametrize("call", ["say", "page"])
+@pytest.mark.parametrize("in_thread", [False, True])
+async def test_a_listener_on_a_loop_begins_before_the_next_call_of_its_task(room, monkeypatch, call, in_thread):
+    async def slow_fetch(feed, position):
+        await asyncio.sleep(0.05)
+        return await fetch(feed, position)
+
+    fetch, method, elsewhere = topic_feed.TopicFeed._fetch, getattr(room, call), Context()
+    monkeypatch.setattr(topic_feed.TopicFeed, "_fetch", slow_fetch)
+    listener = listen(room.said)
+    with suppress(TimeoutError):
+        await asyncio.wait_for(method.aio(), 0.001)
+    await (asyncio.to_thread(method) if in_thread else method.aio())
+    elsewhere.run(room.say, "first")
+    await asyncio.wrap_future(listener._fetching)
+    room.say("second")
+    assert (await anext(listener))[1].text == "first"
 
 
 async def test_many_listeners_share_their_requests(quorate_servers, monkeypatch):

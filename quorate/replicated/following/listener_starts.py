@@ -1,0 +1,35 @@
+"""Keeps a task's calls from overtaking the listeners that it has just created.
+
+On an event loop, `listen` cannot wait for the topic's last id. If the task's next command reached the cluster first,
+the listener would begin after that command's messages. A chat's visitor would then miss their own greeting. Queries
+wait too, because a message that falls between a query's answer and the listener's start would be in neither.
+"""
+
+from __future__ import annotations
+
+from concurrent.futures import Future
+from contextvars import ContextVar
+from typing import Any, Final
+
+from quorate.client import Client
+from quorate.internals import async_client
+from quorate.replicated.calls.client_loop import make_future
+from quorate.sync_client import AnyClient
+
+STARTS: Final[ContextVar[dict[Future[None], Client] | None]] = ContextVar("quorate_listener_starts", default=None)
+"""A future for each listener that does not yet know where it begins, with the client that is asking."""
+
+
+def note_start(client: AnyClient, fetch: Future[Any]) -> None:
+    """Have the calls of this task, and of the tasks that it starts, wait until the fetch has ended."""
+    STARTS.set(starts := STARTS.get() or {})
+    start: Future[None] = make_future()
+    start.set_running_or_notify_cancel()  # A cancelled call must not cancel the future for the other calls.
+    starts[start] = async_client(client)
+    start.add_done_callback(starts.pop)
+    fetch.add_done_callback(lambda _: start.set_result(None))
+
+
+def starts_of(client: AnyClient) -> list[Future[None]]:
+    """The futures for which a call of this client has to wait."""
+    return [start for start, asking in (STARTS.get() or {}).copy().items() if asking is async_client(client)]

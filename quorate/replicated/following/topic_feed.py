@@ -20,7 +20,7 @@ from weakref import WeakSet
 
 from quorate.client import Client
 from quorate.errors import Compacted
-from quorate.internals import feeds_of, loop_of, next_changes, spawn
+from quorate.internals import feeds_of, loop_of, next_changes, page_slots_of, spawn
 from quorate.replicated.calls.client_loop import call_soon, make_future, submit
 from quorate.replicated.calls.fence import wait_while_held
 from quorate.replicated.following.change_feed import LINGER_S
@@ -143,6 +143,16 @@ class TopicFeed:
         return await asyncio.shield(self._fetches[position])
 
     async def _fetch(self, position: str) -> Page:
+        slots = page_slots_of(self._client)
+        if not position or slots.locked():
+            # The last id is cheap to read, so neither a quiet topic nor the error of an outage waits for a slot.
+            page = await self._read("")
+            if position in ("", page.last_id):
+                return page
+        async with slots:
+            return await self._read(position)
+
+    async def _read(self, position: str) -> Page:
         page = message_key(self._topic, position), prefix_end(self._topic), False, _PAGE_MESSAGES
         query = ForStore(encode(Fetch([last_id_key(self._topic)], [page] if position else [], [])))
         while True:

@@ -230,6 +230,24 @@ async def test_many_listeners_share_their_requests(quorate_servers, monkeypatch)
         assert 3 <= len(requests) < 30
 
 
+async def test_listeners_of_many_topics_fetch_only_a_few_pages_at_a_time(memory, monkeypatch):
+    async def counted_read(feed, position):
+        under_way.append(position)
+        counts.append(under_way.count(start))
+        page = await read(feed, position)
+        under_way.remove(position)
+        return page
+
+    read, under_way, counts = topic_feed.TopicFeed._read, [], []
+    monkeypatch.setattr(topic_feed.TopicFeed, "_read", counted_read)
+    _, start = Room.on(memory).page()
+    for name in (names := [*map(str, range(50))]):
+        Room.on(memory, name).say(name)
+    async with memory.async_client() as client:
+        messages = await asyncio.gather(*(anext(listen(Room.on(client, name).said, after=start)) for name in names))
+    assert ([line.text for _, line in messages], max(counts)) == (names, 16)
+
+
 def test_a_slow_listener_holds_little_and_still_gets_everything(room, monkeypatch):
     monkeypatch.setattr(topic_feed, "_RECENT_BYTES", 100_000)
     slow, quick = listen(room.said), listen(room.said)

@@ -29,7 +29,7 @@ from quorate.results import result_of
 from quorate.watch import Watch, is_transient
 from storage.kv.messages.commit_protocol import Fetch, Fetched
 from storage.kv.messages.protocol import encode
-from storage.kv.messages.topic_keys import ids_in, last_id_in, last_id_key, message_key
+from storage.kv.messages.topic_keys import ids_in, last_id_in, last_id_key, message_key, number_of
 from transport.client.errors import ClientError
 from transport.protocol import ForStore
 
@@ -163,7 +163,10 @@ class TopicFeed:
                 await asyncio.sleep(RETRY_S)
         last_id = last_id_in(fetched.rows[0][0])
         links = self._links(row for rows, _ in fetched.pages for row in rows)
-        return Page(_chain(links, position, last_id, _PAGE_MESSAGES), last_id, fetched.revision)
+        messages = _chain(links, position, last_id, _PAGE_MESSAGES)
+        if messages and messages[-1].id != last_id and number_of(messages[-1].id) >= number_of(last_id):
+            messages = []  # They do not lead to the last id, so a restore or an import has undone them.
+        return Page(messages, last_id, fetched.revision)
 
     def _links(self, rows: Iterable[tuple[str, bytes | None]]) -> dict[str, Message | None]:
         """The messages among these rows, each under the id that it follows.

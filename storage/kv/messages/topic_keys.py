@@ -31,9 +31,14 @@ def is_id(text: str) -> bool:
     return _ID(text) is not None
 
 
+def number_of(message_id: str) -> int:
+    """How many messages the topic has had up to this id."""
+    return int(message_id.partition("-")[0])
+
+
 def id_after(previous: str, stamp: bytes, count: int = 1) -> str:
     """The id of the last of `count` messages that a commit with this stamp publishes."""
-    return f"{int(previous.partition('-')[0]) + count}-{stamp.hex()}"
+    return f"{number_of(previous) + count}-{stamp.hex()}"
 
 
 def last_id_key(topic: str) -> str:

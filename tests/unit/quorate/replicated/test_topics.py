@@ -150,6 +150,17 @@ def test_a_message_that_is_missing_in_the_middle_is_a_gap(memory):
         next(listener)
 
 
+def test_messages_that_an_import_has_undone_but_not_deleted_are_a_gap(memory):
+    listener = listen((room := Room.on(memory)).said)
+    room.say("kept", "undone", "undone too")
+    (kept, _), (undone, _) = islice(listener, 2)
+    memory.kv.put("replicated/room/default/.keys/said/last", kept)
+    for text in "abc":
+        with pytest.raises(Compacted):
+            next(listen(room.said, after=undone))
+        room.say(text)
+
+
 def test_deleting_an_instance_is_a_gap_only_for_those_who_miss_a_message(client):
     _, start = (room := Room.on(client, "deleted")).page()
     room.say("a")

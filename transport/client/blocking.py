@@ -185,7 +185,7 @@ class ClientThread(Generic[C]):
             return await answer.outcome()
         except asyncio.CancelledError:
             # A task is cancelled only while it waits, so nothing needs a repair, which would cost a new session.
-            self.later(lambda: answer.done() or answer.drop())
+            self.later(answer.drop)
             raise
         except BaseException:
             if not answer.done():

@@ -27,8 +27,9 @@ HEAD: Final = """\
 <!-- made by make reference -->
 
 This page describes Quorate's public Python interface. Import the names under [Tests](#tests) from `quorate.testing`,
-the middleware from `quorate.web`, and all other names from `quorate`. These names will keep working in later releases,
-but anything that you import from another module may change. `quorate.__version__` tells you which release you have.
+the middleware from `quorate.web`, and all other names from `quorate`, except the backends for [Django](#django).
+These names will keep working in later releases, but anything that you import from another module may change.
+`quorate.__version__` tells you which release you have.
 
 For longer examples, see the guides to [replicated classes](replicated.md), [hosting](hosted.md) and
 [clients](../how-to/programs.md)."""
@@ -42,6 +43,7 @@ SECTIONS: Final = {
     "Topics": "Topic listen",
     "Instances": "instance_name list_instances delete_instance",
     "Hosting": "hosted Hosted",
+    "Django": "ChannelLayer TaskBackend",
     "Clients": "Client AnyClient KeyValue Watch Lease Lock CallLimits ClusterKey",
     "Clients without asyncio": "SyncClient SyncKeyValue SyncWatch SyncLease SyncLock",
     "Transactions": "Compare Op Put Delete Get Answered",
@@ -64,6 +66,8 @@ INTRODUCTIONS: Final = {
 OTHER_HOMES: Final = {
     "ASGIBookmarks": "quorate.web",
     "WSGIBookmarks": "quorate.web",
+    "ChannelLayer": "quorate.django.layer",
+    "TaskBackend": "quorate.django.tasks",
     "BoundMethod": "quorate.replicated.methods",
     "BoundQuery": "quorate.replicated.methods",
     "MemoryClient": "quorate.testing",
@@ -79,6 +83,7 @@ TITLES: Final = {"BoundMethod": "Calling a method", "BoundQuery": "Calling a que
 """Classes whose names a program never writes."""
 NOT_CONSTRUCTED: Final = {
     *TITLES,
+    "TaskBackend",
     *("Replicated", "Table", "Index", "Counter", "Queue", "Hosted", "KeyValue", "Watch", "Lease", "Lock"),
     *("SyncKeyValue", "SyncWatch", "SyncLease", "SyncLock", "Conflict", "Duplicate", "Compacted", "RequestCount"),
 }
@@ -90,8 +95,11 @@ INTERNAL: Final = {
     "Node.memory_report",
     *("NodeConfig.handlers", "NodeConfig.raft_timing", "NodeConfig.all_tags", "NodeConfig.knows_only_itself"),
     *("ClusterKey.server_public", "ClusterKey.client", "ClusterKey.server", "ClusterKey.grant", "ClusterKey.limited"),
+    *("ChannelLayer.new_channel", "ChannelLayer.receive", "ChannelLayer.send", "ChannelLayer.flush"),
+    *("ChannelLayer.group_add", "ChannelLayer.group_discard", "ChannelLayer.group_send"),
+    *("TaskBackend.enqueue", "TaskBackend.get_result"),
 }
-"""Members that only Quorate's own code uses."""
+"""Members that only Quorate's own code uses, or that Django's manuals describe."""
 TWINS: Final = {
     "SyncClient": ("Client", {"call"}),
     "SyncKeyValue": ("KeyValue", set[str]()),

@@ -26,7 +26,8 @@ REPLICATED = [
 IMPORT_ALL = """
 import importlib, pkgutil, quorate
 for module in pkgutil.walk_packages(quorate.__path__, "quorate."):
-    importlib.import_module(module.name)
+    if not module.name.startswith("quorate.django."):  # These need Django.
+        importlib.import_module(module.name)
 """
 
 

@@ -247,7 +247,14 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/how-to/fastapi.md": {
         "Serve with FastAPI": [HOSTED + "test_four_uvicorn_workers_share_a_server_until_ctrl_c"],
     },
+    "docs/how-to/three-replicas.md": {
+        "Broadcasts": ["page/test_chat.py::test_the_chat_misses_nothing_when_its_replica_is_killed"],
+        "Presence": ["recipes/test_three_replicas.py::test_a_user_is_online_for_a_minute"],
+        "Login sessions": ["recipes/test_three_replicas.py::test_the_store_never_has_a_sessions_token"],
+    },
     "docs/how-to/django.md": {
+        "Channels": ["recipes/test_django_backends.py::test_a_task_reaches_a_websocket_by_settings_alone"],
+        "Tasks": ["recipes/test_django_backends.py::test_a_task_reaches_a_websocket_by_settings_alone"],
         "Serve with Django": [GUNICORN] * 2,
         "Test it": ["recipes/test_django_tests.py::test_each_test_starts_empty_and_no_server_starts"],
     },

@@ -1,0 +1,217 @@
+"""The backend for `django.tasks`, and for its backport `django_tasks`."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import sys
+import traceback
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import cache
+from secrets import token_hex
+from time import time
+from typing import Any, Final
+
+import django
+from django.utils.module_loading import import_string
+from django.utils.timezone import now
+
+from quorate import Queue, Replicated, Retry, SyncClient, Table, TooLarge, command, consume, hosted, query
+from transport.telemetry.logs import logger
+
+if django.VERSION < (6,) or "django_tasks" in sys.modules:
+    from django_tasks import base, exceptions, signals
+    from django_tasks.backends.base import BaseTaskBackend
+    from django_tasks.utils import normalize_json
+else:
+    from django.tasks import base, exceptions, signals
+    from django.tasks.backends.base import BaseTaskBackend
+    from django.utils.json import normalize_json
+
+_log = logger("quorate.django")
+
+_IMPORT_TRIES: Final = 60
+_IMPORT_PAUSE_S: Final = 10
+_TRACEBACK_CHARS: Final = 20_000
+
+
+@dataclass
+class _Row:
+    id: str
+    path: str
+    arguments_json: str
+    run_after: datetime | None
+    enqueued_at: datetime
+    status: str = "READY"
+    started_at: datetime | None = None
+    last_attempted_at: datetime | None = None
+    finished_at: datetime | None = None
+    worker_ids: list[str] = field(default_factory=list)
+    failed_imports: int = 0
+    errors: list[dict[str, str]] = field(default_factory=list)
+    value_json: str = "null"
+
+
+class _Tasks(Replicated, name="django-tasks"):
+    """One queue of one backend."""
+
+    rows: Table[str, _Row]
+    due: Queue[str]
+
+    @command
+    def add(self, row: _Row) -> None:
+        self.rows[row.id] = row
+        self.due.append(row.id, delay_s=row.run_after.timestamp() - time() if row.run_after else 0)
+
+    @command
+    def save(self, row: _Row, keep_s: float | None = None) -> None:
+        self.rows.set(row.id, row, ttl_s=keep_s)
+
+    @query
+    def find(self, task_id: str) -> _Row | None:
+        return self.rows.get(task_id)
+
+
+class TaskBackend(BaseTaskBackend):
+    """The backend for Django's tasks, `quorate.django.tasks.TaskBackend`.
+
+    Its `OPTIONS` are the arguments of `consume`, such as `concurrency` and `time_limit_s`, and these:
+
+    keep_s: For how many seconds the result of a finished task is kept. The default is a day.
+    attempts: How often a task is started if its workers die or exceed `time_limit_s`. The default is 5.
+    """
+
+    supports_defer = supports_async_task = supports_get_result = True
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        self._worker_options = dict(self.options)
+        self._keep_s = self._worker_options.pop("keep_s", 86400)
+        self._attempts = self._worker_options.pop("attempts", 5)
+        if not (0 < self._keep_s <= 10 * 365 * 86400 and self._attempts >= 1):
+            raise ValueError("in TASKS, keep_s must be above 0 and at most ten years, and attempts must be 1 or more")
+
+    def worker(self, queue_name: str = "default") -> consume:
+        """Return a consumer that runs the tasks of a queue. Use it in a `with` block, or call its `start`."""
+        # `_run` counts the attempts itself, because the result of a dead-lettered task would say RUNNING for ever.
+        return consume(self._queue(queue_name).due, self._run, attempts=self._attempts + 100, **self._worker_options)
+
+    def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
+        self.validate_task(task)
+        _import_task(task.module_path)  # Otherwise only the worker would notice that it cannot find the task.
+        arguments = json.dumps(normalize_json([args, kwargs]))
+        row = _Row(f"{token_hex(12)}-{task.queue_name}", task.module_path, arguments, task.run_after, now())
+        self._queue(task.queue_name).add(row)
+        return self._announce(signals.task_enqueued, row)
+
+    def get_result(self, result_id: str) -> Any:
+        try:
+            row = self._queue(_queue_name_in(str(result_id))).find(str(result_id))
+        except (TooLarge, ValueError):  # An id often comes from a URL.
+            row = None
+        if row is None:
+            raise exceptions.TaskResultDoesNotExist(result_id)
+        return self._result(row)
+
+    def _queue(self, name: str) -> _Tasks:
+        return _Tasks.on(_client(), f"{self.alias}.{name}")
+
+    def _run(self, task_id: str) -> None:
+        queue = self._queue(_queue_name_in(task_id))
+        row = queue.find(task_id)
+        if row is None or row.finished_at:
+            return
+        try:
+            task = _import_task(row.path)
+        except Exception as error:
+            row.failed_imports += 1
+            if row.failed_imports >= _IMPORT_TRIES:
+                self._finish(row, error)
+                return
+            queue.save(row)
+            _log.warning(
+                "cannot import the task %s, and will try again in case a deploy brings it: %s", row.path, error
+            )
+            raise Retry(delay_s=_IMPORT_PAUSE_S) from error
+        if len(row.worker_ids) >= self._attempts:
+            self._finish(row, RuntimeError("in every attempt, the task's worker died or exceeded its time limit"))
+            return
+        row.status, row.last_attempted_at = "RUNNING", now()
+        row.started_at = row.started_at or row.last_attempted_at
+        row.worker_ids.append(f"{socket.gethostname()}:{os.getpid()}")
+        queue.save(row)
+        result = self._announce(signals.task_started, row)
+        context = [base.TaskContext(task_result=result)] if task.takes_context else []
+        try:
+            row.value_json = json.dumps(normalize_json(task.call(*context, *result.args, **result.kwargs)))
+        except (Exception, SystemExit) as error:
+            self._finish(row, error)  # Django's receiver logs the exception that is being handled.
+            return
+        try:
+            self._finish(row)
+        except TooLarge as error:
+            self._finish(row, error)
+
+    def _finish(self, row: _Row, error: BaseException | None = None) -> None:
+        row.status, row.finished_at = "SUCCESSFUL", now()
+        if error is not None:
+            row.status, row.value_json = "FAILED", "null"
+            text = "".join(traceback.format_exception(error)).encode(errors="backslashreplace").decode()
+            path = f"{type(error).__module__}.{type(error).__qualname__}"
+            row.errors.append({"exception_class_path": path, "traceback": text[-_TRACEBACK_CHARS:]})
+        self._queue(_queue_name_in(row.id)).save(row, self._keep_s)
+        self._announce(signals.task_finished, row)
+
+    def _announce(self, signal: Any, row: _Row) -> Any:
+        result = self._result(row)
+        signal.send_robust(type(self), task_result=result)
+        return result
+
+    def _result(self, row: _Row) -> Any:
+        place = {"backend": self.alias, "queue_name": _queue_name_in(row.id)}
+        try:
+            task = _import_task(row.path)
+        except ImportError:
+            task = base.task(_missing_task, **place)
+        args, kwargs = json.loads(row.arguments_json)
+        result = base.TaskResult(
+            task=task.using(run_after=row.run_after, **place),
+            id=row.id,
+            status=base.TaskResultStatus(row.status),
+            enqueued_at=row.enqueued_at,
+            started_at=row.started_at,
+            last_attempted_at=row.last_attempted_at,
+            finished_at=row.finished_at,
+            args=args,
+            kwargs=kwargs,
+            backend=self.alias,
+            errors=[base.TaskError(**error) for error in row.errors],
+            worker_ids=row.worker_ids,
+        )
+        object.__setattr__(result, "_return_value", json.loads(row.value_json))  # Django offers no other way.
+        return result
+
+
+@cache
+def _client() -> SyncClient:
+    """Django makes a backend for every thread, and also for commands that never use the store."""
+    return hosted().start()
+
+
+def _queue_name_in(task_id: str) -> str:
+    return task_id.partition("-")[2]
+
+
+def _import_task(path: str) -> Any:
+    """Only a task is accepted, so that a row in the store cannot make a worker call any other function."""
+    task = import_string(path)
+    if not isinstance(task, base.Task):
+        raise ImportError(f"{path} is not a task. Put @task directly on the function's definition")
+    return task
+
+
+def _missing_task(*_args: object, **_kwargs: object) -> None:
+    """Stands in for a function that no longer exists, so that its results can still be read."""
+    raise ImportError("the function of this task no longer exists")

@@ -1,0 +1,162 @@
+"""The project's tests, which run under Django's runner and so on a store in memory."""
+
+import asyncio
+import time
+from contextlib import suppress
+from datetime import timedelta
+from unittest.mock import patch
+
+import pytest
+from asgiref.sync import async_to_sync
+from channels.exceptions import ChannelFull, MessageTooLarge
+from channels.layers import get_channel_layer
+from django.test import SimpleTestCase
+from django.utils.safestring import mark_safe
+from django.utils.timezone import now
+from web import tasks
+
+from quorate import Compacted, hosted
+from quorate.django.layer import ChannelLayer
+
+client = hosted().start()
+
+
+def later(seconds):
+    return patch("quorate.django.mailboxes.monotonic", lambda: time.monotonic() + seconds)
+
+
+class Layer(SimpleTestCase):
+    def test_each_call_may_have_its_own_loop_and_each_test_an_empty_store(self):
+        layer, message = get_channel_layer(), {"bytes": b"\xff", "html": mark_safe("<b>")}
+        for _ in range(5):
+            channel = async_to_sync(layer.new_channel)()
+            async_to_sync(layer.group_add)("room", channel)
+            async_to_sync(layer.group_send)("room", message)
+            assert async_to_sync(layer.receive)(channel) == message
+            client.clear()
+
+    async def test_another_process_changes_groups_in_order(self):
+        here, there = ChannelLayer(), ChannelLayer()
+        for channel in await here.new_channel(), "named":
+            await there.group_send("room", {"n": 0})
+            await there.group_add("room", channel)
+            await there.group_send("room", {"n": 1})
+            await there.group_discard("room", channel)
+            await there.group_send("room", {"n": 2})
+            await there.send(channel, {"n": 3})
+            assert [await here.receive(channel) for _ in range(2)] == [{"n": 1}, {"n": 3}]
+
+    async def test_a_cancelled_receive_loses_nothing(self):
+        layer = ChannelLayer()
+        for channel in await layer.new_channel(), "named":
+            for turns in range(20):
+                await layer.send(channel, {"n": turns})
+                receiving = asyncio.create_task(layer.receive(channel))
+                for _ in range(turns):
+                    await asyncio.sleep(0)
+                receiving.cancel()
+                await asyncio.wait([receiving])
+                assert await (layer.receive(channel) if receiving.cancelled() else receiving) == {"n": turns}
+                with suppress(TimeoutError):
+                    self.fail(await asyncio.wait_for(layer.receive(channel), 0.001))
+
+    async def test_a_named_channel_gives_each_message_to_one_receiver(self):
+        receiving = asyncio.gather(*(ChannelLayer().receive("named") for _ in range(5)))
+        for number in range(5):
+            await get_channel_layer().send("named", {"n": number})
+        assert sorted(message["n"] for message in await receiving) == [*range(5)]
+
+    async def test_a_named_channel_is_bounded(self):
+        layer = ChannelLayer(channel_capacity={"na*": 1})
+        await layer.send("named", {"n": 0})
+        with pytest.raises(ChannelFull):
+            await layer.send("named", {"n": 1})
+        client.advance(60)
+        with pytest.raises(MessageTooLarge):
+            await layer.send("named", {"n": bytes(20 << 20)})
+        await layer.send("named", {"n": 2})
+        assert await layer.receive("named") == {"n": 2}
+
+    async def test_a_consumers_channel_is_bounded(self):
+        layer = ChannelLayer(capacity=2)
+        channel = await layer.new_channel()
+        with self.assertLogs("quorate.django") as logs:
+            for number in range(3):
+                await layer.send(channel, {"n": number})
+            await layer.new_channel()
+            assert await layer.receive(channel) == {"n": 0}
+            with later(61):
+                await layer.send(channel, {"n": 3})
+                assert await layer.receive(channel) == {"n": 3}
+        assert [line.split("`")[1] for line in logs.output] == ["capacity", "expiry"]
+
+    async def test_an_ended_consumer_is_forgotten_but_a_busy_consumer_is_not(self):
+        layer = ChannelLayer()
+        busy, ended = await layer.new_channel(), await asyncio.create_task(layer.new_channel())
+        await layer.group_add("busy", busy)
+        await layer.group_add("ended", ended)
+        with later(61):
+            await layer.group_send("busy", {"n": 0})
+            assert await layer.receive(busy) == {"n": 0}
+        assert layer._mailboxes._groups == {"busy": {busy}}
+        with pytest.raises(LookupError):
+            await layer.receive(ended)
+
+    async def test_a_gap_fails_the_consumer(self):
+        layer = ChannelLayer()
+        channel = await layer.new_channel()
+        client.clear()
+        await layer.send(channel, {})
+        with pytest.raises(Compacted):
+            await layer.receive(channel)
+
+
+@tasks.task
+async def repeat(text, times):
+    return text * times
+
+
+@tasks.task
+def die():
+    raise GeneratorExit  # The backend does not catch this, so the attempt ends without a result, as after a kill.
+
+
+def status_after(seconds, result):
+    with tasks.default_task_backend.worker():
+        client.drain(seconds)
+    result.refresh()
+    return result.status
+
+
+class Tasks(SimpleTestCase):
+    def test_a_task_waits_for_its_time_and_its_result_expires(self):
+        result = repeat.using(run_after=now() + timedelta(hours=1)).enqueue(mark_safe("a"), times=2)
+        assert [status_after(2000, result) for _ in range(2)] == ["READY", "SUCCESSFUL"]
+        assert result.return_value == "aa"
+        client.advance(86_400)
+        for task_id in result.id, "", "-" * 9999, "-\ud800":
+            with pytest.raises(tasks.exceptions.TaskResultDoesNotExist):
+                repeat.get_result(task_id)
+
+    def test_an_exception_or_a_huge_result_fails_the_task_once(self):
+        for times, error in (None, "TypeError"), (20 << 20, "TooLarge"):
+            assert status_after(60, result := repeat.enqueue("a", times)) == "FAILED"
+            assert (result.attempts, result.errors[0].exception_class.__name__) == (1, error)
+
+    def test_a_missing_function_has_ten_minutes_to_be_deployed(self):
+        for seconds, status in (30, "SUCCESSFUL"), (600, "FAILED"):
+            result = repeat.enqueue("a", 1)
+            with patch.dict(globals()), self.assertLogs("quorate.django"):
+                del globals()["repeat"]
+                status_after(seconds, result)
+            assert status_after(10, result) == status
+        assert result.errors[0].exception_class is ImportError
+
+    def test_a_task_fails_when_its_attempts_are_used_up(self):
+        assert status_after(600, result := die.enqueue()) == "FAILED"
+        assert result.attempts == 5
+
+    def test_the_test_client_starts_no_worker(self):
+        task_id = self.client.get("/announce/hello").text
+        client.drain()
+        assert self.client.get(f"/result/{task_id}").text == "READY 0"

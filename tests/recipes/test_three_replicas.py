@@ -1,0 +1,59 @@
+"""The recipes of docs/how-to/three-replicas.md. tests/page/test_chat.py tries the chat in a browser."""
+
+import sys
+from types import ModuleType, SimpleNamespace
+
+import pytest
+
+from quorate import run_query
+from quorate.testing import MemoryClient
+from tests.support.pages import programs
+
+pytestmark = pytest.mark.recipes
+
+
+@pytest.fixture
+def page(monkeypatch):
+    with MemoryClient() as client:
+        monkeypatch.setattr("quorate.hosted", lambda: SimpleNamespace(start=lambda: client))
+        monkeypatch.setitem(sys.modules, "chat", module := ModuleType("chat"))
+        exec("".join(programs("docs/how-to/three-replicas.md")), vars(module))
+        yield module
+
+
+async def test_a_stream_resumes_or_asks_for_a_reload(page):
+    async def first_event(after, header=""):
+        stream = (await page.events(after, header)).body_iterator
+        event = await anext(stream)
+        await stream.aclose()
+        return event
+
+    ids = []
+    for text in "<b>", "a\n\nb":
+        ids.append((await page.room.state.aio())[1])
+        await page.say(text)
+
+    assert b"<li>&lt;b&gt;</li>" in (await page.page()).body
+    assert await first_event(ids[0]) == f'id: {ids[1]}\ndata: "<b>"\n\n'
+    assert (await first_event(*ids)).endswith('data: "a\\n\\nb"\n\n')
+    page.client.advance(600)
+    assert await first_event(ids[0]) == await first_event("<bad>") == "event: reload\ndata:\n\n"
+
+
+def test_a_user_is_online_for_a_minute(page):
+    presence = page.Presence.on(page.client)
+    for user in "ann", "bob":
+        presence.seen(user)
+        page.client.advance(30)
+    assert presence.online() == ["bob"]
+
+
+def test_the_store_never_has_a_sessions_token(page):
+    sessions = page.Sessions.on(page.client)
+    ann, bob = sessions.log_in("ann"), sessions.log_in("bob")
+    sessions.log_out(bob)
+
+    assert [sessions.user_of(one) for one in (ann, bob, page.hashed(ann))] == ["ann", None, None]
+    assert run_query(sessions, lambda self: list(self.users)) == [page.hashed(ann)] != [ann]
+    page.client.advance(86_400)
+    assert sessions.user_of(ann) is None

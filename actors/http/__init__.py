@@ -10,7 +10,7 @@
 - replicated.py, backlog.py: replicated classes for the status page, and the count of all queues
 - watch.py: watches as server-sent events
 - sending.py: responses within the memory budget
-- metrics.py: metrics as Prometheus' text
+- metrics.py, first_samples.py: metrics as Prometheus' text, and counters that begin at 0
 - page_files.py, page/: the status page
 - relay.py: the page on an operator's machine, which asks a server with a key
 - traced.py, propagation.py: spans of OpenTelemetry, and the trace that a request names

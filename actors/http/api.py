@@ -29,6 +29,7 @@ from actors.http.backlog import JobBacklog
 from actors.http.callers import CALLER
 from actors.http.checks import ApiError
 from actors.http.limits import BODY_TIMEOUT_S, STREAMS_MAX
+from actors.http.first_samples import SCRAPER_HEADER, FirstSamples
 from actors.http.metrics import CONTENT_TYPE, HttpCounts, exposition
 from actors.http.openapi import DOCUMENT, INTEGER_MAX, TTL_S
 from actors.http.preconditions import ABSENT, MATCH, NONE_MATCH, Preconditions, command_of, tag_of
@@ -109,6 +110,7 @@ class HttpApi:
     def __init__(self, gateway: Gateway, counts: HttpCounts) -> None:
         self._gateway = gateway
         self._counts = counts
+        self._first_samples = FirstSamples()
         self.backlog = JobBacklog(self.browse)
 
     # --- keys -------------------------------------------------------------------------------------------------------
@@ -369,8 +371,11 @@ class HttpApi:
         with suppress(ApiError):  # `quorate page` may be showing a server of an earlier release.
             report = await self._ask_methods(request, "methods.local", sees_all=sees_all)
             samples |= method_samples(msgspec.convert(report, MethodReport).methods)
-        text = exposition(samples | self._counts.samples())
-        return web.Response(body=text, headers={"Content-Type": CONTENT_TYPE})
+        samples |= self._counts.samples()
+        if SCRAPER_HEADER in request.headers:
+            scraper = request.remote, grant and (grant.name, *grant.prefixes)
+            samples = self._first_samples.from_zero(scraper, samples)
+        return web.Response(body=exposition(samples), headers={"Content-Type": CONTENT_TYPE})
 
     async def methods(self, request: web.Request) -> web.Response:
         """Answer with the method statistics of the whole cluster."""

@@ -175,6 +175,17 @@ groups:
           summary: "{{ $labels.job }} uses over 70% of its memory budget"
           description: Delete keys, or raise the memory limit on every server.
 
+      # Your own exceptions count too, so leave out the methods that usually raise one: {method!="Shop.log_in"}.
+      - alert: QuorateMethodFailing
+        expr: >-
+          (sum by (job, class, method) (increase(quorate_method_errors_total[5m])) >= 10)
+          / sum by (job, class, method) (increase(quorate_method_seconds_count[5m])) > 0.95
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Nearly all calls of {{ or $labels.method \"some methods\" }} fail in {{ $labels.job }}"
+          description: Look for the exception in your application's log.
+
       # Fit the time to your queues, and leave out those that hold items on purpose: {queue!="history"}.
       - alert: QuorateQueueBacklog
         expr: max by (job, class, queue) (quorate_queue_oldest_seconds) > 15 * 60

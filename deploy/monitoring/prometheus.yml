@@ -16,8 +16,9 @@ scrape_configs:
     static_configs:
       # Each server's --http. Remove a server here when it has left.
       - targets: ["10.0.0.1:7947", "10.0.0.2:7947", "10.0.0.3:7947"]
-    # For --http-tokens. This makes a token that reads metrics, and no keys beyond an unused prefix:
-    #   quorate tokens generate tokens.toml --name prometheus --prefix prometheus/ > quorate.token
+    # For --http-tokens. With exactly this prefix, the metrics name your methods, queues and tables,
+    # but the token reads none of your data:
+    #   quorate tokens generate tokens.toml --name prometheus --role read --prefix metrics-only/ > quorate.token
     authorization:
       credentials_file: quorate.token
     # For --tls-cert.

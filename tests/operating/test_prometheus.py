@@ -4,7 +4,7 @@ import json
 import re
 import ssl
 import subprocess
-from contextlib import contextmanager, suppress
+from contextlib import chdir, contextmanager, suppress
 from functools import partial
 from string import Template
 from urllib.parse import urlencode
@@ -13,6 +13,7 @@ from urllib.request import Request, urlopen
 import pytest
 import trustme
 
+from quorate import Queue, Replicated, SyncClient, command
 from tests.support.command import typed
 from tests.support.promtool import FILES, promtool
 from tests.support.waiting import wait_until
@@ -60,6 +61,8 @@ HEALTHY = {
     'quorate_queue_items class="site",queue="outbox",state="failed"': "0x30",
     'quorate_queue_oldest_seconds class="site",queue="outbox"': "60x30",
     'quorate_queue_oldest_seconds class="",queue=""': "0x30",
+    'quorate_method_seconds_count class="site",method="Site.pay"': "0x27 50x2",
+    'quorate_method_errors_total class="site",method="Site.pay"': "0x27 25x2",
     "quorate_backup_timestamp_seconds": "0x30",
     "quorate_backup_failing": "0x30",
     "quorate_backup_unshipped_seconds": "1x30",
@@ -96,6 +99,7 @@ FAULTS = [
     ("StoreFull", "ab", "quorate_store_full", "0x29 1"),
     ("StoreNearBudget", "ab", "quorate_store_budget_ratio", "0.8x30"),
     ("StoreNearQuota", "ab", "quorate_store_quota_bytes", "100x30"),
+    ("MethodFailing", "ab", 'quorate_method_errors_total class="site",method="Site.pay"', "0x27 50x2"),
     ("QueueBacklog", "ab", 'quorate_queue_oldest_seconds class="site",queue="outbox"', "0+60x30"),
     ("QueueBacklog", "a", 'quorate_queue_oldest_seconds class="",queue=""', "0+60x30"),  # the other has restarted
     ("QueueItemsFailed", "ab", 'quorate_queue_items class="site",queue="outbox",state="failed"', "0x28 1 1"),
@@ -168,8 +172,45 @@ def prometheus(folder, cluster):
             process.kill()
 
 
+def make_token(folder):
+    """Run the command that the sample configuration gives."""
+    words, file = re.search(r"# +quorate (.+) > (\S+)", (FILES / "prometheus.yml").read_text()).groups()
+    with chdir(folder):
+        token = typed(*words.split()).out
+    (folder / file).write_text(token)
+    return token.strip()
+
+
+def panel_queries():
+    """Each query of the dashboard, with the title of its panel."""
+    for panel in json.loads((FILES / "dashboard.json").read_text())["panels"]:
+        for target in panel.get("targets", ()):
+            query = Template(target["expr"]).substitute(job="quorate", instance=".+", __rate_interval="5m")
+            yield panel["title"], query.removesuffix(" or vector(0)")
+
+
+class Shop(Replicated, name="shop"):
+    outbox: Queue[str]
+
+    @command
+    def order(self) -> None:
+        self.outbox.append("thank you")
+
+    @command
+    def pay(self) -> None:
+        raise ValueError
+
+
+def burst(server, method):
+    with SyncClient(server.address) as client:
+        for _ in range(20):
+            with suppress(ValueError):
+                getattr(Shop.on(client), method)()
+        wait_until("the calls are reported", lambda: f"Shop.{method}" in str(server.ask("methods")))
+
+
 def test_prometheus_fills_the_dashboard_and_alerts_of_killed_servers(cluster, tmp_path):
-    """By TLS, with a client certificate and a token."""
+    """By TLS, with a client certificate and a token. Bursts before and after the first scrape are both seen."""
     authority, tls = trustme.CA(), ssl.create_default_context()
     certificate = authority.issue_cert("127.0.0.1")
     authority.configure_trust(tls)
@@ -179,10 +220,11 @@ def test_prometheus_fills_the_dashboard_and_alerts_of_killed_servers(cluster, tm
     certificate.cert_chain_pems[0].write_to_path(cert)
     (tmp_path / "client.key").touch(0o600)
     certificate.private_key_pem.write_to_path(key)
-    token = typed("tokens", "generate", tokens, "--name", "prometheus", "--prefix", "prometheus/").out
-    (tmp_path / "quorate.token").write_text(token)
+    headers = {"Authorization": f"Bearer {make_token(tmp_path)}"}
     for _ in range(3):
         cluster.add("--tls-cert", cert, "--tls-key", key, "--tls-client-ca", ca, "--http-tokens", tokens).start()
+    cluster.agree()
+    burst(cluster.leader(), "order")
 
     with prometheus(tmp_path, cluster) as query:
 
@@ -190,7 +232,6 @@ def test_prometheus_fills_the_dashboard_and_alerts_of_killed_servers(cluster, tm
             found = query('ALERTS{alertstate="firing"}')
             return {(one["alertname"].removeprefix("Quorate"), one.get("instance")) for one in found}
 
-        cluster.agree()
         leader, (first, _) = cluster.leader(), cluster.followers()
         leader.put("k", "v")
         with leader.client() as client, suppress(ClientError):
@@ -199,13 +240,24 @@ def test_prometheus_fills_the_dashboard_and_alerts_of_killed_servers(cluster, tm
 
         first.kill()
         wait_until("two alerts fire", lambda: firing() == {("ServerDown", first.http), ("MemberFailed", None)})
-        for panel in json.loads((FILES / "dashboard.json").read_text())["panels"]:
-            for target in panel.get("targets", ()):
-                filled = Template(target["expr"]).substitute(job="quorate", instance=".+", __rate_interval="5m")
-                wait_until(f"data for {filled}", partial(query, filled.removesuffix(" or vector(0)")))
-        scrape = Request(
-            f"https://{cluster.leader().http}/metrics", headers={"Authorization": f"Bearer {token.strip()}"}
-        )
+        for title, expression in panel_queries():
+            wait_until(f"data for {title}", partial(query, expression))
+
+        def shows(title, label, value):
+            return any(one.get(label) == value for one in query(f"({dict(panel_queries())[title]}) > 0"))
+
+        burst(leader, "pay")
+        for expected in (
+            ("Calls", "method", "Shop.order"),
+            ("Rows written", "method", "Shop.order"),
+            ("Errors", "method", "Shop.pay"),
+            ("Calls, 99th percentile", "method", "Shop.pay"),
+            ("Items in queues", "queue", "outbox"),
+            ("Lost messages", "instance", leader.http),
+        ):
+            wait_until(f"the dashboard shows {expected}", partial(shows, *expected))
+        wait_until("the failing method is reported", lambda: ("MethodFailing", None) in firing())
+        scrape = Request(f"https://{cluster.leader().http}/metrics", headers=headers)
         with urlopen(scrape, context=tls) as answer:
             promtool("check", "metrics", stdin=answer.read().decode())
 

@@ -380,6 +380,10 @@ A server also reports the standard metrics for its process: `process_cpu_seconds
 `process_start_time_seconds`.
 
 A counter is reset to 0 when the actor that owns it restarts. Prometheus' `rate` and `increase` handle such resets.
+They ignore what a series has counted before its first sample, so a server gives Prometheus 0 for a new series, and the
+count one scrape later. This applies to requests with the header `X-Prometheus-Scrape-Timeout-Seconds`. If two scrapers
+share an address, give each its own token, so that both get the 0.
+
 A label without a description has the same values as in the row above.
 
 ## All metrics

@@ -1,0 +1,54 @@
+"""Lets each counter begin at 0 for Prometheus.
+
+`rate` and `increase` see only the differences between samples. If a method's series first appeared with 50 errors,
+those errors would be in no panel and no alert. A server cannot list such series in advance, because it learns of a
+method only from its calls. So a scraper gets 0 as the first sample of a series, and the count with its next scrape.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from time import monotonic
+from typing import Any, Final
+
+from actors.gateway.operations.metrics import DEFINITIONS, Samples
+
+SCRAPER_HEADER: Final = "X-Prometheus-Scrape-Timeout-Seconds"
+"""Prometheus sends this header. Other readers, such as curl, may ask only once, so they get the counts at once."""
+SCRAPERS_MAX: Final = 16
+
+_CUMULATIVE: Final = frozenset(one.name for one in DEFINITIONS if one.kind != "gauge")
+_START_ENDS_AT: Final = monotonic() + 300
+"""A scraper that first comes after this time gets the counts at once, because old calls would look like a burst.
+
+The time belongs to the process, because most counts outlast a restart of the HTTP actor.
+"""
+
+
+class FirstSamples:
+    """Remembers which series each of the latest scrapers has seen."""
+
+    def __init__(self) -> None:
+        self._seen: dict[Hashable, dict[str, set[tuple[str, ...]]]] = {}
+
+    def from_zero(self, scraper: Hashable, samples: Samples) -> Samples:
+        """The samples, with 0 for the counters and histograms that are new to this scraper."""
+        seen = self._seen[scraper] = self._seen.pop(scraper, {})
+        if len(self._seen) > SCRAPERS_MAX:
+            del self._seen[next(iter(self._seen))]
+        is_starting = monotonic() < _START_ENDS_AT
+        result = dict(samples)
+        for name in _CUMULATIVE.intersection(samples):
+            present = {tuple(labels) for labels, _ in samples[name]}
+            known = seen.get(name, set() if is_starting else present)
+            result[name] = [
+                (labels, value if tuple(labels) in known else _zero(value)) for labels, value in samples[name]
+            ]
+            seen[name] = present
+        return result
+
+
+def _zero(value: Any) -> Any:
+    if isinstance(value, int | float):
+        return 0
+    return {"buckets": [[bound, 0] for bound, _ in value["buckets"]], "count": 0, "sum_s": 0}

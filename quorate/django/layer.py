@@ -8,21 +8,23 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
 from functools import cached_property
 from threading import Lock
-from typing import Any
+from typing import Any, Final
 from uuid import uuid4
 
 from channels.exceptions import ChannelFull, MessageTooLarge
 from channels.layers import BaseChannelLayer
 from msgspec import msgpack
 
-from quorate import ClientError, Compacted, Replicated, Table, TooLarge, Topic, command, hosted, listen, query
+from quorate import ClientError, Replicated, Table, TooLarge, Topic, command, hosted, listen, query
 from quorate.django.mailboxes import Mailboxes, Operation
 from transport.telemetry.logs import logger
 
 _log = logger("quorate.django")
+
+_ECHO_WAIT_S: Final = 5
+"""How long a call waits for its operation to come back. The operation is committed, so the call succeeds either way."""
 
 
 class _Channels(Replicated, name="django-channels"):
@@ -35,8 +37,7 @@ class _Channels(Replicated, name="django-channels"):
     @command
     def apply(self, operation: Operation, capacity: int, expiry_s: float, group_expiry_s: float) -> list[str]:
         """Carry out an operation, and return the named channels that were too full for its message."""
-        channel, group = operation.channel, operation.group
-        is_named = channel and "!" not in channel
+        channel, group, is_named = operation.channel, operation.group, operation.is_named
         receivers = {}
         if not is_named:
             self.operations.publish(operation)
@@ -117,8 +118,7 @@ class ChannelLayer(BaseChannelLayer):
             mailboxes.open(channel, self.get_capacity(channel))
             # Once this has come back, no earlier gap can fail the channel. Django's tests leave a gap after each test.
             await self._apply(Operation("open", channel))
-            with suppress(Compacted):
-                await mailboxes.take(channel)
+            if not mailboxes.error:
                 return channel
 
     async def receive(self, channel: str) -> Any:
@@ -155,15 +155,18 @@ class ChannelLayer(BaseChannelLayer):
     async def flush(self) -> None:
         self._interrupted.clear()
         await self._apply(Operation("flush"))
-        if self._mailboxes:
-            await self.new_channel()  # This returns when our own mailboxes have been flushed.
 
     async def _apply(self, operation: Operation) -> list[str]:
+        """Return when this process's mailboxes have the operation too, so that a sender cannot outrun them."""
+        applied = self._mailboxes.expect(operation) if self._mailboxes and not operation.is_named else None
         capacity = self.get_capacity(operation.channel)
         try:
-            return await self._store.apply.aio(operation, capacity, self.expiry, self.group_expiry)
+            full = await self._store.apply.aio(operation, capacity, self.expiry, self.group_expiry)
         except TooLarge as error:
             raise MessageTooLarge(str(error)) from error
+        if applied and not applied.done():
+            await asyncio.wait([asyncio.wrap_future(applied)], timeout=_ECHO_WAIT_S)
+        return full
 
     async def _running_mailboxes(self) -> Mailboxes:
         while not (old := self._mailboxes) or old.error or not old.is_alive():
@@ -202,11 +205,16 @@ class ChannelLayer(BaseChannelLayer):
 
 
 def _encode(message: dict[str, Any]) -> bytes:
-    return msgpack.encode(message, enc_hook=_plain_text)
+    return msgpack.encode(message, enc_hook=_plain)
 
 
-def _plain_text(value: object) -> str:
-    """A rendered template is a subclass of str, which msgspec does not encode by itself."""
-    if not isinstance(value, str):
-        raise TypeError(f"a message cannot contain a {type(value).__name__}. Convert it to text, bytes or a dict")
-    return str.__str__(value)
+def _plain(value: object) -> object:
+    """Convert a subclass that msgspec does not encode by itself, such as a rendered template or NumPy's float64."""
+    if isinstance(value, str):
+        return str.__str__(value)
+    if isinstance(value, bytes):
+        return bytes(value)
+    for kind in int, float:
+        if isinstance(value, kind):
+            return kind(value)
+    raise TypeError(f"a message cannot contain a {type(value).__name__}. Convert it to text, bytes or a dict")

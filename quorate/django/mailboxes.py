@@ -12,9 +12,11 @@ from collections.abc import Iterable
 from concurrent.futures import Future
 from copy import copy
 from dataclasses import dataclass, field
+from secrets import token_hex
 from threading import RLock, Thread
 from time import monotonic
 from typing import Literal
+from weakref import WeakValueDictionary
 
 from transport.telemetry.logs import logger
 
@@ -29,6 +31,12 @@ class Operation:
     channel: str = ""
     group: str = ""
     body: bytes = b""
+    id: str = field(default_factory=lambda: token_hex(8))
+
+    @property
+    def is_named(self) -> bool:
+        """Whether the operation is for a named channel, which concerns no mailbox."""
+        return bool(self.channel) and "!" not in self.channel
 
 
 @dataclass
@@ -59,6 +67,7 @@ class Mailboxes(Thread):
         self._lock = RLock()  # The garbage collector may end an abandoned `take` on a thread that has the lock.
         self._boxes: dict[str, _Mailbox] = {}
         self._groups: dict[str, set[str]] = {}
+        self._expected: WeakValueDictionary[str, Future[None]] = WeakValueDictionary()
         self._swept_at = monotonic()
         self.error: Exception | None = None
 
@@ -66,6 +75,13 @@ class Mailboxes(Thread):
         """Begin to keep the messages of a channel for the current task."""
         with self._lock:
             self._boxes[channel] = _Mailbox(capacity, asyncio.current_task(), monotonic())
+
+    def expect(self, operation: Operation) -> Future[None] | None:
+        """Return a future that is done once the operation is applied or the listener fails, or None if it has ended."""
+        if not self.is_alive():  # In a forked child, the parent's thread may have held the lock.
+            return None
+        with self._lock:
+            return None if self.error else self._expected.setdefault(operation.id, Future())
 
     async def take(self, channel: str) -> bytes | None:
         """Wait for the next message, or return None if the channel is not here. A cancellation loses no message."""
@@ -96,9 +112,13 @@ class Mailboxes(Thread):
                 with self._lock:
                     self._sweep()
                     self._apply(operation)
+                    if applied := self._expected.pop(operation.id, None):
+                        applied.set_result(None)
         except Exception as error:
             with self._lock:
                 self.error = error
+                for applied in self._expected.values():
+                    applied.set_result(None)
                 for box in self._boxes.values():
                     box.wake()
 
@@ -106,8 +126,6 @@ class Mailboxes(Thread):
         channel, group = operation.channel, operation.group
         message = monotonic() + self._expiry_s, operation.body
         match operation.kind:
-            case "open" if channel in self._boxes:
-                self._put(channel, (float("inf"), b""))
             case "send" if channel in self._boxes:
                 self._put(channel, message)
             case "group_add" if channel in self._boxes:
@@ -120,8 +138,7 @@ class Mailboxes(Thread):
             case "flush":
                 self._groups.clear()
                 for box in self._boxes.values():
-                    # `new_channel` may still be waiting for the empty message of its "open".
-                    box.messages = deque(one for one in box.messages if not one[1])
+                    box.messages.clear()
 
     def _put(self, channel: str, message: tuple[float, bytes]) -> None:
         box = self._boxes[channel]

@@ -2,24 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import socket
 import sys
 import traceback
+from contextvars import copy_context
+from copy import deepcopy
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cache
+from inspect import iscoroutinefunction
 from secrets import token_hex
-from time import time
+from threading import Timer
+from time import sleep, time
 from typing import Any, Final
 
 import django
+from asgiref.sync import async_to_sync
 from django.utils.module_loading import import_string
 from django.utils.timezone import now
 
-from quorate import Queue, Replicated, Retry, SyncClient, Table, TooLarge, command, consume, hosted, query
-from transport.telemetry.logs import logger
+from quorate import Queue, Replicated, Retry, StoreFull, SyncClient, Table, TooLarge, command, consume, hosted, query
+from transport.telemetry.logs import logger, with_error_texts
 
 if django.VERSION < (6,) or "django_tasks" in sys.modules:
     from django_tasks import base, exceptions, signals
@@ -30,11 +36,13 @@ else:
     from django.tasks.backends.base import BaseTaskBackend
     from django.utils.json import normalize_json
 
-_log = logger("quorate.django")
+_log = logger("quorate.django.tasks", with_error_texts)
 
 _IMPORT_TRIES: Final = 60
 _IMPORT_PAUSE_S: Final = 10
 _TRACEBACK_CHARS: Final = 20_000
+_RECORD_S: Final = 5
+"""A task keeps its item for so long after its time limit, because only the item's holder can record the failure."""
 
 
 @dataclass
@@ -66,8 +74,12 @@ class _Tasks(Replicated, name="django-tasks"):
         self.due.append(row.id, delay_s=row.run_after.timestamp() - time() if row.run_after else 0)
 
     @command
-    def save(self, row: _Row, keep_s: float | None = None) -> None:
+    def save(self, row: _Row, keep_s: float | None = None) -> bool:
+        """Return False if the task already has an outcome, as when it returns after its time limit."""
+        if row.id not in self.rows or self.rows[row.id].finished_at:
+            return False
         self.rows.set(row.id, row, ttl_s=keep_s)
+        return True
 
     @query
     def find(self, task_id: str) -> _Row | None:
@@ -77,10 +89,12 @@ class _Tasks(Replicated, name="django-tasks"):
 class TaskBackend(BaseTaskBackend):
     """The backend for Django's tasks, `quorate.django.tasks.TaskBackend`.
 
-    Its `OPTIONS` are the arguments of `consume`, such as `concurrency` and `time_limit_s`, and these:
+    Its `OPTIONS` are the arguments of `consume`, such as `concurrency`, and these:
 
     keep_s: For how many seconds the result of a finished task is kept. The default is a day.
-    attempts: How often a task is started if its workers die or exceed `time_limit_s`. The default is 5.
+    attempts: How often a task is started if its workers die. The default is 5.
+    time_limit_s: A task that runs for longer fails with `TimeoutError`. A coroutine is cancelled. A plain function runs
+        on, but five seconds later its calls to replicated objects begin to raise `LeaseLost`.
     """
 
     supports_defer = supports_async_task = supports_get_result = True
@@ -92,6 +106,9 @@ class TaskBackend(BaseTaskBackend):
         self._attempts = self._worker_options.pop("attempts", 5)
         if not (0 < self._keep_s <= 10 * 365 * 86400 and self._attempts >= 1):
             raise ValueError("in TASKS, keep_s must be above 0 and at most ten years, and attempts must be 1 or more")
+        self._limit_s = self.options.get("time_limit_s")
+        if self._limit_s is not None and self._limit_s > 0:  # `consume` refuses the other numbers.
+            self._worker_options["time_limit_s"] += _RECORD_S
 
     def worker(self, queue_name: str = "default") -> consume:
         """Return a consumer that runs the tasks of a queue. Use it in a `with` block, or call its `start`."""
@@ -136,16 +153,14 @@ class TaskBackend(BaseTaskBackend):
             )
             raise Retry(delay_s=_IMPORT_PAUSE_S) from error
         if len(row.worker_ids) >= self._attempts:
-            self._finish(row, RuntimeError("in every attempt, the task's worker died or exceeded its time limit"))
+            self._finish(row, RuntimeError("in every attempt, the task's worker died or could not save the result"))
             return
         row.status, row.last_attempted_at = "RUNNING", now()
         row.started_at = row.started_at or row.last_attempted_at
         row.worker_ids.append(f"{socket.gethostname()}:{os.getpid()}")
         queue.save(row)
-        result = self._announce(signals.task_started, row)
-        context = [base.TaskContext(task_result=result)] if task.takes_context else []
         try:
-            row.value_json = json.dumps(normalize_json(task.call(*context, *result.args, **result.kwargs)))
+            row.value_json = json.dumps(normalize_json(self._call(task, row)))
         except (Exception, SystemExit) as error:
             self._finish(row, error)  # Django's receiver logs the exception that is being handled.
             return
@@ -154,6 +169,24 @@ class TaskBackend(BaseTaskBackend):
         except TooLarge as error:
             self._finish(row, error)
 
+    def _call(self, task: Any, row: _Row) -> Any:
+        result = self._announce(signals.task_started, row)
+        args = [base.TaskContext(task_result=result), *result.args] if task.takes_context else result.args
+        if self._limit_s is None:
+            return task.call(*args, **result.kwargs)
+        # Another thread records the failure, because the function may never return.
+        error = TimeoutError(f"the task ran for longer than time_limit_s={self._limit_s:g}")
+        timer = Timer(self._limit_s, copy_context().run, (self._finish, deepcopy(row), error))
+        timer.daemon = True
+        timer.start()
+        try:
+            if iscoroutinefunction(task.func):
+                return async_to_sync(asyncio.wait_for)(task.acall(*args, **result.kwargs), self._limit_s)
+            return task.call(*args, **result.kwargs)
+        finally:
+            timer.cancel()
+            timer.join()
+
     def _finish(self, row: _Row, error: BaseException | None = None) -> None:
         row.status, row.finished_at = "SUCCESSFUL", now()
         if error is not None:
@@ -161,8 +194,19 @@ class TaskBackend(BaseTaskBackend):
             text = "".join(traceback.format_exception(error)).encode(errors="backslashreplace").decode()
             path = f"{type(error).__module__}.{type(error).__qualname__}"
             row.errors.append({"exception_class_path": path, "traceback": text[-_TRACEBACK_CHARS:]})
-        self._queue(_queue_name_in(row.id)).save(row, self._keep_s)
-        self._announce(signals.task_finished, row)
+        if self._save_outcome(row):
+            if error is not None:  # Django logs this too, but by default its log is printed only with DEBUG.
+                _log.warning("the task %s with the id %s has failed", row.path, row.id, exc_info=error)
+            self._announce(signals.task_finished, row)
+
+    def _save_outcome(self, row: _Row) -> bool:
+        """Wait for room in a full store, because giving up would run a finished task again."""
+        while True:
+            try:
+                return self._queue(_queue_name_in(row.id)).save(row, self._keep_s)
+            except StoreFull:
+                _log.warning("the result of the task %s is waiting, because the store is full", row.id)
+                sleep(1)
 
     def _announce(self, signal: Any, row: _Row) -> Any:
         result = self._result(row)

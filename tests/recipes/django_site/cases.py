@@ -4,7 +4,8 @@ import asyncio
 import time
 from contextlib import suppress
 from datetime import timedelta
-from unittest.mock import patch
+from threading import Event
+from unittest.mock import Mock, patch
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -15,8 +16,9 @@ from django.utils.safestring import mark_safe
 from django.utils.timezone import now
 from web import tasks
 
-from quorate import Compacted, hosted
+from quorate import Compacted, StoreFull, hosted
 from quorate.django.layer import ChannelLayer
+from quorate.django.tasks import TaskBackend, _Tasks
 
 client = hosted().start()
 
@@ -34,6 +36,11 @@ class Layer(SimpleTestCase):
             async_to_sync(layer.group_send)("room", message)
             assert async_to_sync(layer.receive)(channel) == message
             client.clear()
+
+    async def test_a_message_may_contain_subclasses(self):
+        layer = ChannelLayer()
+        await layer.send("named", {"values": [type("Sub", (type(one),), {})(one) for one in (1, 2.5, b"3")]})
+        assert await layer.receive("named") == {"values": [1, 2.5, b"3"]}
 
     async def test_another_process_changes_groups_in_order(self):
         here, there = ChannelLayer(), ChannelLayer()
@@ -83,7 +90,7 @@ class Layer(SimpleTestCase):
         with self.assertLogs("quorate.django") as logs:
             for number in range(3):
                 await layer.send(channel, {"n": number})
-            await layer.new_channel()
+            assert len(logs.output) == 1
             assert await layer.receive(channel) == {"n": 0}
             with later(61):
                 await layer.send(channel, {"n": 3})
@@ -121,6 +128,19 @@ def die():
     raise GeneratorExit  # The backend does not catch this, so the attempt ends without a result, as after a kill.
 
 
+released = Event()
+
+
+@tasks.task
+def hang():
+    released.wait(60)
+
+
+@tasks.task
+async def hang_async():
+    await asyncio.Event().wait()
+
+
 def status_after(seconds, result):
     with tasks.default_task_backend.worker():
         client.drain(seconds)
@@ -140,8 +160,34 @@ class Tasks(SimpleTestCase):
 
     def test_an_exception_or_a_huge_result_fails_the_task_once(self):
         for times, error in (None, "TypeError"), (20 << 20, "TooLarge"):
-            assert status_after(60, result := repeat.enqueue("a", times)) == "FAILED"
+            with self.assertLogs("quorate.django") as logs:
+                assert status_after(60, result := repeat.enqueue("a", times)) == "FAILED"
+            assert error in logs.output[0]
             assert (result.attempts, result.errors[0].exception_class.__name__) == (1, error)
+
+    def test_a_task_fails_at_its_time_limit_even_if_it_returns_later(self):
+        def release(**_):
+            released.set()
+
+        tasks.signals.task_finished.connect(release)
+        for task in hang, hang_async:
+            result = task.enqueue()
+            with TaskBackend("default", {"OPTIONS": {"time_limit_s": 0.05}}).worker():
+                client.drain()
+            result.refresh()
+            assert (result.status, result.attempts, result.errors[0].exception_class) == ("FAILED", 1, TimeoutError)
+
+    def test_a_finished_task_waits_for_room_instead_of_running_again(self):
+        result, queue = repeat.enqueue("a", 1), _Tasks.on(client, "default.default")
+
+        def save(row, *keep_s):
+            if row.finished_at and not pause.called:
+                raise StoreFull("full")
+            return queue.save(row, *keep_s)
+
+        full = Mock(due=queue.due, find=queue.find, save=save)
+        with patch.object(TaskBackend, "_queue", return_value=full), patch("quorate.django.tasks.sleep") as pause:
+            assert (status_after(60, result), result.attempts, pause.call_count) == ("SUCCESSFUL", 1, 1)
 
     def test_a_missing_function_has_ten_minutes_to_be_deployed(self):
         for seconds, status in (30, "SUCCESSFUL"), (600, "FAILED"):

@@ -14,6 +14,7 @@ Servers on this machine:
 Commands for a running server:
 
 - status.py: `status`, `health`, `info` and `rtt`
+- sizes.py: `sizes` shows which tables fill the store
 - methods.py: `methods` shows the statistics of replicated classes
 - join_leave.py: `join`, `leave` and `force-leave`
 - members.py, tags.py, events.py, raft.py, actors.py, keys.py: members, events, Raft, actors and cluster keys

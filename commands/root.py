@@ -41,6 +41,7 @@ SECTIONS: Final = {
         "health": "status",
         "members": "members",
         "methods": "methods",
+        "sizes": "sizes",
         "page": "page",
         "top": "top",
         "monitor": "monitor",

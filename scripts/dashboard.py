@@ -101,6 +101,7 @@ ROWS: Final = {
         _graph("Keys", "short", "store_keys"),
         _graph("Size and quota", "bytes", "store_bytes", "store_quota_bytes"),
         _graph("Memory budget", "percentunit", "store_budget_ratio"),
+        _graph("Largest tables", "bytes", "table_bytes"),
         _graph("Files", "bytes", "storage_bytes"),
         _graph("Errors of the disk", "ops", "storage_errors"),
         _graph("Items in queues", "short", "queue_items"),

@@ -55,6 +55,7 @@ OPERATIONS: Final = {
     "methods": Operation("read", is_repeatable=True),
     "methods.local": Operation("read", is_repeatable=True),
     "methods.report": Operation("read"),
+    "sizes": Operation("read", is_repeatable=True),
     "links": Operation("read", is_repeatable=True),
     "keys.list": Operation("read", is_repeatable=True),
     "actors.list": Operation("read", is_repeatable=True),

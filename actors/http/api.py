@@ -19,17 +19,19 @@ from aiohttp import HttpVersion11, web
 from aiohttp.typedefs import Handler
 
 from actors.events.stream import CURSOR
+from actors.gateway.admission.admission import Denied
 from actors.gateway.admission.budget import FREE_BYTES
 from actors.gateway.admission.lease_rights import NoLeasesError, with_rights
 from actors.gateway.admission.permissions import EVERY_KEY
 from actors.gateway.admission.request_limits import TIMEOUT_MAX_S
 from actors.gateway.data.watches import WATCH
 from actors.gateway.operations.methods import method_samples
-from actors.http.backlog import JobBacklog
+from actors.gateway.operations.metrics import table_samples
+from actors.http.backlog import WAIT_S, JobBacklog
 from actors.http.callers import CALLER
 from actors.http.checks import ApiError
-from actors.http.limits import BODY_TIMEOUT_S, STREAMS_MAX
 from actors.http.first_samples import SCRAPER_HEADER, FirstSamples
+from actors.http.limits import BODY_TIMEOUT_S, STREAMS_MAX
 from actors.http.metrics import CONTENT_TYPE, HttpCounts, exposition
 from actors.http.openapi import DOCUMENT, INTEGER_MAX, TTL_S
 from actors.http.preconditions import ABSENT, MATCH, NONE_MATCH, Preconditions, command_of, tag_of
@@ -351,7 +353,7 @@ class HttpApi:
         return web.Response(text=text, status=200 if report["ready"] else 503)
 
     async def _health(self, request: web.Request) -> dict[str, Any]:
-        report: dict[str, Any] = await self._ask(request, "health", {})
+        report: dict[str, Any] = await self._ask(request, "health", _readable(request))
         if not request[CALLER].is_shut_out:
             return report
         # Details name servers, addresses and paths, and may quote what a state machine has raised.
@@ -364,13 +366,17 @@ class HttpApi:
         caller = request[CALLER]
         grant = caller.grant()
         sees_all = grant is None or _SCRAPER_PREFIX in grant.prefixes
+        readable = {} if sees_all else _readable(request)
         # A read that is sure to be refused would count as a failed request.
         is_set = {name for name in (_HAS_KEYS, *_REFUSES_READS) if any(value for _, value in samples.get(name, ()))}
         if is_set == {_HAS_KEYS}:
             samples |= await self.backlog.samples(lambda prefix: sees_all or caller.may("read", [prefix]))
         with suppress(ApiError):  # `quorate page` may be showing a server of an earlier release.
-            report = await self._ask_methods(request, "methods.local", sees_all=sees_all)
+            report = await self._ask(request, "methods.local", readable)
             samples |= method_samples(msgspec.convert(report, MethodReport).methods)
+        if _HAS_KEYS in is_set:
+            with suppress(ApiError):  # The gateway waits for a new estimate during half of the timeout.
+                samples |= table_samples(await self._ask(request, "sizes", readable, timeout_s=2 * WAIT_S))
         samples |= self._counts.samples()
         if SCRAPER_HEADER in request.headers:
             scraper = request.remote, grant and (grant.name, *grant.prefixes)
@@ -379,11 +385,11 @@ class HttpApi:
 
     async def methods(self, request: web.Request) -> web.Response:
         """Answer with the method statistics of the whole cluster."""
-        return json_response(await self._ask_methods(request, "methods"))
+        return json_response(await self._ask(request, "methods", _readable(request)))
 
-    async def _ask_methods(self, request: web.Request, op: str, *, sees_all: bool = False) -> Any:
-        grant = None if sees_all else request[CALLER].grant()
-        return await self._ask(request, op, {} if grant is None else {"prefixes": grant.prefixes})
+    async def sizes(self, request: web.Request) -> web.Response:
+        """Answer with the estimated sizes of the largest tables."""
+        return json_response(await self._ask(request, "sizes", _readable(request)))
 
     async def document(self, _request: web.Request) -> web.Response:
         """Answer with the OpenAPI document."""
@@ -414,6 +420,16 @@ class HttpApi:
         if answer.code != Code.OK:
             raise ApiError(_STATUS.get(Code(answer.code), 500), answer.code, answer.message)
         return decode_payload(answer.payload)
+
+
+def _readable(request: web.Request) -> dict[str, Any]:
+    """The arguments that limit the names in a report to the caller's rights. A probe may come without any rights."""
+    try:
+        grant = request[CALLER].grant()
+    except Denied:
+        return {"prefixes": ()}
+    # `quorate page` may be showing a server of an earlier release, whose `health` takes no arguments.
+    return {} if grant is None or EVERY_KEY in grant.prefixes else {"prefixes": grant.prefixes}
 
 
 def _with_rights(request: web.Request, message: Request) -> Request:

@@ -107,6 +107,7 @@ def make_app(
     router.add_get("/v1/info", api.info)
     router.add_get("/v1/requests", api.report("requests"))
     router.add_get("/v1/methods", api.methods)
+    router.add_get("/v1/sizes", api.sizes)
     router.add_get("/v1/actors", api.report("actors.list"))
     router.add_get("/v1/actors/mailboxes", api.report("actors.mailboxes"))
     router.add_get("/v1/events", api.events)

@@ -587,6 +587,7 @@ PATHS: Final[Json] = {
     ),
     "/v1/info": _report("getInfo", "Get a detailed report on this server.", _ref("Report")),
     "/v1/requests": _report("getRequests", "Get the counts and durations of requests.", _ref("Report")),
+    "/v1/sizes": _report("getSizes", "Estimate the sizes of the largest tables.", _ref("Report"), errors=(404,)),
     "/v1/methods": _report("getMethods", "Get the method statistics of the whole cluster.", _ref("Report")),
     "/v1/actors": _report("listActors", "List this server's actors.", _list(_ref("Actor"))),
     "/v1/actors/mailboxes": _report("listMailboxes", "List the actors' mailboxes.", _list(_ref("Mailbox"))),

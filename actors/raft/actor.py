@@ -89,6 +89,7 @@ from actors.raft.status import (
     StatusReporter,
     raft_view,
 )
+from actors.raft.table_sizes import SizesRequest
 from actors.raft.turn import NEWS_S, Sleeps, Turn, expect_forwarded
 from actors.runtime.actor import Actor, Context, Ref, Sender, StartAnew, Timer, handles
 from actors.verdict import OwnershipVerdict
@@ -372,6 +373,7 @@ class RaftActor(Actor):
         if not self._apply_loop.restorer.is_under_way:
             self._snapshots.tick()
         self._parts.guard.look()
+        self._parts.sizes.tick(self._core.state.now)
         self._comparison.tick()
         self._drive_comparison()
         self._backups.tick()
@@ -444,7 +446,11 @@ class RaftActor(Actor):
     @handles(RaftStatusRequest)
     def _on_status(self, msg: RaftStatusRequest, sender: Sender) -> RaftStatus:
         self._measure_progress()
-        return self._status.report()
+        return self._status.report(msg.prefixes)
+
+    @handles(SizesRequest)
+    def _on_sizes(self, msg: SizesRequest, sender: Sender) -> None:
+        self.context.spawn(self._parts.sizes.answer(msg, sender), name="sizes")
 
     def _measure_progress(self) -> None:
         work = self._apply_loop.long_work(is_loading=self._reads.loading is not None)

@@ -14,6 +14,7 @@ from actors.raft.proposals import Proposals
 from actors.raft.restoring import Restoring
 from actors.raft.scheduler import Scheduler
 from actors.raft.snapshot_tasks import SnapshotMaker
+from actors.raft.table_sizes import TableSizes
 from actors.raft.turn import LogClock
 from actors.raft.wall_clock import WallClock
 from actors.runtime.actor import Context
@@ -58,4 +59,5 @@ class RaftParts:
         self.guard = MemoryGuard(
             core, config, loaded_keyspace, send, now, machine=lambda: applier.machine, meter=identity.memory
         )
+        self.sizes = TableSizes(context, loaded_keyspace, self.quota, self.guard)
         self.proposals = Proposals(core, applier, log_clock, self.scheduler, now, self.guard)

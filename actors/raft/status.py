@@ -136,14 +136,18 @@ class StatusReporter:
         self._parts, self._disk, self._replays, self._evidence = parts, disk, replays, evidence
         self.progress = Tracker(logger("quorate.raft").info)
 
-    def report(self) -> RaftStatus:
-        """Return the current status."""
+    def report(self, prefixes: tuple[str, ...]) -> RaftStatus:
+        """Return the current status. Its lines about the store's size name the largest table, if `prefixes` allow."""
         parts = self._parts
+
+        def with_largest(line: str) -> str:
+            return f"{line}; {largest}" if line and (largest := parts.sizes.largest(prefixes)) else line
+
         evidence = [*filter(os.path.exists, self._evidence)]
         status = replace(
             with_comparison(raft_status(parts.core, parts.applier, self._disk), parts.core, parts.comparison),
             warnings=[
-                *parts.guard.warnings(),
+                *map(with_largest, parts.guard.warnings()),
                 *parts.snapshots.warnings(),
                 *self._replays.warnings(parts.context.now()),
                 *parts.wall_clock.warnings(),
@@ -162,7 +166,12 @@ class StatusReporter:
             app=parts.identity.app,
         )
         keys = parts.applier.keyspace()
-        return status if keys is None else replace(with_store(status, keys, parts.quota), **parts.guard.status_fields())
+        if keys is None:
+            return status
+        status = replace(with_store(status, keys, parts.quota), **parts.guard.status_fields())
+        return replace(
+            status, store_full=with_largest(status.store_full), store_over_budget=with_largest(status.store_over_budget)
+        )
 
 
 def raft_status(core: RaftCore, applier: Applier, disk: Disk) -> RaftStatus:

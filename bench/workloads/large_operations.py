@@ -167,6 +167,12 @@ def verify(store: FilledStore) -> None:
         store.command("verify")
 
 
+def sizes(store: FilledStore) -> None:
+    """Estimate the size of each table."""
+    with store.measured():
+        store.command("sizes")
+
+
 def backup(store: FilledStore) -> None:
     """Write a backup file."""
     with store.measured():
@@ -346,6 +352,7 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "import": import_rows,
     "list-instances": list_all,
     "browse": browse,
+    "sizes": sizes,
     "old-watch": watch_from_the_past,
     "old-list": list_in_the_past,
     "save-leases": save_leases,

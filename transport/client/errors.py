@@ -12,7 +12,10 @@ from transport.limits import COMMAND_BYTES_MAX, PAYLOAD_BYTES_MAX
 from transport.protocol import NO_GATEWAY, Code, Response
 from transport.util.public import public
 
-NO_ROOM = "the store is full: delete keys, or raise --quota or the servers' memory limit; nothing was changed"
+NO_ROOM = (
+    "the store is full: delete keys (`quorate sizes` shows what fills it), or raise --quota or the servers' memory "
+    "limit; nothing was changed"
+)
 
 
 @public

@@ -18,16 +18,16 @@ _METRIC_BOUNDS_S: Final = (0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 10.0)
 """The metrics have only some of the buckets, because each bucket is a time series for every method."""
 
 
-class MethodsArguments(Struct, frozen=True, forbid_unknown_fields=True):
+class ReaderArguments(Struct, frozen=True, forbid_unknown_fields=True):
     """The prefixes of the keys that the reader may read."""
 
     prefixes: tuple[str, ...] = ("",)
 
 
 def within_rights(arguments: object, prefixes: tuple[str, ...]) -> object:
-    """Apply the prefixes of a key file to the arguments of an operation, if they are about method statistics."""
-    if isinstance(arguments, MethodsArguments):
-        return MethodsArguments(prefixes)
+    """Apply the prefixes of a key file to the arguments of an operation, if the operation names classes."""
+    if isinstance(arguments, ReaderArguments):
+        return ReaderArguments(prefixes)
     if isinstance(arguments, MethodReport):
         # The right to one instance is enough to call the methods of a class, so it is enough to report them.
         def may_call(start: str) -> bool:

@@ -19,6 +19,7 @@ from actors.gateway.admission.histogram import BOUNDS_S, Histogram
 from actors.gateway.data.requests import GatewayCore
 from actors.raft.status import RaftStatus
 from transport.method_stats import CONTESTED_MAX, METHODS_MAX
+from transport.util.text import escaped
 
 if TYPE_CHECKING:
     from actors.http.certificates import Certificates
@@ -34,6 +35,7 @@ QUEUE_STATES: Final[tuple[Literal["ready", "delayed", "claimed", "failed"], ...]
     "failed",
 )
 QUEUE_SERIES_MAX: Final = 100
+TABLE_SERIES_MAX: Final = 20
 
 Json = Mapping[str, Any]
 Sample = tuple[list[str], Any]
@@ -155,6 +157,16 @@ DEFINITIONS: Final = (
     ),
     Metric("store_full", "gauge", "1 if the store is full and refuses writes that would make it grow."),
     Metric(
+        "table_bytes",
+        "gauge",
+        "An estimate of what a table and its indexes take of the memory budget or the quota, summed over instances.",
+        {
+            "class": "the name of the class",
+            "table": f"the field, or the first segment of plain keys, for the {TABLE_SERIES_MAX} largest",
+            "kind": "table, queue, topic, fields, keys. All labels are empty for the rest of the store",
+        },
+    ),
+    Metric(
         "queue_items",
         "gauge",
         "Items in the queues of replicated classes, summed over instances.",
@@ -230,6 +242,15 @@ DEFINITIONS: Final = (
     Metric("tls_failing", "gauge", "1 if the TLS files are invalid, or a certificate or CRL is out of date."),
 )
 """In the order of the page; a counter's name gets _total in Prometheus' text."""
+
+
+def table_samples(sizes: Json) -> Samples:
+    """The samples from the answer to `sizes`. Long names are cut, so two tables may have the same labels."""
+    sums = Counter[tuple[str, str, str]]()
+    for line in sizes["tables"][:TABLE_SERIES_MAX]:
+        sums[escaped(line["class"]), escaped(line["name"]), line["kind"]] += line["bytes"]
+    sums["", "", ""] = sizes["total_bytes"] - sums.total()
+    return {"table_bytes": [([*labels], size) for labels, size in sums.items()]}
 
 
 def raft_samples(raft: RaftStatus) -> Samples:

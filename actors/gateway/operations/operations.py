@@ -25,7 +25,7 @@ from actors.events.messages import EventsStatusRequest, FollowQuery, WatchEvents
 from actors.gateway.data.leaderless import why_unjoined
 from actors.gateway.data.messages import OperatorRequest
 from actors.gateway.operations.log_tap import Level
-from actors.gateway.operations.methods import MethodsArguments, methods_report, visible_rows, within_rights
+from actors.gateway.operations.methods import ReaderArguments, methods_report, visible_rows, within_rights
 from actors.gateway.operations.metrics import (
     Samples,
     actor_samples,
@@ -68,6 +68,7 @@ from actors.persistence import PersistenceStatusRequest
 from actors.raft.apply.differences import Keep, Verify
 from actors.raft.core.messages import BackupRequest, RaftStatusRequest, TakeSnapshot, TransferLeadership
 from actors.raft.status import RaftStatus
+from actors.raft.table_sizes import SizesRequest
 from actors.reconciler.messages import ReadinessRequest, ReconcilerStatusRequest, RemoveServer
 from actors.runtime.actor import AskError, MailboxFull, RemoteError, Timeout
 from storage.backup.location import is_url
@@ -211,11 +212,12 @@ class Operations:
             "status": (NoArguments, self._status),
             "releases": (NoArguments, self._releases),
             "info": (NoArguments, self._info),
-            "health": (NoArguments, self._health),
+            "health": (ReaderArguments, self._health),
             "metrics": (NoArguments, self._metrics),
-            "methods": (MethodsArguments, self._methods),
-            "methods.local": (MethodsArguments, self._methods_local),
+            "methods": (ReaderArguments, self._methods),
+            "methods.local": (ReaderArguments, self._methods_local),
             "methods.report": (MethodReport, self._methods_report),
+            "sizes": (ReaderArguments, self._sizes),
             "requests": (NoArguments, _report(lambda: requests_report(core))),
             "links": (NoArguments, _report(server.link_stats)),
             "version": (NoArguments, _report(version_report)),
@@ -310,8 +312,8 @@ class Operations:
 
     # --- questions to actors of this server -------------------------------------------------------------------------
 
-    async def _raft(self) -> RaftStatus:
-        status: RaftStatus = await self._context.ref("raft").ask(RaftStatusRequest(), timeout_s=LOOK_TIMEOUT_S)
+    async def _raft(self, prefixes: tuple[str, ...] = ()) -> RaftStatus:
+        status: RaftStatus = await self._context.ref("raft").ask(RaftStatusRequest(prefixes), timeout_s=LOOK_TIMEOUT_S)
         return status
 
     async def _gossip(self, why: str = "") -> MembersView:
@@ -394,7 +396,7 @@ class Operations:
             await asyncio.wait_for(asyncio.gather(*(ask_in_turn() for _ in range(ASKED_AT_ONCE))), 2 * wait_s)
         return answers
 
-    async def _methods(self, arguments: MethodsArguments, timeout_s: float) -> Any:
+    async def _methods(self, arguments: ReaderArguments, timeout_s: float) -> Any:
         """Add up the method statistics of all servers."""
         raft, view = await _or_none(self._raft()), await self._gossip()
         # Gossip remembers a replaced server for a long time, but nobody misses it once it has left Raft.
@@ -413,20 +415,30 @@ class Operations:
         rows = visible_rows(total, arguments.prefixes)
         return methods_report(rows, ((names[server], why) for server, why in missing.items()))
 
-    async def _methods_local(self, arguments: MethodsArguments, _timeout_s: float) -> Any:
+    async def _methods_local(self, arguments: ReaderArguments, _timeout_s: float) -> Any:
         return MethodReport(visible_rows(self._core.calls.methods, arguments.prefixes))
 
     async def _methods_report(self, report: MethodReport, _timeout_s: float) -> Any:
         self._core.calls.methods.add(report.methods)
         return {}
 
+    async def _sizes(self, arguments: ReaderArguments, timeout_s: float) -> Any:
+        if not (await self._raft()).has_keys:
+            why = "this server runs a program's own state machine, so it has no tables whose sizes it could estimate"
+            raise OperationError(Code.NOT_FOUND, why)
+        question = SizesRequest(arguments.prefixes, max(timeout_s - ANSWER_MARGIN_S, timeout_s / 2))
+        report = (await self._context.ref("raft").ask(question, timeout_s=timeout_s)).value
+        if report is None:
+            raise OperationError(Code.OVERLOADED, "this server is still loading or measuring its store; try again")
+        return report
+
     async def _info(self, _arguments: NoArguments, _timeout_s: float) -> Any:
         gossip = await self._gossip_status()
         handlers = await _or_none(self._ask("events", EventsStatusRequest(), LOOK_TIMEOUT_S))
         return info_report(self._server, await self._raft(), gossip, await self._gossip(), handlers or {})
 
-    async def _health(self, _arguments: NoArguments, _timeout_s: float) -> Any:
-        raft, view = await _or_none(self._raft()), await _or_none(self._gossip())
+    async def _health(self, arguments: ReaderArguments, _timeout_s: float) -> Any:
+        raft, view = await _or_none(self._raft(arguments.prefixes)), await _or_none(self._gossip())
         # The reconciler starts after Raft: a probe does not wait for both.
         why_wait = await _or_none(self._ask("reconciler", ReadinessRequest(), LOOK_TIMEOUT_S)) if raft else None
         identity = self._server.identity

@@ -274,6 +274,11 @@ class MemoryGuard:
 
     # --- what people see ----------------------------------------------------------------------------------------------
 
+    @property
+    def budget(self) -> MemoryBudget:
+        """This server's view of the budget, to be read only."""
+        return self._budget
+
     def status_fields(self) -> dict[str, float | str]:
         """The budget's share and alarm, as the fields of `RaftStatus` that they set."""
         budget, fields = self._budget, dict[str, float | str]()
@@ -285,6 +290,10 @@ class MemoryGuard:
 
     def warnings(self) -> list[str]:
         """The lines for `health` before the alarm."""
+        if self._quota and (keys := self._keyspace()):
+            share = keys.charged_bytes / self._quota
+            line = f"the store has used {share:.0%} of --quota, and refuses puts at 100%: delete data, or raise --quota"
+            return [line] if WARNING_SHARE <= share < 1 else []
         budget = self._budget
         if budget.is_over:
             return []

@@ -142,6 +142,15 @@ class IndexMaps:
         """About how many bytes all entries take once they are packed."""
         return self._closed.memory() + sum(entries.memory() for entries in self._changed.values())
 
+    @property
+    def closed(self) -> SortedMap:
+        """The shared map, to be read only. It has the key of every index."""
+        return self._closed
+
+    def open_sizes(self) -> list[tuple[bytes, int]]:
+        """The key and the memory of each index whose entries are not in the shared map."""
+        return [(key, entries.memory()) for key, entries in self._changed.items()]
+
     def frozen(self) -> FrozenMaps:
         """All indexes as of now. Only the open ones that have changed are copied."""
         changed = {key: entries.copy() for key, entries in self._changed.items()}

@@ -131,6 +131,22 @@ class Indexes:
         """What long names add to `memory`. An index holds its own key and the prefix of its table uncompressed."""
         return 2 * max(0, self._maps.key_bytes - _USUAL_KEY_BYTES * len(self._by_key)) + self._waiting.memory()
 
+    def sizes(self, *, for_quota: bool) -> Iterable[tuple[bytes, int]]:
+        """The size of each index's entries by its key. Their memory leaves out the indexes that are `closed`."""
+        if for_quota:
+            return ((index.key, index.size) for index in [*self._by_key.values()])
+        builds = islice(self.building.values(), COUNTED_BUILDS)
+        return self._maps.open_sizes() + [(index.key, index.entries.memory()) for index in builds]
+
+    @property
+    def closed(self) -> SortedMap:
+        """The map that the closed indexes share (index_maps.py), to be read only."""
+        return self._maps.closed
+
+    def overhead_bytes(self) -> float:
+        """The mean memory of an index beside its entries."""
+        return _INDEX_BYTES + self.long_name_bytes() / max(len(self._by_key), 1)
+
     def items_in(self, key: bytes, value: bytes) -> int:
         """How many items of lists a row with this value gives to all indexes of its table."""
         return sum(index.items_in(value) for index in self.of_row(key))

@@ -128,6 +128,13 @@ class SortedMap:
         unpacked = self._size - content
         return packed + (unpacked * packed // content if packed < content else unpacked)
 
+    def packing(self) -> tuple[float, float]:
+        """What `memory` counts for an unpacked byte, and how many such bytes take that ratio from each packed byte."""
+        packed, content = self._page_bytes, self._page_content_bytes
+        if self._size <= content:
+            return packed / max(content, 1), 0
+        return (packed / content, self._size / content - 1) if packed < content else (1, 0)
+
     def has_pages(self) -> bool:
         """Whether any pair is packed."""
         return self._page_bytes > 0
@@ -197,6 +204,14 @@ class SortedMap:
         """In order, the first keys that contain these bytes. Unless they contain NOTED_PART, each page is unpacked."""
         blocks = self._blocks[bisect_right(self._firsts, start) - 1 :]
         return [*islice((key for block in blocks for key in block.keys_with(part) if key >= start), most)]
+
+    def walk_blocks(self) -> Iterator[tuple[bytes, bytes, MapBlock]]:
+        """Each block with its bounds, of which the last is empty. A change meanwhile may make the walk miss pairs."""
+        number = 0
+        while number < len(self._blocks):
+            end = self._firsts[number + 1] if number + 1 < len(self._firsts) else b""
+            yield self._firsts[number], end, self._blocks[number]
+            number = bisect_left(self._firsts, end) if end else maxsize
 
     def _numbers_of(self, start: bytes, end: bytes) -> slice:
         return slice(bisect_right(self._firsts, start) - 1, bisect_left(self._firsts, end))

@@ -131,6 +131,11 @@ class Timers:
         """About how many bytes the timers take once they are packed."""
         return sum(one.memory() for one in self.sets()) + self._queues.memory()
 
+    def sets_with_overhead(self) -> list[tuple[SortedMap, float]]:
+        """Each set, and what `memory` counts for each of its timers outside of the set."""
+        by_queue = self._queues.memory() / max(len(self._waiting_items), 1)
+        return [(self._waiting_items, by_queue), (self._expiring_keys, 0), (self._claims, 0)]
+
     def finish_load(self) -> None:
         """Count the claims and sort the items by queue, after a snapshot was loaded into `sets`."""
         self._queues.load(self._waiting_items)

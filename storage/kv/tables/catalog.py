@@ -38,7 +38,7 @@ _BLOCKED_MAX: Final = 32
 
 _SIDE: Final = SIDE.encode()
 _STATES: Final[dict[bytes, Kind]] = {b"delayed": "delayed", b"claimed": "claimed", b"failed": "failed"}
-_ITEM: Final = re.compile(rb"000[0-9]{21}(%s)?(~failures=[0-9]+)?(~lost)?\Z" % TAG_PATTERN.encode())
+QUEUE_ITEM: Final = re.compile(rb"000[0-9]{21}(%s)?(~failures=[0-9]+)?(~lost)?\Z" % TAG_PATTERN.encode())
 """How the key of a queue's item ends (`appended_key`). No revision has over 16 digits, and an int key has 20 in all."""
 
 
@@ -171,7 +171,7 @@ def _add_fields(answer: Catalog, view: _PermittedKeys, start: bytes, *, only_que
         elif parts[3] == _SIDE:
             continue
         elif not parts[3].startswith((b"~", b".keys")):
-            kind = "ready" if _ITEM.search(parts[4]) else None if only_queues else "table"
+            kind = "ready" if QUEUE_ITEM.search(parts[4]) else None if only_queues else "table"
         if kind:
             first = _row(view, key, record, 0 if only_queues else PREVIEW_BYTES) if kind in ("ready", "table") else None
             if first and kind == "ready" and tag_in(first.key):

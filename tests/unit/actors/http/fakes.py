@@ -61,6 +61,7 @@ class Gateway:
             return {"cursor": "1", "entries": [{"event": event} for event in ("user", "query", "member-join")]}
         info = {"event_handlers": {"commands": "notify --password x", "runs": 3}}
         named = {"health": self.health, "metrics": self.metrics, "info": info, "methods.local": {"methods": []}}
+        named["sizes"] = {"tables": [], "total_bytes": 0}
         return named.get(msg.op, [{"op": msg.op}])
 
 

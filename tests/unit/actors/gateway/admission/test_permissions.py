@@ -47,6 +47,8 @@ def test_arguments_of_operations_keep_their_names() -> None:
         "restore": "stage revision force= replace=",
         "compact": "stage revision force= replace=",
         "members": "why=",
+        "health": "prefixes=",
+        "sizes": "prefixes=",
         "methods": "prefixes=",
         "methods.local": "prefixes=",
         "methods.report": "methods",

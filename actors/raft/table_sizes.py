@@ -1,0 +1,178 @@
+"""Says which tables fill the store, for `sizes`, the metrics, `health` and the log.
+
+They all share the latest survey of this server's store (storage/sizes.py). A survey runs in short steps, and only when
+somebody asks for it or the store is nearly full.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from math import inf
+from time import monotonic, thread_time
+from typing import Any, Final
+from urllib.parse import unquote
+
+from msgspec import Struct
+
+from actors.raft.memory.budget import WARNING_SHARE
+from actors.raft.memory.guard import MemoryGuard
+from actors.runtime.actor import Context, Sender
+from storage.errors import DamagedPageError
+from storage.growth import memory_of
+from storage.kv.messages.keys import key_text
+from storage.kv.state.keyspace import Keyspace
+from storage.quota import Quota
+from storage.sizes import Survey, TableSize
+from transport.telemetry.logs import logger
+from transport.util.text import amount, shortened
+from transport.wire import Json, message
+
+LISTED_MAX: Final = 50
+_NAME_CHARS_MAX: Final = 100
+_STEP_S: Final = 0.005
+_PAUSE_S: Final = 0.001
+_REST: Final = 100
+"""A result serves this many times as long as its survey has computed."""
+_DRIFT_SHARE: Final = 0.05
+"""If the store's size has changed by this share, a request does not wait for the end of that time."""
+_LOOK_S: Final = 1.0
+
+_log = logger("quorate.storage")
+
+
+@message("raft.sizes")
+class SizesRequest(Struct, frozen=True):
+    """Asks for the sizes that a reader of these prefixes may see. After `wait_s`, an older estimate will do."""
+
+    prefixes: tuple[str, ...]
+    wait_s: float
+
+
+class _Result(Struct, frozen=True):
+    tables: list[TableSize]
+    revision: int
+    charged_bytes: int
+    begun_at: float
+    due_at: float
+
+
+class TableSizes:
+    """The estimates of one server. keyspace: gives the store, or None while the store is loading."""
+
+    def __init__(
+        self, context: Context, keyspace: Callable[[], Keyspace | None], quota: Quota, guard: MemoryGuard
+    ) -> None:
+        self._context, self._keyspace, self._quota, self._guard = context, keyspace, quota, guard
+        self._result: _Result | None = None
+        self._surveying: asyncio.Task[None] | None = None
+        self._look_at = -inf
+        self._is_logged = False
+
+    def tick(self, now: float) -> None:
+        """Keep an estimate of a nearly full store at hand, so that `health` never waits. Log it once for each alarm."""
+        if now < self._look_at or (keys := self._keyspace()) is None:
+            return
+        self._look_at = now + _LOOK_S
+        quota, budget = self._quota, self._guard.budget
+        has_alarm = quota.is_full or budget.is_over
+        if has_alarm and not self._is_logged:
+            self._context.spawn(self._log_largest(), name="sizes")
+        elif (keys.charged_bytes / quota.limit if quota.limit else budget.usage.share) >= WARNING_SHARE:
+            self._refresh(is_asked=False)
+        self._is_logged = has_alarm
+
+    async def answer(self, request: SizesRequest, sender: Sender) -> None:
+        """Reply with the report of `sizes`, or with None if there is no estimate yet."""
+        self._refresh(is_asked=True)
+        if self._surveying:
+            await asyncio.wait([self._surveying], timeout=request.wait_s)
+        self._context.reply(sender, Json(self._report(request.prefixes)))
+
+    def largest(self, prefixes: tuple[str, ...]) -> str:
+        """A clause that names the largest table, or "" if it is unknown or these prefixes do not cover it."""
+        if not (self._result and self._result.tables and _is_visible(table := self._result.tables[0], prefixes)):
+            return ""
+        line = _line(table, 1)
+        name = shortened(".".join(filter(None, (line["class"], line["name"]))))
+        what = {"keys": "the keys under", "fields": "the plain fields of"}.get(table.kind, f"the {table.kind}")
+        return f"the largest entry in `quorate sizes` is {what} {name}, with about {amount(line['bytes'])}"
+
+    async def _log_largest(self) -> None:
+        self._refresh(is_asked=True)
+        if self._surveying:
+            await self._surveying
+        if largest := self.largest(("",)):
+            _log.warning("%s", largest)
+
+    def _refresh(self, *, is_asked: bool) -> None:
+        """Begin a survey, unless the last result will do."""
+        if self._surveying or (keys := self._keyspace()) is None:
+            return
+        if last := self._result:
+            drift = abs(keys.charged_bytes - last.charged_bytes)
+            is_due = monotonic() >= last.due_at or (is_asked and drift > _DRIFT_SHARE * last.charged_bytes)
+            if not (is_due and (drift or keys.revision != last.revision)):
+                return
+        self._surveying = self._context.spawn(self._survey(keys), name="sizes")
+
+    async def _survey(self, keys: Keyspace) -> None:
+        survey = Survey(for_quota=bool(self._quota.limit))
+        revision, charged_bytes, begun_at = keys.revision, keys.charged_bytes, monotonic()
+        steps, worked_s = survey.steps(keys), 0.0
+        try:
+            # A snapshot or a restore may replace the store, and the old store must then be freed.
+            while self._keyspace() is keys:
+                before_s, pause_at = thread_time(), monotonic() + _STEP_S
+                is_done = all(monotonic() < pause_at for _ in steps)
+                worked_s += thread_time() - before_s
+                if is_done:
+                    due_at = monotonic() + _REST * worked_s
+                    self._result = _Result(survey.largest(), revision, charged_bytes, begun_at, due_at)
+                    return
+                await asyncio.sleep(_PAUSE_S)
+            self._result = None
+        except DamagedPageError:  # The Raft actor sees the count of damaged pages, and puts the store in quarantine.
+            self._result = None
+        finally:
+            self._surveying = None
+
+    def _report(self, prefixes: tuple[str, ...]) -> dict[str, Any] | None:
+        keys, result = self._keyspace(), self._result
+        if keys is None or result is None:
+            return None
+        quota, usage = self._quota.limit, self._guard.budget.usage
+        total = keys.charged_bytes if quota else memory_of(keys)
+        tables = [table for table in result.tables if table.size >= 1]
+        # A sample may be too high, or the store may have shrunk since the survey.
+        scale = min(1, total / max(1, sum(table.size for table in tables)))
+        visible = [table for table in tables if _is_visible(table, prefixes)]
+        lines = [_line(table, scale) for table in visible[:LISTED_MAX]]
+        hidden = int(scale * sum(table.size for table in tables if not _is_visible(table, prefixes)))
+        return {
+            "tables": lines,
+            "hidden_bytes": hidden,
+            "other_bytes": total - hidden - sum(line["bytes"] for line in lines),
+            "total_bytes": total,
+            "limit": "quota" if quota else "budget" if usage.limit else "",
+            "limit_bytes": quota or (int(usage.allowed) if usage.limit else 0),
+            "age_s": 0.0 if keys.revision == result.revision else round(monotonic() - result.begun_at, 1),
+        }
+
+
+def _is_visible(table: TableSize, prefixes: tuple[str, ...]) -> bool:
+    """The figures cover all instances, so only the right to a whole class reveals them."""
+    return key_text(table.prefix).startswith(prefixes)
+
+
+def _line(table: TableSize, scale: float) -> dict[str, Any]:
+    prefix, field = (name.decode(errors="backslashreplace") for name in (table.prefix, table.field))
+    owner, name = ("", prefix) if table.kind == "keys" else (unquote(prefix.split("/")[1]), field)
+    return {
+        "kind": table.kind,
+        "class": owner[:_NAME_CHARS_MAX],
+        "name": name[:_NAME_CHARS_MAX],
+        "rows": round(table.rows),
+        "bytes": int(scale * table.size),
+        "index_bytes": int(scale * min(max(0, table.index_size), table.size)),
+    }

@@ -1,0 +1,54 @@
+"""`sizes`: which tables, queues and topics fill the store."""
+
+from __future__ import annotations
+
+import click
+
+from actors.console.views import Row, table
+from commands.common.remote import Remote, remote_command
+from transport.util.text import amount, duration
+
+
+@click.command()
+@remote_command()
+def sizes(remote: Remote) -> None:
+    """Show which tables fill the store.
+
+    The command estimates the memory of the largest tables, queues and topics, summed over the instances of each class.
+    Plain keys are grouped by their first segment.
+    """
+    from transport.client.errors import BadRequest, Refused
+
+    with remote.client() as client:
+        try:
+            report = client.call("sizes")
+        except (BadRequest, Refused):
+            release = client.call("version")["version"]  # This fails too if the key file is the problem.
+            raise Refused(
+                f"this server runs Quorate {release}, which cannot estimate sizes. Upgrade it, or choose "
+                "another server with --address"
+            ) from None
+    remote.show(report, _view)
+
+
+def _view(report: Row) -> str:
+    total, limit = report["total_bytes"], report["limit_bytes"]
+
+    def size(count: int) -> tuple[str, str]:
+        return amount(count), f"{count / max(total, 1):.0%}"
+
+    rows = []
+    for line in report["tables"]:
+        name = ".".join(filter(None, (line["class"], line["name"])))
+        indexes = f"{line['index_bytes'] / line['bytes']:.0%}" if line["index_bytes"] else ""
+        rows.append((name, line["kind"], f"{line['rows']:,}", *size(line["bytes"]), indexes))
+    if report["hidden_bytes"]:
+        rows.append(("(hidden by your rights)", "", "", *size(report["hidden_bytes"]), ""))
+    rows.append(("(other keys and leases)", "", "", *size(report["other_bytes"]), ""))
+
+    used = f"The store takes {amount(total)} {'without compression' if report['limit'] == 'quota' else 'of memory'}"
+    if limit:
+        used += f", which is {total / limit:.0%} of its {report['limit']} of {amount(limit)}"
+    age = f" from {duration(report['age_s'])} ago" if report["age_s"] >= 1 else ""
+    text = table(("NAME", "KIND", "ROWS", "SIZE", "SHARE", "IN INDEXES"), rows)
+    return f"{text}\n{used}. The lines are estimates{age}."

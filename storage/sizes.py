@@ -1,0 +1,222 @@
+"""Estimates how much of the store each table takes, in the terms of the memory budget (growth.py) or of the quota.
+
+A block of a sorted map that lies within one table is counted from the sizes of its pages, which stay packed. The other
+blocks have to be read, so they are sampled if there are many. The store may change between the steps of a survey,
+because a frozen view would make writes copy their blocks.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from random import Random
+from typing import Final, Literal, NamedTuple
+from zlib import crc32
+
+from msgspec import Struct
+
+from storage.kv.messages.keys import key_text
+from storage.kv.messages.topic_keys import ids_in
+from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.leases import LEASED_KEY_BYTES
+from storage.kv.state.map_block import MapBlock
+from storage.kv.state.pages import CompressedPage, this_thread
+from storage.kv.state.queue_timers import DEADLINE_BYTES
+from storage.kv.state.sorted_map import SortedMap
+from storage.kv.tables.catalog import QUEUE_ITEM
+
+SAMPLED_PAIRS = 30_000
+"""About how many pairs of each map are read."""
+TABLES_MAX: Final = 2_000
+"""A survey that has found so many tables forgets the smaller half."""
+
+_STRATA: Final = 256
+_PLACE: Final = re.compile(
+    rb"(?P<class>replicated/[^/]+/)[^/]+/(?:"
+    rb"(?P<folder>~queue|~schedule|~index|~changes|~keys|\.keys)/(?P<served>[^/~][^/]*)(?P<state>/[a-z]+/|/last\Z)?"
+    rb"|(?P<table>[^/~.][^/]*)/"
+    rb"|[^/~.][^/]*\Z)"
+    rb"|(?!replicated/)(?P<segment>/?[^/]+/)"
+).match
+"""Matches a key that serves a table from a folder beside it, a row, a plain field, or a plain key's first segment."""
+_ITEM_STATES: Final = b"/delayed/", b"/claimed/", b"/failed/"
+
+Kind = Literal["table", "queue", "topic", "fields", "keys"]
+_Name = tuple[bytes, bytes]
+
+
+class TableSize(Struct, gc=False):
+    """A field of all instances of a class, or its plain fields, or the plain keys with one first segment."""
+
+    prefix: bytes
+    """The prefix of the class, or the segment."""
+    field: bytes
+    kind: Kind
+    rows: float = 0
+    size: float = 0
+    index_size: float = 0
+    """The part of `size` that its indexes take."""
+
+
+class _Piece(NamedTuple):
+    """Some pairs of one table, and one of their keys."""
+
+    key: bytes
+    pairs: float
+    size: float
+
+
+class Survey:
+    """One estimate. A quota counts only the records and the entries of indexes, and both without compression."""
+
+    def __init__(self, *, for_quota: bool) -> None:
+        self._for_quota = for_quota
+        self._tables: dict[_Name, TableSize] = {}
+
+    def largest(self) -> list[TableSize]:
+        """The tables that were found, beginning with the largest."""
+        return sorted(self._tables.values(), key=lambda table: -table.size)
+
+    def steps(self, keys: Keyspace) -> Iterator[None]:
+        """Go through the store. A step handles at most one block. Raises DamagedPageError."""
+        for pieces in _MapWalk(keys.records, for_quota=self._for_quota):
+            for key, pairs, size in pieces:
+                self._add(key, size, pairs=pairs)
+            yield
+        for key, size in keys.indexes.sizes(for_quota=self._for_quota):
+            self._add(key, size, is_index=True)
+            yield
+        if not self._for_quota:
+            yield from self._other_memory(keys)
+
+    def _other_memory(self, keys: Keyspace) -> Iterator[None]:
+        """Count the closed indexes, the deadlines, and the keys that leases hold."""
+        overhead = keys.indexes.overhead_bytes()
+        for pieces in _MapWalk(keys.indexes.closed):
+            for key, pairs, size in pieces:
+                self._add(key, size + pairs * overhead, is_index=True)
+            yield
+        for timers, overhead in keys.records.timers.sets_with_overhead():
+            for pieces in _MapWalk(timers, key_at=DEADLINE_BYTES):
+                for key, pairs, size in pieces:
+                    self._add(key, size + pairs * (DEADLINE_BYTES + overhead))
+                yield
+        random, chance = Random(0).random, min(1, SAMPLED_PAIRS / max(len(keys.leases.of_key), 1))
+        for key in [*keys.leases.of_key]:
+            if random() < chance:
+                self._add(key, (LEASED_KEY_BYTES + len(key)) / chance)
+                yield
+
+    def _add(self, key: bytes, size: float, *, pairs: float = 0, is_index: bool = False) -> None:
+        if (place := _PLACE(key)) is None:
+            return
+        if (table := self._tables.get(name := _name_of(place))) is None:
+            if len(self._tables) == TABLES_MAX:
+                self._tables = {(one.prefix, one.field): one for one in self.largest()[: TABLES_MAX // 2]}
+            table = self._tables[name] = TableSize(*name, "table")
+        if pairs and not table.rows and table.kind == "table":
+            table.kind = _kind_of(place)
+        table.rows += pairs if _is_row(place) else 0
+        table.size += size
+        table.index_size += size if is_index else 0
+
+
+class _MapWalk:
+    """Divides one sorted map among the tables. key_at: where the store's key begins in a key of this map."""
+
+    def __init__(self, pairs: SortedMap, *, for_quota: bool = False, key_at: int = 0) -> None:
+        self._pairs, self._for_quota, self._key_at = pairs, for_quota, key_at
+        self._ratio, self._unpacked_share = (1.0, 0.0) if for_quota else pairs.packing()
+        self._chance_per_byte = SAMPLED_PAIRS / max(1, pairs.size() if for_quota else pairs.memory())
+        """Large pairs are more likely to be read, so that a table with a few large rows is not missed."""
+        self._random = Random(0).random
+        self._credits = [self._random() for _ in range(_STRATA)]
+
+    def __iter__(self) -> Iterator[Iterable[_Piece]]:
+        """The pieces of each block, after a first pass that counts the pairs from which the sample is drawn."""
+        mixed = 1
+        for start, end, block in self._pairs.walk_blocks():
+            mixed += 0 if self._is_one_table(start, end) else block.count
+            yield ()
+        chance = SAMPLED_PAIRS / mixed
+        for start, end, block in self._pairs.walk_blocks():
+            yield [self._whole(start, block)] if self._is_one_table(start, end) else self._sampled(block, chance)
+
+    def _is_one_table(self, start: bytes, end: bytes) -> bool:
+        place = None if self._key_at else _PLACE(start)
+        return place is not None and place[0].endswith(b"/") and end.startswith(place[0])
+
+    def _whole(self, start: bytes, block: MapBlock) -> _Piece:
+        unpacked: float = sum(map(len, block.hot)) + sum(map(len, block.hot.values()))
+        if block.stale and (pages := [page for page in block.pages if not page.is_large]):
+            mean = sum(page.content_bytes() for page in pages) / sum(page.count for page in pages)
+            unpacked -= len(block.stale) * mean
+        memory, content = sum(page.memory() for page in block.pages), sum(page.content_bytes() for page in block.pages)
+        return _Piece(start, block.count, self._packed_size(memory, content) + unpacked * self._ratio)
+
+    def _sampled(self, block: MapBlock, least_chance: float) -> Iterator[_Piece]:
+        for key, value in block.hot.items():
+            size, drawn = (len(key) + len(value)) * self._ratio, self._random()
+            if drawn < least_chance or drawn < size * self._chance_per_byte:
+                chance = min(1, max(least_chance, size * self._chance_per_byte))
+                yield _Piece(key[self._key_at :], 1 / chance, size / chance)
+        for page in block.pages:
+            size = page.content_bytes() if self._for_quota else page.memory()
+            chance = min(1, max(least_chance, size / page.count * self._chance_per_byte))
+            if self._is_drawn(page, chance):
+                yield from (_Piece(one.key, one.pairs / chance, one.size / chance) for one in self._parts(page, block))
+
+    def _is_drawn(self, page: CompressedPage, chance: float) -> bool:
+        """Draw every nth of the pages that begin with the same table. Random pages would need a much larger sample."""
+        place = _PLACE(page.first, self._key_at)
+        stratum = crc32(b"".join(_name_of(place))) % _STRATA if place else 0
+        drawn, self._credits[stratum] = divmod(self._credits[stratum] + chance, 1)
+        return bool(drawn)
+
+    def _parts(self, page: CompressedPage, block: MapBlock) -> Iterator[_Piece]:
+        """Divide a page among its tables. Each part is compressed again, because some may compress much better."""
+        parts: defaultdict[object, dict[bytes, bytes]] = defaultdict(dict)
+        # A large page has one pair, and unpacking it would compute the checksum of megabytes.
+        for key, value in ({page.first: b""} if page.is_large else page.unpack()).items():
+            place = _PLACE(key, self._key_at)
+            parts[place and (_name_of(place), _is_row(place))][key] = value
+        contents = [b"".join([*part, *part.values()]) for part in parts.values()]
+        memories = _divided(page.memory(), [len(this_thread.compress(content)) for content in contents])
+        sizes = map(self._packed_size, memories, _divided(page.content_bytes(), [*map(len, contents)]))
+        for part, size in zip(parts.values(), sizes, strict=True):
+            stale = [len(key) + len(part[key]) for key in part.keys() & block.stale.keys()]
+            yield _Piece(next(iter(part))[self._key_at :], len(part) - len(stale), size - sum(stale) * self._ratio)
+
+    def _packed_size(self, memory: float, content: float) -> float:
+        """What pages count that take this memory, and hold so many bytes.
+
+        The budget counts unpacked pairs at the compression of all pages. So a page that compresses badly also raises
+        their count, and a page that compresses well lowers it. The bounds keep the result near the real memory.
+        """
+        if self._for_quota:
+            return content
+        return max(memory / 2, memory + min(1, self._unpacked_share) * (memory - content * self._ratio))
+
+
+def _divided(total: int, weights: list[int]) -> list[float]:
+    scale = total / sum(weights)
+    return [scale * weight for weight in weights]
+
+
+def _name_of(place: re.Match[bytes]) -> _Name:
+    return place["class"] or place["segment"], place["table"] or place["served"] or b""
+
+
+def _is_row(place: re.Match[bytes]) -> bool:
+    return not place["folder"] or (place["folder"] == b"~queue" and place["state"] in _ITEM_STATES)
+
+
+def _kind_of(place: re.Match[bytes]) -> Kind:
+    """Servers do not have the classes, so the kind of a field follows from the spelling of its keys."""
+    if not (place["table"] or place["served"]):
+        return "keys" if place["segment"] else "fields"
+    row = place.string[place.end() :]
+    if place["folder"] in (b"~queue", b"~schedule") or (place["table"] and QUEUE_ITEM.search(row)):
+        return "queue"
+    return "topic" if place["state"] == b"/last" or ids_in(key_text(row)) else "table"

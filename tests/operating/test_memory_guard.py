@@ -131,6 +131,8 @@ def test_a_majority_decides_and_a_full_store_goes_on_with_all_but_growth(cluster
         assert http(follower, "PUT", "/v1/kv/new?timeout=60").status == 507
         assert "database space exceeded" in etcdctl(follower, "put", "new", "1")
         assert "[!]alarm: the store is full" in follower.cli("health").out
+        wait_until("health names the largest", lambda: "`quorate sizes` is" in str(follower.ask("health")["alarms"]))
+        assert "of its budget" in follower.cli("sizes").out
 
         desk.note(0)
         assert "held" in etcdctl(follower, "lock", "door", "echo", "held")

@@ -215,7 +215,12 @@ SCHEMAS: Final[Json] = {
     "Names": _page(_object({"name": _STRING, "prefix": _STRING, "keys": _COUNT}, is_open=True)),
     "Fields": _page({"anyOf": [_ref("Field"), _ref("Queue")]}),
     "Field": _object(
-        {**_all(_STRING, "name", "prefix"), "kind": {"enum": ["value", "table"]}, "rows": _COUNT, "first": _ref("Row")},
+        {
+            **_all(_STRING, "name", "prefix"),
+            "kind": {"enum": ["value", "table", "topic"]},
+            "rows": _COUNT,
+            "first": _ref("Row"),
+        },
         is_open=True,
     ),
     "Queue": _object(

@@ -33,6 +33,7 @@ from storage.kv.messages.row_keys import (
     str_text,
     tuple_text,
 )
+from storage.kv.messages.topic_keys import ids_in
 from storage.kv.state.claims import Name, state_prefix
 from transport.protocol import Code
 from transport.util.text import shortened
@@ -82,9 +83,8 @@ class ReplicatedApi:
             elif group.first:
                 name = group.prefix[len(prefix) :].removesuffix("/")
                 first = _rows(group.prefix, [group.first])[0]
-                items.append(
-                    {"name": name, "prefix": group.prefix, "kind": group.kind, "rows": group.count, "first": first}
-                )
+                kind = "topic" if ids_in(group.first.key[len(group.prefix) :]) else group.kind
+                items.append({"name": name, "prefix": group.prefix, "kind": kind, "rows": group.count, "first": first})
         for queue in queues.values():
             oldest = {"first": _rows(queue.prefix, [queue.oldest])[0]} if queue.oldest else {}
             items.append(_queue(request, queue, self._backlog.ages.of(queue.oldest, now)) | oldest)

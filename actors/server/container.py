@@ -29,6 +29,8 @@ class ContainerWatch:
         self.meter = MemoryMeter()
         self.memory: MemoryUse | None = None
         """At the latest look; None without a limit."""
+        self.others_bytes = 0
+        """The part of that use which is not this process's."""
         self._read_shell = read_shell
         self._reading: MemoryReading | None = None
         self._of_shell = self._of_memory = ""
@@ -55,8 +57,9 @@ class ContainerWatch:
         self._note_shell(self._read_shell())
         self._reading = self.meter.newer_than(self._reading)
         self.memory = self._reading.fullest
+        self.others_bytes = max(0, self.memory.used - self._reading.own) if self.memory else 0
         if self.memory and self.memory.is_machine and (own := resident_bytes()) < _OWN_SHARE * self.memory.limit:
-            self.memory = self.memory._replace(used=own)
+            self.memory, self.others_bytes = self.memory._replace(used=own), 0
         self._note_memory(self.memory)
 
     def _note_shell(self, shell: str) -> None:

@@ -607,7 +607,7 @@ class Node:
     def memory_report(self) -> dict[str, int]:
         """The bytes in use under its memory limit, and that limit; without a limit, this process's bytes and 0."""
         used, limit, _ = self._container.memory or MemoryUse(resident_bytes(), 0)
-        return {"used_bytes": used, "limit_bytes": limit}
+        return {"used_bytes": used, "limit_bytes": limit, "others_bytes": self._container.others_bytes}
 
     def container_warnings(self) -> list[str]:
         """What may make its container kill this server."""

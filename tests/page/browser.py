@@ -58,6 +58,8 @@ _SEEN: Final = """
         verdict: text(document.getElementById("verdict-text")),
         since: text(document.getElementById("since")),
         servers: rows("servers-table"),
+        sizes: rows("sizes-table"),
+        sizes_said: text(document.getElementById("sizes-said")),
         methods: rows("methods-table"),
         methods_said: text(document.getElementById("methods-said")),
         actors: rows("actors-table"),
@@ -151,6 +153,10 @@ class Browser:
         button = self._driver.execute_script(_BUTTON, text)
         assert button is not None, f"no button {text!r}: {self.seen()}"
         button.click()
+
+    def reveal(self) -> None:
+        """Ask for keys and values, without moving the focus or scrolling."""
+        self.run("document.querySelector('#keys-panel .reveal').click()")
 
     def seen(self) -> dict[str, Any]:
         """What is on the page now."""

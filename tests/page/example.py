@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from quorate import Counter, Queue, Replicated, SyncClient, Table, command, consume
+from quorate import Counter, Queue, Replicated, SyncClient, Table, Topic, command, consume
 from tests.support.waiting import DEADLINE_S
 
 HOSTILE = "<img src=x onerror='window.taken=1'>"
@@ -23,7 +23,7 @@ class User:
 
 
 class Site(Replicated, name="site"):
-    """Tables, a queue, a counter and a plain field."""
+    """Tables, a queue, a topic, a counter and a plain field."""
 
     title: str = ""
     visits: Counter
@@ -31,11 +31,13 @@ class Site(Replicated, name="site"):
     logins: Table[str, int]
     seats: Table[tuple[int, str], int]
     outbox: Queue[str]
+    news: Topic[str] = Topic(keep_s=3600)
 
     @command
     def begin(self, title: str) -> None:
         """Store something in every field but the queue."""
         self.title = title
+        self.news.publish("we are open")
         self.seats[-7, "a#b"] = 2**63 - 1
         self.logins.set("c0ffee", 1, ttl_s=3600)
         for number in range(120):

@@ -12,13 +12,14 @@ import sys
 import tempfile
 import threading
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 from PIL import Image
 
-from quorate import Client, SyncClient
+from quorate import Client, Queue, Replicated, SyncClient, Table, command
 from tests.page.browser import WIDE, Browser
-from tests.page.example import Site, fill
+from tests.page.example import fill
 from tests.support.cluster import Cluster
 from tests.support.seaweed import seaweed
 from tests.support.server import Server
@@ -35,6 +36,31 @@ MINUTE_S = 62.0
 
 READS = 0.6
 """How many puts are followed by a get."""
+
+
+@dataclass
+class Order:
+    """A row."""
+
+    email: str
+    items: str
+
+
+class Shop(Replicated, name="shop"):
+    """Fills the store with tables of different sizes."""
+
+    orders: Table[int, Order] = Table(index=["email"])
+    invoices: Table[int, str]
+    reminders: Queue[int]
+
+    @command
+    def take_orders(self, first: int, end: int) -> None:
+        """Store orders, some of them with an invoice and a reminder."""
+        for number in range(first, end):
+            self.orders[number] = Order(f"customer{number}@example.org", "2 books, 10 stamps")
+            if number % 10 == 0:
+                self.invoices[number] = "a line of the invoice\n" * 200
+                self.reminders.append(number, delay_s=3600)
 
 
 class Load(threading.Thread):
@@ -81,31 +107,33 @@ def picture(browser: Browser, folder: Path, name: str, server: Server, *, title:
 def picture_of_classes(browser: Browser, folder: Path, server: Server) -> None:
     """The section alone, with the fields of an instance."""
     with fill(server.address, title="Ann's shop"):
+        browser.reveal()
         browser.run("document.getElementById('classes').scrollIntoView()")
-        browser.wait("the queues", lambda seen: seen["queues"])
+        browser.wait("the queues", lambda seen: seen["queues"][0][4] == "1")
         browser.click(browser.seen()["queues"][0][0])
         browser.wait("a wait", lambda seen: any("waits" in row[1] for row in seen["fields"]))
         browser.click("title")
         browser.wait("its value", lambda seen: seen["row"])
         browser.save_part("classes-panel", folder / "classes.png")
-        browser.click("All")
+        browser.click("Hide keys and values")
 
 
 def take(browser: Browser, cluster: Cluster, target: str, folder: Path) -> None:
     """All pictures, one state after the other."""
     for index, zone in enumerate("abc"):
-        cluster.add("--tag", f"zone={zone}", "--backup-to", target, "--quota", "200MiB", index=index).start()
+        cluster.add("--tag", f"zone={zone}", "--backup-to", target, "--quota", "32MiB", index=index).start()
     cluster.agree()
     leader = cluster.leader()
     one, two = cluster.followers()
     leader.wait_ready()
     with SyncClient(leader.address) as client:
-        Site.on(client, "main").send(*["a reminder"] * 12, delay_s=3600)
+        shop = Shop.on(client)
+        for first in range(0, 24_000, 400):
+            shop.take_orders(first, first + 400)
     load = Load(leader)
     load.start()
     browser.open(leader)
     pass_time(MINUTE_S)
-    browser.run("document.querySelector('#keys-table').rows[13].querySelector('button').click()")
     picture(browser, folder, "healthy-light", leader, title="Healthy")
     curves_end = browser.run("return scrollY + document.querySelector('#latency').getBoundingClientRect().bottom")
     with Image.open(folder / "healthy-light.png") as whole:

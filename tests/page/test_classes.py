@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import pytest
@@ -34,6 +35,7 @@ def test_a_visitor_goes_from_the_classes_to_rows_and_failed_items(browser, clust
     """Text stays text, large numbers keep their digits, and the page follows changes."""
     (server,) = cluster.form(1).servers
     browser.open(server)
+    browser.reveal()
     browser.wait("that there is nothing", lambda seen: seen["data_said"] == "None has stored anything yet.")
     browser.run("document.getElementById('classes').scrollIntoView()")
     with fill(server.address) as client:
@@ -43,6 +45,7 @@ def test_a_visitor_goes_from_the_classes_to_rows_and_failed_items(browser, clust
         assert column(opens(browser, "site", "names")["names"]) == [HOSTILE, "main"]
         fields = {row[0]: row[1:] for row in opens(browser, "main", "fields")["fields"]}
         assert (fields["title"], fields["visits"]) == (["a value", f'"{HOSTILE}"'], ["a value", "120"])
+        assert fields["news"] == ["a topic with 1 message", '"we are open"']
         assert fields["seats"] == ["1 row", f'(-7, "a#b"): {2**63 - 1}']
 
         assert opens(browser, "users", "rows")["data_said"] == "1 to 50 of 120 rows"
@@ -70,6 +73,44 @@ def test_a_visitor_goes_from_the_classes_to_rows_and_failed_items(browser, clust
     assert browser.run("return window.taken") is None
 
 
+def test_keys_and_values_are_shown_only_on_request(browser, cluster):
+    """HOSTILE stands for a secret. It is in a key, a value, an instance's name, an error and an event's payload."""
+
+    def shows_secret():
+        return "onerror" in browser.run("return document.body.textContent")
+
+    (server,) = cluster.form(1).servers
+    server.put(f"{HOSTILE}/login", HOSTILE)
+    server.ask("event.send", {"name": "deploy", "payload": HOSTILE.encode()})
+    with fill(server.address):
+        browser.open(server)
+        browser.run("document.getElementById('classes').scrollIntoView()")
+        browser.wait("every section", lambda seen: seen["queues"] and seen["sizes"][1:] and "failed" in seen["jobs"][1])
+        assert "deploy (payload hidden)" in str(browser.seen()["events"])
+        assert not shows_secret()
+        assert "main" not in browser.seen()["jobs"][2]
+        browser.run("document.querySelector('#queues [data-failed]').click()")
+        assert browser.seen()["trail"] == "Allsite…outbox (failed)"
+        fetched = browser.run("return performance.getEntriesByType('resource').map((one) => one.name).join()")
+        assert not re.search("v1/(kv|watch|replicated/(rows|fields))", fetched)
+
+        browser.click("Show keys and values")
+        seen = browser.wait("the data", lambda seen: seen["rows"] and seen["keys"])
+        assert all("onerror" in str(seen[part]) for part in ("rows", "keys", "events"))
+        browser.click(seen["rows"][0][0])
+        browser.click(f"{HOSTILE}/login")
+        browser.wait("the whole values", lambda seen: seen["row"] and seen["value"])
+        browser.click("Pause")
+        browser.click("Hide keys and values")
+        assert not shows_secret()
+        assert "main" not in browser.seen()["jobs"][2]
+
+        browser.reveal()
+        browser.reload()
+        browser.wait("the page again", lambda seen: seen["queues"] and seen["events"])
+        assert not shows_secret()
+
+
 def test_a_token_shows_its_instance_and_another_shows_none(browser, cluster, tmp_path):
     """What a token has shown goes when the token is revoked."""
     file = tmp_path / "tokens"
@@ -82,6 +123,7 @@ def test_a_token_shows_its_instance_and_another_shows_none(browser, cluster, tmp
     cluster.agree()
     with fill(server.address):
         browser.visit(f"http://{server.http}/#token={none}")
+        browser.reveal()
         seen = browser.wait("no right", lambda seen: seen["data_said"] == "Your rights cover no replicated class.")
         assert (seen["names"], seen["queues"]) == ([], [])
         browser.visit(f"http://{server.http}/#token={main}")
@@ -104,5 +146,6 @@ def test_a_key_file_shows_its_instance_of_a_closed_server(browser, cluster, tmp_
         for key, instances in (("cluster.key", [HOSTILE, "main"]), ("main.key", ["main"])):
             with page_link(terminal, f"quorate page --key {key}") as link:
                 browser.visit(link[0])
+                browser.reveal()
                 browser.wait("the queues", lambda seen, wanted=instances: len(seen["queues"]) == len(wanted))
                 assert column(opens(browser, "site", "names")["names"]) == instances

@@ -73,6 +73,7 @@ def test_jobs_of_all_queues_count_within_the_rights_of_the_token(browser, cluste
         smallest = Site.on(client, HOSTILE + "w" * 60)
         smallest.send("no number")
         browser.open(server, size=NARROW)
+        browser.reveal()
         shows(browser, "jobs", "none", "Unknown", "refuses")
         browser.visit(f"http://{server.http}/#token={every}")
         shows(browser, "bucket", "warn", "No target")
@@ -124,6 +125,11 @@ def test_each_threshold_changes_the_answer(browser, shared):
     ):
         memory = {"used_bytes": used, "limit_bytes": limit}
         assert judged(browser, "aboutMemory", status | more | {"memory": memory}) == expected
+
+    assert 0 <= status["memory"]["others_bytes"] < status["memory"]["used_bytes"]
+    beside = {"store_bytes": 0, "memory": {"used_bytes": 67, "limit_bytes": 100, "others_bytes": 60}}
+    text = browser.run(f"return import('/page/overview.js').then((it) => it.aboutMemory({json.dumps(beside)}).text)")
+    assert "your application and other processes use 60 B, and this server's process 7 B. The store is empty." in text
 
     well = {"target": "s3://shop", "ships": True, "latest": "base", "current_at": 1, "key_warnings": []}
     for backups, expected in (

@@ -93,6 +93,7 @@ def test_a_killed_server_and_a_lost_quorum(browser: Browser, cluster: Cluster) -
     [seen_at] = [e["time"] for e in events(watched) if (e["event"], e["member"]["name"]) == ("member-failed", one.name)]
     clock = browser.run(f"return new Date('{seen_at}').toLocaleTimeString('en-GB')")
     browser.reload()
+    browser.reveal()
     seen = browser.wait("the old event", lambda seen: [e for e in seen["events"] if f"member-failed {one.name}" in e])
     assert [e.split()[0] for e in seen["events"] if f"member-failed {one.name}" in e] == [clock]
     browser.run(f"""document.querySelector('button[aria-label^="Why is {one.name}"]').click()""")
@@ -134,6 +135,7 @@ def test_the_server_of_the_page_is_gone(browser: Browser, cluster: Cluster, how:
     (server,) = cluster.form(1).servers
     server.put("k", "v")
     browser.open(server)
+    browser.reveal()
     before = browser.wait("a healthy cluster", lambda seen: seen["title"] == "Healthy" and seen["keys"])
 
     server.kill() if how == "killed" else server.pause()

@@ -87,9 +87,10 @@ def test_every_control_is_reached_in_order(browser: Browser, shared: Cluster) ->
     for number in range(3):
         server.put(f"page/tab/{number}", "v")
     browser.open(server)
+    browser.reveal()
     browser.wait("the keys", lambda seen: well(seen) and len(seen["keys"]) >= 3)
     stops: list[str] = []
-    for _ in range(11):
+    for _ in range(12):
         browser.press(Keys.TAB)
         name, outline, kind = browser.run(STOP)
         assert outline == "solid" or kind == "skip", f"the focus on {name} is not seen"
@@ -99,8 +100,8 @@ def test_every_control_is_reached_in_order(browser: Browser, shared: Cluster) ->
     assert stops[:3] == ["Skip to the servers", "pause", "theme"]
     assert stops[3] == "checks-title"
     assert stops[4:7] == whys
-    assert stops[7:10] == ["Actors of this server", "events-list", "prefix"]
-    assert stops[10] == browser.seen()["keys"][0][0]
+    assert stops[7:11] == ["Actors of this server", "events-list", "Hide keys and values", "prefix"]
+    assert stops[11] == browser.seen()["keys"][0][0]
     browser.press(Keys.TAB)
     assert browser.run("return document.activeElement === document.body"), "the next stop is the browser's own"
 
@@ -113,6 +114,7 @@ def test_the_keys_by_keyboard(browser: Browser, shared: Cluster) -> None:
     for number in range(60):
         server.put(f"page/keys/{number:02}", f"value {number}\nsecond line")
     browser.open(server)
+    browser.reveal()
     browser.wait("the keys", well)
     browser.run("document.getElementById('prefix').focus()")
     browser.press("page/keys/")
@@ -140,6 +142,7 @@ def test_the_keys_follow_the_store(browser: Browser, shared: Cluster) -> None:
     here, there, _ = shared.servers
     here.put("page/live/a", "1")
     browser.open(here)
+    browser.reveal()
     browser.run("document.getElementById('prefix').focus()")
     browser.press("page/live/")
     browser.wait("the key", lambda seen: [row[:2] for row in seen["keys"]] == [["page/live/a", "1"]])
@@ -158,6 +161,7 @@ def test_the_keys_catch_up_when_a_hidden_tab_is_shown_again(browser: Browser, sh
     server = shared.servers[0]
     server.put("page/away/a", "1")
     browser.open(server)
+    browser.reveal()
     browser.run("document.getElementById('prefix').focus()")
     browser.press("page/away/")
     browser.wait("the key", lambda seen: [row[:2] for row in seen["keys"]] == [["page/away/a", "1"]])
@@ -178,6 +182,7 @@ def test_what_hostile_people_chose_stays_text(browser: Browser, shared: Cluster)
     server.ask("tags", {"put": {"hostile": HOSTILE}, "remove": []})
     try:
         browser.open(server)
+        browser.reveal()
         server.ask("event.send", {"name": HOSTILE, "payload": HOSTILE.encode()})
         browser.run("document.getElementById('prefix').focus()")
         browser.press("page/hostile/")
@@ -208,6 +213,7 @@ def test_a_token(browser: Browser, cluster: Cluster, tmp_path: Path) -> None:
     server.put("shop/a", "1")
     server.put("bank/b", "2")
     browser.open(server)
+    browser.reveal()
     seen = browser.wait("that it needs a token", lambda seen: seen["title"] == "A token is needed")
     assert (seen["servers"], seen["keys"]) == ([], [])
 
@@ -253,6 +259,7 @@ def test_light_and_dark(browser: Browser, shared: Cluster) -> None:
 def test_everything_can_be_read(browser: Browser, shared: Cluster, dark: bool) -> None:
     """Every text has the contrast that WCAG 2.2 asks for (1.4.3: 4.5 to 1)."""
     browser.open(shared.servers[0], dark=dark)
+    browser.reveal()
     browser.wait("everything", well)
 
     assert browser.run(CONTRASTS) == []
@@ -261,6 +268,7 @@ def test_everything_can_be_read(browser: Browser, shared: Cluster, dark: bool) -
 def test_a_narrow_window(browser: Browser, shared: Cluster) -> None:
     """At 360 px nothing sticks out to the side, no word is broken, and each server's status and role are there."""
     browser.open(shared.servers[0], size=NARROW)
+    browser.reveal()
     seen = browser.wait("everything", well)
 
     assert browser.run("return document.documentElement.scrollWidth") <= NARROW[0]

@@ -24,6 +24,7 @@ def test_the_link_shows_a_closed_server_live_and_through_its_restart(browser, cl
         browser.wait("a healthy server", lambda seen: seen["title"] == "Healthy" and seen["servers"] and seen["actors"])
         assert browser.run("return location.href") == f"http://{link['address']}/"
         browser.reload()
+        browser.reveal()
         server.put("seat", "ann")
         browser.wait("the key", lambda seen: [row[:2] for row in seen["keys"]] == [["seat", "ann"]])
 

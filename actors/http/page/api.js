@@ -1,7 +1,7 @@
 // Requests to the server of this page.
 
-const TIMEOUT_MS = 3000;
-const SERVER_TIMEOUT_S = 1.5; // Less than ours, so that a slow part of the server says so itself.
+const SERVER_TIMEOUT_S = 1.5;
+const GRACE_MS = 1500; // The page waits this much longer, so that a slow part of the server says so itself.
 const TOKEN_KEY = "quorate-token";
 
 /** The server does not answer at all. */
@@ -44,7 +44,7 @@ export function useTokenOfLink() {
 /** The JSON that a path answers with.  `accepted`: statuses beside 200 whose body is an answer, too. */
 export async function get(path, parameters = {}, accepted = []) {
   const query = new URLSearchParams({ timeout: SERVER_TIMEOUT_S, ...parameters });
-  const response = await request(`${path}?${query}`, AbortSignal.timeout(TIMEOUT_MS));
+  const response = await request(`${path}?${query}`, AbortSignal.timeout(1000 * query.get("timeout") + GRACE_MS));
   const body = await read(response);
   if (body?.error === "unreachable") throw new Gone(body.message); // from `quorate page`
   if (!response.ok && !accepted.includes(response.status)) {

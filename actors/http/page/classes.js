@@ -2,6 +2,7 @@
 
 import { Gone, Refused, get } from "./api.js";
 import { NONE, byId, count, counted, duration, make, readable, reconcile, say, sayOrEmpty, set } from "./dom.js";
+import { onShowsData, queueNames, showsData } from "./privacy.js";
 
 const ROOT = "replicated/";
 const PERIOD_MS = 2_000;
@@ -23,6 +24,7 @@ let isInSight = false;
 let isRefused = false; // Asking again would not help: the server has no store, or the token no right.
 
 const here = () => trail.at(-1);
+const isConcealed = (step) => step !== TOP && !showsData();
 
 /** Load the classes, and what is shown again and again while it is looked at. */
 export function startClasses() {
@@ -37,6 +39,16 @@ export function startClasses() {
   new IntersectionObserver((entries) => {
     isInSight = entries.at(-1).isIntersecting;
   }).observe(byId("classes-panel"));
+  onShowsData(() => {
+    if (showsData()) {
+      void load(true);
+      return;
+    }
+    // The server may never answer, so the data has to go before the classes are loaded.
+    go([TOP]);
+    show(TOP, { items: [] }, null, true);
+    sayOrEmpty(byId("data-said"), "");
+  });
   void poll();
 }
 
@@ -70,6 +82,10 @@ async function load(isMoved = false) {
   const mine = asked;
   const step = here();
   isRefused = false;
+  if (isConcealed(step)) {
+    show(step, { items: [] }, null, isMoved);
+    return;
+  }
   const isNames = step.view === "classes" || step.view === "instances";
   try {
     const [answer, queues] = await Promise.all([
@@ -98,6 +114,7 @@ function show(step, answer, queues, isMoved) {
   const isNames = step.view === "classes" || step.view === "instances";
   const isEmpty = !answer.items.length;
   showTrail();
+  byId("data-reveal").hidden = step === TOP;
   set(byId("data-body"), "data-view", step.view);
   byId("data-body").hidden = isEmpty && !step.at;
   byId("names-table").hidden = !isNames;
@@ -115,13 +132,14 @@ function show(step, answer, queues, isMoved) {
   if (isMoved) byId("data-list").scrollTop = 0;
   // What had the focus may be gone or switched off.
   const focus = document.activeElement;
-  if (hadFocus && (focus === document.body || focus.disabled)) byId("classes").focus({ preventScroll: true });
+  if (hadFocus && (focus === document.body || focus.disabled || focus.hidden)) byId("classes").focus({ preventScroll: true });
 }
 
 function summary(step, answer) {
+  if (isConcealed(step)) return "Instances and their data are hidden.";
   const shown = answer.items.length;
   if (step.view === "rows") {
-    const noun = step.state ? "item" : "row";
+    const noun = step.state ? "item" : step.kind === "topic" ? "message" : "row";
     if (!shown) return answer.total ? `Nothing from here on, of ${counted(answer.total, noun)}` : `No ${noun}s`;
     if (shown === answer.total) return counted(shown, noun);
     return `${count(answer.before + 1)} to ${count(answer.before + shown)} of ${counted(answer.total, noun)}`;
@@ -138,10 +156,11 @@ function showTrail() {
     key: (step) => step.prefix,
     build: (step) => {
       const item = make("span");
-      item.append(link(step.name, () => go(trail.slice(0, trail.findIndex((one) => one.prefix === step.prefix) + 1))));
+      item.append(link("", () => go(trail.slice(0, trail.findIndex((one) => one.prefix === step.prefix) + 1))));
       return item;
     },
     update: (item, step) => {
+      say(item.firstElementChild, step.view === "fields" && !showsData() ? "…" : step.name);
       item.firstElementChild.disabled = step === here();
     },
   });
@@ -150,7 +169,7 @@ function showTrail() {
 function showTurns(step, answer) {
   const isPaged = step.view !== "fields" && Boolean(answer.next || answer.previous || step.at?.find);
   byId("data-turn").hidden = !isPaged;
-  byId("find-form").hidden = !isPaged || Boolean(step.state);
+  byId("find-form").hidden = !isPaged || Boolean(step.state) || step.kind === "topic";
   sayOrEmpty(byId("find-label"), step.view === "rows" ? "Go to key" : "Go to name");
   turns.first.disabled = turns.previous.disabled = !answer.previous;
   turns.next.disabled = turns.last.disabled = !answer.next;
@@ -212,12 +231,13 @@ function showQueues(queues) {
   reconcile(byId("queues-table").tBodies[0], queues.items, {
     key: (queue) => queue.prefix,
     build: (queue) => {
-      const name = link(`${queue.class} › ${queue.instance} › ${queue.name}`, () => go(stepsTo(queue)));
+      const name = link("", () => go(stepsTo(queue)));
       const row = line(name, ...STATES.map(() => "num"), "num");
       STATES.forEach((state, at) => row.cells[at + 1].append(link("", () => go([...stepsTo(queue), itemsOf(queue, state)]))));
       return row;
     },
     update: (row, queue) => {
+      say(row.cells[0].firstElementChild, queueNames(queue).join(" › "));
       STATES.forEach((state, at) => showCount(row.cells[at + 1].firstElementChild, queue, state, count(queue[state].count)));
       say(row.cells[5], waited(queue));
     },
@@ -237,6 +257,8 @@ function showFields(fields) {
         STATES.forEach((state, at) => showCount(holds.firstElementChild.children[at], field, state, `${count(field[state].count)} ${state}`));
         say(holds.lastElementChild, `oldest waits ${waited(field)}`);
         holds.lastElementChild.hidden = waited(field) === NONE;
+      } else if (field.kind === "topic") {
+        say(holds, `a topic with ${counted(field.rows, "message")}`);
       } else {
         say(holds, field.kind === "table" ? counted(field.rows, "row") : "a value");
       }
@@ -249,7 +271,7 @@ function showFields(fields) {
 function buildField(field) {
   const open = () => {
     if (field.kind === "value") choose({ ...row.field.first, key: field.name });
-    else if (field.kind === "table") go([...shownTrail, { view: "rows", name: field.name, prefix: field.prefix }]);
+    else if (field.kind !== "queue") go([...shownTrail, { view: "rows", name: field.name, prefix: field.prefix, kind: field.kind }]);
     else go([...shownTrail, itemsOf(field, STATES.find((state) => row.field[state].count))]);
   };
   const row = line(link(field.name, open), "", "mono cut");
@@ -266,7 +288,7 @@ function buildField(field) {
 function showRows(step, rows) {
   const hasTimes = rows.some((one) => one.left_s !== null);
   // A program resends a failed item by its id.  The keys of other items only order them.
-  const isNumbered = step.state && step.state !== "failed";
+  const isNumbered = step.kind === "topic" || (step.state && step.state !== "failed");
   sayOrEmpty(byId("rows-key"), isNumbered ? "Item" : step.state ? "Id" : "Key");
   set(byId("rows-key"), "class", isNumbered ? "c-count" : "c-row");
   sayOrEmpty(byId("rows-left"), LEFT[step.state] ?? "Expires in");

@@ -94,6 +94,14 @@ export function duration(seconds) {
   return shown.slice(0, 2).join(" ") || "0 s";
 }
 
+/** 1.5 GiB */
+export function size(bytes) {
+  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
+  const power = Math.max(0, units.findLastIndex((_, at) => bytes >= 1024 ** at));
+  const amount = bytes / 1024 ** power;
+  return `${Number(amount.toFixed(amount < 10 ? 1 : 0))} ${units[power]}`;
+}
+
 /** 20:51:07 */
 export const clock = (date) => date.toLocaleTimeString("en-GB");
 

@@ -2,6 +2,7 @@
 
 import { Gone, Refused, events, get } from "./api.js";
 import { byId, count, counted, make, readable, reconcile, say, sayOrEmpty, set } from "./dom.js";
+import { onShowsData, showsData } from "./privacy.js";
 
 const PAGE = 50;
 const PREVIEW_CHARS = 120;
@@ -25,7 +26,7 @@ let typing = 0;
 let reloading = 0;
 let watcher = null;
 
-/** Load the first page, and again whenever something under the prefix changes while the page is looked at. */
+/** Once keys are asked for, load the first page, and again whenever something under the prefix changes while the page is looked at. */
 export function startKeys() {
   prefix.addEventListener("input", () => {
     clearTimeout(typing);
@@ -36,6 +37,16 @@ export function startKeys() {
   byId("prefix").addEventListener("keydown", fromPrefix);
   body.addEventListener("keydown", among);
   document.addEventListener("visibilitychange", watch);
+  onShowsData(reset);
+  reset();
+}
+
+function reset() {
+  set(byId("keys-panel"), "data-shown", String(showsData()));
+  sayOrEmpty(byId("keys-said"), showsData() ? "" : "They are hidden, because they can be secrets.");
+  chosen = null;
+  body.replaceChildren();
+  showValue({ key: "No key chosen", missing: "Choose a key to see its whole value." });
   begin("");
 }
 
@@ -54,6 +65,7 @@ function begin(from) {
 async function load() {
   asked += 1;
   const mine = asked;
+  if (!showsData()) return;
   try {
     const page = await get("v1/kv", { prefix: prefix.value, start, limit: PAGE, consistency: "stale" });
     if (mine === asked) show(page);
@@ -128,6 +140,7 @@ function showValue(found) {
   const place = byId("value-text");
   place.hidden = Boolean(found.missing);
   if (found.missing) {
+    place.textContent = "";
     sayOrEmpty(byId("value-about"), found.missing);
     return;
   }
@@ -178,7 +191,7 @@ function among(event) {
 function watch() {
   watcher?.abort();
   watcher = null;
-  if (document.hidden) return;
+  if (document.hidden || !showsData()) return;
   watcher = new AbortController();
   void follow(watcher.signal);
 }

@@ -2,10 +2,13 @@
 // An answer is green only on evidence.  What this server cannot know is grey.
 
 import { Gone, Refused, get } from "./api.js";
-import { byId, count, counted, duration, sayOrEmpty, set } from "./dom.js";
+import { byId, count, counted, duration, sayOrEmpty, set, size } from "./dom.js";
+import { onShowsData, queueNames } from "./privacy.js";
+import { currentSizes } from "./sizes.js";
 
 const NEAR_SHARE = 0.8; // As in the server's own warnings.
 const GRAVE_SHARE = 0.95;
+const NOTABLE_SHARE = 0.1; // Less than this may be only the kernel's own memory.
 const STATUS_LAG_S = 3; // The status of the backups may not know of writes as new as this.
 const LATE_S = 60;
 const COUNT_EVERY_MS = 5000;
@@ -18,6 +21,10 @@ const answer = (level, title, ...sentences) => ({ level, title, text: sentences.
 const unknown = (...why) => answer("none", "Unknown", ...why);
 
 let jobs = { dueAt: 0 }; // With the last `queues` and their `receivedAt`, or with `whyNot`.
+let shownStatus = null;
+
+// The answer about jobs can name an instance, and a paused page would keep that name.
+onShowsData(() => shownStatus && showOverview(shownStatus));
 
 /** Answer from the server's status, which is null if it gave none. */
 export function showOverview(status) {
@@ -25,6 +32,7 @@ export function showOverview(status) {
     showNoOverview("The server does not report its status.");
     return;
   }
+  shownStatus = status;
   show("bucket", aboutBackups(status));
   show("memory", aboutMemory(status));
   show("jobs", currentJobs(status));
@@ -32,6 +40,7 @@ export function showOverview(status) {
 
 /** Withdraw all answers. */
 export function showNoOverview(why) {
+  shownStatus = null;
   forgetJobs();
   for (const id of ["bucket", "memory", "jobs"]) show(id, unknown(why));
 }
@@ -90,10 +99,8 @@ export function aboutBackups(status) {
 export function aboutMemory(status) {
   const { used_bytes: used, limit_bytes: limit } = status.memory ?? {};
   const { store_bytes: stored, store_quota_bytes: quota } = status;
-  let ofServer = "This server does not report its memory.";
-  if (limit) ofServer = `This server uses ${size(used)} of its memory limit of ${size(limit)}.`;
-  else if (used) ofServer = `This server takes ${size(used)}, with no container limit.`;
-  const ofStore = stored !== undefined && `The data takes ${size(stored)}${quota ? ` of its quota of ${size(quota)}` : ", with no --quota"}.`;
+  const ofServer = memoryUsers(status.memory ?? {});
+  const ofStore = dataSize(status, currentSizes());
 
   if (status.store_full) return answer("bad", "The store is full", ofStore, "Writes that add data are refused.", ofServer);
   if (!limit && !quota) return answer("none", status.memory ? "No limit is set" : "Unknown", ofServer, ofStore);
@@ -104,12 +111,23 @@ export function aboutMemory(status) {
   return answer(share >= GRAVE_SHARE ? "bad" : share >= NEAR_SHARE ? "warn" : calm, title, ofServer, ofStore);
 }
 
-/** 1.5 GiB */
-function size(bytes) {
-  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
-  const power = Math.max(0, units.findLastIndex((_, at) => bytes >= 1024 ** at));
-  const amount = bytes / 1024 ** power;
-  return `${Number(amount.toFixed(amount < 10 ? 1 : 0))} ${units[power]}`;
+/** What uses the memory.  Beside a small store, that is mostly the application. */
+function memoryUsers({ used_bytes: used, limit_bytes: limit, others_bytes: others }) {
+  if (!used) return "This server does not report its memory.";
+  if (!limit) return `This server's process takes ${size(used)}, with no container limit.`;
+  const ofLimit = `Of the limit of ${size(limit)},`;
+  if (others === undefined) return `${ofLimit} this server and your application use ${size(used)}.`;
+  if (others < used * NOTABLE_SHARE) return `${ofLimit} this server's process uses ${size(used)}, including any application in that process.`;
+  return `${ofLimit} your application and other processes use ${size(others)}, and this server's process ${size(used - others)}.`;
+}
+
+/** A budget counts the data as it is packed in memory, but a quota counts it uncompressed. */
+function dataSize({ store_bytes: stored, store_quota_bytes: quota }, sizes) {
+  if (stored === undefined) return "";
+  if (quota) return `The data takes ${size(stored)} of its quota of ${size(quota)}.`;
+  if (!stored) return "The store is empty.";
+  if (sizes?.limit === "budget") return `The data takes ${size(sizes.total_bytes)} of its budget of ${size(sizes.limit_bytes)}.`;
+  return `The data takes ${size(stored)} uncompressed.`;
 }
 
 // --- jobs ---
@@ -161,6 +179,6 @@ export function aboutJobs({ overall, items, total }, ageS) {
   return answer("ok", total ? "On time" : "None is waiting", ...text);
 }
 
-const nameOf = (queue) => [queue.class, queue.instance, queue.name].map(shortened).join(" › ");
+const nameOf = (queue) => queueNames(queue).map(shortened).join(" › ");
 
 const shortened = (name) => ([...name].length > NAME_CHARS_MAX ? `${[...name].slice(0, NAME_CHARS_MAX).join("")}…` : name);

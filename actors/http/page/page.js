@@ -10,6 +10,7 @@ import { forgetMethods, refreshMethods } from "./methods.js";
 import { forgetJobs, showNoOverview, showOverview } from "./overview.js";
 import { sample, sampleNothing } from "./rates.js";
 import { ailing, livingVoters, refreshStories, showMembers, showPeers } from "./servers.js";
+import { forgetSizes, refreshSizes } from "./sizes.js";
 
 const PERIOD_MS = 1000;
 const HIDDEN_PERIOD_MS = 10_000;
@@ -47,6 +48,7 @@ async function look() {
   }
   showBack();
   refreshMethods().catch(showPageError); // A slow server elsewhere must not hold up the rest of the page.
+  refreshSizes().catch(showPageError);
   const [requests] = await Promise.all([
     part(get("v1/requests")),
     part(get("v1/members")).then((rows) => rows && showMembers(rows)),
@@ -158,6 +160,7 @@ function showRefusal(error) {
   answeredAt = new Date();
   const forToken = wantsToken(error);
   byId("token-form").hidden = !forToken;
+  if (forToken) forgetSizes();
   notice(forToken ? "warn" : "bad", forToken ? "A token is needed" : `${server} answers with an error`, `${error.message}.`);
   document.body.dataset.state = "refused";
 }
@@ -229,15 +232,20 @@ pause.addEventListener("click", () => {
   if (!isPaused) wake();
 });
 
+function reloadWithNewRights() {
+  forgetJobs();
+  forgetMethods();
+  forgetSizes();
+  wake();
+  reloadKeys();
+  reloadClasses();
+}
+
 byId("token-form").addEventListener("submit", (event) => {
   event.preventDefault();
   useToken(byId("token").value);
   byId("token").value = "";
-  forgetJobs();
-  forgetMethods();
-  wake();
-  reloadKeys();
-  reloadClasses();
+  reloadWithNewRights();
 });
 
 document.addEventListener("visibilitychange", () => {
@@ -246,12 +254,7 @@ document.addEventListener("visibilitychange", () => {
 
 // A new link to an open page does not load it again.
 addEventListener("hashchange", () => {
-  if (!useTokenOfLink()) return;
-  forgetJobs();
-  forgetMethods();
-  wake();
-  reloadKeys();
-  reloadClasses();
+  if (useTokenOfLink()) reloadWithNewRights();
 });
 
 useTokenOfLink();

@@ -35,9 +35,11 @@ def test_a_shell_is_logged_once_and_its_late_trap_ends_the_warning(caplog, monke
 @pytest.mark.parametrize(("own_mib", "warnings"), [(60, 0), (400, 1)])
 def test_a_full_machine_is_a_warning_only_if_this_server_has_much_of_it(monkeypatch, own_mib, warnings):
     monkeypatch.setattr("actors.server.container.resident_bytes", lambda: own_mib << 20)
+    monkeypatch.setattr("transport.system.memory.anonymous_bytes", lambda: own_mib << 20)
     monkeypatch.setattr(LIMITS, lambda _: [MemoryUse(950 << 20, 1000 << 20, is_machine=True)])
     watch = ContainerWatch(lambda: "")
 
     watch.look()
 
     assert len(watch.warnings()) == warnings
+    assert watch.memory.used - watch.others_bytes == own_mib << 20

@@ -129,7 +129,8 @@ def test_each_threshold_changes_the_answer(browser, shared):
     assert 0 <= status["memory"]["others_bytes"] < status["memory"]["used_bytes"]
     beside = {"store_bytes": 0, "memory": {"used_bytes": 67, "limit_bytes": 100, "others_bytes": 60}}
     text = browser.run(f"return import('/page/overview.js').then((it) => it.aboutMemory({json.dumps(beside)}).text)")
-    assert "your application and other processes use 60 B, and this server's process 7 B. The store is empty." in text
+    assert "your application and other processes use 60 B, and this server's process 7 B." in text
+    assert text.startswith("The store is empty.")
 
     well = {"target": "s3://shop", "ships": True, "latest": "base", "current_at": 1, "key_warnings": []}
     for backups, expected in (

@@ -48,7 +48,7 @@ def test_the_bars_name_the_table_that_has_filled_the_store_within_the_rights(bro
     assert 70 < float(browser.run(BAR).removesuffix("%")) < 80
     browser.save(tmp_path / "full.png")
     browser.reveal()
-    browser.run("document.getElementById('sizes-more').click()")
+    browser.click("Show more")
     assert {"plans/", "site.news", "site.outbox", "site (plain fields)"} <= set(names(browser.seen()))
     browser.resize(NARROW)
     assert browser.run("return [window.taken, document.documentElement.scrollWidth <= innerWidth]") == [None, True]

@@ -103,21 +103,21 @@ export function aboutMemory(status) {
   const ofStore = dataSize(status, currentSizes());
 
   if (status.store_full) return answer("bad", "The store is full", ofStore, "Writes that add data are refused.", ofServer);
-  if (!limit && !quota) return answer("none", status.memory ? "No limit is set" : "Unknown", ofServer, ofStore);
+  if (!limit && !quota) return answer("none", status.memory ? "No limit is set" : "Unknown", ofStore, ofServer);
   const ofLimit = limit ? used / limit : 0;
   const share = Math.max(ofLimit, quota ? stored / quota : (status.store_budget_ratio ?? 0));
   const title = `${Math.floor(share * 100)}% of the ${limit && share === ofLimit ? "limit" : quota ? "quota" : "budget"}`;
   const calm = used && !doubt(status) ? "ok" : "none";
-  return answer(share >= GRAVE_SHARE ? "bad" : share >= NEAR_SHARE ? "warn" : calm, title, ofServer, ofStore);
+  return answer(share >= GRAVE_SHARE ? "bad" : share >= NEAR_SHARE ? "warn" : calm, title, ofStore, ofServer);
 }
 
 /** What uses the memory.  Beside a small store, that is mostly the application. */
 function memoryUsers({ used_bytes: used, limit_bytes: limit, others_bytes: others }) {
   if (!used) return "This server does not report its memory.";
   if (!limit) return `This server's process takes ${size(used)}, with no container limit.`;
-  const ofLimit = `Of the limit of ${size(limit)},`;
+  const ofLimit = `Of the memory limit of ${size(limit)},`;
   if (others === undefined) return `${ofLimit} this server and your application use ${size(used)}.`;
-  if (others < used * NOTABLE_SHARE) return `${ofLimit} this server's process uses ${size(used)}, including any application in that process.`;
+  if (others < used * NOTABLE_SHARE) return `${ofLimit} this server and any application in its process use ${size(used)}.`;
   return `${ofLimit} your application and other processes use ${size(others)}, and this server's process ${size(used - others)}.`;
 }
 

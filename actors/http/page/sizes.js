@@ -1,7 +1,7 @@
 // What fills the store: the largest tables, as bars against the budget or the quota.
 
 import { Gone, Refused, get } from "./api.js";
-import { byId, count, counted, duration, make, reconcile, say, sayOrEmpty, set, size } from "./dom.js";
+import { byId, counted, duration, make, reconcile, say, sayOrEmpty, set, size } from "./dom.js";
 import { onShowsData, showsData } from "./privacy.js";
 
 const ASK_EVERY_MS = 5000;
@@ -54,13 +54,13 @@ function show() {
     update: (row, line) => update(row, line, report?.limit_bytes || report?.total_bytes),
   });
   more.hidden = tables.length <= FIRST_ROWS;
-  say(more, showsAll ? "Show fewer" : `Show the largest ${count(tables.length)}`);
+  say(more, showsAll ? "Show fewer" : "Show more");
   set(more, "aria-expanded", String(showsAll));
   say(byId("sizes-said"), error || (report && caption(report)));
 }
 
 function caption({ limit, limit_bytes, age_s }) {
-  const scale = limit ? `the ${limit} of ${size(limit_bytes)}` : "all data, because no limit is set";
+  const scale = limit ? `the ${limit} of ${size(limit_bytes)}` : "the total";
   return `estimates, against ${scale}${age_s > FRESH_S ? `, made ${duration(age_s)} ago` : ""}`;
 }
 

@@ -12,6 +12,9 @@ Panel = dict[str, Any]
 _METRICS: Final = {one.name: one for one in DEFINITIONS}
 _CHOSEN: Final = '{job="$job", instance=~"$instance"}'
 _LAST_BACKUP_MS = f"1000 * max(max_over_time(quorate_backup_timestamp_seconds{_CHOSEN}[25h]))"
+_TABLE_BYTES: Final = (
+    f'label_replace(max by (kind, class, table) (quorate_table_bytes{_CHOSEN}), "kind", "everything else", "kind", "")'
+)
 _SOURCE: Final = {"type": "prometheus", "uid": "${datasource}"}
 _COLUMNS: Final = 24
 
@@ -101,7 +104,7 @@ ROWS: Final = {
         _graph("Keys", "short", "store_keys"),
         _graph("Size and quota", "bytes", "store_bytes", "store_quota_bytes"),
         _graph("Memory budget", "percentunit", "store_budget_ratio"),
-        _graph("Largest tables", "bytes", "table_bytes"),
+        _plot("Largest tables", "bytes", _TABLE_BYTES, "{{kind}} {{class}} {{table}}"),
         _graph("Files", "bytes", "storage_bytes"),
         _graph("Errors of the disk", "ops", "storage_errors"),
         _graph("Items in queues", "short", "queue_items"),

@@ -156,7 +156,7 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has a full store, and refuses growth"
           description: >-
-            Delete keys, or raise the memory limit or --quota on every server.
+            Run `quorate sizes` and delete data, or raise the memory limit or --quota on every server.
             See docs/reference/clusters.md#set-limits.
 
       - alert: QuorateStoreNearQuota
@@ -165,7 +165,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} uses over 80% of its quota"
-          description: Delete keys, or raise --quota on every server.
+          description: Run `quorate sizes` and delete data, or raise --quota on every server.
 
       - alert: QuorateStoreNearBudget
         expr: max by (job) (quorate_store_budget_ratio) > 0.7
@@ -173,7 +173,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} uses over 70% of its memory budget"
-          description: Delete keys, or raise the memory limit on every server.
+          description: Run `quorate sizes` and delete data, or raise the memory limit on every server.
 
       # Your own exceptions count too, so leave out the methods that usually raise one: {method!="Shop.log_in"}.
       - alert: QuorateMethodFailing

@@ -253,6 +253,8 @@ def test_prometheus_fills_the_dashboard_and_alerts_of_killed_servers(cluster, tm
             ("Errors", "method", "Shop.pay"),
             ("Calls, 99th percentile", "method", "Shop.pay"),
             ("Items in queues", "queue", "outbox"),
+            ("Largest tables", "table", "outbox"),
+            ("Largest tables", "kind", "everything else"),
             ("Lost messages", "instance", leader.http),
         ):
             wait_until(f"the dashboard shows {expected}", partial(shows, *expected))

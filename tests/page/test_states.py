@@ -58,6 +58,7 @@ def test_the_tables_are_tables(browser: Browser, shared: Cluster) -> None:
     captions = browser.run("return [...document.querySelectorAll('table')].map((t) => t.caption?.textContent)")
     assert captions == [
         "Methods, sorted by their total time",
+        "The largest tables, with their contents, size and share",
         "Servers",
         "Actors of this server",
         "Classes or instances",

@@ -69,7 +69,7 @@ class Notes(NamedTuple):
     """What a key remembers while its jobs replace each other, from level 9 on."""
 
     failures: int = 0
-    """How many attempts have failed since a job last succeeded or was dead-lettered."""
+    """How many attempts have failed since a job last succeeded, raised `Retry` or was dead-lettered."""
     retry_at_ms: int = 0
     """The wall time at which the pause after the last of those attempts ends."""
     is_lost: bool = False

@@ -174,7 +174,7 @@ def make_ready(keys: Keyspace, revision: int, key: bytes, record: bytes) -> None
     put = _put_ready if key.startswith(_held_back_prefix(queue)) else _arrive
     put(keys, revision, queue, name, value_of(record))
     if TAG_BYTE in key and found[3] == b"claimed" and (jobs := JobsOfKey.of(keys, queue, key)):
-        jobs.note_return(revision, key, name.failures, 0, is_lost=True)
+        jobs.note_return(revision, key, 0, 0, is_lost=True)
 
 
 def _drop_if_cancelled(keys: Keyspace, revision: int, queue: str, claim: bytes) -> bool:
@@ -258,7 +258,8 @@ def _end_and_renew(keys: Keyspace, claim: Claim) -> list[str]:
             kept = _keep(keys, revision, claim.queue, ending, (token, _name_in(keys, name), value_of(held[1])))
         if is_keyed and (jobs := JobsOfKey.of(keys, claim.queue, held[0])):
             if kept and returns:
-                jobs.note_return(revision, held[0], kept.failures, ending.delay_ms, is_lost=kept.is_lost)
+                failed_attempt = kept.failures if ending.how == "retry" else 0
+                jobs.note_return(revision, held[0], failed_attempt, ending.delay_ms, is_lost=kept.is_lost)
             else:
                 jobs.note_removal(revision, held[0])
     renewed = {one: _held(keys, prefix, one, may_be_token=True) for one in claim.renewals}

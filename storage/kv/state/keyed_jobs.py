@@ -9,7 +9,7 @@ From level 9 on, the locator has notes for two more rules:
 
 3. If a commit removes the waiting job, as `cancel` does, the claimed job that it had replaced does not return either.
 4. A job inherits the failures of the jobs that it has replaced. Otherwise a job that is appended every minute could
-   fail for ever without being dead-lettered.
+   fail for ever without being dead-lettered. Failures before a `Retry` are not inherited, because that poll has worked.
 
 The store keeps these rules, so they hold for consumers of every release. An operator can delete any item by hand.
 Therefore a job in a locator counts only if its item exists, and a blocked job also returns by itself after a while.
@@ -99,13 +99,18 @@ class JobsOfKey:
             self._notes = NO_NOTES
             self._end_claim(revision)
 
-    def note_return(self, revision: int, claim: bytes, failures: int, pause_ms: int, *, is_lost: bool) -> None:
-        """Forget the claim of a job that waits again or has given way, but remember its failures."""
+    def note_return(self, revision: int, claim: bytes, failed_attempt: int, pause_ms: int, *, is_lost: bool) -> None:
+        """Forget the claim of a job that waits again or has given way, but remember its failures.
+
+        failed_attempt: the number of the attempt that has just failed, or 0 if the claim has ended in another way.
+        """
         if key_text(claim) != self._claimed or self._claimed == self._waiting:  # The locator was overwritten.
             self.note_removal(revision, claim)
             return
-        if failures > self._notes.failures:
-            self._notes = Notes(failures, self._keys.wall_ms + pause_ms, is_lost)
+        if failed_attempt > self._notes.failures:
+            self._notes = Notes(self._notes.failures + 1, self._keys.wall_ms + pause_ms, is_lost)
+        elif pause_ms and not failed_attempt:  # The handler has raised `Retry`.
+            self._notes = NO_NOTES
         else:
             self._notes = Notes(self._notes.failures, self._notes.retry_at_ms, is_lost)
         self._end_claim(revision)

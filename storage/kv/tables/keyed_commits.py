@@ -80,7 +80,9 @@ def _notes_after(keys: Keyspace, old: Locator, new: str, delay_ms: int) -> Notes
     if not any(job and keys.records.get(key_bytes(job)) for job in (old.waiting, old.claimed)):
         return Notes()  # A locator outlasts a job that was deleted by hand.
     if delay_ms > _LONG_DELAY_MS:
-        return Notes(is_cancelled=old.notes.is_cancelled)
+        # A running job keeps its count, or a job that appends itself for tomorrow could fail for ever.
+        is_running = old.claimed and keys.records.get(key_bytes(old.claimed))
+        return Notes(old.notes.failures if is_running else 0, is_cancelled=old.notes.is_cancelled)
     if delay_ms > _SHORT_DELAY_MS:
         return old.notes._replace(due_since=0)
     leaves_place = old.waiting != new and old.waiting.startswith(queue_of(new))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorate import SyncClient, consume, run_command, schedule
+from quorate import Retry, SyncClient, consume, run_command, schedule
 from quorate.memory import memory_of
 from quorate.testing import MemoryClient, count_requests
 from storage.kv.state.claims import Name
@@ -78,6 +78,23 @@ def test_a_failing_job_that_first_appends_itself_for_tomorrow_is_dead_lettered(c
     with consume(pages.jobs, lambda job: pages.add(job, delay_s=86_400) or int(job), attempts=3):
         client.drain(2.5 * 86_400)
     assert [failed.attempts for failed in pages.failed()] == [3]
+
+
+@pytest.mark.parametrize("appends_at", [0, 1, 2, None])
+def test_occasional_errors_of_a_polling_job_add_up_only_until_it_is_replaced(client, pages, appends_at):
+    polls = []
+
+    def poll(job):
+        polls.append(job)
+        if len(polls) % 3 == appends_at:
+            pages.add(job, delay_s=60)
+        raise Retry(delay_s=60) if len(polls) % 3 else ValueError
+
+    pages.add("a")
+    with consume(pages.jobs, poll, attempts=3):
+        client.drain(1_200)
+    assert len(polls) >= 9
+    assert len(pages.failed()) == (appends_at is None)
 
 
 def test_a_crash_counts_although_the_job_is_replaced(client, pages, caplog):

@@ -355,11 +355,12 @@ class Client:
     def _asks_quorum(self, call: Call) -> bool:
         """Ask the leader and enough other voters for a majority at the same time; False when that is not possible."""
         servers = self._servers
-        up = [link.address for a in servers.followers if (link := servers.links.get(a)) is not None and link.is_up]
+        followers = map(servers.route_to, servers.followers)
+        up = [link.address for a in followers if (link := servers.links.get(a)) is not None and link.is_up]
         wanted = (len(servers.followers) + 1) // 2
         if not 0 < wanted <= len(up):
             return False
-        return self._quorum_reads.begin(self._loop.time(), call, servers.leader, up[:wanted])
+        return self._quorum_reads.begin(self._loop.time(), call, servers.route_to(servers.leader), up[:wanted])
 
     # --- the session --------------------------------------------------------------------------------------------------
 
@@ -445,7 +446,7 @@ class Client:
             self._is_paused = True
             self._loop.call_later(paused_s, self._resume)
         elif link is not None and not paused_s:
-            self._calls.flush(now, link.address, leads=link.address == self._servers.leader)
+            self._calls.flush(now, link.address, leads=link.address == self._servers.route_to(self._servers.leader))
 
     def _resume(self) -> None:
         self._is_paused = False

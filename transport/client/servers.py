@@ -4,8 +4,8 @@ A client starts with the addresses that it was given, which are its *seeds*. It 
 connects to them too, and prefers the leader. It asks again every few seconds, and whenever a server fails.
 
 A seed is often not the address that its server advertises. For example, a server that binds 0.0.0.0 is 127.0.0.1 to the
-programs on its host. The client then has two connections to that server. It chooses one of them for its calls, and
-`leader`, `followers` and `on_this_host` all use the address of that connection, so you can compare them.
+programs on its host. The client then has two connections to that server. `leader`, `followers` and `on_this_host` all
+name the same connection, so you can compare them. Calls for the leader or a quorum take the `route_to` that server.
 """
 
 from __future__ import annotations
@@ -109,12 +109,18 @@ class KnownServers:
         """Return the connection to the leader, or else to the server that was asked last, or else to any server."""
         if self._meant is not None and self._calls.origin is CLIENT:
             return None  # A server of any cluster would take the request.
-        for address in (self.leader, self._preferred, *self.links):
+        for address in (self.route_to(self.leader), self._preferred, *self.links):
             link = self.links.get(address)
             if link is not None and link.is_up:
                 self._preferred = address
                 return link
         return None
+
+    def route_to(self, address: str) -> str:
+        """The server's advertised address if that works, because a seed may be a port forward, which can freeze."""
+        link = self.links.get(address)
+        direct = link and self.links.get(link.advertised)
+        return direct.address if direct and direct.is_up else address
 
     def links_for_reports(self, local: ClientLink | None) -> list[ClientLink]:
         """The connections to working servers. This host's server comes first, which spreads the reports."""
@@ -133,7 +139,7 @@ class KnownServers:
         return [link for link in named or here if link.is_up and self._address_for(link.advertised) == link.address]
 
     def _address_for(self, advertised: str) -> str:
-        """Choose the address at which to call a member.
+        """Choose the address by which a member is known, and at which local reads reach it.
 
         A seed on this host comes first, because the advertised address may lead through a router. A seed elsewhere
         comes last, because it may be a load balancer.
@@ -235,7 +241,7 @@ class KnownServers:
     async def _keep_to(self, meant: MeantCluster) -> str:
         """Record whether the cluster serves, and search the seeds if it has no leader. Return its successor, or ""."""
         if self._calls.origin is not CLIENT and (address := await self._refresh()):
-            leader = self.links.get(self.leader)
+            leader = self.links.get(self.route_to(self.leader))
             with contextlib.suppress(ClientError):
                 meant.hear(await self._ask_server(leader.address if leader and leader.is_up else address, "status"))
             return ""
@@ -359,9 +365,8 @@ class KnownServers:
             self.leader = self._address_for(leaders[0])
             self._resend_stalled()
             self._pump_soon()
-        elif self._is_stalled(self.leader):
+        elif self._is_stalled(stalled := self.route_to(self.leader)):
             # It leads no more. The others keep calls until they have a leader, which saves waiting for its name.
-            stalled = self.leader
             self._prefer_another_server()
             self._calls.leave(self._loop.time(), stalled)
             self._pump_soon()
@@ -370,11 +375,11 @@ class KnownServers:
 
     def _resend_stalled(self) -> None:
         """Resend overdue calls to the leader, because their server may be paused or its answers may be lost."""
-        leader = self.links.get(self.leader)
+        leader = self.links.get(self.route_to(self.leader))
         if leader is None or not leader.is_up:
             return
         for address, link in self.links.items():
-            if link.advertised != leader.advertised:
+            if link is not leader:
                 self._calls.leave(self._loop.time(), address)
 
     def _without_stalled(self, links: Sequence[ClientLink]) -> list[ClientLink]:

@@ -1,5 +1,7 @@
 """A client recognises a server that it reaches at another address than the advertised address."""
 
+import asyncio
+
 import pytest
 
 from quorate import Client
@@ -45,15 +47,34 @@ async def test_only_a_standby_is_a_detour(servers, script, role):
             assert is_own_server_a_detour(client) == (role == "standby")
 
 
-async def test_a_leader_on_this_host_is_called_at_the_seed_while_that_works(servers):
+async def test_a_frozen_port_forward_to_the_leader_delays_no_call(servers):
+    seed, advertised, other = servers
+    async with Client(seed.address, timeout_s=30) as client:
+        await connected(client)
+        seed._answer = lambda _: None
+        await client.kv.put("key", "value")
+        advertised._answer = other._answer = lambda _: None  # The script cannot answer the read of a quorum.
+        read = asyncio.create_task(client.kv.get("key"))
+        await until(lambda: count(advertised, "read"))
+        read.cancel()
+        assert {request.op for request in seed.requests} <= {"status", "members"}
+
+
+async def test_the_leader_is_known_by_its_advertised_address_once_the_seed_is_gone(servers):
     seed, advertised, _ = servers
     async with Client(seed.address, timeout_s=30) as client:
         await connected(client)
-        await client.kv.put("key", "value")
-        assert count(seed, "write")
-
         seed.close()
         await until(lambda: client._servers.leader == advertised.address)
+
+
+async def test_the_leader_is_called_at_the_seed_if_its_advertised_address_fails(servers):
+    seed, advertised, _ = servers
+    advertised.close()
+    async with Client(seed.address, timeout_s=30) as client:
+        await until(lambda: client._servers.leader == seed.address)
+        await client.kv.put("key", "value")
+        assert count(seed, "write")
 
 
 async def test_every_seed_is_identified(servers):
@@ -83,10 +104,11 @@ async def test_a_server_is_recognised_after_its_address_has_changed(servers, scr
 
 
 async def test_a_seed_is_not_taken_for_the_server_that_answers_in_its_place(servers):
-    seed, advertised, _ = servers
+    seed, advertised, other = servers
     async with Client(seed.address, timeout_s=30) as client:
         await connected(client)
         client._discovery.cancel()
+        client._servers.leader = other.address
         seed._answer = lambda request: Response(request.id, Code.OVERLOADED, b"", "busy")
 
         rows = await client._servers._ask_members(seed.address)

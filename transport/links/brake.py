@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import socket as net
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -38,23 +38,35 @@ _PAUSE_FACTOR: Final = 10
 _log = logger("quorate.links")
 
 
-def prepare_close(unread: UnreadAnswers) -> None:
+def prepare_close(unread: UnreadAnswers, linger_s: float) -> None:
     """Prepare the connections with unsent frames for the close of their socket.
 
     ZeroMQ stops reading a connection while those frames leave, as it would at a full queue. So a reset could abort the
-    process. If the kernel does not let us discard resets, a client that is behind with its answers is disconnected.
+    process. If the kernel does not let us discard resets, a client is disconnected unless it has taken its answers
+    within `linger_s`.
     """
-    dropped = []
-    unread.total()  # This measures again which clients are behind.
+    unfiltered: dict[bytes, Connection] = {}
     for routing_id, reader in unread.readers.items():
-        connection, is_behind = reader.connection, routing_id in unread.behind
-        has_unsent = is_behind or bytes_queued(connection.fd)
-        if has_unsent and not _filter(connection.fd, connection.inode, DISCARD_RESETS) and is_behind:
-            connection.drop("it has not read its answers, and this server is stopping")
-            dropped.append(connection)
-    deadline = time.monotonic() + _CHECK_S
-    while any(inode_of(one.fd) == one.inode for one in dropped) and time.monotonic() < deadline:
-        time.sleep(0.001)  # ZeroMQ's thread has to see the end while it still reads.
+        connection = reader.connection
+        has_unsent = routing_id in unread.behind or bytes_queued(connection.fd)
+        if has_unsent and not _filter(connection.fd, connection.inode, DISCARD_RESETS):
+            unfiltered[routing_id] = connection
+
+    def still_behind() -> list[Connection]:
+        unread.total()  # This measures again which clients are behind.
+        return [connection for routing_id, connection in unfiltered.items() if routing_id in unread.behind]
+
+    _wait_while(still_behind, linger_s)
+    for connection in still_behind():
+        connection.drop("it has not read its answers, and this server is stopping")
+    # ZeroMQ's thread has to see the end while it still reads.
+    _wait_while(lambda: any(one.is_dropped and one.is_open() for one in unfiltered.values()), _CHECK_S)
+
+
+def _wait_while(condition: Callable[[], object], limit_s: float) -> None:
+    deadline = time.monotonic() + limit_s
+    while condition() and time.monotonic() < deadline:
+        time.sleep(0.001)
 
 
 @define

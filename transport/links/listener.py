@@ -15,8 +15,10 @@ import logging
 import os
 import socket as net
 import time
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from time import monotonic
 
 import zmq
 from msgspec import Struct
@@ -162,8 +164,9 @@ _DRAINED_AFTER_MS = 20
 """The monitor counts as drained after this time without an event."""
 _EVENTS_MAX = 4_096
 """Bounds a drain of the monitor.  ZeroMQ queues 2,000 events, so more means that they keep coming."""
-_UNNAMED_MAX = 3
-"""Log after this many failed handshakes of unknown hosts.  Most hosts retry, and are identified then."""
+_TRIES_LOGGED, _TRIES_WITHIN_S = 3, 3.5
+"""A host is logged after this many failed handshakes in this time. ZeroMQ reports a wrong key and an HTTP request
+alike, but a caller with a wrong key tries again within a second, and a health check usually waits longer."""
 _MONITORED = (
     zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
     | zmq.EVENT_HANDSHAKE_SUCCEEDED
@@ -216,8 +219,8 @@ class Listener:
         """The hosts of the connections that have certainly not finished their handshake, by descriptor."""
         self._is_abandoned = False
         """Whether the next connection to end was abandoned by its caller during the handshake."""
-        self._unnamed = 0
-        """How many failed handshakes in a row ended before their host was known."""
+        self._failures: deque[tuple[float, str]] = deque(maxlen=100)
+        """The times and hosts of recent failed handshakes. The host is "" if the connection ended too soon to ask."""
         self.unread = UnreadAnswers(limits)
         self._requests = UnreadRequests(limits)
         self._brake = Brake(limits, self._requests.connections)
@@ -299,7 +302,7 @@ class Listener:
         self._loop.remove_reader(self._monitor.fileno())
         self._end_monitor()
         if linger_ms:
-            prepare_close(self.unread)
+            prepare_close(self.unread, linger_ms / 1_000)
         self._socket.close(linger_ms)
 
     def _end_monitor(self) -> None:
@@ -549,8 +552,11 @@ class Listener:
         self._loop.call_soon(self._on_monitor)
 
     def _note_failure(self, caller: str) -> None:
-        self._unnamed = 0 if caller else self._unnamed + 1
-        if 0 < self._unnamed < _UNNAMED_MAX:
+        now = monotonic()
+        self._failures.append((now, caller))
+        hosts = [host for at, host in self._failures if now - at < _TRIES_WITHIN_S]
+        caller = next(filter(None, reversed(hosts)), "")
+        if sum(host in (caller, "") for host in hosts) < _TRIES_LOGGED:
             self._drops.quietly("handshake failed")
             return
         keys = "with another key or no key" if self._secured else "with a key although this server has none"

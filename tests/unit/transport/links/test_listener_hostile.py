@@ -10,6 +10,7 @@ import socket
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import count
 
 import pytest
 
@@ -230,8 +231,13 @@ async def test_garbage_on_a_port_with_a_key(rss_growth_max_kib: int) -> None:
         assert server.dropped("handshake failed") == 3
 
 
-async def test_the_warning_about_an_http_request_does_not_blame_only_the_key(caplog):
+@pytest.mark.parametrize(("every_s", "is_logged"), [(1.3, True), (2, False)])
+async def test_an_http_check_is_logged_only_if_it_is_as_frequent_as_a_wrong_key(
+    caplog, monkeypatch, every_s, is_logged
+):
+    monkeypatch.setattr("transport.links.listener.monotonic", count(0, every_s).__next__)
     async with Server() as server:
-        for _ in range(3):
+        for _ in range(6):
             await _throw(server.address, b"GET /health HTTP/1.0\r\n\r\n", then_wait=True)
-        await until(lambda: "an HTTP health check" in caplog.text, "the cause is named")
+        await until(lambda: server.dropped("handshake failed") == 6, "all are counted")
+    assert ("an HTTP health check" in caplog.text) == is_logged

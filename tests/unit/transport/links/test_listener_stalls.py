@@ -22,6 +22,7 @@ from transport.limits import LinkLimits
 from transport.links.sockets import make_dealer, make_router
 from transport.system import filters
 from transport.system.tcp import bytes_moved, bytes_queued
+from transport.wire import Letter
 
 MIB = 1 << 20
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(20, b"\0") + bytes(32)
@@ -58,7 +59,7 @@ async def main():
             for peer in sys.argv[1:]:
                 assert server.tell(peer, bytes(2 << 20))
             assert server.links.reply(server.frames[0][3], Letter("", "test.note", bytes(2 << 20), ""))
-        server.links.close(linger_ms=60_000)
+        server.links.close(linger_ms=2_000)
         print("closing", flush=True)
         sys.stdin.readline()
         os._exit(0)
@@ -190,6 +191,18 @@ def test_packets_are_discarded_if_the_kernel_refuses_a_filter(host):
         with suppress(FileNotFoundError):  # There is no filter to remove.
             filters.set_filter(accepted, None)
         block_until(lambda: not bytes_queued(client.fileno()), "the packets pass again")
+
+
+async def test_a_client_that_reads_gets_its_last_answer_if_the_kernel_refuses_a_filter(monkeypatch, caplog):
+    monkeypatch.setattr("transport.links.brake._filter", lambda *_: False)
+    async with Server() as server:
+        with RawPeer(server.address) as client:
+            client.send(request())
+            await until(lambda: server.frames, "the request has arrived")
+            assert server.links.reply(server.frames[0][3], Letter("", "test.note", bytes(8 * MIB), ""))
+            server.links.close(linger_ms=int(1_000 * PATIENCE_S))
+            assert "dropped the client" not in caplog.text
+            assert len((await client.receive())[1]) == 8 * MIB
 
 
 async def test_the_sockets_of_the_program_are_left_as_they_are(monkeypatch):

@@ -21,13 +21,13 @@ from storage.kv.messages.topic_keys import ids_in
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.leases import LEASED_KEY_BYTES
 from storage.kv.state.map_block import MapBlock
-from storage.kv.state.pages import CompressedPage, this_thread
+from storage.kv.state.pages import PAGE_RECORDS, CompressedPage, this_thread
 from storage.kv.state.queue_timers import DEADLINE_BYTES
 from storage.kv.state.sorted_map import SortedMap
 from storage.kv.tables.catalog import QUEUE_ITEM
 
 SAMPLED_PAIRS = 30_000
-"""About how many pairs of each map are read."""
+"""About how many pairs of each map are read. A page counts as PAGE_RECORDS, because a few large pairs cost as much."""
 TABLES_MAX: Final = 2_000
 """A survey that has found so many tables forgets the smaller half."""
 
@@ -137,9 +137,9 @@ class _MapWalk:
         """The pieces of each block, after a first pass that counts the pairs from which the sample is drawn."""
         mixed = 1
         for start, end, block in self._pairs.walk_blocks():
-            mixed += 0 if self._is_one_table(start, end) else block.count
+            mixed += 0 if self._is_one_table(start, end) else len(block.hot) + PAGE_RECORDS * len(block.pages)
             yield ()
-        chance = SAMPLED_PAIRS / mixed
+        chance = min(1, SAMPLED_PAIRS / mixed)
         for start, end, block in self._pairs.walk_blocks():
             yield [self._whole(start, block)] if self._is_one_table(start, end) else self._sampled(block, chance)
 
@@ -163,7 +163,8 @@ class _MapWalk:
                 yield _Piece(key[self._key_at :], 1 / chance, size / chance)
         for page in block.pages:
             size = page.content_bytes() if self._for_quota else page.memory()
-            chance = min(1, max(least_chance, size / page.count * self._chance_per_byte))
+            chance = size * self._chance_per_byte / PAGE_RECORDS
+            chance = least_chance if chance < least_chance else 1 if chance > 1 else chance  # quicker than min and max
             if self._is_drawn(page, chance):
                 yield from (_Piece(one.key, one.pairs / chance, one.size / chance) for one in self._parts(page, block))
 
@@ -182,8 +183,11 @@ class _MapWalk:
             place = _PLACE(key, self._key_at)
             parts[place and (_name_of(place), _is_row(place))][key] = value
         contents = [b"".join([*part, *part.values()]) for part in parts.values()]
-        memories = _divided(page.memory(), [len(this_thread.compress(content)) for content in contents])
-        sizes = map(self._packed_size, memories, _divided(page.content_bytes(), [*map(len, contents)]))
+        weights = [len(this_thread.compress(content)) for content in contents] if len(parts) > 1 else [1]
+        sizes = _divided(page.memory(), weights)
+        # Deleting a table packs the other tables' pairs in its blocks, so their count stops depending on these pages.
+        if self._for_quota or not block.hot:
+            sizes = [*map(self._packed_size, sizes, _divided(page.content_bytes(), [*map(len, contents)]))]
         for part, size in zip(parts.values(), sizes, strict=True):
             stale = [len(key) + len(part[key]) for key in part.keys() & block.stale.keys()]
             yield _Piece(next(iter(part))[self._key_at :], len(part) - len(stale), size - sum(stale) * self._ratio)

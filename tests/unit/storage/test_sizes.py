@@ -10,6 +10,7 @@ from quorate.memory import MemoryClient
 from quorate.memory import memory_of as store_of
 from storage import sizes
 from storage.growth import memory_of
+from storage.kv.state.pages import CompressedPage
 from storage.kv.state.sorted_map import Budget, SortedMap
 from storage.sizes import Survey
 
@@ -94,17 +95,13 @@ def test_an_estimate_is_near_what_deleting_the_table_frees(client, monkeypatch, 
     keys.records.pack()
     for seed, store in enumerate(stores, 1):
         store.fill_unpacked(seed, rows // instances)
-    # Small instances share their pages. A delete then packs other tables' rows and leaves some of its own in the pages,
-    # so the budget shows what the table took only if the store is packed before and afterwards.
-    must_settle = instances > 1 and name != "unpacked"
-    if must_settle:
-        keys.records.pack()
     memory, charged = memory_of(keys), keys.charged_bytes
     tables, under_quota = estimate(client), estimate(client, for_quota=True)
 
     for key in [key.decode() for key, _ in keys.records.pairs(b"", b"\xff") if f"/{name}/".encode() in key]:
         client.kv.delete(key)
-    if must_settle:
+    if instances > 1 and name == "noise":
+        # A third of the deleted rows still lie in shared pages, and the budget has freed them at the mean compression.
         keys.records.pack()
 
     assert sum(table.size for table in tables.values()) == pytest.approx(memory, rel=0.1)
@@ -150,6 +147,17 @@ def test_one_large_row_is_found_among_more_segments_than_are_kept(client, monkey
     assert len(tables) <= 20
     assert next(iter(tables)) == "1234/"
     assert tables["1234/"].rows == 1
+
+
+def test_large_rows_do_not_make_a_survey_unpack_more_pages(client, monkeypatch):
+    monkeypatch.setattr(sizes, "SAMPLED_PAIRS", 1_200)
+    for n in range(500):
+        client.kv.put(f"replicated/c/{n}/photos/1", bytes(12_000))
+    keys_of(client).records.pack()
+    unpacked, unpack = [], CompressedPage.unpack
+    monkeypatch.setattr(CompressedPage, "unpack", lambda page: unpacked.append(page) or unpack(page))
+    assert estimate(client)["photos"].rows == pytest.approx(500, rel=0.1)
+    assert len(unpacked) < 60
 
 
 def test_the_store_may_shrink_between_steps(client):

@@ -18,7 +18,8 @@ SCRAPER_HEADER: Final = "X-Prometheus-Scrape-Timeout-Seconds"
 SCRAPERS_MAX: Final = 16
 
 _CUMULATIVE: Final = frozenset(one.name for one in DEFINITIONS if one.kind != "gauge")
-_START_ENDS_AT: Final = monotonic() + 300
+_RECENT_S: Final = 300
+_START_ENDS_AT: Final = monotonic() + _RECENT_S
 """A scraper that first comes after this time gets the counts at once, because old calls would look like a burst.
 
 The time belongs to the process, because most counts outlast a restart of the HTTP actor.
@@ -26,17 +27,21 @@ The time belongs to the process, because most counts outlast a restart of the HT
 
 
 class FirstSamples:
-    """Remembers which series each of the latest scrapers has seen."""
+    """Remembers when each of the latest scrapers came, and which series it has seen."""
 
     def __init__(self) -> None:
-        self._seen: dict[Hashable, dict[str, set[tuple[str, ...]]]] = {}
+        self._seen: dict[Hashable, tuple[float, dict[str, set[tuple[str, ...]]]]] = {}
 
     def from_zero(self, scraper: Hashable, samples: Samples) -> Samples:
         """The samples, with 0 for the counters and histograms that are new to this scraper."""
-        seen = self._seen[scraper] = self._seen.pop(scraper, {})
+        now = monotonic()
+        came_at, seen = self._seen.pop(scraper, (now, {}))
+        if now - came_at > _RECENT_S:  # All calls during the scraper's outage would look like one burst.
+            seen = {}
+        self._seen[scraper] = now, seen
         if len(self._seen) > SCRAPERS_MAX:
             del self._seen[next(iter(self._seen))]
-        is_starting = monotonic() < _START_ENDS_AT
+        is_starting = now < _START_ENDS_AT
         result = dict(samples)
         for name in _CUMULATIVE.intersection(samples):
             present = {tuple(labels) for labels, _ in samples[name]}

@@ -27,3 +27,12 @@ def test_a_late_or_forgotten_scraper_gets_zero_only_for_later_series(monkeypatch
     for other in range(SCRAPERS_MAX):
         first.from_zero(other, letters())
     assert first.from_zero("a", letters(newer=2)) == letters(newer=2)
+
+
+def test_a_scraper_that_was_away_for_an_hour_gets_the_counts_at_once(monkeypatch):
+    monkeypatch.setattr(first_samples, "_START_ENDS_AT", -inf)
+    monkeypatch.setattr(first_samples, "monotonic", iter([0, 3600, 3615]).__next__)
+    first = FirstSamples()
+    first.from_zero("a", letters())
+    assert first.from_zero("a", letters(old=900)) == letters(old=900)
+    assert first.from_zero("a", letters(old=901, new=3)) == letters(old=901, new=0)

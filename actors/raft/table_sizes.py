@@ -25,17 +25,18 @@ from storage.kv.state.keyspace import Keyspace
 from storage.quota import Quota
 from storage.sizes import Survey, TableSize
 from transport.telemetry.logs import logger
-from transport.util.text import amount, shortened
+from transport.util.text import amount, escaped
 from transport.wire import Json, message
 
 LISTED_MAX: Final = 50
 _NAME_CHARS_MAX: Final = 100
+_NAMED_SEGMENT_BYTES: Final = 256 << 10
 _STEP_S: Final = 0.005
 _PAUSE_S: Final = 0.001
 _REST: Final = 100
 """A result serves this many times as long as its survey has computed."""
 _DRIFT_SHARE: Final = 0.05
-"""If the store's size has changed by this share, a request does not wait for the end of that time."""
+"""If the store's size has changed by this share, the next survey does not wait for the end of that time."""
 _LOOK_S: Final = 1.0
 
 _log = logger("quorate.storage")
@@ -51,6 +52,8 @@ class SizesRequest(Struct, frozen=True):
 
 class _Result(Struct, frozen=True):
     tables: list[TableSize]
+    other_bytes: float
+    """What belongs to none of the tables."""
     revision: int
     charged_bytes: int
     begun_at: float
@@ -79,39 +82,41 @@ class TableSizes:
         if has_alarm and not self._is_logged:
             self._context.spawn(self._log_largest(), name="sizes")
         elif (keys.charged_bytes / quota.limit if quota.limit else budget.usage.share) >= WARNING_SHARE:
-            self._refresh(is_asked=False)
+            self._refresh()
         self._is_logged = has_alarm
 
     async def answer(self, request: SizesRequest, sender: Sender) -> None:
         """Reply with the report of `sizes`, or with None if there is no estimate yet."""
-        self._refresh(is_asked=True)
+        self._refresh()
         if self._surveying:
             await asyncio.wait([self._surveying], timeout=request.wait_s)
         self._context.reply(sender, Json(self._report(request.prefixes)))
 
     def largest(self, prefixes: tuple[str, ...]) -> str:
-        """A clause that names the largest table, or "" if it is unknown or these prefixes do not cover it."""
-        if not (self._result and self._result.tables and _is_visible(table := self._result.tables[0], prefixes)):
+        """A clause that names the largest table, or "" if it is unknown, hidden, or smaller than the other keys."""
+        if not (self._result and self._result.tables):
             return ""
-        line = _line(table, 1)
-        name = shortened(".".join(filter(None, (line["class"], line["name"]))))
+        line = _line(table := self._result.tables[0], 1)
+        if table.size < self._result.other_bytes or may_be_secret(line) or not _is_visible(table, prefixes):
+            return ""
+        name = escaped(".".join(filter(None, (line["class"], line["name"]))))
         what = {"keys": "the keys under", "fields": "the plain fields of"}.get(table.kind, f"the {table.kind}")
-        return f"the largest entry in `quorate sizes` is {what} {name}, with about {amount(line['bytes'])}"
+        return f"the largest entry in `quorate sizes` is {what} '{name}', with about {amount(line['bytes'])}"
 
     async def _log_largest(self) -> None:
-        self._refresh(is_asked=True)
+        self._refresh()
         if self._surveying:
             await self._surveying
         if largest := self.largest(("",)):
             _log.warning("%s", largest)
 
-    def _refresh(self, *, is_asked: bool) -> None:
+    def _refresh(self) -> None:
         """Begin a survey, unless the last result will do."""
         if self._surveying or (keys := self._keyspace()) is None:
             return
         if last := self._result:
             drift = abs(keys.charged_bytes - last.charged_bytes)
-            is_due = monotonic() >= last.due_at or (is_asked and drift > _DRIFT_SHARE * last.charged_bytes)
+            is_due = monotonic() >= last.due_at or drift > _DRIFT_SHARE * last.charged_bytes
             if not (is_due and (drift or keys.revision != last.revision)):
                 return
         self._surveying = self._context.spawn(self._survey(keys), name="sizes")
@@ -119,6 +124,7 @@ class TableSizes:
     async def _survey(self, keys: Keyspace) -> None:
         survey = Survey(for_quota=bool(self._quota.limit))
         revision, charged_bytes, begun_at = keys.revision, keys.charged_bytes, monotonic()
+        total = self._total(keys)
         steps, worked_s = survey.steps(keys), 0.0
         try:
             # A snapshot or a restore may replace the store, and the old store must then be freed.
@@ -127,8 +133,9 @@ class TableSizes:
                 is_done = all(monotonic() < pause_at for _ in steps)
                 worked_s += thread_time() - before_s
                 if is_done:
-                    due_at = monotonic() + _REST * worked_s
-                    self._result = _Result(survey.largest(), revision, charged_bytes, begun_at, due_at)
+                    tables, due_at = survey.largest(), monotonic() + _REST * worked_s
+                    other_bytes = total - sum(table.size for table in tables)
+                    self._result = _Result(tables, other_bytes, revision, charged_bytes, begun_at, due_at)
                     return
                 await asyncio.sleep(_PAUSE_S)
             self._result = None
@@ -137,12 +144,15 @@ class TableSizes:
         finally:
             self._surveying = None
 
+    def _total(self, keys: Keyspace) -> int:
+        return keys.charged_bytes if self._quota.limit else memory_of(keys)
+
     def _report(self, prefixes: tuple[str, ...]) -> dict[str, Any] | None:
         keys, result = self._keyspace(), self._result
         if keys is None or result is None:
             return None
         quota, usage = self._quota.limit, self._guard.budget.usage
-        total = keys.charged_bytes if quota else memory_of(keys)
+        total = self._total(keys)
         tables = [table for table in result.tables if table.size >= 1]
         # A sample may be too high, or the store may have shrunk since the survey.
         scale = min(1, total / max(1, sum(table.size for table in tables)))
@@ -158,6 +168,11 @@ class TableSizes:
             "limit_bytes": quota or (int(usage.allowed) if usage.limit else 0),
             "age_s": 0.0 if keys.revision == result.revision else round(monotonic() - result.begun_at, 1),
         }
+
+
+def may_be_secret(line: dict[str, Any]) -> bool:
+    """Whether only `sizes` may show a line. A small segment may be a login token or a user's name: TOKEN/cart."""
+    return bool(line["kind"] == "keys" and line["bytes"] < _NAMED_SEGMENT_BYTES)
 
 
 def _is_visible(table: TableSize, prefixes: tuple[str, ...]) -> bool:

@@ -18,6 +18,7 @@ from actors.backups.messages import BackupStatus
 from actors.gateway.admission.histogram import BOUNDS_S, Histogram
 from actors.gateway.data.requests import GatewayCore
 from actors.raft.status import RaftStatus
+from actors.raft.table_sizes import may_be_secret
 from transport.method_stats import CONTESTED_MAX, METHODS_MAX
 from transport.util.text import escaped
 
@@ -247,7 +248,7 @@ DEFINITIONS: Final = (
 def table_samples(sizes: Json) -> Samples:
     """The samples from the answer to `sizes`. Long names are cut, so two tables may have the same labels."""
     sums = Counter[tuple[str, str, str]]()
-    for line in sizes["tables"][:TABLE_SERIES_MAX]:
+    for line in [line for line in sizes["tables"] if not may_be_secret(line)][:TABLE_SERIES_MAX]:
         sums[escaped(line["class"]), escaped(line["name"]), line["kind"]] += line["bytes"]
     sums["", "", ""] = sizes["total_bytes"] - sums.total()
     return {"table_bytes": [([*labels], size) for labels, size in sums.items()]}

@@ -45,7 +45,7 @@ def _made(info: of.Type, rng: Random) -> Any:  # noqa: C901 - one line for each 
         case of.StrType():
             return rng.choice(_TEXTS)[: info.max_length]
         case of.BytesType():
-            return rng.choice(_BYTES)
+            return rng.choice(_BYTES).ljust(info.min_length or 0, b"\0")[: info.max_length]
         case of.EnumType():
             return rng.choice(list(info.cls))
         case of.LiteralType():

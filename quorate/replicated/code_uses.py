@@ -93,7 +93,9 @@ class Uses:
             elif step.opname == "STORE_ATTR" or _is_changed_key(steps, place):
                 self.assigned.add(step.argval)
             self.has_loop |= "JUMP_BACKWARD" in step.opname
-            if place not in uses_of_fields:
+            # A constructor fills a new object. Otherwise, every function that creates a record would pay for copies.
+            fills_new_object = code.co_name == "__init__" and step.opname == "STORE_ATTR" and previous == "self"
+            if place not in uses_of_fields and not fills_new_object:
                 self.changes_in_place |= name in _CHANGING or step.opname in _STORES
                 self.changes_in_place |= _may_extend(steps, place)
                 self.takes_items |= name in _TAKING and _is_result_used(steps, place)

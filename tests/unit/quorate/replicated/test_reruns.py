@@ -380,3 +380,16 @@ async def test_the_function_of_change_rows_is_as_safe(shop):
     notes = iter("abc")
     with pytest.raises(TypeError, match="may run more than once"):
         await change_rows.aio(shop, Shop.orders, lambda _shop, _key, row: row.notes.append(next(notes)), name=None)
+
+
+def test_only_a_constructor_that_changes_another_object_makes_a_call_copy_its_data():
+    class Plain:
+        def __init__(self, order):
+            self.cents = order.cents
+
+    class Meddling:
+        def __init__(self, order):
+            order.cents = self.cents = 0
+
+    assert not uses_in(Plain.__init__.__code__).changes_in_place
+    assert uses_in(Meddling.__init__.__code__).changes_in_place

@@ -24,6 +24,7 @@ import pydantic
 import pytest
 
 from quorate import Queue, Replicated, Table, change_rows, command, run_command, run_query
+from quorate.replicated.code_uses import uses_in
 from quorate.replicated.outside import Outside
 from tests.unit.quorate.replicated.sites import Local, site_of
 

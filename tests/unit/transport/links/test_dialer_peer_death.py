@@ -205,16 +205,22 @@ async def test_a_name_that_is_not_known_is_reported_in_words(monkeypatch: pytest
 
 async def test_closing_leaves_nothing_behind() -> None:
     """Sockets, readers, probes and file descriptors are gone after a close, whatever state the links were in."""
-    before = len(os.listdir("/proc/self/fd"))
+    before = _descriptors()
     for _ in range(3):
         async with Server("s1") as one, Server("s2") as two:
             one.tell(two)
             one.tell(f"127.0.0.1:{free_port()}")
             await until(lambda: two.frames, "a link is up")
     assert asyncio.all_tasks() == {asyncio.current_task()} or await _tasks_end()
-    assert len(os.listdir("/proc/self/fd")) <= before
+    assert _descriptors() <= before
 
 
 async def _tasks_end() -> bool:
     await until(lambda: asyncio.all_tasks() == {asyncio.current_task()}, "probes end")
     return True
+
+
+def _descriptors() -> int:
+    """How many are open, apart from the files with which this test run reserves its ports (tests/ports.py)."""
+    paths = (os.path.realpath(f"/proc/self/fd/{name}") for name in os.listdir("/proc/self/fd"))
+    return sum("quorate-test-ports-" not in path for path in paths)

@@ -90,6 +90,8 @@ class HistoryBlock:
     _next_places: array[int] | None = field(default=None, init=False)
     _removed: tuple[bytes, ...] = field(default=(), init=False)
     _sorted: int = field(default=0, init=False)
+    _bounds: tuple[bytes, bytes] | None = field(default=None, init=False)
+    """The lowest and the highest key of a full block."""
 
     def change(self, place: int) -> KeyChange:
         """The change at a place."""
@@ -109,6 +111,10 @@ class HistoryBlock:
         start, end = span
         if is_one_key(span):
             return self._places_of(start, first)
+        if not first and self.keys and isinstance(self.keys, tuple):
+            lowest, highest = self._bounds = self._bounds or (min(self.keys), max(self.keys))
+            if highest < start or end <= lowest:
+                return []
         return [place for place, key in enumerate(self.keys[first:], first) if start <= key < end]
 
     def find(self, key: bytes, first: int) -> int | None:

@@ -26,6 +26,7 @@ from storage.kv.state.overdue import EXPIRED_KEYS_MAX, Cutoffs, View, unless_ove
 from storage.kv.state.read_views import CALL_VIEWS_MAX, UNDONE_CHANGES_MAX
 from storage.kv.state.record_map import RecordMap
 from storage.kv.state.records import (
+    any_revision_between,
     deadline_of,
     deadlines_in,
     first_head,
@@ -502,8 +503,8 @@ class Keyspace:
             return False
         # A key's record as of the floor is still in the store, or a known change has replaced it.
         replaced = (change.before for change in history.within(span, floor))
-        records = chain(replaced, map(itemgetter(1), self.records.pairs(*span)))
-        return not any(revision < changed <= floor for changed in map(revision_of, records))
+        records = chain(filter(None, replaced), chain.from_iterable(self.records.values_by_block(*span)))
+        return not any_revision_between(records, revision, floor)
 
     def count(self, span: Span, revision: int = 0) -> int:
         """How many keys `pairs` would yield, without visiting each."""

@@ -170,6 +170,13 @@ def revision_of(record: bytes | None) -> int:
     return 0 if record is None else _READ_REVISION[record[0]](record)[0]
 
 
+def any_revision_between(records: Iterable[bytes], after: int, until: int) -> bool:
+    """Whether the last change of one of these records was after one revision, and not after another."""
+    # Records of the first form sort by their revisions, and below all other forms, so the old ones need no decoding.
+    suspects = filter(first_head(max(0, after + 1)).__le__, records)
+    return any(after < _READ_REVISION[one[0]](one)[0] <= until for one in suspects)
+
+
 def rows_of(records: Iterable[bytes | None]) -> list[tuple[bytes | None, int]]:
     """The value and the revision of each record; None and 0 for no record."""
     return [(one[_HEAD_BYTES[one[0]] :], _READ_REVISION[one[0]](one)[0]) if one else (None, 0) for one in records]

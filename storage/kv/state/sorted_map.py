@@ -170,6 +170,16 @@ class SortedMap:
                     keys.reverse()
                 yield zip(keys, map(block.hot.__getitem__, keys), strict=True)
 
+    def values_by_block(self, start: bytes, end: bytes) -> Iterator[Collection[bytes]]:
+        """The values of a range in any order. This is quicker than `pairs`, which sorts and merges the keys."""
+        blocks = self._blocks[self._numbers_of(start, end)]
+        for block in blocks:
+            if block.stale or block is blocks[0] or block is blocks[-1]:
+                yield [value for run in block.runs(start, end, 1) for _, value in run]
+            else:
+                yield block.hot.values()
+                yield from (page.values() for page in block.pages)
+
     def count(self, start: bytes, end: bytes) -> int:
         """The number of pairs in a range.  Only the first and the last block are read."""
         blocks = self._blocks[self._numbers_of(start, end)]

@@ -391,8 +391,9 @@ class Survivor:
             _log.warning(
                 "%s may hold writes that the successor lacks. This server does not know whether they were committed, "
                 "so they have either failed or were acknowledged at the last moment. The next automatic recovery "
-                "deletes this folder. To read it, copy it to a new folder DIR. Then, without any QUORATE_ variables, "
-                "run `quorate recover --data-dir DIR`, `quorate start --data-dir DIR --bind 127.0.0.1:7990` and "
+                "deletes this folder. To read those writes, copy the folder to a new folder DIR. Then, without any "
+                "QUORATE_ variables, run `quorate recover --data-dir DIR`, "
+                "`quorate start --data-dir DIR --bind 127.0.0.1:7990` and "
                 "`quorate export old.jsonl --address 127.0.0.1:7990`",
                 self.copy,
             )

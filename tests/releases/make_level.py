@@ -438,6 +438,11 @@ def with_expiry_debts(run: Callable[[int, Plain], Plain]) -> None:
         jobs = {f"{scope}~queue/q/delayed/{count}-{job}/": b"1" for job in range(count)}
         rows = jobs | {f"{scope}t/{count}": msgspec.json.encode([[1, 2], "x" * 5_000])}
         run(10, ["commit_timed", 0, [], [], [], [], rows, [], None, dict.fromkeys(rows, 1)])
+    rows = {f"{scope}plain/{row}": b"1" for row in range(2_000)}
+    run(0, ["commit_timed", 0, [], [], [], [], rows, [], None, dict.fromkeys(rows, 1)])
+    for elapsed_ms in (1, 59_000, 1_000):
+        rows = {f"{scope}t/late-{elapsed_ms}": msgspec.json.encode([[*range(20)]])}
+        run(elapsed_ms, ["commit_timed", 0, [], [], [], [], rows, [], None, dict.fromkeys(rows, 10**9)])
 
 
 def with_job_notes(run: Callable[[int, Plain], Plain]) -> None:

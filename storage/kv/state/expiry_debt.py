@@ -1,7 +1,11 @@
 """Keeps writers from outrunning the expiry, which gets only a part of a busy server's time.
 
-While overdue keys are left, a commit removes as much as its own keys will cost to remove when they expire. So the work
-that is left does not grow, and a cheap commit stays cheap, even if the overdue rows have many index entries.
+While overdue keys are left, a commit removes one for each key that it writes with a deadline. It stops early when it
+has done as much work as its own keys will cost to remove, so that a cheap commit stays cheap, even if the overdue rows
+have many index entries.
+
+A mixture of cheap and costly commits leaves some work to the background steps. If those fall far behind, a costly
+commit does its full amount of work, however many small keys that takes. From then on the backlog cannot grow.
 
 Delayed jobs and rows are counted separately, because moving a job to its queue costs several times as much as removing
 a row.
@@ -18,19 +22,25 @@ from storage.kv.state.records import deadline_of, revision_of, value_of
 
 _BYTES_PER_KEY: Final = 2_048
 """Removing this many bytes of a large row takes about as long as removing a small key."""
+_FAR_BEHIND_MS: Final = 60_000
 
 
 def pay_for_writes(keys: Keyspace, written: Iterable[bytes], after: int) -> None:
     """Remove overdue keys in return for the written keys that have a deadline and have changed after this revision."""
-    jobs = cost = 0
+    jobs = rows = cost = 0
     for key in written:
         if (record := keys.records.get(key)) and deadline_of(record) and revision_of(record) > after:
             if is_waiting_item(key):
                 jobs += 1
             else:
+                rows += 1
                 cost += _removal_cost(keys, key, record)
     _move_jobs(keys, jobs)
-    _remove_rows(keys, cost)
+    _remove_rows(keys, cost, most=cost if cost > rows and _is_far_behind(keys) else rows)
+
+
+def _is_far_behind(keys: Keyspace) -> bool:
+    return bool(keys.records.timers.due_rows(max(0, keys.wall_ms - _FAR_BEHIND_MS), 1))
 
 
 def _move_jobs(keys: Keyspace, owed: int) -> None:
@@ -38,8 +48,9 @@ def _move_jobs(keys: Keyspace, owed: int) -> None:
         owed -= keys.expire_due(min(owed, due))  # A step begins with the jobs.
 
 
-def _remove_rows(keys: Keyspace, owed: int) -> None:
-    while owed > 0 and (due := keys.records.timers.due_rows(keys.wall_ms, min(owed, EXPIRED_KEYS_MAX))):
+def _remove_rows(keys: Keyspace, owed: int, most: int) -> None:
+    while owed > 0 and (due := keys.records.timers.due_rows(keys.wall_ms, min(owed, most, EXPIRED_KEYS_MAX))):
+        most -= len(due)
         paid = []
         for key in due:
             cost = _removal_cost(keys, key, keys.records.get(key) or b"")

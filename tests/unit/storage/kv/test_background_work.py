@@ -1,5 +1,7 @@
 """What the entries of the log do about background work, from level 8 on and before."""
 
+from random import Random
+
 import pytest
 
 from actors.etcd.store_client import etcd_result
@@ -18,6 +20,7 @@ from transport import protocol
 
 ADS = "replicated/c/i/ads/"
 JOBS = "replicated/c/i/~queue/q/delayed/"
+MINUTE_MS = 60_000
 HOUR_MS = 3_600_000
 
 
@@ -97,7 +100,7 @@ def test_writers_cannot_outrun_the_expiry_even_without_steps(level, prefix):
 
 
 @pytest.mark.parametrize(("row", "cost"), [(ad(40), 41), (bytes(20_000), 11)], ids=["indexed", "large"])
-def test_a_costly_row_removes_a_small_key_for_each_entry_and_moves_no_jobs(row, cost):
+def test_a_costly_row_removes_one_small_key_until_the_expiry_is_far_behind_and_moves_no_jobs(row, cost):
     log = Log()
     log.expire_ads(0, b"")
     log.write("rows/", 500, ttl_ms=2)
@@ -105,7 +108,10 @@ def test_a_costly_row_removes_a_small_key_for_each_entry_and_moves_no_jobs(row, 
     log.apply()
     jobs = log.stored(JOBS)
     log.write(ADS, 1, HOUR_MS, row)
-    assert (500 - log.stored("rows/"), jobs - log.stored(JOBS)) == (cost, 1)  # Each entry moves one job.
+    assert (500 - log.stored("rows/"), jobs - log.stored(JOBS)) == (1, 1)  # Each entry moves one job.
+    log.time_ms += MINUTE_MS
+    log.write(ADS, 1, HOUR_MS, row)
+    assert (500 - log.stored("rows/"), jobs - log.stored(JOBS)) == (1 + cost, 2)
 
 
 @pytest.mark.parametrize("row", [ad(40), bytes(80_000)], ids=["indexed", "large"])
@@ -121,12 +127,23 @@ def test_cheap_commands_do_not_pay_for_costly_rows_from_level_9_on(cheap, level,
 
 
 @pytest.mark.parametrize(("words", "rows"), [(1, 1), (9, 1), (10, 1), (20, 1), (1, 15)])
-def test_writers_remove_as_many_rows_and_index_entries_as_they_add(words, rows):
+def test_far_behind_writers_remove_as_many_rows_and_index_entries_as_they_add(words, rows):
     log = Log()
     log.expire_ads(400, ad(10))
+    log.time_ms += MINUTE_MS
     before, commands = log.stored(ADS), 150 * (1 + 10) // ((1 + words) * rows)
     log.apply(*(RAW + kv.encode(commit(f"{ADS}new/{one}-", rows, HOUR_MS, ad(words))) for one in range(commands)))
     assert before + commands * rows - log.stored(ADS) == pytest.approx(150, rel=0.25)
+
+
+def test_a_mixture_of_cheap_and_costly_writers_cannot_outrun_the_expiry_even_without_steps():
+    log, random, rows_each_turn, turn_ms = Log(), Random(0), 30, MINUTE_MS // 3
+    log.expire_ads(0, b"")
+    for turn in range(80):
+        log.time_ms += turn_ms
+        tables = enumerate(random.choices([ADS, "rows/"], k=rows_each_turn))
+        log.apply(*(RAW + kv.encode(commit(f"{table}{turn}-{row}-", 1, 1, ad(10))) for row, table in tables))
+    assert log.stored(ADS) + log.stored("rows/") <= rows_each_turn * (MINUTE_MS // turn_ms + 2)
 
 
 def test_a_write_that_keeps_a_deadline_pays_but_a_lost_commit_and_lasting_rows_do_not():

@@ -496,12 +496,14 @@ class SortedMap:
     def _pack_if_wasteful(self, number: int, deleted_bytes: int) -> None:
         """Free the memory of deleted pairs, even if the budget has room. deleted_bytes: the size of the last value.
 
-        Tiny values may stay until about half of a block is deleted, and others until about a tenth is. The share
-        differs from block to block, because random deletes would otherwise bring all blocks to it at the same time.
+        Tiny values may stay until about half of a block is deleted, and others until about a tenth is. A few large
+        values among small pairs reach that tenth by their bytes. The share differs from block to block, because random
+        deletes would otherwise bring all blocks to it at the same time.
         """
         block = self._blocks[number]
         patience = 8 if deleted_bytes <= _TINY_BYTES else int(deleted_bytes < pages.LARGE_BYTES)
-        if block.deletes * (8 + number % 8) > patience * block.count:
+        waste = block.deletes * (8 + number % 8)
+        if waste > patience * block.count or waste * deleted_bytes > patience * len(block.pages) * pages.PAGE_BYTES:
             self._pack(number)
 
     def _take_cold(self, block: MapBlock, key: bytes) -> bytes | None:

@@ -112,6 +112,20 @@ def test_an_estimate_is_near_what_deleting_the_table_frees(client, monkeypatch, 
     assert (tables[name].index_size > tables[name].size / 2) == (name == "indexed")
 
 
+@pytest.mark.slow
+def test_deleting_a_large_row_from_each_small_instance_frees_its_estimate(client):
+    keys, random = keys_of(client), Random(0)
+    for instance in range(200):
+        client.kv.put(f"replicated/c/{instance}/photos/1", random.randbytes(6_000))
+        for row in range(20):
+            client.kv.put(f"replicated/c/{instance}/notes/{row}", b"the same words " * 15)
+    keys.records.pack()
+    memory, photos = memory_of(keys), estimate(client)["photos"]
+    for instance in range(200):
+        client.kv.delete(f"replicated/c/{instance}/photos/1")
+    assert photos.size == pytest.approx(memory - memory_of(keys), rel=0.25)
+
+
 @pytest.mark.parametrize("is_packed", [False, True])
 def test_kinds_and_rows_are_summed_over_instances_and_no_whole_key_is_named(client, is_packed):
     for instance in "ab":

@@ -54,6 +54,7 @@ WAITS = "waits.json"
 HEADLINE_CALLS: Sequence[tuple[str, float]] = (
     ("a booking", 2),
     ("a Flask application on all three hosts, 8 visitors, 90 % reads", 2),
+    ("a Flask application on a follower's host, 8 visitors, 90 % reads, with bookmarks", 2),
     ("64 bookings in flight", 0),
 )
 """The loads that the README shows beside PostgreSQL, as title and ms between hosts. The worst of all is added."""
@@ -139,15 +140,17 @@ def headlines(folder: Path) -> str:
 
 
 def _beside_postgres(results: list[CallsResult]) -> str:
-    measured = [row for result in results for row in result.comparisons if row.baseline == "PostgreSQL"]
+    measured = [row for result in results for row in result.comparisons if row.baseline.startswith("PostgreSQL")]
     worst = min(measured, key=lambda row: statistics.median(row.ratios), default=None)
     rows = []
     for row in (row for row in measured if row is worst or (row.load, row.delay_ms) in HEADLINE_CALLS):
         ours, theirs = ([run.rate for run in runs] for runs in (row.runs, row.baseline_runs))
         ratio = statistics.median(row.ratios)
         rates = (f"{statistics.median(side):,.0f}/s" for side in (ours, theirs))
-        rows.append((row.load, f"{row.delay_ms:g} ms", *rates, f"{ratio:.2f}"))
-    heads = "an application's calls, median", "between hosts", "Quorate", f"PostgreSQL {results[0].postgres}", "ratio"
+        source = row.baseline.partition("'s ")[2] or "primary"
+        rows.append((row.load, f"{row.delay_ms:g} ms", *rates, source, f"{ratio:.2f}"))
+    postgres = f"PostgreSQL {results[0].postgres}"
+    heads = "an application's calls, median", "between hosts", "Quorate", postgres, "PostgreSQL reads from", "ratio"
     return markdown(heads, rows)
 
 

@@ -86,10 +86,10 @@ def test_the_headlines_begin_with_the_calls_that_are_measured(tmp_path: Path) ->
 
     assert "PostgreSQL" not in store
     measure(pages.WORK, many, 0, 3_000, 2_000)
-    won = f"| {many} | 0 ms | 3,000/s | 2,000/s | 1.50 |"
+    won = f"| {many} | 0 ms | 3,000/s | 2,000/s | primary | 1.50 |"
     assert f"---|\n{won}\n\n" in headlines(folder).removesuffix(store)
     measure(CALLS, "a booking", 2, 100, 400)
-    assert f"---|\n| a booking | 2 ms | 100/s | 400/s | 0.25 |\n{won}\n\n" in headlines(folder)
+    assert f"---|\n| a booking | 2 ms | 100/s | 400/s | primary | 0.25 |\n{won}\n\n" in headlines(folder)
     assert headlines(folder).endswith(store)
 
 
@@ -103,7 +103,7 @@ def test_the_headlines_have_the_worst_row_once(worst: str, tmp_path: Path) -> No
     ]
     keep(replace(read(KEPT / CALLS, CallsResult), comparisons=rows), folder / CALLS)
 
-    assert headlines(folder).count("| 1/s | 100/s | 0.01 |") == 1
+    assert headlines(folder).count("| 1/s | 100/s | primary | 0.01 |") == 1
 
 
 @pytest.mark.parametrize("load", ["put-512", "get-64"])

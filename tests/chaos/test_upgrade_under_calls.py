@@ -8,7 +8,9 @@ import pytest
 from storage.levels import LEVEL
 from tests.support.command import PROGRAM, environment
 from tests.support.process import Process
+from tests.support.releases import PREVIOUS, VERSIONS, level_of
 from tests.support.waiting import wait_until
+from transport.version import __version__
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
@@ -60,8 +62,9 @@ def wait_for_calls(callers):
         wait_until(f"{caller} has made more calls", lambda goal=goal: calls() >= goal)
 
 
-def test_no_call_fails_while_three_servers_are_upgraded(cluster, previous, tmp_path):
-    """Programs with the old and the new library keep calling, and each of their commands takes effect once."""
+@pytest.fixture
+def callers(cluster, previous, tmp_path):
+    """Programs with the old and the new library call three old servers, and each command must take effect once."""
     cluster.program = previous
     cluster.form(3)
     with ExitStack() as stack:
@@ -71,23 +74,47 @@ def test_no_call_fails_while_three_servers_are_upgraded(cluster, previous, tmp_p
             caller = Process(tmp_path, name, *line, cwd=Path(cli).parent, env=environment())
             callers.append(stack.enter_context(caller))
         wait_for_calls(callers)
+        yield callers
 
-        def restart(server, program):
-            assert server.stop() == 0
-            wait_for_calls(callers)
-            server.program = program
-            server.start()
-            cluster.agree()
-            wait_for_calls(callers)
 
-        leader = cluster.leader()
-        second, last = (server for server in cluster.servers if server is not leader)
-        restart(leader, PROGRAM)
-        restart(second, PROGRAM)
-        # While the last old server is down, all running servers know the new level, but the level must not rise.
-        restart(last, previous)
-        restart(last, PROGRAM)
-        for server in cluster.servers:
-            server.wait_status("the level rises", lambda status: status["level"] == LEVEL)
-        wait_for_calls(callers)
+def restart(cluster, callers, server, program):
+    assert server.stop() == 0
+    wait_for_calls(callers)
+    server.program = program
+    server.start()
+    cluster.agree()
+    wait_for_calls(callers)
+
+
+def assert_is_upgraded(cluster, callers):
+    for server in cluster.servers:
+        server.wait_status("the level rises", lambda status: status["level"] == LEVEL)
+    wait_for_calls(callers)
     cluster.leader().check_replicas_agree()
+
+
+def test_no_call_fails_while_three_servers_are_upgraded(cluster, previous, callers):
+    leader = cluster.leader()
+    second, last = (server for server in cluster.servers if server is not leader)
+    restart(cluster, callers, leader, PROGRAM)
+    restart(cluster, callers, second, PROGRAM)
+    # While the last old server is down, all running servers know the new level, but the level must not rise.
+    restart(cluster, callers, last, previous)
+    restart(cluster, callers, last, PROGRAM)
+    assert_is_upgraded(cluster, callers)
+
+
+@pytest.mark.long
+def test_no_call_fails_while_an_upgrade_is_held_rolled_back_and_made_for_good(cluster, previous, callers):
+    held = level_of(PREVIOUS)
+    for program, version in (PROGRAM, __version__), (previous, VERSIONS[PREVIOUS]):
+        for server in cluster.servers:
+            server.variables["QUORATE_MAX_LEVEL"] = str(held)
+            restart(cluster, callers, server, program)
+            assert server.ask("raft.snapshot")["ok"]
+        assert {(one.status()["version"], one.status()["level"]) for one in cluster.servers} == {(version, held)}
+        cluster.leader().check_replicas_agree()
+    for server in cluster.servers:
+        del server.variables["QUORATE_MAX_LEVEL"]
+        restart(cluster, callers, server, PROGRAM)
+    assert_is_upgraded(cluster, callers)

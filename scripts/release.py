@@ -27,7 +27,7 @@ LEVELS = "docs/reference/levels.md"
 UPGRADES = "docs/how-to/upgrades.md"
 BUILT = ("dist", "build/site")
 PROJECT_TESTS = "tests/unit/project"
-DATA_TESTS = ("tests/cluster/test_old_data.py", "tests/cluster/test_old_market.py", "tests/cluster/test_old_post.py")
+DATA_TESTS = [f"tests/cluster/test_old_{name}.py" for name in ("data", "market", "post", "forum")]
 
 
 def release(root: Path) -> str:

@@ -26,6 +26,8 @@ so a test compares with the word of the old release, not with what today's code 
 - post/, from 0.8.0 on: one killed server with keyed jobs in every state, a renamed field (post.py), a session in pieces
   and the steps of a large delete.  post.target, .backup, .jsonl and .shape.json go with it.
 - recovered.target, from 0.8.0 on: the target of an automatic recovery, with a write that was never committed.
+- forum/, from 0.9.0 on: one killed server with topics, and with keys of jobs that remember a failure (forum.py).
+  forum.target, .backup, .jsonl and .shape.json go with it.
 """
 
 from __future__ import annotations
@@ -65,6 +67,7 @@ from storage.kv.messages.protocol import (
 from tests.etcd.servers import call, endpoint, form
 from tests.releases.club import Club
 from tests.releases.depot import Depot, raise_fee
+from tests.releases.make_forum import make_forum
 from tests.releases.make_post import make_post
 from tests.releases.market import Market, reporting
 from tests.releases.recording import CLAIM_S, LATE_S, ship, stored_bytes, text, write_shape
@@ -448,6 +451,7 @@ def main(out: Path) -> None:
             "depot": make_depot(folder / "depot"),
             "market": make_market(folder / "market"),
             "post": make_post(folder / "post"),
+            "forum": make_forum(folder / "forum"),
         }
         (folder / "expected.json").write_text(json.dumps(expected, indent=1))
         pack(folder, out)

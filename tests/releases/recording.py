@@ -1,4 +1,4 @@
-"""What make.py and make_post.py both need to record the data of a release."""
+"""What make.py and its parts need to record the data of a release."""
 
 from __future__ import annotations
 

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 _DISPLACED_MAX: Final = 8
 """How many of a row's earlier values are examined. A loop may assign the same row thousands of times."""
+_SAMPLE_ROWS: Final = 8
 
 
 class SavedRows:
@@ -66,14 +67,19 @@ class Savepoints:
     def begin(self, kept_by_indexes: Callable[[str], Iterable[Any]]) -> SavedRows:
         """Open a savepoint, and copy the rows that the method may hold."""
         self._begun += 1
-        for key in self._checks.pop(self._begun, ()):
-            if key in self._rows and self._is_held(key, kept_by_indexes):
-                # A check costs more than a copy, so the interval doubles for as long as the method holds the row.
-                self._checks[2 * self._begun - self._held[key]].append(key)
+        rows, due = self._rows, self._checks.pop(self._begun, [])
+        # A check costs far more than a copy. If the method holds a sample of many rows, it probably has them in a list.
+        holds_all = len(due) > _SAMPLE_ROWS and all(
+            key in rows and self._is_held(key, kept_by_indexes) for key in due[:: len(due) // _SAMPLE_ROWS + 1]
+        )
+        for key in due:
+            if key in rows and (holds_all or self._is_held(key, kept_by_indexes)):
+                # The checks become rarer for as long as the method holds the row.
+                self._checks[self._begun + 7 * (self._begun - self._held[key])].append(key)
             else:
                 del self._held[key]
-        rows = self._rows
-        self.open.append(SavedRows({key: rows[key] for key in self._held if key in rows}))
+        held = rows if len(self._held) >= len(rows) else {key: rows[key] for key in self._held if key in rows}
+        self.open.append(SavedRows(held))
         return self.open[-1]
 
     def before_use(self, key: str) -> None:

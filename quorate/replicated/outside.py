@@ -54,7 +54,7 @@ class Outside:
     def __init__(
         self, function: Callable[..., Any], owner: type, arguments: Iterable[Any] = (), *, may_capture: bool = True
     ) -> None:
-        self._may_capture, self._has_sources = may_capture, False
+        self._owner, self._may_capture, self._has_sources = owner, may_capture, False
         self._function, state = _innermost(function)
         self._packages = {str(one.__module__).partition(".")[0] for one in (self._function, owner)}
         self._helpers: set[CodeType] = set()
@@ -147,7 +147,8 @@ class Outside:
         for name in (variables.keys() & in_code.of.keys()) | in_code.globals:
             value = variables[name] if name in variables else function.__globals__.get(name)
             # A callback that is passed to a method may draw the next item for each run, as a test's stand-in does.
-            is_of_callback = name in variables and not is_own and in_code.of[name] != {"__next__"}
+            is_stand_in = in_code.of[name] == {"__next__"} and not _is_reader(type(value))
+            is_of_callback = name in variables and not is_own and not is_stand_in
             if self._may_capture or is_of_callback or type(value) is FunctionType:
                 uses = self.uses.of.get(name, _ANY) if ANY in in_code.of[name] else in_code.of[name]
                 self._add(value, uses, is_own and name in variables)
@@ -156,8 +157,7 @@ class Outside:
         if uses <= ADDING:  # The code only collects its results here.
             return
         items: Collection[Any] = dict.values(value) if isinstance(value, dict) else value
-        # Callbacks are no data. A program pops them precisely so that each is called only once.
-        if self.uses.takes_items and not uses <= _LOOKUPS | _LOOPS and not any(map(callable, islice(items, 1))):
+        if self.uses.takes_items and not uses <= _LOOKUPS | _LOOPS and not any(map(self._is_hook, [*islice(items, 1)])):
             self.drained.append(value)
         if is_own and "__contains__" in uses and uses & ADDING and not isinstance(value, dict):
             self.filters.append(value)
@@ -176,6 +176,15 @@ class Outside:
         if not SCALARS.issuperset(map(type, sample)):
             for item in sample:
                 self._add(item, _ANY, is_own)
+
+    def _is_hook(self, item: Any) -> bool:
+        """A program pops a callback so that it is called only once. That is safe unless the callback uses the state."""
+        function = item.func if type(item) is partial else item
+        if type(function) is not FunctionType:
+            return callable(item)
+        code = function.__code__
+        uses = (use for name in code.co_varnames[: code.co_argcount] for use in uses_in(code).of.get(name, ()))
+        return not any(_member(self._owner, use) is not None for use in uses if not use.startswith("__"))
 
     def _note_data(self, value: Any, is_own: bool) -> None:
         self.data[id(value)] = value
@@ -213,7 +222,8 @@ class Outside:
             names = names | self.uses.of.get("self", set())
         fields = field_names(kind)
         if fields is None:
-            self.is_complete = is_own = False
+            is_own = False
+            self.is_complete = self.is_complete and _gives_only_constants(value, uses)
             self._add(attribute(value, "__wrapped__"), _ANY)
             if _member(kind, "get_json") or _member(kind, "FILES"):
                 for part in _parts_of_request(value, names):
@@ -267,6 +277,30 @@ def _parts_of_request(request: Any, names: Set[str]) -> Iterator[Any]:
                 yield getattr(request, name)
 
 
+def _gives_only_constants(value: Any, uses: Set[str]) -> bool:
+    """Whether the code can get no record or collection from an object, as when it only reads `settings.rate`."""
+    kind: Any = type(value)
+    for name in uses:
+        member, own = _member(kind, name), attribute(value, name)
+        if (member is None and own is UNSET) or not is_immutable(type(member if own is UNSET else own)):
+            return bool(kind.__module__ == "dataclasses")  # A generated constructor has markers for its defaults.
+    return True
+
+
+def attributes(value: Any, names: tuple[str, ...]) -> dict[str, Any]:
+    """The `attribute` for each of these names."""
+    if not _keeps_in_dict(type(value), names):
+        return {name: attribute(value, name) for name in names}
+    own: dict[str, Any] = dict(object.__getattribute__(value, "__dict__"))
+    return own if tuple(own) == names else {name: own.get(name, UNSET) for name in names}
+
+
+@_cached
+def _keeps_in_dict(kind: Any, names: tuple[str, ...]) -> bool:
+    has_slots = any(type(_member(kind, name)) is MemberDescriptorType for name in names)
+    return not has_slots and _member(kind, "__dict__") is not None
+
+
 def attribute(value: Any, name: str) -> Any:
     """An attribute that an object has in a slot or in its `__dict__`, or else UNSET. No property is evaluated."""
     slot = _member(type(value), name)
@@ -311,6 +345,11 @@ def is_data(kind: Any) -> bool:
 def is_file(kind: Any) -> bool:
     """Whether the objects of this class can be read like files."""
     return _member(kind, "read") is not None and _member(kind, "readline") is not None
+
+
+def _is_reader(kind: Any) -> bool:
+    """Whether the objects of this class hand out the rows of a file or a database."""
+    return is_file(kind) or _member(kind, "fetchone") is not None or kind.__module__ in ("csv", "_csv")
 
 
 def is_iterator(value: Any) -> bool:

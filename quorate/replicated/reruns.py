@@ -16,14 +16,15 @@ from collections.abc import Callable, Iterable, Iterator, Set
 from contextlib import suppress
 from io import IOBase
 from operator import is_
-from types import CellType
+from traceback import clear_frames
+from types import CellType, TracebackType
 from typing import Any, Final, TypeVar
 
 from msgspec import Struct
 
 from quorate.replicated.code_uses import ANY
-from quorate.replicated.encoding.values import field_names
-from quorate.replicated.outside import UNSET, Outside, attribute, is_data, is_file, is_iterator
+from quorate.replicated.encoding.values import SCALARS, field_names
+from quorate.replicated.outside import UNSET, Outside, attribute, attributes, is_data, is_file, is_iterator
 from quorate.replicated.rows import Rows
 
 R = TypeVar("R")
@@ -44,6 +45,8 @@ class Reruns:
         """The files that the call may read, each with its position before the first run."""
         self._moved: list[tuple[Any, int, int | None]] = []
         """The files that the last run has read, with their positions before and after that run."""
+        self._traceback: TracebackType | None = None
+        """Keeps the text wrappers of a run that has raised, until they can be dropped without closing their files."""
         self._requests: list[Any] = []
         """Django's requests that the call passes on. They are files, but are mostly used for their headers."""
         self._resized: list[tuple[Any, int]] = []
@@ -60,6 +63,27 @@ class Reruns:
 
     def run(self, rows: Rows, function: Callable[[], R]) -> R:
         """Undo the previous run, if there was one, and call the function."""
+        if self._files and "TextIOWrapper" in self._outside.uses.of:
+            return self._run_with_open_files(rows, function)
+        return self._run(rows, function)
+
+    def _run_with_open_files(self, rows: Rows, function: Callable[[], R]) -> R:
+        """A TextIOWrapper closes its file when it is dropped, but the next run needs the file. So disable `close`."""
+        namespaces = [own for file, _ in self._files if "close" not in (own := getattr(file, "__dict__", {}))]
+        try:
+            for namespace in namespaces:
+                namespace["close"] = lambda: None
+            clear_frames(self._traceback)
+            self._traceback = None
+            return self._run(rows, function)
+        except BaseException as error:
+            self._traceback = error.__traceback__
+            raise
+        finally:
+            for namespace in namespaces:
+                namespace.pop("close", None)
+
+    def _run(self, rows: Rows, function: Callable[[], R]) -> R:
         self._rewind()
         self._restore()
         self._check_sizes()
@@ -112,15 +136,17 @@ class Reruns:
         for request in filter(_is_streamed, self._requests):
             self._refuse_source(request)
         moved, self._moved = self._moved, []
-        for file, start, end in moved:
+        # All positions are checked first, because rewinding an upload also moves the file that it wraps.
+        is_undisturbed = all(_position(file) == end for file, _, end in moved)
+        for file, start, _ in moved:
             # One file may wrap another and have read ahead, so several files can only go back to their beginnings.
-            if _position(file) == end and (start == 0 or len(moved) == 1):
+            if is_undisturbed and (start == 0 or len(moved) == 1):
                 with suppress(OSError, ValueError, AttributeError):
                     file.seek(start)
                     continue
             self._refusal = (
-                f"read a file ({type(file).__name__}) that cannot be rewound, for example because `with` or a "
-                "TextIOWrapper has closed it. Read the file first, and pass its contents as an argument"
+                f"read a file ({type(file).__name__}) that cannot be rewound, for example because `with` has "
+                "closed it. Read the file first, and pass its contents as an argument"
             )
 
     def _check_sizes(self) -> None:
@@ -141,8 +167,8 @@ class Reruns:
 
     def _note_assigned(self, value: Any) -> None:
         """A new row may be an outside object that the search has not found, such as the result of a property."""
-        for part, parts in _within([value]):
-            self._before.setdefault(id(part), (part, parts))
+        for saved in _within([value]):
+            self._before.setdefault(id(saved[0]), saved)
 
     def _note_changes(self, rows: Rows) -> None:
         before, self._before, outside = self._before, {}, self._outside
@@ -206,7 +232,7 @@ def _parts(value: Any) -> _Parts:
     if issubclass(kind, dict):
         return dict((OrderedDict if issubclass(kind, OrderedDict) else dict).items(value))
     names = field_names(kind)
-    return tuple(value) if names is None else {name: attribute(value, name) for name in names}
+    return tuple(value) if names is None else attributes(value, names)
 
 
 def _is_same(old: _Parts, new: _Parts) -> bool:
@@ -248,7 +274,7 @@ def _within(values: Iterable[Any]) -> Iterator[tuple[Any, _Parts]]:
     waiting, seen = [*values], set()
     while waiting:
         value = waiting.pop()
-        if is_data(type(value)) and id(value) not in seen:
+        if type(value) not in SCALARS and is_data(type(value)) and id(value) not in seen:
             seen.add(id(value))
             parts = _parts(value)
             yield value, parts

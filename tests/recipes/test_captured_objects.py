@@ -11,7 +11,7 @@ from tests.support.command import ROOT
 pytestmark = pytest.mark.recipes
 
 SITE = """
-import io, itertools, sys
+import csv, io, itertools, sys
 from dataclasses import dataclass
 from quorate import Replicated, SyncClient, Table, run_command, run_query
 
@@ -29,6 +29,9 @@ LINES, SELECT = b"".join(b"%d\\n" % number for number in range(50)), "SELECT gen
 def load(site, rows):
     for row in rows:
         site.users.add(User(str(row)))
+
+def load_csv(site, file):
+    load(site, csv.reader(io.TextIOWrapper(file, "utf-8")))
 
 def outcome(function, *arguments):
     # The first use of a unique index makes a function run again.
@@ -97,6 +100,9 @@ assert outcome(lambda site: load(site, cursor.fetchall())) == "refused"
 for settings.FILE_UPLOAD_MAX_MEMORY_SIZE in 10, 10_000:
     request = RequestFactory().post("/", {"upload": io.BytesIO(LINES)})
     assert outcome(lambda site: load(site, request.FILES["upload"].read().split())) == 50
+    for function in load_csv, lambda site, upload: load_csv(site, upload.file):
+        request = RequestFactory().post("/", {"upload": io.BytesIO(LINES)})
+        assert outcome(function, request.FILES["upload"]) == 50
 request = RequestFactory().post("/", LINES, "text/plain")
 assert outcome(lambda site: load(site, request.read().split())) == "refused"
 assert outcome(lambda site, request: load(site, request.body.split()), request) == 50
@@ -124,6 +130,10 @@ for function in lambda site: load(site, upload), lambda site: load(site, upload.
         assert outcome(function) == 50
 with with_upload():
     assert outcome(load, request.files["upload"]) == 50
+with with_upload():
+    assert outcome(load_csv, request.files["upload"]) == 50
+with with_upload():
+    assert outcome(lambda site: load_csv(site, request.files["upload"].stream)) == 50
 with app.test_request_context(method="POST", data=LINES):
     assert outcome(lambda site: load(site, request.stream)) == "refused"
     assert outcome(lambda site: load(site, request.get_data().split())) == 50

@@ -2,6 +2,7 @@
 
 import asyncio
 import codecs
+import csv
 import gzip
 import io
 import logging
@@ -53,6 +54,10 @@ class Shop(Replicated, name="shop"):
     @command
     def place_from(self, form):
         place(self, form.order)
+
+    @command
+    def load_from(self, next_line):
+        load(self, iter(next_line, None))
 
     @command
     def load_all(self, sources):
@@ -293,6 +298,47 @@ async def test_a_file_is_rewound(shop, opened, is_argument):
     with opened() as file:
         await (shop.load_all.aio([file]) if is_argument else run_command.aio(shop, lambda shop: load(shop, file)))
     assert [*await stock(shop)] == ["a", "b", "c"]
+
+
+async def test_a_text_wrapper_leaves_its_file_open_for_the_next_run(shop):
+    def in_a_block(shop):
+        with io.TextIOWrapper(file, "utf-8") as text:
+            load(shop, csv.reader(text))
+
+    for function in lambda shop: load(shop, csv.reader(io.TextIOWrapper(file, "utf-8"))), in_a_block:
+        with io.BytesIO(LINES) as file:
+            await run_command.aio(shop, function)
+        assert file.closed
+        assert [*await stock(shop)] == ["a", "b", "c"]
+        await run_command.aio(shop, lambda shop: shop.stock.clear())
+
+
+async def test_a_callback_of_a_method_loses_no_line_of_a_file(shop):
+    file, reader = io.BytesIO(LINES), csv.reader(["x", "y"])
+    await shop.load_from.aio(lambda: next(file, None))
+    with pytest.raises(TypeError, match="may run more than once"):
+        await shop.load_from.aio(lambda: next(reader, None))
+    assert [*await stock(shop)] == ["a", "b", "c"]
+
+
+async def test_popping_callbacks_is_refused_only_if_they_use_the_state(shop):
+    def change(shop):
+        while steps:
+            steps.pop()(shop)
+
+    steps = [lambda shop: shop.stock.setdefault("a", 1)]
+    with pytest.raises(TypeError, match="cannot both read and change"):
+        await run_command.aio(shop, change)
+    calls = []
+    steps = [lambda _shop: calls.append(1)]
+    await run_command.aio(shop, change)
+    assert (calls, await stock(shop)) == ([1], {})
+
+
+def test_new_rows_are_copied_only_if_they_may_come_from_an_unknown_object():
+    settings = SimpleNamespace(cents=5, orders={1: Order()}.get)
+    assert Outside(lambda shop: place(shop, Order(settings.cents)), Shop).is_complete
+    assert not Outside(lambda shop: place(shop, settings.orders(1)), Shop).is_complete
 
 
 class Pages:

@@ -41,9 +41,10 @@ class Contents:
             kinds = {*map(type, column)}
             for kind in kinds - SCALARS:
                 group = column if len(kinds) == 1 else [*compress(column, map(is_, map(type, column), repeat(kind)))]
-                if not seen.isdisjoint(map(id, group)):  # A value may contain itself.
+                ids = [*map(id, group)]
+                if not seen.isdisjoint(ids):  # A value may contain itself.
                     group = [one for one in group if id(one) not in seen]
-                seen.update(map(id, group))
+                seen.update(ids)
                 columns += self._save(kind, group) if group else ()
 
     def _save(self, kind: Any, group: list[Any]) -> Iterable[list[Any]]:
@@ -71,7 +72,7 @@ class Contents:
 
     def _save_attributes(self, kind: Any, group: list[Any]) -> None:
         if hasattr(group[0], "__dict__"):
-            self._attributes.append((group, [*map(dict, map(vars, group))]))
+            self._attributes.append((group, [record.__dict__.copy() for record in group]))
         self._slots += [(slot, group, _read(slot, group)) for slot in _slots_of(kind)]
 
     def parts(self) -> list[Any]:

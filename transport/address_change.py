@@ -4,7 +4,7 @@ A host without a carrier loses its address too, and may be left with Docker's br
 another address proves nothing.  A peer has to answer through it, or it has to be on the old address's interface.
 
 A floating address, such as keepalived's, comes and goes beside the host's own address.  Such hosts usually set
-`ip_nonlocal_bind`, which lets a socket bind any address, so only the list of interfaces shows what the host has.
+`ip_nonlocal_bind`, which lets a socket bind any address, so a successful bind does not show what the host has.
 """
 
 from __future__ import annotations
@@ -12,7 +12,9 @@ from __future__ import annotations
 import asyncio
 import re
 import socket as net
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import suppress
 from errno import EADDRNOTAVAIL
 from ipaddress import ip_address
 from math import inf
@@ -26,9 +28,9 @@ from transport.telemetry.logs import logger
 GONE_S: Final = 10.0
 """An address has to be gone for so long before another replaces it, because renewing a DHCP lease can leave a gap."""
 _LOOK_S: Final = 1.0
-_LISTING_SHARE: Final = 0.002
-"""The share of time for routine listings of the interfaces, which block the event loop and are slow on large hosts."""
-_LISTING_PAUSE_MAX_S: Final = 10.0
+_QUICK_LISTING_S: Final = 0.002
+_LISTING_SHARE: Final = 0.0001
+"""The share of time for routine listings of the interfaces, if the host has so many that a listing is not quick."""
 _ANSWER_S: Final = 2.0
 _PROBES_MAX: Final = 32
 _DOCKER_BRIDGE: Final = re.compile(r"docker\d+|docker_gwbridge|br-[0-9a-f]{12}")
@@ -47,14 +49,17 @@ async def address_changes(own: Address, bind: Address, peers: Peers, *, can_move
     if not (hosts := [one.host for one in given if not one.is_loopback and _is_here(one.host)]):
         return  # The address cannot change, belongs to a router with NAT, or floats and is on another host now.
     moves, loop, gone_at = _Moves(hosts[0], own.port, peers, can_move=can_move), asyncio.get_running_loop(), inf
-    list_at = loop.time()
+    listed_at, durations = loop.time(), deque([0.0], maxlen=2)
     while True:
         await asyncio.sleep(_LOOK_S)
         is_here, now = any(map(_is_here, hosts)), loop.time()
-        should_list = not is_here or now >= list_at
+        # The quicker of two listings counts, because a busy machine can delay any single listing.
+        pause_s = (min(durations) - _QUICK_LISTING_S) / _LISTING_SHARE
+        should_list = not is_here or now - listed_at >= (min(pause_s, GONE_S) if moves.has_moved else pause_s)
         if should_list:
             moves.observe()
-            list_at = now + min((loop.time() - now) / _LISTING_SHARE, _LISTING_PAUSE_MAX_S)
+            listed_at = now
+            durations.append(loop.time() - now)
         if not is_here and gone_at == inf:
             _log.warning("this host has lost the address %s: waiting until it returns or is replaced", hosts[0])
         gone_at = inf if is_here else min(gone_at, loop.time())
@@ -228,11 +233,25 @@ def _is_here(host: str, *, in_doubt: bool = True) -> bool:
     """Whether this host has the address. Any other failure, such as a lack of descriptors, gives `in_doubt`."""
     if not _can_bind(host, in_doubt=in_doubt):
         return False
-    if source_towards(Address(host, 1)) == host:
-        return True  # This is much cheaper than the list, but does not find a secondary address.
+    if _is_source(host):
+        return True  # This is much cheaper than the list.
     if not (hosts := interface_hosts(with_ipv6=":" in host)):
         return in_doubt
     return is_loopback(host) or str(ip_address(host.partition("%")[0])) in hosts
+
+
+def _is_source(host: str) -> bool:
+    """Whether the kernel has a route from this address to itself. No packet is sent."""
+    if source_towards(Address(host, 1)) == host:
+        return True
+    if ":" in host:
+        return False
+    # The kernel uses a secondary IPv4 address only on request. It refuses a missing one even with `ip_nonlocal_bind`.
+    with suppress(OSError), net.socket(net.AF_INET, net.SOCK_DGRAM) as probe:
+        probe.bind((host, 0))
+        probe.connect((host, 1))
+        return True
+    return False
 
 
 def _can_bind(host: str, *, in_doubt: bool) -> bool:

@@ -42,7 +42,7 @@ def changes(monkeypatch, binds_anything):
     ):
         hosts, found = [*first], []
 
-        def bind(address):
+        def bind(address, binds_anything=binds_anything):
             if NO_DESCRIPTORS in hosts or not (binds_anything or address[0] in hosts):
                 raise OSError(EMFILE if NO_DESCRIPTORS in hosts else EADDRNOTAVAIL, "")
 
@@ -73,7 +73,8 @@ def changes(monkeypatch, binds_anything):
             is_watched = own in (None, *first)
             assert following.cancel() if is_watched else following.result() is None
 
-        sockets = vars(socket) | {"socket": lambda *_: nullcontext(SimpleNamespace(bind=bind))}
+        probe = SimpleNamespace(bind=bind, connect=lambda address: bind(address, binds_anything=False))
+        sockets = vars(socket) | {"socket": lambda *_: nullcontext(probe)}
         monkeypatch.setattr(address_change, "net", SimpleNamespace(**sockets))
         monkeypatch.setattr(address_change, "_connects", connects)
         monkeypatch.setattr(address_change, "source_towards", source)
@@ -205,7 +206,7 @@ def test_a_host_with_many_interfaces_rarely_lists_them(monkeypatch):
 
     async def sleep(seconds):
         clock.now += seconds
-        if clock.now > 60:
+        if clock.now > 600:
             raise TimeoutError
 
     async def watch():
@@ -220,3 +221,9 @@ def test_a_host_with_many_interfaces_rarely_lists_them(monkeypatch):
     with pytest.raises(TimeoutError):
         asyncio.run(watch())
     assert 5 <= len(listings) <= 10
+
+
+def test_a_secondary_address_is_found_without_a_listing(monkeypatch):
+    monkeypatch.setattr(address_change, "source_towards", lambda _: OLD)
+    monkeypatch.setattr(address_change, "interface_hosts", lambda **_: pytest.fail("the interfaces were listed"))
+    assert address_change._is_here("127.0.0.1")

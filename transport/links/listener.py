@@ -15,10 +15,8 @@ import logging
 import os
 import socket as net
 import time
-from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from time import monotonic
 
 import zmq
 from msgspec import Struct
@@ -35,6 +33,7 @@ from transport.links.local_listener import LocalListener
 from transport.links.port import bound_address
 from transport.links.sockets import CLIENT_USER, LIMITED_USER, SERVER_USER, make_router
 from transport.links.unread import Connection, UnreadAnswers, UnreadRequests, peer_of, port_of
+from transport.links.wrong_keys import Caller, WrongKeys
 from transport.liveness import STALL_CHECK_S
 from transport.protocol import GATEWAY, LIMITED_REQUEST, REQUEST, Code, Response
 from transport.telemetry.logs import logger
@@ -164,9 +163,6 @@ _DRAINED_AFTER_MS = 20
 """The monitor counts as drained after this time without an event."""
 _EVENTS_MAX = 4_096
 """Bounds a drain of the monitor.  ZeroMQ queues 2,000 events, so more means that they keep coming."""
-_TRIES_LOGGED, _TRIES_WITHIN_S = 3, 3.5
-"""A host is logged after this many failed handshakes in this time. ZeroMQ reports a wrong key and an HTTP request
-alike, but a caller with a wrong key tries again within a second, and a health check usually waits longer."""
 _MONITORED = (
     zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
     | zmq.EVENT_HANDSHAKE_SUCCEEDED
@@ -215,12 +211,10 @@ class Listener:
         self._socket_recv = self._socket.recv
         self._readable = [(self._socket, int(zmq.POLLIN))]
         """For `zmq_poll`: `socket.get(zmq.EVENTS)` takes longer, since pyzmq looks its option up in an enum."""
-        self._handshaking: dict[int, str] = {}
-        """The hosts of the connections that have certainly not finished their handshake, by descriptor."""
+        self._handshaking: dict[int, Caller] = {}
+        """The connections that have certainly not finished their handshake, by descriptor."""
         self._is_abandoned = False
         """Whether the next connection to end was abandoned by its caller during the handshake."""
-        self._failures: deque[tuple[float, str]] = deque(maxlen=100)
-        """The times and hosts of recent failed handshakes. The host is "" if the connection ended too soon to ask."""
         self.unread = UnreadAnswers(limits)
         self._requests = UnreadRequests(limits)
         self._brake = Brake(limits, self._requests.connections)
@@ -278,6 +272,7 @@ class Listener:
         self._loop = loop
         self._stamp = stamp
         self._heard = heard
+        self._wrong_keys = WrongKeys(self._drops, loop, is_secured=self._secured)
         self.local = LocalListener(
             loop, self._limits, drops=self._drops, cluster_id=stamp.cluster_id, on_frames=self._on_frames
         )
@@ -551,28 +546,15 @@ class Listener:
             self._note(news["event"], news["value"])
         self._loop.call_soon(self._on_monitor)
 
-    def _note_failure(self, caller: str) -> None:
-        now = monotonic()
-        self._failures.append((now, caller))
-        hosts = [host for at, host in self._failures if now - at < _TRIES_WITHIN_S]
-        caller = next(filter(None, reversed(hosts)), "")
-        if sum(host in (caller, "") for host in hosts) < _TRIES_LOGGED:
-            self._drops.quietly("handshake failed")
-            return
-        keys = "with another key or no key" if self._secured else "with a key although this server has none"
-        why = f"{keys}, or from a program that does not speak ZeroMQ, such as a port scanner or an HTTP health check"
-        self._drops.count("handshake failed", f"a connection from {caller or 'an unknown host'} {why}")
-
     def _note(self, event: int, value: int) -> None:
         if event == zmq.EVENT_ACCEPTED:
             self._cannot_accept = False
-            self._handshaking[value] = peer_of(value)[0]
-            self._connection(value)
+            self._handshaking[value] = self._wrong_keys.accepted(self._connection(value))
         elif event == zmq.EVENT_DISCONNECTED:
             self._requests.ended(value)
             caller = self._handshaking.pop(value, None)
             if caller is not None and not self._is_abandoned and not self.expects_failures:
-                self._note_failure(caller)
+                self._wrong_keys.failed(caller)
             self._is_abandoned = False
         elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             # The event does not say which connection it is about. Blaming none of them is safe, because a caller with

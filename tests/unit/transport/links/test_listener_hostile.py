@@ -10,7 +10,6 @@ import socket
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from itertools import count
 
 import pytest
 
@@ -18,6 +17,7 @@ from tests.unit.transport.links.harness import RawPeer, Server, header, port_of,
 from transport import keys
 from transport.limits import LinkLimits
 from transport.links.listener import Arrival
+from transport.system.tcp import HAS_BYTE_COUNTS
 from transport.wire import pack
 
 SEED = 20_261_123
@@ -231,13 +231,17 @@ async def test_garbage_on_a_port_with_a_key(rss_growth_max_kib: int) -> None:
         assert server.dropped("handshake failed") == 3
 
 
-@pytest.mark.parametrize(("every_s", "is_logged"), [(1.3, True), (2, False)])
-async def test_an_http_check_is_logged_only_if_it_is_as_frequent_as_a_wrong_key(
-    caplog, monkeypatch, every_s, is_logged
-):
-    monkeypatch.setattr("transport.links.listener.monotonic", count(0, every_s).__next__)
+@pytest.mark.skipif(not HAS_BYTE_COUNTS, reason="needs the kernel's byte counts")
+async def test_frequent_http_checks_are_not_logged_but_one_wrong_handshake_is(caplog):
     async with Server() as server:
         for _ in range(6):
             await _throw(server.address, b"GET /health HTTP/1.0\r\n\r\n", then_wait=True)
         await until(lambda: server.dropped("handshake failed") == 6, "all are counted")
-    assert ("an HTTP health check" in caplog.text) == is_logged
+        assert "handshake failed" not in caplog.text
+
+        (listener,) = server.links._entrance._listeners.values()
+        with socket.create_connection(("127.0.0.1", port_of(server.address))) as caller:
+            caller.sendall(GREETING[:10])
+            await until(lambda: listener._handshaking, "the connection is accepted")
+            caller.sendall(GREETING[10:].replace(b"NULL\0", b"CURVE"))
+            await until(lambda: "from 127.0.0.1 with a key although" in caplog.text, "the caller is named")

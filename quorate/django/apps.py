@@ -5,8 +5,12 @@ Any earlier moment would also start them in management commands, in tests, and i
 
 from __future__ import annotations
 
+import asyncio
+import signal
+import sys
 from contextvars import Context
 from threading import Lock
+from typing import TYPE_CHECKING, Any
 
 from django.apps import AppConfig
 from django.conf import settings
@@ -16,6 +20,9 @@ from django.core.handlers.wsgi import WSGIHandler
 from django.core.signals import request_started
 from django.utils.module_loading import import_string
 
+if TYPE_CHECKING:
+    from quorate import consume
+
 
 class Workers(AppConfig):
     """Starts one worker for each queue of each of Quorate's backends in TASKS."""
@@ -24,6 +31,7 @@ class Workers(AppConfig):
 
     def ready(self) -> None:
         self._lock, self._unstarted = Lock(), []
+        self._started: list[consume] = []
         for alias, params in getattr(settings, "TASKS", {}).items():
             from quorate.django.tasks import TaskBackend  # A project without TASKS may lack its dependency.
 
@@ -46,4 +54,24 @@ class Workers(AppConfig):
                 worker = Context().run(backend.worker, queue)
                 Context().run(worker.start)
                 self._unstarted.pop()
+                if not self._started:
+                    self._stop_with_uvicorn()
+                self._started.append(worker)
         request_started.disconnect(self._start)
+
+    def _stop_with_uvicorn(self) -> None:
+        """Let running tasks finish at the end of uvicorn's shutdown.
+
+        There is no official hook, because uvicorn skips Python's exit handlers and Django has no ASGI lifespan.
+        """
+        server: Any = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+        if "uvicorn" not in sys.modules or not isinstance(server, sys.modules["uvicorn"].Server):
+            return
+        shutdown = server.shutdown
+
+        async def shutdown_with_workers(*args: object, **kwargs: object) -> None:
+            await shutdown(*args, **kwargs)
+            if not server.force_exit:  # A second Ctrl-C sets this.
+                await asyncio.gather(*(asyncio.to_thread(worker.stop) for worker in self._started))
+
+        server.shutdown = shutdown_with_workers

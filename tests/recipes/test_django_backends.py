@@ -56,10 +56,18 @@ def test_a_backend_needs_only_its_own_dependency(site, module, missing):
 
 
 def test_a_task_reaches_a_websocket_by_settings_alone(site):
+    """A task that is running when uvicorn stops also gets the time to finish."""
     with asgi_replicas(site, "web:app", 1) as (replica,), visit(replica) as visitor:
         task_id = replica.ask("/announce/hello")
         assert visitor.recv(DEADLINE_S) == "hello"
         wait_until("the task has finished", lambda: replica.ask(f"/result/{task_id}") == "SUCCESSFUL 1")
+
+        replica.ask("/announce/outlast")
+        assert visitor.recv(DEADLINE_S) == "outlast"
+        visitor.close()
+        replica.process.terminate()
+        replica.process.wait(DEADLINE_S)
+        assert (site / "finished").exists()
 
 
 @pytest.mark.long

@@ -21,7 +21,7 @@ class Replica:
         run = [sys.executable, ROOT / "cli.py", "run", "--bind", address, "--data-dir", f"data-{port}"]
         uvicorn = [sys.executable, "-m", "uvicorn", app, "--port", str(port), "--timeout-graceful-shutdown", "3"]
         self.process = subprocess.Popen(
-            [*run, "--", *uvicorn], cwd=folder, env=environment(variables | {"PYTHONPATH": str(ROOT)})
+            [*run, "--grace=30s", "--", *uvicorn], cwd=folder, env=environment(variables | {"PYTHONPATH": str(ROOT)})
         )
 
     def ask(self, path, body=None):

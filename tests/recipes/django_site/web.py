@@ -1,4 +1,4 @@
-"""A Django project that names Quorate only in its settings, which the tests take from the manual."""
+"""A Django project that uses Quorate only by its settings, which the tests take from the manual."""
 
 import os
 import time
@@ -14,6 +14,8 @@ from django.core.asgi import get_asgi_application
 from django.http import HttpResponse
 from django.urls import path
 
+from quorate.replicated.workers.stops import _running
+
 os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
 tasks = import_module("django.tasks" if django.VERSION >= (6,) else "django_tasks")
 
@@ -23,6 +25,10 @@ def announce(text):
     async_to_sync(get_channel_layer().group_send)("room", {"type": "said", "text": text})
     while text == "hold" and not Path("release").exists():
         time.sleep(0.05)
+    if text == "outlast":  # The task ends only when its worker is being stopped.
+        while not any(stop._asked.is_set() for stop in _running()):
+            time.sleep(0.05)
+        Path("finished").touch()
 
 
 class Chat(AsyncWebsocketConsumer):

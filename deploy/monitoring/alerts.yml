@@ -176,9 +176,11 @@ groups:
           description: Run `quorate sizes` and delete data, or raise the memory limit on every server.
 
       # Your own exceptions count too, so leave out the methods that usually raise one: {method!="Shop.log_in"}.
+      # A Django task counts from its first failure, because it is not retried and may run only once a day.
       - alert: QuorateMethodFailing
         expr: >-
-          (sum by (job, class, method) (increase(quorate_method_errors_total[5m])) >= 10)
+          (sum by (job, class, method) (increase(quorate_method_errors_total[5m])) >= 10
+          or sum by (job, class, method) (increase(quorate_method_errors_total{class="django-tasks"}[5m])) > 0)
           / sum by (job, class, method) (increase(quorate_method_seconds_count[5m])) > 0.95
         for: 1m
         labels: {severity: warning}

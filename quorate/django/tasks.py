@@ -25,6 +25,8 @@ from django.utils.module_loading import import_string
 from django.utils.timezone import now
 
 from quorate import Queue, Replicated, Retry, StoreFull, SyncClient, Table, TooLarge, command, consume, hosted, query
+from quorate.internals import method_counts_of
+from quorate.replicated.calls.statistics import names_of
 from transport.telemetry.logs import logger, with_error_texts
 
 if django.VERSION < (6,) or "django_tasks" in sys.modules:
@@ -188,13 +190,18 @@ class TaskBackend(BaseTaskBackend):
             timer.join()
 
     def _finish(self, row: _Row, error: BaseException | None = None) -> None:
-        row.status, row.finished_at = "SUCCESSFUL", now()
+        finished_at = now()
+        row.status, row.finished_at = "SUCCESSFUL", finished_at
         if error is not None:
             row.status, row.value_json = "FAILED", "null"
             text = "".join(traceback.format_exception(error)).encode(errors="backslashreplace").decode()
             path = f"{type(error).__module__}.{type(error).__qualname__}"
             row.errors.append({"exception_class_path": path, "traceback": text[-_TRACEBACK_CHARS:]})
         if self._save_outcome(row):
+            # A failed task is not dead-lettered, so the alerts can see it only as a failed call.
+            names, trouble = names_of("django-tasks", row.path), (int(error is not None), 0, "")
+            took_s = max(0, (finished_at - (row.last_attempted_at or finished_at)).total_seconds())
+            method_counts_of(_client()).count(names, took_s, rows_read=0, rows_written=0, fetches=0, trouble=trouble)
             if error is not None:  # Django logs this too, but by default its log is printed only with DEBUG.
                 _log.warning("the task %s with the id %s has failed", row.path, row.id, exc_info=error)
             self._announce(signals.task_finished, row)

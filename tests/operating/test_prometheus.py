@@ -61,6 +61,7 @@ HEALTHY = {
     'quorate_queue_items class="site",queue="outbox",state="failed"': "0x30",
     'quorate_queue_oldest_seconds class="site",queue="outbox"': "60x30",
     'quorate_queue_oldest_seconds class="",queue=""': "0x30",
+    'quorate_method_seconds_count class="django-tasks",method="shop.nightly"': "0x27 1x2",
     'quorate_method_seconds_count class="site",method="Site.pay"': "0x27 50x2",
     'quorate_method_errors_total class="site",method="Site.pay"': "0x27 25x2",
     "quorate_backup_timestamp_seconds": "0x30",
@@ -100,6 +101,7 @@ FAULTS = [
     ("StoreNearBudget", "ab", "quorate_store_budget_ratio", "0.8x30"),
     ("StoreNearQuota", "ab", "quorate_store_quota_bytes", "100x30"),
     ("MethodFailing", "ab", 'quorate_method_errors_total class="site",method="Site.pay"', "0x27 50x2"),
+    ("MethodFailing", "ab", 'quorate_method_errors_total class="django-tasks",method="shop.nightly"', "0x27 1x2"),
     ("QueueBacklog", "ab", 'quorate_queue_oldest_seconds class="site",queue="outbox"', "0+60x30"),
     ("QueueBacklog", "a", 'quorate_queue_oldest_seconds class="",queue=""', "0+60x30"),  # the other has restarted
     ("QueueItemsFailed", "ab", 'quorate_queue_items class="site",queue="outbox",state="failed"', "0x28 1 1"),

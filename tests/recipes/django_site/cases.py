@@ -18,7 +18,8 @@ from web import tasks
 
 from quorate import Compacted, StoreFull, hosted
 from quorate.django.layer import ChannelLayer
-from quorate.django.tasks import TaskBackend, _Tasks
+from quorate.django.tasks import TaskBackend, _client, _Tasks
+from quorate.internals import method_counts_of
 
 client = hosted().start()
 
@@ -164,6 +165,15 @@ class Tasks(SimpleTestCase):
                 assert status_after(60, result := repeat.enqueue("a", times)) == "FAILED"
             assert error in logs.output[0]
             assert (result.attempts, result.errors[0].exception_class.__name__) == (1, error)
+
+    def test_a_task_counts_as_a_call_so_that_an_alert_sees_its_failures(self):
+        counts = method_counts_of(_client())
+        counts.take()
+        with self.assertLogs("quorate.django"):
+            for times in 1, 2, None:
+                status_after(0, repeat.enqueue("a", times))
+        row = counts.rows["django-tasks", "cases.repeat"]
+        assert (row.calls, row.errors) == (3, 1)
 
     def test_a_task_fails_at_its_time_limit_even_if_it_returns_later(self):
         def release(**_):

@@ -101,10 +101,12 @@ class Outside:
             self._add(value.__func__, _ANY)
             self._add(value.__self__, self.uses.of.get("self", _ANY))
         elif kind in (MethodType, BuiltinFunctionType):
+            self.is_complete &= inspect.ismodule(value.__self__)  # A method such as `orders.get` may return a record.
             if value.__name__.startswith(_READING):
                 self._add(value.__self__, {value.__name__})
         elif issubclass(kind, type):
             self._add_methods(value, {"__init__", "__post_init__", *uses})
+            self.is_complete &= issubclass(value, Enum) or all(is_immutable(type(_member(value, use))) for use in uses)
         elif issubclass(kind, (*COLLECTIONS, bytearray)):
             self._visit_collection(value, uses, is_own)
         elif (resolve := attribute(value, "_get_current_object")) is not UNSET:
@@ -146,6 +148,8 @@ class Outside:
                     self._note_data(cell, is_own)
         for name in (variables.keys() & in_code.of.keys()) | in_code.globals:
             value = variables[name] if name in variables else function.__globals__.get(name)
+            if value is None and name in function.__globals__:  # The first run may set this global.
+                self.is_complete = False
             # A callback that is passed to a method may draw the next item for each run, as a test's stand-in does.
             is_stand_in = in_code.of[name] == {"__next__"} and not _is_reader(type(value))
             is_of_callback = name in variables and not is_own and not is_stand_in
@@ -156,6 +160,8 @@ class Outside:
     def _visit_collection(self, value: Any, uses: Set[str], is_own: bool) -> None:
         if uses <= ADDING:  # The code only collects its results here.
             return
+        if "setdefault" in uses or uses & ADDING:  # The first run may put a record into this cache.
+            self.is_complete = False
         items: Collection[Any] = dict.values(value) if isinstance(value, dict) else value
         if self.uses.takes_items and not uses <= _LOOKUPS | _LOOPS and not any(map(self._is_hook, [*islice(items, 1)])):
             self.drained.append(value)

@@ -341,6 +341,32 @@ def test_new_rows_are_copied_only_if_they_may_come_from_an_unknown_object():
     assert not Outside(lambda shop: place(shop, settings.orders(1)), Shop).is_complete
 
 
+DEFAULT_ORDER = None
+
+
+def default_order():
+    global DEFAULT_ORDER  # noqa: PLW0603
+    DEFAULT_ORDER = DEFAULT_ORDER or Order()
+    return DEFAULT_ORDER
+
+
+@pytest.mark.parametrize("source", ["class", "bound method", "cache", "global"])
+async def test_a_record_that_the_search_cannot_see_is_changed_once(shop, source, monkeypatch):
+    class Defaults:
+        order = Order()
+
+    monkeypatch.setitem(globals(), "DEFAULT_ORDER", None)
+    find, cache = {1: Order()}.get, {}
+    functions = {
+        "class": lambda shop: place(shop, Defaults.order),
+        "bound method": lambda shop: place(shop, find(1)),
+        "cache": lambda shop: place(shop, cache.setdefault(1, Order())),
+        "global": lambda shop: place(shop, default_order()),
+    }
+    await run_command.aio(shop, functions[source])
+    assert await run_query.aio(shop, lambda shop: shop.orders[1].cents) == 1500
+
+
 class Pages:
     def __init__(self):
         self._left = ["a", "b"]

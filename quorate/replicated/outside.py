@@ -10,16 +10,25 @@ from __future__ import annotations
 import dis
 import gc
 import inspect
+import sys
 import sysconfig
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
 from contextlib import suppress
-from datetime import date, time, timedelta
+from datetime import date, time, timedelta, tzinfo
 from decimal import Decimal
 from enum import Enum
 from functools import cached_property, lru_cache, partial
 from itertools import count, cycle, islice, repeat
-from types import BuiltinFunctionType, CodeType, FunctionType, GeneratorType, MemberDescriptorType, MethodType
+from types import (
+    BuiltinFunctionType,
+    CodeType,
+    FunctionType,
+    GeneratorType,
+    MemberDescriptorType,
+    MethodType,
+    ModuleType,
+)
 from typing import Any, Final, TypeVar, cast
 from uuid import UUID
 
@@ -106,7 +115,7 @@ class Outside:
                 self._add(value.__self__, {value.__name__})
         elif issubclass(kind, type):
             self._add_methods(value, {"__init__", "__post_init__", *uses})
-            self.is_complete &= issubclass(value, Enum) or all(is_immutable(type(_member(value, use))) for use in uses)
+            self.is_complete &= is_immutable(value) or all(is_immutable(type(_member(value, use))) for use in uses)
         elif issubclass(kind, (*COLLECTIONS, bytearray)):
             self._visit_collection(value, uses, is_own)
         elif (resolve := attribute(value, "_get_current_object")) is not UNSET:
@@ -286,6 +295,8 @@ def _parts_of_request(request: Any, names: Set[str]) -> Iterator[Any]:
 def _gives_only_constants(value: Any, uses: Set[str]) -> bool:
     """Whether the code can get no record or collection from an object, as when it only reads `settings.rate`."""
     kind: Any = type(value)
+    if kind is ModuleType and value.__name__ in sys.stdlib_module_names:
+        return True  # A call such as `time.time()` returns none of the application's records.
     for name in uses:
         member, own = _member(kind, name), attribute(value, name)
         if (member is None and own is UNSET) or not is_immutable(type(member if own is UNSET else own)):
@@ -338,7 +349,7 @@ def _method(kind: Any, name: str) -> FunctionType | None:
 def is_immutable(kind: Any) -> bool:
     """Whether a run can neither change nor use up a value of this class."""
     return issubclass(
-        kind, (*SCALARS, date, time, timedelta, Decimal, UUID, Enum, frozenset, range, count, cycle, repeat)
+        kind, (*SCALARS, date, time, timedelta, tzinfo, Decimal, UUID, Enum, frozenset, range, count, cycle, repeat)
     )
 
 

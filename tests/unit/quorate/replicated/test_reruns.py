@@ -9,10 +9,12 @@ import logging
 import os
 import sqlite3
 import tempfile
+import time
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from functools import partial, wraps
 from itertools import count
 from operator import getitem
@@ -338,6 +340,7 @@ async def test_popping_callbacks_is_refused_only_if_they_use_the_state(shop):
 def test_new_rows_are_copied_only_if_they_may_come_from_an_unknown_object():
     settings = SimpleNamespace(cents=5, orders={1: Order()}.get)
     assert Outside(lambda shop: place(shop, Order(settings.cents)), Shop).is_complete
+    assert Outside(lambda shop: place(shop, Order(datetime.now(UTC).year + int(time.time()))), Shop).is_complete
     assert not Outside(lambda shop: place(shop, settings.orders(1)), Shop).is_complete
 
 

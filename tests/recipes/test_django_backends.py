@@ -46,6 +46,13 @@ def test_the_projects_tests_pass_in_memory(site):
     python(site, "-m", "django", "test", "cases")
 
 
+@pytest.mark.parametrize(("module", "name"), [("layer", "_Channels"), ("tasks", "_Tasks")])
+def test_a_backend_reads_the_rows_of_earlier_releases(site, module, name):
+    imports = f"from quorate.django.{module} import {name}; from quorate.testing import check_shape"
+    shape = ROOT / f"tests/releases/django-{module}.shape.json"
+    python(site, "-c", f"{imports}; import os; os.environ['CI'] = 'true'; check_shape({name}, {str(shape)!r})")
+
+
 def test_a_management_command_starts_no_server(site):
     python(site, "-m", "django", "check")
 

@@ -4,10 +4,11 @@ import sys
 from types import ModuleType, SimpleNamespace
 
 import pytest
+from flask import Flask
 
 from quorate import run_query
 from quorate.testing import MemoryClient
-from tests.support.pages import programs
+from tests.support.pages import one_with, programs
 
 pytestmark = pytest.mark.recipes
 
@@ -38,6 +39,19 @@ async def test_a_stream_resumes_or_asks_for_a_reload(page):
     assert (await first_event(*ids)).endswith('data: "a\\n\\nb"\n\n')
     page.client.advance(600)
     assert await first_event(ids[0]) == await first_event("<bad>") == "event: reload\ndata:\n\n"
+
+
+@pytest.mark.slow
+def test_a_flask_stream_ends_although_its_topic_is_quiet(page):
+    app = Flask(__name__)
+    exec(one_with("docs/how-to/flask.md", "Last-Event-ID"), {"app": app, "room": page.room})
+    _, before = page.room.state()
+    page.room.say("hello")
+    _, after = page.room.state()
+
+    resumed = app.test_client().get("/events?after=bad", headers={"Last-Event-ID": before})
+    assert resumed.text == f'retry: 100\nid: {before}\n\nid: {after}\ndata: "hello"\n\n'
+    assert app.test_client().get("/events?after=bad").text == "event: reload\ndata:\n\n"
 
 
 def test_a_user_is_online_for_a_minute(page):

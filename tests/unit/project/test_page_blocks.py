@@ -260,6 +260,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     },
     "docs/how-to/flask.md": {
         "Serve with Flask": [GUNICORN],
+        "Stream a topic": ["recipes/test_three_replicas.py::test_a_flask_stream_ends_although_its_topic_is_quiet"],
     },
     "docs/how-to/bookmarks.md": {
         "Keep reads on their host": ["recipes/test_bookmarks.py::test_one_line_keeps_reads_on_their_host"],

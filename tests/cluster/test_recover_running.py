@@ -213,6 +213,7 @@ async def test_a_program_with_a_node_goes_on(cluster: Cluster) -> None:
 async def test_a_node_frees_its_old_store_when_its_actors_start_again(cluster: Cluster) -> None:
     async with Node(NodeConfig(data_dir=cluster.folder / "node", bind=f"{HOST}:{cluster.port(0)}")) as node:
         await node.propose(put("seat", b"ann"))
+        gc.unfreeze()  # The count would miss the stores of earlier tests if they were frozen.
         gc.collect()
         before = sum(type(one) is Keyspace for one in gc.get_objects())
         gc.freeze()  # as in a server's process
@@ -220,9 +221,10 @@ async def test_a_node_frees_its_old_store_when_its_actors_start_again(cluster: C
             await node._restart(lambda _path: None)
             await node.read(get("seat"))
             gc.collect()
-        finally:
             gc.unfreeze()
-        assert sum(type(one) is Keyspace for one in gc.get_objects()) <= before
+            assert sum(type(one) is Keyspace for one in gc.get_objects()) <= before
+        finally:
+            gc.freeze()  # as conftest.py left it
 
 
 def test_hosted_programs_go_on_with_their_clients(cluster: Cluster) -> None:

@@ -12,10 +12,11 @@ from __future__ import annotations
 
 import os
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Set
+from collections.abc import Callable, Iterable, Iterator, Reversible, Set
 from contextlib import suppress
 from io import IOBase
 from operator import is_
+from sys import getrefcount
 from traceback import clear_frames
 from types import CellType, TracebackType
 from typing import Any, Final, TypeVar
@@ -23,7 +24,7 @@ from typing import Any, Final, TypeVar
 from msgspec import Struct
 
 from quorate.replicated.code_uses import ANY
-from quorate.replicated.encoding.values import SCALARS, field_names
+from quorate.replicated.encoding.values import COLLECTIONS, SCALARS, field_names
 from quorate.replicated.outside import UNSET, Outside, attribute, attributes, is_data, is_file, is_iterator
 from quorate.replicated.rows import Rows
 
@@ -31,6 +32,11 @@ R = TypeVar("R")
 
 _Parts = dict[Any, Any] | tuple[Any, ...]
 """A shallow copy of a record, a collection or a cell."""
+
+_LONG_ITEMS: Final = 8
+"""If a run assigns a row again and again, a collection with more items than this is copied only the first time."""
+_ONLY_IN_TUPLE: Final = next(getrefcount(entry[0]) for entry in [(object(),)])
+"""The reference count that Python reports for an item of a tuple to which nothing else refers."""
 
 _running: Final[set[Reruns]] = set()
 
@@ -52,8 +58,12 @@ class Reruns:
         self._resized: list[tuple[Any, int]] = []
         """The collections from which a second run would get other items, each with its size before the last run."""
         self._before: dict[int, tuple[Any, _Parts]] = {}
+        self._long_rows: set[str] = set()
+        """The keys to which this run has assigned a value with a long collection."""
         self._changed: list[tuple[Any, _Parts, _Parts]] = []
         """The objects to restore, with their parts before and after the last run."""
+        self._undone: dict[int, tuple[Any, _Parts, _Parts]] = {}
+        """The objects that have been restored, until a run reaches its end and shows whether that was right."""
         self._kept: dict[int, Any] = {}
         """The objects whose changes were not undone, because someone else may have changed them too."""
         self._shared: set[int] = set()
@@ -92,7 +102,7 @@ class Reruns:
         if outside.uses.changes_in_place or outside.uses.rebound:
             self._before = {key: (value, _parts(value)) for key, value in outside.data.items()}
             if not outside.is_complete:
-                rows.on_assign = self._note_assigned
+                self._long_rows, rows.on_assign = set(), self._note_assigned
         sizes = [(one, len(one), -1) for one in outside.drained] + [(one, len(one), 1) for one in outside.filters]
         try:
             self._meet_other_runs()
@@ -102,6 +112,7 @@ class Reruns:
             self._moved = [(file, start, end) for file, start in self._files if (end := _position(file)) != start]
             self._resized = [(one, size) for one, size, sign in sizes if (len(one) - size) * sign > 0]
             self._note_changes(rows)
+        self._check_undone(rows)
         self._raise_refusal()
         return result
 
@@ -165,17 +176,41 @@ class Reruns:
                 self._shared |= common
                 other._shared |= common
 
-    def _note_assigned(self, value: Any) -> None:
-        """A new row may be an outside object that the search has not found, such as the result of a property."""
-        for saved in _within([value]):
-            self._before.setdefault(id(saved[0]), saved)
+    def _note_assigned(self, key: str, value: Any) -> None:
+        """A new row may be an outside object that the search has not found, such as the result of a property.
+
+        A loop may add an item to a row and assign the row again, thousands of times. To keep such a loop linear, only
+        the new items of a long collection are copied after the first time.
+        """
+        waiting, seen, is_again = [value], set(), key in self._long_rows
+        while waiting:
+            part = waiting.pop()
+            if type(part) in SCALARS or not is_data(type(part)) or id(part) in seen:
+                continue
+            seen.add(id(part))
+            if isinstance(part, COLLECTIONS) and len(part) > _LONG_ITEMS:
+                if is_again:
+                    waiting += self._last_items(part)
+                    continue
+                self._long_rows.add(key)
+            parts = _parts(part)
+            self._before.setdefault(id(part), (part, parts))
+            waiting += parts.values() if isinstance(parts, dict) else parts
+
+    def _last_items(self, collection: Any) -> Iterator[Any]:
+        """The items at the end of a collection, back to the first item that is not a new record or collection."""
+        items = dict.values(collection) if isinstance(collection, dict) else collection
+        for item in reversed(items) if isinstance(items, Reversible) else ():
+            yield item
+            if id(item) in self._before or not is_data(type(item)):
+                return
 
     def _note_changes(self, rows: Rows) -> None:
         before, self._before, outside = self._before, {}, self._outside
         changed = [(value, old, new) for value, old in before.values() if not _is_same(old, new := _parts(value))]
         if not changed:
             return
-        stored = {id(part) for part, _ in _within(value for _, value in rows.held())}
+        stored = _stored_ids(rows)
         for value, old, new in changed:
             key = id(value)
             if key in stored and key in self._kept and old != new:
@@ -191,12 +226,49 @@ class Reruns:
                 self._kept[key] = value
 
     def _restore(self) -> None:
+        # Most restored records were made by a discarded run. Forget them once only their entry here refers to them.
+        self._undone = {key: entry for key, entry in self._undone.items() if getrefcount(entry[0]) > _ONLY_IN_TUPLE}
         changed, self._changed = self._changed, []
         for value, old, new in changed:
             if _is_same(new, _parts(value)):
                 _put_back(value, old, new)
+                self._undone[id(value)] = value, old, new
             else:
                 self._kept[id(value)] = value
+
+    def _check_undone(self, rows: Rows) -> None:
+        """Deal with the undone changes that a complete run has not made again.
+
+        The code may have skipped such a change because it remembers making it, as when it fills in a record only if
+        that record is not yet in a cache. The object then gets the change back, and must not be stored without it.
+        """
+        undone, self._undone = self._undone, {}
+        stored: Set[int] | None = None
+        for key, (value, old, new) in undone.items():
+            is_known = key in self._outside.data
+            if (is_known and not self._kept) or _is_repeated(value, old, new):
+                continue
+            stored = _stored_ids(rows) if stored is None else stored
+            if key in stored:
+                _put_back(value, new, _parts(value))
+                self._refusal = (
+                    f"store an object ({type(value).__name__}) that outlasts the call, and change that object in only "
+                    "some runs. Complete the object before the call, and pass it as an argument"
+                )
+            elif not is_known and _is_same(old, _parts(value)):  # The caller may have it in a list of results.
+                _put_back(value, new, old)
+                self._changed.append((value, old, new))
+
+
+def _stored_ids(rows: Rows) -> set[int]:
+    return {id(part) for part, _ in _within(value for _, value in rows.held())}
+
+
+def _is_repeated(value: Any, old: _Parts, new: _Parts) -> bool:
+    """Whether an object has changed again as it did from `old` to `new`. The values and a dict's keys may differ."""
+    if isinstance(value, dict):
+        return not _is_same(old, _parts(value))
+    return not _is_same(old, now := _parts(value)) and _changed_names(old, new) <= _changed_names(old, now)
 
 
 def _position(file: Any) -> int | None:

@@ -27,6 +27,7 @@ import pydantic
 import pytest
 
 from quorate import Queue, Replicated, Table, change_rows, command, run_command, run_query
+from quorate.replicated import reruns
 from quorate.replicated.code_uses import uses_in
 from quorate.replicated.outside import Outside
 from tests.unit.quorate.replicated.sites import Local, site_of
@@ -368,6 +369,73 @@ async def test_a_record_that_the_search_cannot_see_is_changed_once(shop, source,
     }
     await run_command.aio(shop, functions[source])
     assert await run_query.aio(shop, lambda shop: shop.orders[1].cents) == 1500
+
+
+@pytest.mark.parametrize("way", ["cache", "cache and flag", "captured record and flag"])
+async def test_a_record_that_is_filled_in_only_once_is_never_stored_empty(shop, way):
+    def cached(shop):
+        if 1 in cache:
+            shop.orders[1] = cache[1]
+        else:
+            shop.orders[1] = cache[1] = Order()
+            cache[1].cents = 7
+        shop.stock.get("tea")
+
+    def priced_once(shop, order):
+        shop.orders[1] = order
+        if 1 not in prices:
+            order.cents = prices[1] = 7
+        shop.stock.get("tea")
+
+    cache, prices = {1: Order()} if way == "captured record and flag" else {}, {}
+    functions = {
+        "cache": lambda shop: cached(shop),  # noqa: PLW0108
+        "cache and flag": lambda shop: priced_once(shop, cache.setdefault(1, Order())),
+        "captured record and flag": lambda shop: priced_once(shop, cache[1]),
+    }
+    with pytest.raises(TypeError, match="in only some runs"):
+        await run_command.aio(shop, functions[way])
+    assert (cache, await run_query.aio(shop, lambda shop: len(shop.orders))) == ({1: Order(7)}, 0)
+
+
+async def test_a_list_of_results_has_no_half_built_record(shop):
+    def change(shop):
+        logging.getLogger("shop").debug("placing", extra={"source": find(1)})
+        order = shop.orders[1] = Order()
+        order.cents = 7
+        created.append(order)
+        shop.stock.get("tea")
+
+    created, find = [], {}.get
+    await run_command.aio(shop, change)
+    assert len(created) > 1
+    assert {order.cents for order in created} == {7}
+
+
+def extend_in_place(shop, order):
+    cart = shop.carts.get(1, [])
+    cart.append(order)
+    shop.carts[1] = cart
+
+
+def extend_a_copy(shop, order):
+    shop.carts[1] = [*shop.carts.get(1, []), order]
+
+
+@pytest.mark.parametrize("extend", [extend_in_place, extend_a_copy])
+async def test_a_growing_row_is_copied_in_linear_time_and_its_items_are_changed_once(shop, extend, monkeypatch):
+    def change(shop):
+        for number in range(500):
+            extend(shop, order := find(number))
+            order.cents += 500
+        shop.stock.get("tea")
+
+    copied, parts = [], reruns._parts
+    monkeypatch.setattr(reruns, "_parts", lambda value: copied.append(copy := parts(value)) or copy)
+    find = {number: Order() for number in range(500)}.get
+    await run_command.aio(shop, change)
+    assert await run_query.aio(shop, lambda shop: [order.cents for order in shop.carts[1]]) == [1500] * 500
+    assert sum(map(len, copied)) < 100 * 500
 
 
 class Pages:

@@ -81,6 +81,12 @@ class Outside:
             """The collections from which the code may take items, as in `while todo: todo.pop()`."""
             self.filters: list[Any] = []
             """The call's own lists and sets that the code both asks and fills, as in `if name not in seen`."""
+            self.caches: list[Any] = []
+            """The collections in which the code may look for what an earlier run has left there."""
+            self.empty_globals: list[tuple[dict[str, Any], str]] = []
+            """The globals that are None, each after its module's namespace. The first run may set them."""
+            self.results: list[list[Any]] = []
+            """The lists to which the code only adds."""
             self.is_complete = True
             self._is_outdated = self._has_skipped = False
             self._items_left = _SAMPLE_ITEMS
@@ -157,7 +163,8 @@ class Outside:
                     self._note_data(cell, is_own)
         for name in (variables.keys() & in_code.of.keys()) | in_code.globals:
             value = variables[name] if name in variables else function.__globals__.get(name)
-            if value is None and name in function.__globals__:  # The first run may set this global.
+            if value is None and name in function.__globals__:
+                self.empty_globals.append((function.__globals__, name))
                 self.is_complete = False
             # A callback that is passed to a method may draw the next item for each run, as a test's stand-in does.
             is_stand_in = in_code.of[name] == {"__next__"} and not _is_reader(type(value))
@@ -168,7 +175,10 @@ class Outside:
 
     def _visit_collection(self, value: Any, uses: Set[str], is_own: bool) -> None:
         if uses <= ADDING:  # The code only collects its results here.
+            self.results += [value] if isinstance(value, list) else []
             return
+        if not uses.isdisjoint({"__contains__", "get", "setdefault"}) or (ANY in uses and isinstance(value, dict)):
+            self.caches.append(value)
         if "setdefault" in uses or uses & ADDING:  # The first run may put a record into this cache.
             self.is_complete = False
         items: Collection[Any] = dict.values(value) if isinstance(value, dict) else value

@@ -6,6 +6,10 @@ not possible, the call fails, and nothing is written.
 
 Other threads may change the same objects, and their changes must stay. So a whole object is restored only if the run
 has stored it in the state. In the call's other objects, only the attributes and keys that the code names are restored.
+
+A run that adds to a cache may skip work the next time, such as filling in a record. The records that such a run may
+have made therefore keep their changes, and the call is refused if a later run changes them further. A captured record
+is still restored, and the call is refused if its last run stores that record without changing it again.
 """
 
 from __future__ import annotations
@@ -16,7 +20,6 @@ from collections.abc import Callable, Iterable, Iterator, Reversible, Set
 from contextlib import suppress
 from io import IOBase
 from operator import is_
-from sys import getrefcount
 from traceback import clear_frames
 from types import CellType, TracebackType
 from typing import Any, Final, TypeVar
@@ -35,8 +38,6 @@ _Parts = dict[Any, Any] | tuple[Any, ...]
 
 _LONG_ITEMS: Final = 8
 """If a run assigns a row again and again, a collection with more items than this is copied only the first time."""
-_ONLY_IN_TUPLE: Final = next(getrefcount(entry[0]) for entry in [(object(),)])
-"""The reference count that Python reports for an item of a tuple to which nothing else refers."""
 
 _running: Final[set[Reruns]] = set()
 
@@ -62,8 +63,8 @@ class Reruns:
         """The keys to which this run has assigned a value with a long collection."""
         self._changed: list[tuple[Any, _Parts, _Parts]] = []
         """The objects to restore, with their parts before and after the last run."""
-        self._undone: dict[int, tuple[Any, _Parts, _Parts]] = {}
-        """The objects that have been restored, until a run reaches its end and shows whether that was right."""
+        self._expected: dict[int, tuple[Any, _Parts]] = {}
+        """The restored objects whose change a cache may make the code skip, with their parts before that change."""
         self._kept: dict[int, Any] = {}
         """The objects whose changes were not undone, because someone else may have changed them too."""
         self._shared: set[int] = set()
@@ -104,6 +105,8 @@ class Reruns:
             if not outside.is_complete:
                 self._long_rows, rows.on_assign = set(), self._note_assigned
         sizes = [(one, len(one), -1) for one in outside.drained] + [(one, len(one), 1) for one in outside.filters]
+        caches = [(one, len(one)) for one in outside.caches]
+        results = [(one, len(one)) for one in outside.results]
         try:
             self._meet_other_runs()
             result = function()
@@ -111,8 +114,9 @@ class Reruns:
             _running.discard(self)
             self._moved = [(file, start, end) for file, start in self._files if (end := _position(file)) != start]
             self._resized = [(one, size) for one, size, sign in sizes if (len(one) - size) * sign > 0]
-            self._note_changes(rows)
-        self._check_undone(rows)
+            self._note_changes(rows, caches, results)
+        if self._expected:
+            self._check_expected(_stored_ids(rows))
         self._raise_refusal()
         return result
 
@@ -198,77 +202,70 @@ class Reruns:
             waiting += parts.values() if isinstance(parts, dict) else parts
 
     def _last_items(self, collection: Any) -> Iterator[Any]:
-        """The items at the end of a collection, back to the first item that is not a new record or collection."""
+        """Copy and yield the new records and collections at the end of a collection, and yield the item before them."""
         items = dict.values(collection) if isinstance(collection, dict) else collection
         for item in reversed(items) if isinstance(items, Reversible) else ():
             yield item
             if id(item) in self._before or not is_data(type(item)):
                 return
+            self._before[id(item)] = item, _parts(item)
 
-    def _note_changes(self, rows: Rows) -> None:
+    def _note_changes(self, rows: Rows, caches: list[tuple[Any, int]], results: list[tuple[Any, int]]) -> None:
+        """Decide which changes to undo. The caches and the lists of results come with their sizes before the run."""
         before, self._before, outside = self._before, {}, self._outside
         changed = [(value, old, new) for value, old in before.values() if not _is_same(old, new := _parts(value))]
         if not changed:
             return
         stored = _stored_ids(rows)
+        captured = {
+            key
+            for value, old, new in changed
+            if (key := id(value)) in outside.data and (key in stored or self._is_named(value, old, new))
+        }
+        has_cached = any(len(cache) > size and id(cache) not in captured for cache, size in caches) or any(
+            namespace.get(name) is not None for namespace, name in outside.empty_globals
+        )
+        # A record that this run has made and reported would be left half built if its changes were undone.
+        reported = {id(part) for one, size in results for part, _ in _within(one[size:])}
         for value, old, new in changed:
             key = id(value)
             if key in stored and key in self._kept and old != new:
-                self._refusal = (
-                    f"change and store an object ({type(value).__name__}) that was made outside the call. Pass the "
-                    "object as an argument, so that each run gets its own copy"
-                )
-            was_stored = key in stored or key not in outside.data
-            is_named = type(value) is CellType or _changed_names(old, new) <= outside.uses.assigned
-            if key not in self._shared and (was_stored or (is_named and key in outside.own)):
+                self._refuse_object(value)
+            can_undo = key in captured if key in outside.data else not has_cached and key not in reported
+            if can_undo and key not in self._shared:
                 self._changed.append((value, old, new))
+                if has_cached:
+                    self._expected[key] = value, old
             else:
                 self._kept[key] = value
 
+    def _is_named(self, value: Any, old: _Parts, new: _Parts) -> bool:
+        """Whether an object belongs to this call, and the code names all of its attributes or keys that differ."""
+        is_named = type(value) is CellType or _changed_names(old, new) <= self._outside.uses.assigned
+        return is_named and id(value) in self._outside.own
+
+    def _check_expected(self, stored: Set[int]) -> None:
+        for key, (value, old) in self._expected.items():
+            if key in stored and _is_same(old, _parts(value)):
+                self._refuse_object(value)
+
+    def _refuse_object(self, value: Any) -> None:
+        self._refusal = (
+            f"change and store an object ({type(value).__name__}) that was made outside the call. Pass the "
+            "object as an argument, so that each run gets its own copy"
+        )
+
     def _restore(self) -> None:
-        # Most restored records were made by a discarded run. Forget them once only their entry here refers to them.
-        self._undone = {key: entry for key, entry in self._undone.items() if getrefcount(entry[0]) > _ONLY_IN_TUPLE}
         changed, self._changed = self._changed, []
         for value, old, new in changed:
             if _is_same(new, _parts(value)):
                 _put_back(value, old, new)
-                self._undone[id(value)] = value, old, new
             else:
                 self._kept[id(value)] = value
-
-    def _check_undone(self, rows: Rows) -> None:
-        """Deal with the undone changes that a complete run has not made again.
-
-        The code may have skipped such a change because it remembers making it, as when it fills in a record only if
-        that record is not yet in a cache. The object then gets the change back, and must not be stored without it.
-        """
-        undone, self._undone = self._undone, {}
-        stored: Set[int] | None = None
-        for key, (value, old, new) in undone.items():
-            is_known = key in self._outside.data
-            if (is_known and not self._kept) or _is_repeated(value, old, new):
-                continue
-            stored = _stored_ids(rows) if stored is None else stored
-            if key in stored:
-                _put_back(value, new, _parts(value))
-                self._refusal = (
-                    f"store an object ({type(value).__name__}) that outlasts the call, and change that object in only "
-                    "some runs. Complete the object before the call, and pass it as an argument"
-                )
-            elif not is_known and _is_same(old, _parts(value)):  # The caller may have it in a list of results.
-                _put_back(value, new, old)
-                self._changed.append((value, old, new))
 
 
 def _stored_ids(rows: Rows) -> set[int]:
     return {id(part) for part, _ in _within(value for _, value in rows.held())}
-
-
-def _is_repeated(value: Any, old: _Parts, new: _Parts) -> bool:
-    """Whether an object has changed again as it did from `old` to `new`. The values and a dict's keys may differ."""
-    if isinstance(value, dict):
-        return not _is_same(old, _parts(value))
-    return not _is_same(old, now := _parts(value)) and _changed_names(old, new) <= _changed_names(old, now)
 
 
 def _position(file: Any) -> int | None:

@@ -13,7 +13,7 @@ import time
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial, wraps
 from itertools import count
@@ -29,7 +29,7 @@ import pytest
 from quorate import Queue, Replicated, Table, change_rows, command, run_command, run_query
 from quorate.replicated import reruns
 from quorate.replicated.code_uses import uses_in
-from quorate.replicated.outside import Outside
+from quorate.replicated.outside import Outside, is_data
 from tests.unit.quorate.replicated.sites import Local, site_of
 
 LINES = b"a\nb\nc\n"
@@ -354,48 +354,88 @@ def default_order():
     return DEFAULT_ORDER
 
 
-@pytest.mark.parametrize("source", ["class", "bound method", "cache", "global"])
-async def test_a_record_that_the_search_cannot_see_is_changed_once(shop, source, monkeypatch):
+@pytest.mark.parametrize("source", ["class", "bound method"])
+async def test_a_record_that_the_search_cannot_see_is_changed_once(shop, source):
     class Defaults:
         order = Order()
 
-    monkeypatch.setitem(globals(), "DEFAULT_ORDER", None)
-    find, cache = {1: Order()}.get, {}
-    functions = {
-        "class": lambda shop: place(shop, Defaults.order),
-        "bound method": lambda shop: place(shop, find(1)),
-        "cache": lambda shop: place(shop, cache.setdefault(1, Order())),
-        "global": lambda shop: place(shop, default_order()),
-    }
+    find = {1: Order()}.get
+    functions = {"class": lambda shop: place(shop, Defaults.order), "bound method": lambda shop: place(shop, find(1))}
     await run_command.aio(shop, functions[source])
     assert await run_query.aio(shop, lambda shop: shop.orders[1].cents) == 1500
 
 
-@pytest.mark.parametrize("way", ["cache", "cache and flag", "captured record and flag"])
-async def test_a_record_that_is_filled_in_only_once_is_never_stored_empty(shop, way):
-    def cached(shop):
+@pytest.mark.parametrize("way", ["cache", "global", "captured record and flag"])
+async def test_a_change_is_refused_if_a_cache_may_have_doubled_or_skipped_it(shop, way, monkeypatch):
+    monkeypatch.setitem(globals(), "DEFAULT_ORDER", None)
+    cache, order = {}, Order()
+    functions = {
+        "cache": lambda shop: place(shop, cache.setdefault(1, Order())),
+        "global": lambda shop: place(shop, default_order()),
+        "captured record and flag": lambda shop: price_once(shop, order, cache),
+    }
+    with pytest.raises(TypeError, match="Pass the object as an argument"):
+        await run_command.aio(shop, functions[way])
+    assert await run_query.aio(shop, lambda shop: len(shop.orders)) == 0
+
+
+async def test_captured_rows_start_over_beside_a_cache(shop):
+    def change(shop):
+        for order in orders:
+            shop.orders[numbers.setdefault(name := order.notes.pop(), len(numbers))] = order
+            shop.stock.setdefault(name, 1)
+
+    orders, numbers = [Order(notes=["a"]), Order(notes=["b"])], {}
+    await run_command.aio(shop, change)
+    assert await stock(shop) == {"a": 1, "b": 1}
+
+
+def price_once(shop, order, prices):
+    shop.orders[1] = order
+    if 1 not in prices:
+        order.cents = prices[1] = 7
+    shop.stock.get("tea")
+
+
+@pytest.mark.parametrize("way", ["cache", "copy", "global", "cache and flag"])
+async def test_a_record_that_is_filled_in_only_once_is_stored_whole(shop, way, monkeypatch):
+    def cached(shop, take):
         if 1 in cache:
-            shop.orders[1] = cache[1]
+            shop.orders[1] = take(cache[1])
         else:
             shop.orders[1] = cache[1] = Order()
             cache[1].cents = 7
         shop.stock.get("tea")
 
-    def priced_once(shop, order):
-        shop.orders[1] = order
-        if 1 not in prices:
-            order.cents = prices[1] = 7
+    def in_a_global(shop):
+        is_new = DEFAULT_ORDER is None
+        shop.orders[1] = default_order()
+        if is_new:
+            DEFAULT_ORDER.cents = 7
         shop.stock.get("tea")
 
-    cache, prices = {1: Order()} if way == "captured record and flag" else {}, {}
+    monkeypatch.setitem(globals(), "DEFAULT_ORDER", None)
+    cache, prices = {}, {}
     functions = {
-        "cache": lambda shop: cached(shop),  # noqa: PLW0108
-        "cache and flag": lambda shop: priced_once(shop, cache.setdefault(1, Order())),
-        "captured record and flag": lambda shop: priced_once(shop, cache[1]),
+        "cache": partial(cached, take=lambda order: order),
+        "copy": partial(cached, take=replace),
+        "global": in_a_global,
+        "cache and flag": lambda shop: price_once(shop, cache.setdefault(1, Order()), prices),
     }
-    with pytest.raises(TypeError, match="in only some runs"):
-        await run_command.aio(shop, functions[way])
-    assert (cache, await run_query.aio(shop, lambda shop: len(shop.orders))) == ({1: Order(7)}, 0)
+    await run_command.aio(shop, functions[way])
+    assert await run_query.aio(shop, lambda shop: shop.orders[1]) == Order(7)
+
+
+async def test_a_later_run_may_assign_a_field_its_first_value(shop):
+    def change(shop):
+        shop.orders[1] = order
+        order.cents = 1000 if (run := next(runs)) else 7  # as if the first run had lost a conflict
+        prices[run] = order.cents
+        shop.stock.get("tea")
+
+    order, prices, runs = Order(), {}, count()
+    await run_command.aio(shop, change)
+    assert (prices[0], await run_query.aio(shop, lambda shop: shop.orders[1].cents)) == (7, 1000)
 
 
 async def test_a_list_of_results_has_no_half_built_record(shop):
@@ -436,6 +476,19 @@ async def test_a_growing_row_is_copied_in_linear_time_and_its_items_are_changed_
     await run_command.aio(shop, change)
     assert await run_query.aio(shop, lambda shop: [order.cents for order in shop.carts[1]]) == [1500] * 500
     assert sum(map(len, copied)) < 100 * 500
+
+
+def test_a_growing_row_of_wide_items_is_searched_in_linear_time(monkeypatch):
+    def change(site):
+        for number in range(500):
+            row = site.users.get(1, [])
+            row.append(dict.fromkeys("abcdefghij", find(number, 0)))
+            site.users[1] = row
+
+    checks, find = count(), {}.get
+    monkeypatch.setattr(reruns, "is_data", lambda kind: next(checks) >= 0 and is_data(kind))
+    run_command(site_of(list[dict[str, int]]).in_memory(), change)
+    assert 500 < next(checks) < 50 * 500
 
 
 class Pages:

@@ -52,6 +52,7 @@ def test_a_flask_stream_ends_although_its_topic_is_quiet(page):
     resumed = app.test_client().get("/events?after=bad", headers={"Last-Event-ID": before})
     assert resumed.text == f'retry: 100\nid: {before}\n\nid: {after}\ndata: "hello"\n\n'
     assert app.test_client().get("/events?after=bad").text == "event: reload\ndata:\n\n"
+    assert app.test_client().get("/events?after=").status_code == 400
 
 
 def test_a_user_is_online_for_a_minute(page):

@@ -177,7 +177,9 @@ class Outside:
         if uses <= ADDING:  # The code only collects its results here.
             self.results += [value] if isinstance(value, list) else []
             return
-        if not uses.isdisjoint({"__contains__", "get", "setdefault"}) or (ANY in uses and isinstance(value, dict)):
+        is_report = is_own and uses == {ANY, "__setitem__"}  # The function fills a dict and returns or counts it.
+        is_passed_on = ANY in uses and isinstance(value, dict) and not is_report
+        if not uses.isdisjoint({"__contains__", "get", "setdefault"}) or is_passed_on:
             self.caches.append(value)
         if "setdefault" in uses or uses & ADDING:  # The first run may put a record into this cache.
             self.is_complete = False

@@ -7,9 +7,9 @@ not possible, the call fails, and nothing is written.
 Other threads may change the same objects, and their changes must stay. So a whole object is restored only if the run
 has stored it in the state. In the call's other objects, only the attributes and keys that the code names are restored.
 
-A run that adds to a cache may skip work the next time, such as filling in a record. The records that such a run may
-have made therefore keep their changes, and the call is refused if a later run changes them further. A captured record
-is still restored, and the call is refused if its last run stores that record without changing it again.
+A run that adds to a cache may skip work the next time, such as filling in a record. A record that the run has put into
+the cache therefore keeps its changes, and the call is refused if a later run changes it further. Other records are
+restored, and the call is refused if its last run stores such a record without changing it again.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Reversible, Set
 from contextlib import suppress
 from io import IOBase
+from itertools import islice
 from operator import is_
 from traceback import clear_frames
 from types import CellType, TracebackType
@@ -38,6 +39,8 @@ _Parts = dict[Any, Any] | tuple[Any, ...]
 
 _LONG_ITEMS: Final = 8
 """If a run assigns a row again and again, a collection with more items than this is copied only the first time."""
+_FIELDS_MAX: Final = 64
+"""A dict with at most this many keys is taken for a record, such as an object of JSON."""
 
 _running: Final[set[Reruns]] = set()
 
@@ -63,6 +66,8 @@ class Reruns:
         """The keys to which this run has assigned a value with a long collection."""
         self._changed: list[tuple[Any, _Parts, _Parts]] = []
         """The objects to restore, with their parts before and after the last run."""
+        self._reported: dict[int, tuple[Any, _Parts, _Parts]] = {}
+        """The restored objects that a run has added to a list of results."""
         self._expected: dict[int, tuple[Any, _Parts]] = {}
         """The restored objects whose change a cache may make the code skip, with their parts before that change."""
         self._kept: dict[int, Any] = {}
@@ -115,8 +120,8 @@ class Reruns:
             self._moved = [(file, start, end) for file, start in self._files if (end := _position(file)) != start]
             self._resized = [(one, size) for one, size, sign in sizes if (len(one) - size) * sign > 0]
             self._note_changes(rows, caches, results)
-        if self._expected:
-            self._check_expected(_stored_ids(rows))
+        if self._expected or self._reported:
+            self._review_undone(_stored_ids(rows))
         self._raise_refusal()
         return result
 
@@ -194,21 +199,24 @@ class Reruns:
             seen.add(id(part))
             if isinstance(part, COLLECTIONS) and len(part) > _LONG_ITEMS:
                 if is_again:
-                    waiting += self._last_items(part)
+                    waiting += self._new_items(part)
                     continue
                 self._long_rows.add(key)
             parts = _parts(part)
             self._before.setdefault(id(part), (part, parts))
             waiting += parts.values() if isinstance(parts, dict) else parts
 
-    def _last_items(self, collection: Any) -> Iterator[Any]:
-        """Copy and yield the new records and collections at the end of a collection, and yield the item before them."""
+    def _new_items(self, collection: Any) -> Iterator[Any]:
+        """Copy and yield the new records and collections at both ends of a collection, each end up to an old item."""
         items = dict.values(collection) if isinstance(collection, dict) else collection
-        for item in reversed(items) if isinstance(items, Reversible) else ():
-            yield item
-            if id(item) in self._before or not is_data(type(item)):
-                return
-            self._before[id(item)] = item, _parts(item)
+        for end in (reversed(items), items) if isinstance(items, Reversible) else ():
+            for item in end:
+                yield item
+                if id(item) in self._before or not is_data(type(item)):
+                    break
+                self._before[id(item)] = item, _parts(item)
+                if isinstance(item, dict) and len(item) <= _FIELDS_MAX:
+                    yield from dict.values(item)
 
     def _note_changes(self, rows: Rows, caches: list[tuple[Any, int]], results: list[tuple[Any, int]]) -> None:
         """Decide which changes to undo. The caches and the lists of results come with their sizes before the run."""
@@ -222,19 +230,22 @@ class Reruns:
             for value, old, new in changed
             if (key := id(value)) in outside.data and (key in stored or self._is_named(value, old, new))
         }
-        has_cached = any(len(cache) > size and id(cache) not in captured for cache, size in caches) or any(
-            namespace.get(name) is not None for namespace, name in outside.empty_globals
-        )
-        # A record that this run has made and reported would be left half built if its changes were undone.
-        reported = {id(part) for one, size in results for part, _ in _within(one[size:])}
+        added = [value for namespace, name in outside.empty_globals if (value := namespace.get(name)) is not None]
+        for cache, size in caches:
+            if (growth := len(cache) - size) > 0 and id(cache) not in captured:
+                added += islice(reversed(dict.values(cache)), growth) if isinstance(cache, dict) else cache
+        cached = {id(part) for part, _ in _within(added)}
+        reported = {id(part) for one, size in results for part, _ in _within(one[size:])} - outside.data.keys()
         for value, old, new in changed:
             key = id(value)
             if key in stored and key in self._kept and old != new:
                 self._refuse_object(value)
-            can_undo = key in captured if key in outside.data else not has_cached and key not in reported
+            can_undo = key in captured if key in outside.data else key not in cached
             if can_undo and key not in self._shared:
                 self._changed.append((value, old, new))
-                if has_cached:
+                if key in reported:
+                    self._reported[key] = value, old, new
+                if added:
                     self._expected[key] = value, old
             else:
                 self._kept[key] = value
@@ -244,10 +255,16 @@ class Reruns:
         is_named = type(value) is CellType or _changed_names(old, new) <= self._outside.uses.assigned
         return is_named and id(value) in self._outside.own
 
-    def _check_expected(self, stored: Set[int]) -> None:
+    def _review_undone(self, stored: Set[int]) -> None:
+        """After a complete run, deal with the restored objects that this run has not changed again."""
         for key, (value, old) in self._expected.items():
             if key in stored and _is_same(old, _parts(value)):
                 self._refuse_object(value)
+        # An earlier run has probably made such a record, and the caller must not find it half built among the results.
+        for key, (value, old, new) in self._reported.items():
+            if key not in stored and _is_same(old, _parts(value)):
+                _put_back(value, new, old)
+                self._changed.append((value, old, new))
 
     def _refuse_object(self, value: Any) -> None:
         self._refusal = (

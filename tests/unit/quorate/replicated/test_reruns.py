@@ -452,6 +452,25 @@ async def test_a_list_of_results_has_no_half_built_record(shop):
     assert {order.cents for order in created} == {7}
 
 
+@pytest.mark.parametrize("way", ["list", "dict"])
+async def test_results_do_not_keep_the_changes_of_a_discarded_run(shop, way):
+    def change(shop):
+        is_first = not next(runs)  # as if the first run had lost a conflict
+        for number in 1, 2:
+            order = shop.orders[number] = find(number)
+            order.cents += 500 if number == 1 or is_first else 0
+            if way == "list":
+                placed.append(order)
+            else:
+                report[number] = order.cents
+        shop.stock.get("tea")
+        return len(report)
+
+    placed, report, runs, find = [], {}, count(), {1: Order(), 2: Order()}.get
+    await run_command.aio(shop, change)
+    assert await run_query.aio(shop, lambda shop: [order.cents for order in shop.orders.values()]) == [1500, 1000]
+
+
 def extend_in_place(shop, order):
     cart = shop.carts.get(1, [])
     cart.append(order)
@@ -462,7 +481,11 @@ def extend_a_copy(shop, order):
     shop.carts[1] = [*shop.carts.get(1, []), order]
 
 
-@pytest.mark.parametrize("extend", [extend_in_place, extend_a_copy])
+def put_first(shop, order):
+    shop.carts[1] = [order, *shop.carts.get(1, [])]
+
+
+@pytest.mark.parametrize("extend", [extend_in_place, extend_a_copy, put_first])
 async def test_a_growing_row_is_copied_in_linear_time_and_its_items_are_changed_once(shop, extend, monkeypatch):
     def change(shop):
         for number in range(500):
@@ -482,13 +505,16 @@ def test_a_growing_row_of_wide_items_is_searched_in_linear_time(monkeypatch):
     def change(site):
         for number in range(500):
             row = site.users.get(1, [])
-            row.append(dict.fromkeys("abcdefghij", find(number, 0)))
+            row.append(line := find(number))
             site.users[1] = row
+            line["e"][0] += 1
 
-    checks, find = count(), {}.get
+    site, checks = site_of(list[dict[str, list[int]]]).in_memory(), count()
+    find = {number: {name: [0] for name in "abcdefghij"} for number in range(500)}.get
     monkeypatch.setattr(reruns, "is_data", lambda kind: next(checks) >= 0 and is_data(kind))
-    run_command(site_of(list[dict[str, int]]).in_memory(), change)
-    assert 500 < next(checks) < 50 * 500
+    run_command(site, change)
+    assert next(checks) < 200 * 500
+    assert run_query(site, lambda site: {line["e"][0] for line in site.users[1]}) == {1}
 
 
 class Pages:

@@ -200,3 +200,5 @@ class SimGossip(Net):
         cluster_id = "" if kind_of(message) in JOIN_KINDS else sender.core.cluster_id
         for at in self._network.arrivals(self.now, sender.id, target.id, message, at_most_once=False):
             self.at(at, self._arrive, source, cluster_id, target, message)
+        if self._network.blocks_probes(self.now, sender.id, target.id):  # To gossip, this is the same as a cut.
+            self._simulation.prudence.trouble([sender.id, target.id])

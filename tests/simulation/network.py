@@ -91,6 +91,10 @@ class Network:
             self.on_blocked(source, target)
         return True
 
+    def blocks_probes(self, now: float, source: str, target: str) -> bool:
+        """Whether a message that was too large holds up the urgent lane, which also carries gossip's probes."""
+        return now < self._blocked_until.get((source, target, True), 0.0)
+
     def limit(self, links: set[tuple[str, str]], size: int) -> None:
         """From now on no message above this size passes from the first to the second of each pair."""
         self.size_limits |= dict.fromkeys(links, size)

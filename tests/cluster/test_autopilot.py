@@ -61,7 +61,8 @@ def test_a_standby_takes_the_vote_of_a_lost_voter_under_load(cluster: Cluster, s
         lost.kill()
         wait_until("the standby votes", lambda: roles(leader).get(standby.name) == "follower")
         kept = "failed: kept for 6 s (--dead-server-timeout), because it is expected to return"
-        assert reasons(leader).get(lost.name, kept) == kept, "unless its time is over already, on a busy machine"
+        # On a busy machine, its time may be over already.
+        assert reasons(leader).get(lost.name, kept) in (kept, "removing: failed for 6 s")
         wait_until("the dead one is removed", lambda: lost.name not in roles(leader))
         load.more(50)
         lost.start()

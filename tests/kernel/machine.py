@@ -10,6 +10,7 @@ import subprocess
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from bench.needs import require
 from tests.support.command import ROOT
 
 _DISK_BYTES = 8 << 30
@@ -51,6 +52,7 @@ def run_in_machine(memory_mib, command):
         # At its end, the kernel sends SIGTERM to its whole process group.
         console = subprocess.run(
             ["linux.uml", *options],
+            env=os.environ | _workaround_for_amx(name),
             input=b"",
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -60,3 +62,13 @@ def run_in_machine(memory_mib, command):
         ).stdout.decode(errors="replace")
     printed, has_ended, rest = console.replace("\r", "").rpartition(_BEGIN)[2].partition(_END)
     return int(rest.split()[0]) if has_ended else 1, printed.strip()
+
+
+def _workaround_for_amx(folder):
+    """Returns the variables that load xsave.c, if this processor needs that."""
+    if "amx_tile" not in Path("/proc/cpuinfo").read_text("utf-8"):
+        return {}
+    require(["cc"])
+    library, source = Path(folder, "xsave.so"), Path(__file__).with_name("xsave.c")
+    subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-Wl,-z,now", "-o", library, source], check=True)
+    return {"LD_PRELOAD": str(library)}

@@ -48,6 +48,8 @@ class Uses:
         """The attributes that the code reads from any object but the state."""
         self.assigned: set[str] = set()
         """The attributes and constant keys that the code assigns or removes."""
+        self.updated: set[str] = set()
+        """Those of them whose new value may depend on the old value, because the same function has read it first."""
         self.rebound: set[str] = set()
         """The variables of closures that the code assigns."""
         self.globals: set[str] = set()
@@ -69,6 +71,7 @@ class Uses:
         """Note what some code does, and yield the line, the name and the use of each value that it loads."""
         steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
         uses_of_fields, previous, is_in_next = set(), None, False
+        self.updated |= _updated_names(steps)
         for place, step in enumerate(steps):
             name = None
             if step.opname.startswith(_LOADS):
@@ -133,6 +136,20 @@ def _use(steps: list[dis.Instruction], load: int, depth: int = 0) -> tuple[set[s
         if depth <= 0:
             break
     return {ANY}, -1
+
+
+def _updated_names(steps: list[dis.Instruction]) -> set[str]:
+    """The attributes and constant keys that the code reads before it first assigns them, as in `order.cents += 500`."""
+    is_read_first: dict[str, bool] = {}
+    assigned = set()
+    for place, step in enumerate(steps):
+        is_key = step.opname == "LOAD_CONST" and type(step.argval) is str
+        is_store = step.opname == "STORE_ATTR" or (is_key and steps[place + 1].opname == "STORE_SUBSCR")
+        if is_key or is_store or step.opname in _ATTRIBUTE_LOADS:
+            is_read_first.setdefault(step.argval, not is_store)
+        if is_store or _is_changed_key(steps, place):
+            assigned.add(step.argval)
+    return {name for name in assigned if is_read_first[name]}
 
 
 def _is_changed_key(steps: list[dis.Instruction], place: int) -> bool:

@@ -47,6 +47,7 @@ _SAMPLE_ITEMS: Final = 64
 _READING: Final = ("read", "fetch", "__iter__", "__next__", "chunks", "save")
 """The beginnings of the names of the methods that take data from a file or a cursor."""
 _STANDARD_LIBRARY: Final = (sysconfig.get_path("stdlib"), "<frozen")
+_LRU_CACHE: Final = type(lru_cache(print))
 
 
 def _cached(function: F) -> F:
@@ -83,8 +84,8 @@ class Outside:
             """The call's own lists and sets that the code both asks and fills, as in `if name not in seen`."""
             self.caches: list[Any] = []
             """The collections in which the code may look for what an earlier run has left there."""
-            self.empty_globals: list[tuple[dict[str, Any], str]] = []
-            """The globals that are None, each after its module's namespace. The first run may set them."""
+            self.holders: dict[int, Any] = {}
+            """The objects and functions in whose `variables` the code may note that it has done some work."""
             self.results: list[list[Any]] = []
             """The lists to which the code only adds."""
             self.is_complete = True
@@ -97,6 +98,26 @@ class Outside:
             self._search()
             if self.sources and self._has_skipped and not self._has_sources:
                 self._is_outdated = self._has_sources = True  # The rest of a long list may have further files.
+
+    def variables(self, holder: Any) -> dict[Any, Any]:
+        """An object's attributes apart from a record's fields, or the globals and the closure that a function reads."""
+        kind: Any = type(holder)
+        if kind is FunctionType:
+            variables = {name: holder.__globals__.get(name) for name in uses_in(holder.__code__).globals}
+            return variables if holder is self._function else variables | _closure(holder)
+        if kind is _LRU_CACHE:  # Its entries cannot be read, so each miss counts as a new variable.
+            return {holder.cache_info().misses: True} | self.variables(holder.__wrapped__)
+        own = None
+        if kind is not ModuleType:
+            with suppress(AttributeError):
+                own = object.__getattribute__(holder, "__dict__")
+        if own is None:
+            own = {name: attribute(holder, name) for name in self.uses.attributes}
+        private = attribute(holder, "__pydantic_private__")
+        variables = {**own, **private} if isinstance(private, dict) else dict(own)
+        for name in field_names(kind) or ():
+            variables.pop(name, None)
+        return variables
 
     def _search(self) -> None:
         seen: dict[tuple[int, int, bool], Any] = {}
@@ -156,16 +177,15 @@ class Outside:
             zip(code.co_varnames[: code.co_argcount][::-1], (function.__defaults__ or ())[::-1], strict=False)
         )
         variables |= function.__kwdefaults__ or {}
-        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-            with suppress(ValueError):  # The variable has no value yet.
-                variables[name] = cell.cell_contents
-                if is_own and name in in_code.rebound and name in in_code.of:
-                    self._note_data(cell, is_own)
+        variables |= _closure(function)
+        self.holders[id(function)] = function
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True) if is_own else ():
+            if name in in_code.rebound and name in in_code.of and name in variables:
+                self._note_data(cell, is_own)
         for name in (variables.keys() & in_code.of.keys()) | in_code.globals:
             value = variables[name] if name in variables else function.__globals__.get(name)
             if value is None and name in function.__globals__:
-                self.empty_globals.append((function.__globals__, name))
-                self.is_complete = False
+                self.is_complete = False  # The first run may put a record there.
             # A callback that is passed to a method may draw the next item for each run, as a test's stand-in does.
             is_stand_in = in_code.of[name] == {"__next__"} and not _is_reader(type(value))
             is_of_callback = name in variables and not is_own and not is_stand_in
@@ -178,8 +198,8 @@ class Outside:
             self.results += [value] if isinstance(value, list) else []
             return
         is_report = is_own and uses == {ANY, "__setitem__"}  # The function fills a dict and returns or counts it.
-        is_passed_on = ANY in uses and isinstance(value, dict) and not is_report
-        if not uses.isdisjoint({"__contains__", "get", "setdefault"}) or is_passed_on:
+        is_looked_up = isinstance(value, dict) and not is_report and not uses.isdisjoint({ANY, "__getitem__"})
+        if is_looked_up or not uses.isdisjoint({"__contains__", "get", "setdefault"}):
             self.caches.append(value)
         if "setdefault" in uses or uses & ADDING:  # The first run may put a record into this cache.
             self.is_complete = False
@@ -245,29 +265,38 @@ class Outside:
     def _visit_object(self, value: Any, uses: Set[str], is_own: bool) -> None:
         kind: Any = type(value)
         names = self.uses.attributes if ANY in uses else uses
-        if self._add_methods(kind, {*names, "__call__"}):
+        if has_methods := self._add_methods(kind, {*names, "__call__"}):
             names = names | self.uses.of.get("self", set())
         fields = field_names(kind)
         if fields is None:
             is_own = False
-            self.is_complete = self.is_complete and _gives_only_constants(value, uses)
-            self._add(attribute(value, "__wrapped__"), _ANY)
-            if _member(kind, "get_json") or _member(kind, "FILES"):
-                for part in _parts_of_request(value, names):
-                    self._add(part, _ANY, is_own=True)
-            if "iter_lines" in names or "iter_content" in names:
-                self._add(attribute(value, "raw"), _ANY)  # This is the stream of a response of `requests`.
-            # An upload or a progress bar passes a loop on to the file or the iterator that it wraps.
-            if type(loop := _member(kind, "__iter__")) is FunctionType and not is_file(kind):
-                for name in uses_in(loop.__code__).of.get("self", ()):
-                    self._add(attribute(value, name), uses)
+            self._visit_unknown(value, uses, names)
         else:
             self._note_data(value, is_own)
+            if has_methods:
+                self.holders[id(value)] = value
             for name in fields if ANY in uses else ():
                 if is_data(type(part := attribute(value, name))):
                     self._add(part, _ANY, is_own)
         for name in names:
             self._add(attribute(value, name), self.uses.of.get(name, _ANY), is_own)
+
+    def _visit_unknown(self, value: Any, uses: Set[str], names: Set[str]) -> None:
+        """Visit an object that is not a record, such as a service, a form or a request."""
+        kind: Any = type(value)
+        self.is_complete = self.is_complete and _gives_only_constants(value, uses)
+        self._add(attribute(value, "__wrapped__"), _ANY)
+        if _member(kind, "get_json") or _member(kind, "FILES"):
+            for part in _parts_of_request(value, names):
+                self._add(part, _ANY, is_own=True)
+        elif not _is_standard_module(value):
+            self.holders[id(value)] = value
+        if "iter_lines" in names or "iter_content" in names:
+            self._add(attribute(value, "raw"), _ANY)  # This is the stream of a response of `requests`.
+        # An upload or a progress bar passes a loop on to the file or the iterator that it wraps.
+        if type(loop := _member(kind, "__iter__")) is FunctionType and not is_file(kind):
+            for name in uses_in(loop.__code__).of.get("self", ()):
+                self._add(attribute(value, name), uses)
 
     def _add_methods(self, kind: Any, names: Iterable[str]) -> bool:
         """Follow the application's own methods and properties among these names. Returns whether there are any."""
@@ -293,6 +322,14 @@ def _innermost(function: Any) -> tuple[Any, str]:
             function, place = _method(type(function), "__call__") or (lambda: None), place + 1
 
 
+def _closure(function: FunctionType) -> dict[str, Any]:
+    variables = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # The variable has no value yet.
+            variables[name] = cell.cell_contents
+    return variables
+
+
 def _parts_of_request(request: Any, names: Set[str]) -> Iterator[Any]:
     """Flask and Django parse a request's body on first use, and then keep the result for all later runs."""
     with suppress(Exception):  # If the body is malformed, the function gets that error when it asks.
@@ -304,10 +341,14 @@ def _parts_of_request(request: Any, names: Set[str]) -> Iterator[Any]:
                 yield getattr(request, name)
 
 
+def _is_standard_module(value: Any) -> bool:
+    return type(value) is ModuleType and value.__name__ in sys.stdlib_module_names
+
+
 def _gives_only_constants(value: Any, uses: Set[str]) -> bool:
     """Whether the code can get no record or collection from an object, as when it only reads `settings.rate`."""
     kind: Any = type(value)
-    if kind is ModuleType and value.__name__ in sys.stdlib_module_names:
+    if _is_standard_module(value):
         return True  # A call such as `time.time()` returns none of the application's records.
     for name in uses:
         member, own = _member(kind, name), attribute(value, name)

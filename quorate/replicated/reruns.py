@@ -7,16 +7,17 @@ not possible, the call fails, and nothing is written.
 Other threads may change the same objects, and their changes must stay. So a whole object is restored only if the run
 has stored it in the state. In the call's other objects, only the attributes and keys that the code names are restored.
 
-A run that adds to a cache may skip work the next time, such as filling in a record. A record that the run has put into
-the cache therefore keeps its changes, and the call is refused if a later run changes it further. Other records are
-restored, and the call is refused if its last run stores such a record without changing it again.
+A run that fills a cache or sets a flag may skip work the next time, as a form does that cleans its data only once.
+Caches and flags cannot be restored, because other threads may rely on them. So the records in the cache or beside the
+flag keep their changes too, and the call is refused if a later run builds on those changes, as `+=` does. Other records
+are restored, and the call is refused if its last run stores such a record without repeating the change.
 """
 
 from __future__ import annotations
 
 import os
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Reversible, Set
+from collections.abc import Callable, Container, Iterable, Iterator, Reversible, Set
 from contextlib import suppress
 from io import IOBase
 from itertools import islice
@@ -36,6 +37,8 @@ R = TypeVar("R")
 
 _Parts = dict[Any, Any] | tuple[Any, ...]
 """A shallow copy of a record, a collection or a cell."""
+_Sized = tuple[Any, int]
+"""A collection with its size before a run."""
 
 _LONG_ITEMS: Final = 8
 """If a run assigns a row again and again, a collection with more items than this is copied only the first time."""
@@ -68,8 +71,10 @@ class Reruns:
         """The objects to restore, with their parts before and after the last run."""
         self._reported: dict[int, tuple[Any, _Parts, _Parts]] = {}
         """The restored objects that a run has added to a list of results."""
-        self._expected: dict[int, tuple[Any, _Parts]] = {}
-        """The restored objects whose change a cache may make the code skip, with their parts before that change."""
+        self._expected: dict[int, tuple[Any, _Parts, _Parts]] = {}
+        """The restored objects whose change a cache or a flag may make the code skip."""
+        self._remembered: dict[int, Any] = {}
+        """The objects whose changes were not undone, because they are in a cache or beside a flag."""
         self._kept: dict[int, Any] = {}
         """The objects whose changes were not undone, because someone else may have changed them too."""
         self._shared: set[int] = set()
@@ -105,7 +110,9 @@ class Reruns:
         self._check_sizes()
         self._raise_refusal()
         outside = self._outside
+        holders = []
         if outside.uses.changes_in_place or outside.uses.rebound:
+            holders = [(one, outside.variables(one)) for one in outside.holders.values()]
             self._before = {key: (value, _parts(value)) for key, value in outside.data.items()}
             if not outside.is_complete:
                 self._long_rows, rows.on_assign = set(), self._note_assigned
@@ -119,7 +126,7 @@ class Reruns:
             _running.discard(self)
             self._moved = [(file, start, end) for file, start in self._files if (end := _position(file)) != start]
             self._resized = [(one, size) for one, size, sign in sizes if (len(one) - size) * sign > 0]
-            self._note_changes(rows, caches, results)
+            self._note_changes(rows, caches, holders, results)
         if self._expected or self._reported:
             self._review_undone(_stored_ids(rows))
         self._raise_refusal()
@@ -218,8 +225,10 @@ class Reruns:
                 if isinstance(item, dict) and len(item) <= _FIELDS_MAX:
                     yield from dict.values(item)
 
-    def _note_changes(self, rows: Rows, caches: list[tuple[Any, int]], results: list[tuple[Any, int]]) -> None:
-        """Decide which changes to undo. The caches and the lists of results come with their sizes before the run."""
+    def _note_changes(
+        self, rows: Rows, caches: list[_Sized], holders: list[tuple[Any, dict[Any, Any]]], results: list[_Sized]
+    ) -> None:
+        """Decide which changes to undo. The holders come with their variables before the run."""
         before, self._before, outside = self._before, {}, self._outside
         changed = [(value, old, new) for value, old in before.values() if not _is_same(old, new := _parts(value))]
         if not changed:
@@ -230,25 +239,50 @@ class Reruns:
             for value, old, new in changed
             if (key := id(value)) in outside.data and (key in stored or self._is_named(value, old, new))
         }
-        added = [value for namespace, name in outside.empty_globals if (value := namespace.get(name)) is not None]
+        # A record or a dict that is not restored can hold a flag just like any other object.
+        lasting = [change for change in changed if id(change[0]) in outside.data and id(change[0]) not in captured]
+        lasting += [(holder, old, outside.variables(holder)) for holder, old in holders]
+        added: list[Any] = []
+        beside_flags: list[Any] = []
+        for holder, old, new in lasting:
+            if isinstance(old, dict) and isinstance(new, dict) and (flags := self._flags(holder, old, new)):
+                beside_flags += holder, *new.values()
+                # A counter changes too, but only what was empty is likely to guard the work on other objects.
+                added += [new[name] for name in flags if is_data(type(new[name])) or _is_empty(old.get(name))]
         for cache, size in caches:
             if (growth := len(cache) - size) > 0 and id(cache) not in captured:
                 added += islice(reversed(dict.values(cache)), growth) if isinstance(cache, dict) else cache
-        cached = {id(part) for part, _ in _within(added)}
+        remembered = {id(part) for part, _ in _within(added)} - outside.data.keys()
+        remembered |= {id(part) for part, _ in _within(beside_flags, among=outside.data)}
         reported = {id(part) for one, size in results for part, _ in _within(one[size:])} - outside.data.keys()
         for value, old, new in changed:
             key = id(value)
-            if key in stored and key in self._kept and old != new:
+            if key in stored and self._may_have_doubled(key, old, new):
                 self._refuse_object(value)
-            can_undo = key in captured if key in outside.data else key not in cached
-            if can_undo and key not in self._shared:
+            if key in self._shared or (key in outside.data and key not in captured):
+                self._kept[key] = value
+            elif key in remembered:
+                self._remembered[key] = value
+            else:
                 self._changed.append((value, old, new))
                 if key in reported:
                     self._reported[key] = value, old, new
                 if added:
-                    self._expected[key] = value, old
-            else:
-                self._kept[key] = value
+                    self._expected[key] = value, old, new
+
+    def _flags(self, holder: Any, old: dict[Any, Any], new: dict[Any, Any]) -> set[Any]:
+        """The variables that a run has set, and by which the next run may decide to skip some work."""
+        uses, names = self._outside.uses, _changed_names(old, new) & new.keys()
+        if isinstance(holder, dict):
+            return names & uses.assigned  # Other keys make the dict a cache.
+        return names - (uses.assigned - uses.attributes - uses.updated)  # The code never reads these names.
+
+    def _may_have_doubled(self, key: int, old: _Parts, new: _Parts) -> bool:
+        """Whether a run has built on the change of an earlier run. To overwrite a time or an id does no harm."""
+        if key in self._remembered and isinstance(old, dict) and isinstance(new, dict):
+            overwritten = self._outside.uses.assigned - self._outside.uses.updated
+            return _differ(old, new, _changed_names(old, new) - overwritten)
+        return (key in self._kept or key in self._remembered) and old != new
 
     def _is_named(self, value: Any, old: _Parts, new: _Parts) -> bool:
         """Whether an object belongs to this call, and the code names all of its attributes or keys that differ."""
@@ -257,8 +291,9 @@ class Reruns:
 
     def _review_undone(self, stored: Set[int]) -> None:
         """After a complete run, deal with the restored objects that this run has not changed again."""
-        for key, (value, old) in self._expected.items():
-            if key in stored and _is_same(old, _parts(value)):
+        for key, (value, old, new) in self._expected.items():
+            if key in stored and _is_skipped(old, new, current := _parts(value)):
+                _put_back(value, new, current)  # The flag is still set, so the program expects the change from now on.
                 self._refuse_object(value)
         # An earlier run has probably made such a record, and the caller must not find it half built among the results.
         for key, (value, old, new) in self._reported.items():
@@ -334,6 +369,21 @@ def _changed_names(old: _Parts, new: _Parts) -> set[Any]:
     return {name for name in old.keys() | new.keys() if old.get(name, UNSET) is not new.get(name, UNSET)}
 
 
+def _is_empty(value: Any) -> bool:
+    return value is None or value is False or value is UNSET
+
+
+def _is_skipped(old: _Parts, new: _Parts, current: _Parts) -> bool:
+    """Whether some of the change from `old` to `new` has not been made again."""
+    if isinstance(old, tuple) or isinstance(new, tuple):
+        return _is_same(old, current)
+    return _differ(old, new, _changed_names(old, new) - _changed_names(old, current))
+
+
+def _differ(old: dict[Any, Any], new: dict[Any, Any], names: Set[Any]) -> bool:
+    return [old.get(name, UNSET) for name in names] != [new.get(name, UNSET) for name in names]
+
+
 def _put_back(value: Any, parts: _Parts, current: _Parts) -> None:
     if isinstance(parts, tuple):
         value.clear()
@@ -355,11 +405,13 @@ def _put_back(value: Any, parts: _Parts, current: _Parts) -> None:
                 assign(value, name, parts[name])
 
 
-def _within(values: Iterable[Any]) -> Iterator[tuple[Any, _Parts]]:
-    """The records and collections in these values at any depth, each with its parts."""
+def _within(values: Iterable[Any], among: Container[int] | None = None) -> Iterator[tuple[Any, _Parts]]:
+    """The records and collections in these values at any depth, each with its parts. `among` limits them by `id`."""
     waiting, seen = [*values], set()
     while waiting:
         value = waiting.pop()
+        if among is not None and id(value) not in among:
+            continue
         if type(value) not in SCALARS and is_data(type(value)) and id(value) not in seen:
             seen.add(id(value))
             parts = _parts(value)

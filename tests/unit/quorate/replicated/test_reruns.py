@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from functools import partial, wraps
+from functools import cached_property, lru_cache, partial, wraps
 from itertools import count
 from operator import getitem
 from threading import Lock
@@ -397,7 +397,7 @@ def price_once(shop, order, prices):
     shop.stock.get("tea")
 
 
-@pytest.mark.parametrize("way", ["cache", "copy", "global", "cache and flag"])
+@pytest.mark.parametrize("way", ["cache", "copy", "KeyError", "attribute", "global", "cache and flag"])
 async def test_a_record_that_is_filled_in_only_once_is_stored_whole(shop, way, monkeypatch):
     def cached(shop, take):
         if 1 in cache:
@@ -405,6 +405,21 @@ async def test_a_record_that_is_filled_in_only_once_is_stored_whole(shop, way, m
         else:
             shop.orders[1] = cache[1] = Order()
             cache[1].cents = 7
+        shop.stock.get("tea")
+
+    def after_an_error(shop):
+        try:
+            shop.orders[1] = cache[1]
+        except KeyError:
+            order = cache[1] = shop.orders[1] = Order()
+            order.cents = 7
+        shop.stock.get("tea")
+
+    def in_an_attribute(shop):
+        if service.order is None:
+            service.order = shop.orders[1] = Order()
+            service.order.cents = 7
+        shop.orders[1] = service.order
         shop.stock.get("tea")
 
     def in_a_global(shop):
@@ -415,8 +430,10 @@ async def test_a_record_that_is_filled_in_only_once_is_stored_whole(shop, way, m
         shop.stock.get("tea")
 
     monkeypatch.setitem(globals(), "DEFAULT_ORDER", None)
-    cache, prices = {}, {}
+    cache, prices, service = {}, {}, SimpleNamespace(order=None)
     functions = {
+        "KeyError": after_an_error,
+        "attribute": in_an_attribute,
         "cache": partial(cached, take=lambda order: order),
         "copy": partial(cached, take=replace),
         "global": in_a_global,
@@ -424,6 +441,149 @@ async def test_a_record_that_is_filled_in_only_once_is_stored_whole(shop, way, m
     }
     await run_command.aio(shop, functions[way])
     assert await run_query.aio(shop, lambda shop: shop.orders[1]) == Order(7)
+
+
+def price(order):
+    order.cents = 7
+    order.notes.append("priced")
+    return order
+
+
+class FlaggedForm:
+    def __init__(self):
+        self.order, self.is_clean = Order(), False
+
+    def cleaned(self):
+        if not self.is_clean:
+            price(self.order)
+            self.is_clean = True
+        return self.order
+
+
+class CachedForm:
+    def __init__(self):
+        self.order = Order()
+
+    @cached_property
+    def _priced(self):
+        return price(self.order)
+
+    def cleaned(self):
+        return self._priced
+
+
+class ExpiringForm:
+    __slots__ = ("expires", "order")
+
+    def __init__(self):
+        self.order, self.expires = Order(), 0
+
+    def cleaned(self):
+        if time.time() > self.expires:
+            price(self.order)
+            self.expires = time.time() + 3600
+        return self.order
+
+
+@dataclass
+class CachedRecord(CachedForm):
+    order: Order = field(default_factory=Order)
+
+
+class PrivateRecord(pydantic.BaseModel):
+    order: Order = pydantic.Field(default_factory=Order)
+    _is_clean: bool = False
+
+    def cleaned(self):
+        if not self._is_clean:
+            price(self.order)
+            self._is_clean = True
+        return self.order
+
+
+def form_in_a_closure():
+    def cleaned():
+        nonlocal is_clean
+        if not is_clean:
+            price(order)
+            is_clean = True
+        return order
+
+    order, is_clean = Order(), False
+    return SimpleNamespace(cleaned=cleaned)
+
+
+def form_in_a_dict():
+    def cleaned():
+        if not form["is_clean"]:
+            price(form["order"])
+            form["is_clean"] = True
+        return form["order"]
+
+    form = {"order": Order(), "is_clean": False}
+    return SimpleNamespace(cleaned=cleaned)
+
+
+def form_in_an_lru_cache():
+    order = Order()
+    return SimpleNamespace(cleaned=lru_cache(lambda: price(order)))
+
+
+FORMS = (
+    *(FlaggedForm, CachedForm, ExpiringForm, CachedRecord, PrivateRecord),
+    *(form_in_a_closure, form_in_a_dict, form_in_an_lru_cache),
+)
+
+
+@pytest.mark.parametrize("kind", FORMS)
+async def test_a_form_that_cleans_its_data_only_once_is_stored_clean(shop, kind):
+    def change(shop):
+        shop.orders[1] = form.cleaned()
+        shop.stock.get("tea")
+
+    form = kind()
+    await run_command.aio(shop, change)
+    assert await run_query.aio(shop, lambda shop: shop.orders[1]) == form.cleaned() == Order(7, ["priced"])
+
+
+async def test_the_data_of_such_a_form_may_be_overwritten_but_not_added_to(shop):
+    def stamp(shop):
+        order = shop.orders[1] = form.cleaned()
+        order.cents = next(ids)
+        shop.stock.get("tea")
+        return order.cents
+
+    form, ids = FlaggedForm(), count(100)
+    number = await run_command.aio(shop, stamp)
+    form = FlaggedForm()
+    with pytest.raises(TypeError, match="Pass the object as an argument"):
+        await run_command.aio(shop, lambda shop: place(shop, form.cleaned()))
+    assert number > 100
+    assert await run_query.aio(shop, lambda shop: shop.orders[1]) == Order(number, ["priced"])
+
+
+async def test_a_call_is_refused_if_a_flag_elsewhere_has_skipped_a_part_of_its_change(shop):
+    def change(shop):
+        if not job.is_priced:
+            order.cents, job.is_priced = 7, True
+        order.notes = ["placed"]
+        shop.orders[1] = order
+        shop.stock.get("tea")
+
+    order, job = Order(), SimpleNamespace(is_priced=False)
+    with pytest.raises(TypeError, match="Pass the object as an argument"):
+        await run_command.aio(shop, change)
+    assert order.cents == 7, "the flag says that the order has its price"
+
+
+async def test_an_attribute_that_is_never_read_is_not_taken_for_a_flag(shop):
+    def change(shop):
+        view.has_run = True
+        place(shop, view.order)
+
+    view = View(Order())
+    await run_command.aio(shop, change)
+    assert await run_query.aio(shop, lambda shop: shop.orders[1].cents) == 1500
 
 
 async def test_a_later_run_may_assign_a_field_its_first_value(shop):

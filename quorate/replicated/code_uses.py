@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dis
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from itertools import pairwise
 from operator import itemgetter
@@ -48,8 +48,10 @@ class Uses:
         """The attributes that the code reads from any object but the state."""
         self.assigned: set[str] = set()
         """The attributes and constant keys that the code assigns or removes."""
-        self.updated: set[str] = set()
-        """Those of them whose new value may depend on the old value, because the same function has read it first."""
+        self.overwritten: set[str] = set()
+        """The attributes and constant keys that no function reads before it sets them, unlike in `order.cents += 5`."""
+        self.never_read: set[str] = set()
+        """The attributes that the code only assigns."""
         self.rebound: set[str] = set()
         """The variables of closures that the code assigns."""
         self.globals: set[str] = set()
@@ -58,6 +60,7 @@ class Uses:
         """Whether the code may change a record or a collection, as opposed to assigning whole rows."""
         self.takes_items = False
         """Whether the code removes an item from a collection and uses that item, as in `job = jobs.pop()`."""
+        self._mentions: list[tuple[str, bool]] = []
         for function in code, *helpers:
             loads = [
                 load for one in _with_inner(function) for load in self._read(one, state if function is code else "")
@@ -66,12 +69,14 @@ class Uses:
             for name, use in first_uses.items():
                 if "execute" in use:
                     self.of[name].add(REFILLED)
+        self.overwritten = {name for name, _ in self._mentions} - {name for name, is_read in self._mentions if is_read}
+        self.never_read = (self.assigned & self.overwritten) - self.attributes
 
     def _read(self, code: CodeType, state: str) -> Iterator[tuple[int, str, set[str]]]:
         """Note what some code does, and yield the line, the name and the use of each value that it loads."""
         steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
         uses_of_fields, previous, is_in_next = set(), None, False
-        self.updated |= _updated_names(steps)
+        self._mentions += _mentions(code, steps)
         for place, step in enumerate(steps):
             name = None
             if step.opname.startswith(_LOADS):
@@ -138,18 +143,19 @@ def _use(steps: list[dis.Instruction], load: int, depth: int = 0) -> tuple[set[s
     return {ANY}, -1
 
 
-def _updated_names(steps: list[dis.Instruction]) -> set[str]:
-    """The attributes and constant keys that the code reads before it first assigns them, as in `order.cents += 500`."""
-    is_read_first: dict[str, bool] = {}
-    assigned = set()
+def _mentions(code: CodeType, steps: list[dis.Instruction]) -> Iterable[tuple[str, bool]]:
+    """The attributes and constant keys in some code, each with whether the code reads it before it sets it."""
+    is_read: dict[str, bool] = {}
     for place, step in enumerate(steps):
-        is_key = step.opname == "LOAD_CONST" and type(step.argval) is str
-        is_store = step.opname == "STORE_ATTR" or (is_key and steps[place + 1].opname == "STORE_SUBSCR")
-        if is_key or is_store or step.opname in _ATTRIBUTE_LOADS:
-            is_read_first.setdefault(step.argval, not is_store)
-        if is_store or _is_changed_key(steps, place):
-            assigned.add(step.argval)
-    return {name for name in assigned if is_read_first[name]}
+        if step.opname in (*_ATTRIBUTE_LOADS, "STORE_ATTR"):
+            is_read.setdefault(step.argval, step.opname != "STORE_ATTR")
+        elif step.opname == "LOAD_CONST" and type(step.argval) is str:
+            is_set = steps[place + 1].opname == "STORE_SUBSCR" or steps[place - 1].argval == "update"
+            is_read.setdefault(step.argval, not is_set)
+    if "update" in code.co_names:  # The names in `row.update(at=now)` are a tuple among the constants.
+        keywords = (name for names in code.co_consts if type(names) is tuple for name in names)
+        return (dict.fromkeys(keywords, False) | is_read).items()
+    return is_read.items()
 
 
 def _is_changed_key(steps: list[dis.Instruction], place: int) -> bool:

@@ -88,6 +88,8 @@ class Outside:
             """The objects and functions in whose `variables` the code may note that it has done some work."""
             self.results: list[list[Any]] = []
             """The lists to which the code only adds."""
+            self.reports: set[int] = set()
+            """The call's own dicts that the code only fills, and then returns or counts."""
             self.is_complete = True
             self._is_outdated = self._has_skipped = False
             self._items_left = _SAMPLE_ITEMS
@@ -197,7 +199,8 @@ class Outside:
         if uses <= ADDING:  # The code only collects its results here.
             self.results += [value] if isinstance(value, list) else []
             return
-        is_report = is_own and uses == {ANY, "__setitem__"}  # The function fills a dict and returns or counts it.
+        if is_report := is_own and uses == {ANY, "__setitem__"}:
+            self.reports.add(id(value))
         is_looked_up = isinstance(value, dict) and not is_report and not uses.isdisjoint({ANY, "__getitem__"})
         if is_looked_up or not uses.isdisjoint({"__contains__", "get", "setdefault"}):
             self.caches.append(value)

@@ -4,13 +4,12 @@ A method gets new copies of its arguments for each run. Captured data cannot be 
 its result to a captured list. So before a run is repeated, its changes are undone and its files are rewound. If that is
 not possible, the call fails, and nothing is written.
 
-Other threads may change the same objects, and their changes must stay. So a whole object is restored only if the run
-has stored it in the state. In the call's other objects, only the attributes and keys that the code names are restored.
+Other threads may change the same objects, and their changes must stay. So an object can be restored only if the run has
+stored it in the state, or if it belongs to the call and the code names the attributes and keys that have changed.
 
-A run that fills a cache or sets a flag may skip work the next time, as a form does that cleans its data only once.
-Caches and flags cannot be restored, because other threads may rely on them. So the records in the cache or beside the
-flag keep their changes too, and the call is refused if a later run builds on those changes, as `+=` does. Other records
-are restored, and the call is refused if its last run stores such a record without repeating the change.
+A run is undone whole or not at all. A form may clean its data and set a flag, so that it does this only once. If the
+data were restored but not the flag, the next run would store the raw data. So if a run changes anything that cannot be
+restored, all its changes stay, and the call is refused if a later run builds on them in a stored object, as `+=` does.
 """
 
 from __future__ import annotations
@@ -20,10 +19,10 @@ from collections import OrderedDict
 from collections.abc import Callable, Container, Iterable, Iterator, Reversible, Set
 from contextlib import suppress
 from io import IOBase
-from itertools import islice
+from itertools import chain
 from operator import is_
 from traceback import clear_frames
-from types import CellType, TracebackType
+from types import CellType, FunctionType, TracebackType
 from typing import Any, Final, TypeVar
 
 from msgspec import Struct
@@ -71,12 +70,8 @@ class Reruns:
         """The objects to restore, with their parts before and after the last run."""
         self._reported: dict[int, tuple[Any, _Parts, _Parts]] = {}
         """The restored objects that a run has added to a list of results."""
-        self._expected: dict[int, tuple[Any, _Parts, _Parts]] = {}
-        """The restored objects whose change a cache or a flag may make the code skip."""
-        self._remembered: dict[int, Any] = {}
-        """The objects whose changes were not undone, because they are in a cache or beside a flag."""
         self._kept: dict[int, Any] = {}
-        """The objects whose changes were not undone, because someone else may have changed them too."""
+        """The objects whose changes were not undone."""
         self._shared: set[int] = set()
         """The objects that a concurrent run of another call has used."""
         for source, uses in outside.sources.values():
@@ -127,8 +122,8 @@ class Reruns:
             self._moved = [(file, start, end) for file, start in self._files if (end := _position(file)) != start]
             self._resized = [(one, size) for one, size, sign in sizes if (len(one) - size) * sign > 0]
             self._note_changes(rows, caches, holders, results)
-        if self._expected or self._reported:
-            self._review_undone(_stored_ids(rows))
+        if self._reported:
+            self._finish_reported(_stored_ids(rows))
         self._raise_refusal()
         return result
 
@@ -211,7 +206,7 @@ class Reruns:
                 self._long_rows.add(key)
             parts = _parts(part)
             self._before.setdefault(id(part), (part, parts))
-            waiting += parts.values() if isinstance(parts, dict) else parts
+            waiting += _values(parts)
 
     def _new_items(self, collection: Any) -> Iterator[Any]:
         """Copy and yield the new records and collections at both ends of a collection, each end up to an old item."""
@@ -228,74 +223,65 @@ class Reruns:
     def _note_changes(
         self, rows: Rows, caches: list[_Sized], holders: list[tuple[Any, dict[Any, Any]]], results: list[_Sized]
     ) -> None:
-        """Decide which changes to undo. The holders come with their variables before the run."""
+        """Decide whether to undo the run. The holders come with their variables before the run."""
         before, self._before, outside = self._before, {}, self._outside
-        changed = [(value, old, new) for value, old in before.values() if not _is_same(old, new := _parts(value))]
+        changed = {
+            key: (value, old, new) for key, (value, old) in before.items() if not _is_same(old, new := _parts(value))
+        }
         if not changed:
             return
         stored = _stored_ids(rows)
-        captured = {
-            key
-            for value, old, new in changed
-            if (key := id(value)) in outside.data and (key in stored or self._is_named(value, old, new))
-        }
-        # A record or a dict that is not restored can hold a flag just like any other object.
-        lasting = [change for change in changed if id(change[0]) in outside.data and id(change[0]) not in captured]
-        lasting += [(holder, old, outside.variables(holder)) for holder, old in holders]
-        added: list[Any] = []
-        beside_flags: list[Any] = []
-        for holder, old, new in lasting:
-            if isinstance(old, dict) and isinstance(new, dict) and (flags := self._flags(holder, old, new)):
-                beside_flags += holder, *new.values()
-                # A counter changes too, but only what was empty is likely to guard the work on other objects.
-                added += [new[name] for name in flags if is_data(type(new[name])) or _is_empty(old.get(name))]
-        for cache, size in caches:
-            if (growth := len(cache) - size) > 0 and id(cache) not in captured:
-                added += islice(reversed(dict.values(cache)), growth) if isinstance(cache, dict) else cache
-        remembered = {id(part) for part, _ in _within(added)} - outside.data.keys()
-        remembered |= {id(part) for part, _ in _within(beside_flags, among=outside.data)}
-        reported = {id(part) for one, size in results for part, _ in _within(one[size:])} - outside.data.keys()
-        for value, old, new in changed:
-            key = id(value)
-            if key in stored and self._may_have_doubled(key, old, new):
-                self._refuse_object(value)
-            if key in self._shared or (key in outside.data and key not in captured):
-                self._kept[key] = value
-            elif key in remembered:
-                self._remembered[key] = value
-            else:
-                self._changed.append((value, old, new))
-                if key in reported:
-                    self._reported[key] = value, old, new
-                if added:
-                    self._expected[key] = value, old, new
+        for key in stored & self._kept.keys() & changed.keys():
+            if self._may_have_doubled(*changed[key]):
+                self._refuse_object(self._kept[key])
+        # The lists and dicts inside a record belong to whoever changes the record.
+        named = [value for value, old, new in changed.values() if self._is_named(value, old, new)]
+        inside = (part for _, parts in _within(named, among=outside.own) for part in _values(parts))
+        owned = {*map(id, named), *map(id, inside)}
+        restorable = (stored | owned | (changed.keys() - outside.data.keys())) - self._shared
+        if (
+            changed.keys() - restorable - outside.reports
+            or any(len(cache) > size and id(cache) not in restorable for cache, size in caches)
+            or any(self._has_set_flag(holder, old, changed.keys()) for holder, old in holders)
+        ):
+            self._kept |= {key: value for key, (value, _, _) in changed.items()}
+            return
+        self._changed += (change for key, change in changed.items() if key in restorable)
+        self._kept |= {key: changed[key][0] for key in changed.keys() - restorable}
+        for one, size in results:
+            if id(one) not in owned:
+                reported = ({id(part) for part, _ in _within(one[size:])} & changed.keys()) - outside.data.keys()
+                self._reported |= {key: changed[key] for key in reported}
+            elif id(one) not in changed:  # This is something like an order's history, not a list of results.
+                self._changed.append((one, tuple(one[:size]), tuple(one)))
 
-    def _flags(self, holder: Any, old: dict[Any, Any], new: dict[Any, Any]) -> set[Any]:
-        """The variables that a run has set, and by which the next run may decide to skip some work."""
-        uses, names = self._outside.uses, _changed_names(old, new) & new.keys()
-        if isinstance(holder, dict):
-            return names & uses.assigned  # Other keys make the dict a cache.
-        return names - (uses.assigned - uses.attributes - uses.updated)  # The code never reads these names.
+    def _has_set_flag(self, holder: Any, old: dict[Any, Any], changed: Set[int]) -> bool:
+        """Whether a run has set a variable by which the next run may decide to skip some of the `changed` objects."""
+        uses, new = self._outside.uses, self._outside.variables(holder)
+        names = _changed_names(old, new) - uses.never_read
+        if not names or type(holder) is FunctionType or not names.isdisjoint(uses.assigned):
+            return bool(names)
+        # A library has set the variable, as a cached property does. Such code can only guard what the holder has.
+        known = _within([holder, *new.values()], among=self._outside.data)
+        return any(id(part) in changed for part, _ in chain(known, _within(map(new.get, names))))
 
-    def _may_have_doubled(self, key: int, old: _Parts, new: _Parts) -> bool:
-        """Whether a run has built on the change of an earlier run. To overwrite a time or an id does no harm."""
-        if key in self._remembered and isinstance(old, dict) and isinstance(new, dict):
-            overwritten = self._outside.uses.assigned - self._outside.uses.updated
-            return _differ(old, new, _changed_names(old, new) - overwritten)
-        return (key in self._kept or key in self._remembered) and old != new
+    def _may_have_doubled(self, value: Any, old: _Parts, new: _Parts) -> bool:
+        """Whether a run may have built on a change that was kept. To overwrite a time or an id does no harm."""
+        if isinstance(old, tuple) or isinstance(new, tuple) or id(value) in self._shared:
+            return old != new
+        names = _changed_names(old, new) - self._outside.uses.overwritten
+        return [old.get(name, UNSET) for name in names] != [new.get(name, UNSET) for name in names]
 
     def _is_named(self, value: Any, old: _Parts, new: _Parts) -> bool:
         """Whether an object belongs to this call, and the code names all of its attributes or keys that differ."""
         is_named = type(value) is CellType or _changed_names(old, new) <= self._outside.uses.assigned
         return is_named and id(value) in self._outside.own
 
-    def _review_undone(self, stored: Set[int]) -> None:
-        """After a complete run, deal with the restored objects that this run has not changed again."""
-        for key, (value, old, new) in self._expected.items():
-            if key in stored and _is_skipped(old, new, current := _parts(value)):
-                _put_back(value, new, current)  # The flag is still set, so the program expects the change from now on.
-                self._refuse_object(value)
-        # An earlier run has probably made such a record, and the caller must not find it half built among the results.
+    def _finish_reported(self, stored: Set[int]) -> None:
+        """Give a restored record its changes back if the last run has not used the record again.
+
+        An earlier run has probably made such a record, and the caller must not find it half built among the results.
+        """
         for key, (value, old, new) in self._reported.items():
             if key not in stored and _is_same(old, _parts(value)):
                 _put_back(value, new, old)
@@ -369,19 +355,8 @@ def _changed_names(old: _Parts, new: _Parts) -> set[Any]:
     return {name for name in old.keys() | new.keys() if old.get(name, UNSET) is not new.get(name, UNSET)}
 
 
-def _is_empty(value: Any) -> bool:
-    return value is None or value is False or value is UNSET
-
-
-def _is_skipped(old: _Parts, new: _Parts, current: _Parts) -> bool:
-    """Whether some of the change from `old` to `new` has not been made again."""
-    if isinstance(old, tuple) or isinstance(new, tuple):
-        return _is_same(old, current)
-    return _differ(old, new, _changed_names(old, new) - _changed_names(old, current))
-
-
-def _differ(old: dict[Any, Any], new: dict[Any, Any], names: Set[Any]) -> bool:
-    return [old.get(name, UNSET) for name in names] != [new.get(name, UNSET) for name in names]
+def _values(parts: _Parts) -> Iterable[Any]:
+    return parts.values() if isinstance(parts, dict) else parts
 
 
 def _put_back(value: Any, parts: _Parts, current: _Parts) -> None:
@@ -416,4 +391,4 @@ def _within(values: Iterable[Any], among: Container[int] | None = None) -> Itera
             seen.add(id(value))
             parts = _parts(value)
             yield value, parts
-            waiting += parts.values() if isinstance(parts, dict) else parts
+            waiting += _values(parts)

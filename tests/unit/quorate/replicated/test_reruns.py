@@ -365,29 +365,29 @@ async def test_a_record_that_the_search_cannot_see_is_changed_once(shop, source)
     assert await run_query.aio(shop, lambda shop: shop.orders[1].cents) == 1500
 
 
-@pytest.mark.parametrize("way", ["cache", "global", "captured record and flag"])
-async def test_a_change_is_refused_if_a_cache_may_have_doubled_or_skipped_it(shop, way, monkeypatch):
+@pytest.mark.parametrize("way", ["cache", "global"])
+async def test_a_change_is_refused_if_a_cache_may_have_doubled_it(shop, way, monkeypatch):
     monkeypatch.setitem(globals(), "DEFAULT_ORDER", None)
-    cache, order = {}, Order()
+    cache = {}
     functions = {
         "cache": lambda shop: place(shop, cache.setdefault(1, Order())),
         "global": lambda shop: place(shop, default_order()),
-        "captured record and flag": lambda shop: price_once(shop, order, cache),
     }
     with pytest.raises(TypeError, match="Pass the object as an argument"):
         await run_command.aio(shop, functions[way])
     assert await run_query.aio(shop, lambda shop: len(shop.orders)) == 0
 
 
-async def test_captured_rows_start_over_beside_a_cache(shop):
+async def test_popping_from_captured_rows_is_refused_beside_a_cache(shop):
     def change(shop):
         for order in orders:
             shop.orders[numbers.setdefault(name := order.notes.pop(), len(numbers))] = order
             shop.stock.setdefault(name, 1)
 
     orders, numbers = [Order(notes=["a"]), Order(notes=["b"])], {}
-    await run_command.aio(shop, change)
-    assert await stock(shop) == {"a": 1, "b": 1}
+    with pytest.raises(TypeError, match="cannot both read and change"):
+        await run_command.aio(shop, change)
+    assert await stock(shop) == {}
 
 
 def price_once(shop, order, prices):
@@ -397,7 +397,7 @@ def price_once(shop, order, prices):
     shop.stock.get("tea")
 
 
-@pytest.mark.parametrize("way", ["cache", "copy", "KeyError", "attribute", "global", "cache and flag"])
+@pytest.mark.parametrize("way", ["cache", "copy", "KeyError", "attribute", "global", "cache and flag", "captured"])
 async def test_a_record_that_is_filled_in_only_once_is_stored_whole(shop, way, monkeypatch):
     def cached(shop, take):
         if 1 in cache:
@@ -432,6 +432,7 @@ async def test_a_record_that_is_filled_in_only_once_is_stored_whole(shop, way, m
     monkeypatch.setitem(globals(), "DEFAULT_ORDER", None)
     cache, prices, service = {}, {}, SimpleNamespace(order=None)
     functions = {
+        "captured": partial(price_once, order=Order(), prices=prices),
         "KeyError": after_an_error,
         "attribute": in_an_attribute,
         "cache": partial(cached, take=lambda order: order),
@@ -562,7 +563,7 @@ async def test_the_data_of_such_a_form_may_be_overwritten_but_not_added_to(shop)
     assert await run_query.aio(shop, lambda shop: shop.orders[1]) == Order(number, ["priced"])
 
 
-async def test_a_call_is_refused_if_a_flag_elsewhere_has_skipped_a_part_of_its_change(shop):
+async def test_a_flag_in_one_object_may_guard_a_part_of_the_change_of_another(shop):
     def change(shop):
         if not job.is_priced:
             order.cents, job.is_priced = 7, True
@@ -571,9 +572,77 @@ async def test_a_call_is_refused_if_a_flag_elsewhere_has_skipped_a_part_of_its_c
         shop.stock.get("tea")
 
     order, job = Order(), SimpleNamespace(is_priced=False)
+    await run_command.aio(shop, change)
+    assert await run_query.aio(shop, lambda shop: shop.orders[1]) == Order(7, ["placed"])
+
+
+async def test_what_a_restored_field_guards_is_restored_too(shop):
+    def change(shop):
+        if data["unit"] == "euros":
+            for name in data["prices"]:
+                data["prices"][name] *= 100
+            data["unit"] = "cents"
+        if order.cents == 1000:
+            order.notes.append("with postage")
+            order.cents += 500
+        for name, cents in data["prices"].items():
+            shop.stock.setdefault(name, cents)
+
+    data, order = {"unit": "euros", "prices": {"tea": 3, "jam": 4}}, Order()
+    await run_command.aio(shop, change)
+    assert (await stock(shop), order) == ({"tea": 300, "jam": 400}, Order(1500, ["with postage"]))
+
+
+async def test_a_counter_stays_if_the_dict_that_guards_it_stays(shop):
+    def change(shop):
+        nonlocal last
+        for name in "abac":
+            if name not in ids:
+                last += 1
+                ids[name] = last
+            shop.stock.setdefault(name, ids[name])
+
+    ids, last = {}, 0
+    await run_command.aio(shop, change)
+    assert await stock(shop) == {"a": 1, "b": 2, "c": 3}
+
+
+async def test_the_data_of_another_object_may_be_stamped_before_it_is_stored():
+    def change(site):
+        data = form.cleaned_data
+        data.update(at=next(times))
+        data["id"] = len(site.users) + 1
+        site.users[data["id"]] = data
+
+    site, form, times = site_of(dict[str, int]).on(Local()), SimpleNamespace(cleaned_data={}), count()
+    await run_command.aio(site, change)
+    assert await run_query.aio(site, lambda site: site.users[1]) == {"at": next(times) - 1, "id": 1}
+    assert form.cleaned_data["at"] > 0
+
+
+async def test_a_kept_change_is_not_doubled_by_a_helper_that_reads_it(shop):
+    def with_postage(order):
+        return order.cents + 500
+
+    def change(shop):
+        order = shop.orders[1] = form.cleaned()
+        order.cents = with_postage(order)
+        shop.stock.get("tea")
+
+    form = CachedForm()
     with pytest.raises(TypeError, match="Pass the object as an argument"):
         await run_command.aio(shop, change)
-    assert order.cents == 7, "the flag says that the order has its price"
+
+
+async def test_a_lazy_setting_does_not_keep_a_run_from_being_undone(shop):
+    class Settings:
+        @cached_property
+        def limit(self):
+            return 2000
+
+    order, settings = Order(), Settings()
+    await run_command.aio(shop, lambda shop: settings.limit and place(shop, order))
+    assert await run_query.aio(shop, lambda shop: shop.orders[1].cents) == 1500
 
 
 async def test_an_attribute_that_is_never_read_is_not_taken_for_a_flag(shop):

@@ -7,27 +7,34 @@ Values are not traced from one variable to another. A value that is assigned or 
 from __future__ import annotations
 
 import dis
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
-from itertools import pairwise
-from operator import itemgetter
+from itertools import pairwise, takewhile
+from operator import attrgetter, itemgetter
 from types import CodeType
 from typing import Final
 
 ANY: Final = "*"
 """The use of a value that is assigned, returned or passed to a function."""
 REFILLED: Final = "<refilled>"
-"""The use of a cursor on which a function calls `execute` before anything else."""
+"""The use of a cursor or a collection on which a function calls `execute` or `clear` before anything else."""
+ADDED_ONCE: Final = "<added once>"
+"""The use of a collection in `if tag not in tags: tags.append(tag)`, where nothing else depends on the answer."""
 ADDING: Final = frozenset({"append", "appendleft", "extend", "extendleft", "add", "update", "__setitem__"})
 
 _TAKING: Final = frozenset({"pop", "popleft", "popitem", "heappop"})
+_SETTING: Final = frozenset({"setattr", "__setattr__"})
+_OF_RECORDS: Final = _SETTING | {"STORE_ATTR", "DELETE_ATTR"}
+_OF_LISTS: Final = frozenset({"append", "extend", "insert", "remove", "sort", "add", "discard"})
 _CHANGING: Final = {
     *ADDING,
     *_TAKING,
     *("insert", "setdefault", "remove", "discard", "clear", "sort", "reverse", "rotate", "move_to_end", "subtract"),
     *("difference_update", "intersection_update", "symmetric_difference_update"),
-    *("setattr", "__setattr__", "heappush", "insort", "shuffle"),
+    *_SETTING,
+    *("heappush", "insort", "shuffle"),
 }
 _STORES: Final = ("STORE_ATTR", "DELETE_ATTR", "STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE")
 _ATTRIBUTE_LOADS: Final = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
@@ -56,8 +63,8 @@ class Uses:
         """The variables of closures that the code assigns."""
         self.globals: set[str] = set()
         self.has_loop = False
-        self.changes_in_place = False
-        """Whether the code may change a record or a collection, as opposed to assigning whole rows."""
+        self.changes_in_place: set[str] = set()
+        """The methods and instructions by which the code may change a record or a collection, but not a whole row."""
         self.takes_items = False
         """Whether the code removes an item from a collection and uses that item, as in `job = jobs.pop()`."""
         self._mentions: list[tuple[str, bool]] = []
@@ -67,10 +74,17 @@ class Uses:
             ]
             first_uses = {name: use for _, name, use in sorted(loads, key=itemgetter(0))[::-1]}
             for name, use in first_uses.items():
-                if "execute" in use:
+                if "execute" in use or "clear" in use:
                     self.of[name].add(REFILLED)
         self.overwritten = {name for name, _ in self._mentions} - {name for name, is_read in self._mentions if is_read}
         self.never_read = (self.assigned & self.overwritten) - self.attributes
+
+    def may_change(self, kind: type, fields: Iterable[str] | None) -> bool:
+        """Whether the code may change a record with these fields, or else a collection of this class."""
+        if fields is not None:
+            return not (self.assigned.isdisjoint(fields) and self.changes_in_place.isdisjoint(_SETTING))
+        harmless = _OF_RECORDS | _OF_LISTS if issubclass(kind, dict) else _OF_RECORDS
+        return not issubclass(kind, tuple) and not self.changes_in_place <= harmless
 
     def _read(self, code: CodeType, state: str) -> Iterator[tuple[int, str, set[str]]]:
         """Note what some code does, and yield the line, the name and the use of each value that it loads."""
@@ -104,8 +118,8 @@ class Uses:
             # A constructor fills a new object. Otherwise, every function that creates a record would pay for copies.
             fills_new_object = code.co_name == "__init__" and step.opname == "STORE_ATTR" and previous == "self"
             if place not in uses_of_fields and not fills_new_object:
-                self.changes_in_place |= name in _CHANGING or step.opname in _STORES
-                self.changes_in_place |= _may_extend(steps, place)
+                if name in _CHANGING or step.opname in _STORES or _may_extend(steps, place):
+                    self.changes_in_place.add(name or step.opname)
                 self.takes_items |= name in _TAKING and _is_result_used(steps, place)
             previous = name
 
@@ -134,13 +148,48 @@ def _use(steps: list[dis.Instruction], load: int, depth: int = 0) -> tuple[set[s
             return {step.argval}, place
         operation = "BINARY_SUBSCR" if (step.opname, step.argrepr) == ("BINARY_OP", "[]") else step.opname
         if depth <= 1 and (use := (_BINARY if depth else _UNARY).get(operation)):
-            return {use}, place
+            return {ADDED_ONCE if use == "__contains__" and _only_adds(steps, load, place) else use}, place
         if depth == 1 and (operation, step.arg) == ("COPY", 2):  # This begins `value[key] += 1`.
             return {"__getitem__", "__setitem__"}, place
         depth += dis.stack_effect(step.opcode, step.arg, jump=False)
         if depth <= 0:
             break
     return {ANY}, -1
+
+
+def _only_adds(steps: list[dis.Instruction], load: int, test: int) -> bool:
+    """Whether a test with `in` decides only whether one item is added to the collection that it has asked."""
+    if not steps[test + 1].opname.startswith("POP_JUMP"):
+        return False
+    branches = _next_work(steps, test + 2), _next_work(steps, _target(steps, test + 1))
+    for body, other in branches, branches[::-1]:
+        if body is not None:
+            statement = [*takewhile(lambda step: step.opname != "POP_TOP", steps[body:])]
+            is_plain = not any("STORE" in step.opname or "JUMP" in step.opname for step in statement)
+            adds = any(a.argval == steps[load].argval and b.argval in ("append", "add") for a, b in pairwise(statement))
+            if is_plain and adds and _next_work(steps, body + len(statement) + 1) == other:
+                return True
+    return False
+
+
+def _next_work(steps: list[dis.Instruction], place: int) -> int | None:
+    """The first instruction from here that is not a mere jump, or None if the function returns None there."""
+    for _ in steps:  # An empty loop jumps for ever.
+        if place >= len(steps):
+            break
+        step = steps[place]
+        if step.opname.startswith(("JUMP_FORWARD", "JUMP_BACKWARD")):
+            place = _target(steps, place)
+        elif step.opname in ("NOP", "NOT_TAKEN"):
+            place += 1
+        else:
+            is_returned = step.opname == "LOAD_CONST" and steps[place + 1].opname == "RETURN_VALUE"
+            return None if (is_returned or step.opname == "RETURN_CONST") and step.argval is None else place
+    return None
+
+
+def _target(steps: list[dis.Instruction], jump: int) -> int:
+    return bisect_left(steps, steps[jump].argval, key=attrgetter("offset"))
 
 
 def _mentions(code: CodeType, steps: list[dis.Instruction]) -> Iterable[tuple[str, bool]]:

@@ -209,13 +209,13 @@ class Outside:
         items: Collection[Any] = dict.values(value) if isinstance(value, dict) else value
         if self.uses.takes_items and not uses <= _LOOKUPS | _LOOPS and not any(map(self._is_hook, [*islice(items, 1)])):
             self.drained.append(value)
-        if is_own and "__contains__" in uses and uses & ADDING and not isinstance(value, dict):
+        if is_own and "__contains__" in uses and uses & ADDING and REFILLED not in uses and not isinstance(value, dict):
             self.filters.append(value)
         limit = len(items)
         is_looped = uses & _LOOPS or (
             is_own and ANY in uses and (limit <= _SAMPLE_ITEMS or items is value or self._has_sources)
         )
-        if not (is_looped and self.uses.has_loop and (self.uses.changes_in_place or self._has_sources)):
+        if not (is_looped and self.uses.has_loop and (self._has_sources or self._may_change(items))):
             if limit > self._items_left:
                 limit, self._has_skipped = min(2, self._items_left), True  # A few items show the classes of the rest.
             self._items_left -= limit
@@ -226,6 +226,21 @@ class Outside:
         if not SCALARS.issuperset(map(type, sample)):
             for item in sample:
                 self._add(item, _ANY, is_own)
+
+    def _may_change(self, items: Collection[Any]) -> bool:
+        """Whether the code may change these items. A sample decides, because a catalogue that is only read is long."""
+        if not self.uses.changes_in_place or len(items) <= _SAMPLE_ITEMS:
+            return bool(self.uses.changes_in_place)
+        parts = [*islice(items, _SAMPLE_ITEMS // 4)]
+        for part in islice(parts, _SAMPLE_ITEMS * 4):  # The list grows during the loop.
+            kind: Any = type(part)
+            if not is_immutable(kind):
+                fields = field_names(kind)
+                if not is_data(kind) or self.uses.may_change(kind, fields):
+                    return True
+                inner = part if fields is None else attributes(part, fields)
+                parts += islice(dict.values(inner) if isinstance(inner, dict) else inner, _SAMPLE_ITEMS)
+        return False
 
     def _is_hook(self, item: Any) -> bool:
         """A program pops a callback so that it is called only once. That is safe unless the callback uses the state."""

@@ -227,6 +227,79 @@ def test_a_large_collection_is_not_searched_for_a_few_lookups():
     assert len(Outside(change, Shop).data) < 200
 
 
+@pytest.mark.parametrize("product", [lambda: {"price": 3}, msgspec.defstruct("Product", [("price", int, 3)])])
+def test_a_long_list_is_not_searched_if_the_code_cannot_change_its_items(product):
+    def change(shop):
+        shop.orders[1].cents = sum(1 for item in catalogue if item)
+        shop.orders[1].notes.append("counted")
+
+    catalogue = [product() for _ in range(10_000)]
+    assert len(Outside(change, Shop).data) < 200
+
+
+def test_each_item_of_a_long_list_is_restored_if_the_code_can_change_it():
+    def by_attribute(shop):
+        for row in rows:
+            row["order"].cents += 500
+        shop.stock["sum"] = sum(row["order"].cents for row in rows)
+
+    def by_method(shop):
+        for number, row in enumerate(rows):
+            row["order"].notes.append("seen")
+            shop.orders[number] = row["order"]
+
+    shop, rows = Shop.in_memory(), [{"order": Order()} for _ in range(200)]
+    run_command(shop, by_attribute)
+    run_command(shop, by_method)
+    assert run_query(shop, lambda shop: (shop.stock["sum"], shop.orders[199])) == (300_000, Order(1500, ["seen"]))
+
+
+@pytest.mark.parametrize("way", range(4))
+async def test_a_list_of_distinct_items_may_be_filled(shop, way):
+    def in_a_loop(shop):
+        for name in "aba":
+            shop.stock.setdefault(name, 1)
+            if name not in names:
+                names.append(name)
+
+    def at_the_end(shop):
+        load(shop, "ab")
+        names.extend("a"[len(names) :])
+        if "b" not in names:
+            names.append("b")
+
+    def after_continue(shop):
+        for name in "aba":
+            shop.stock.setdefault(name, 1)
+            if name in names:
+                continue
+            names.append(name)
+
+    def cleared_first(shop):
+        names.clear()
+        for name in "aba":
+            if name not in names:
+                names.append(name)
+                shop.stock.setdefault(name, 1)
+
+    names = []
+    await run_command.aio(shop, [in_a_loop, at_the_end, after_continue, cleared_first][way])
+    assert names == [*await stock(shop)] == ["a", "b"]
+
+
+def test_a_list_of_distinct_items_is_refused_if_its_repeats_are_counted():
+    def change(shop):
+        for name in "aba":
+            if name not in names:
+                names.append(name)
+            else:
+                shop.stock[name] = shop.stock.get(name, 0) + 1
+
+    names = []
+    with pytest.raises(TypeError, match="cannot both read and change"):
+        run_command(Shop.in_memory(), change)
+
+
 async def test_each_of_many_files_is_rewound():
     shop, files = Shop.in_memory(), [io.BytesIO(b"%d" % number) for number in range(100)]
     run_command(shop, lambda shop: [load(shop, file) for file in files])

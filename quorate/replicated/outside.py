@@ -19,7 +19,8 @@ from datetime import date, time, timedelta, tzinfo
 from decimal import Decimal
 from enum import Enum
 from functools import cached_property, lru_cache, partial
-from itertools import count, cycle, islice, repeat
+from itertools import chain, compress, count, cycle, filterfalse, islice, repeat
+from operator import is_
 from types import (
     BuiltinFunctionType,
     CodeType,
@@ -44,6 +45,8 @@ _LOOKUPS: Final = frozenset({"__getitem__", "__contains__", "get"})
 _LOOPS: Final = frozenset({"__iter__", "items", "values"})
 _SAMPLE_ITEMS: Final = 64
 """If a call only picks from a collection, the search ends after this many items, because the collection may be huge."""
+_PARTS_OF_AN_ITEM_MAX: Final = 256
+"""Items with more parts than this on average may refer to each other in a cycle."""
 _READING: Final = ("read", "fetch", "__iter__", "__next__", "chunks", "save")
 """The beginnings of the names of the methods that take data from a file or a cursor."""
 _STANDARD_LIBRARY: Final = (sysconfig.get_path("stdlib"), "<frozen")
@@ -228,19 +231,23 @@ class Outside:
                 self._add(item, _ANY, is_own)
 
     def _may_change(self, items: Collection[Any]) -> bool:
-        """Whether the code may change these items. A sample decides, because a catalogue that is only read is long."""
+        """Whether the code may change anything in these items, which may be a long catalogue that it only reads.
+
+        The items are taken apart one level and one class at a time, because that needs no loop in Python for each item.
+        """
         if not self.uses.changes_in_place or len(items) <= _SAMPLE_ITEMS:
             return bool(self.uses.changes_in_place)
-        parts = [*islice(items, _SAMPLE_ITEMS // 4)]
-        for part in islice(parts, _SAMPLE_ITEMS * 4):  # The list grows during the loop.
-            kind: Any = type(part)
-            if not is_immutable(kind):
+        level, parts_left = [*items], len(items) * _PARTS_OF_AN_ITEM_MAX
+        while level and parts_left > 0:
+            inner: list[Any] = []
+            for kind in filterfalse(is_immutable, {*map(type, level)}):
                 fields = field_names(kind)
                 if not is_data(kind) or self.uses.may_change(kind, fields):
                     return True
-                inner = part if fields is None else attributes(part, fields)
-                parts += islice(dict.values(inner) if isinstance(inner, dict) else inner, _SAMPLE_ITEMS)
-        return False
+                same = compress(level, map(is_, map(type, level), repeat(kind)))
+                inner += islice(_parts_of(kind, fields, same), parts_left)
+            level, parts_left = inner, parts_left - len(inner)
+        return bool(level)
 
     def _is_hook(self, item: Any) -> bool:
         """A program pops a callback so that it is called only once. That is safe unless the callback uses the state."""
@@ -338,6 +345,16 @@ def _innermost(function: Any) -> tuple[Any, str]:
             return function, "".join(function.__code__.co_varnames[place : place + 1])
         else:  # A callable that is written in C has no code to read.
             function, place = _method(type(function), "__call__") or (lambda: None), place + 1
+
+
+def _parts_of(kind: type, fields: tuple[str, ...] | None, values: Iterable[Any]) -> Iterator[Any]:
+    """The contents of some records or collections of one class."""
+    if fields is None:
+        return chain.from_iterable(map(dict.values, values) if issubclass(kind, dict) else values)
+    if _keeps_in_dict(kind, fields):  # To read a field of an ORM's record might send a query.
+        return chain.from_iterable(map(dict.values, map(vars, values)))
+    records = [*values]
+    return chain.from_iterable(map(getattr, records, repeat(name), repeat(None)) for name in fields)
 
 
 def _closure(function: FunctionType) -> dict[str, Any]:

@@ -13,7 +13,7 @@ import time
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, make_dataclass, replace
 from datetime import UTC, datetime
 from functools import cached_property, lru_cache, partial, wraps
 from itertools import count
@@ -227,7 +227,14 @@ def test_a_large_collection_is_not_searched_for_a_few_lookups():
     assert len(Outside(change, Shop).data) < 200
 
 
-@pytest.mark.parametrize("product", [lambda: {"price": 3}, msgspec.defstruct("Product", [("price", int, 3)])])
+@pytest.mark.parametrize(
+    "product",
+    [
+        lambda: {"price": 3},
+        make_dataclass("Product", [("price", int, 3)]),
+        msgspec.defstruct("Product", [("price", int, 3)]),
+    ],
+)
 def test_a_long_list_is_not_searched_if_the_code_cannot_change_its_items(product):
     def change(shop):
         shop.orders[1].cents = sum(1 for item in catalogue if item)
@@ -252,6 +259,28 @@ def test_each_item_of_a_long_list_is_restored_if_the_code_can_change_it():
     run_command(shop, by_attribute)
     run_command(shop, by_method)
     assert run_query(shop, lambda shop: (shop.stock["sum"], shop.orders[199])) == (300_000, Order(1500, ["seen"]))
+
+
+async def test_the_last_item_of_a_long_list_is_restored_together_with_a_total(shop):
+    def change(shop):
+        nonlocal total
+        for order in (order for row in rows for order in row["orders"] if order.cents):
+            total, order.cents = total + order.cents, 0
+        shop.stock["sum"] = shop.stock.get("sum", 0) + total
+
+    rows, total = [{"orders": []} for _ in range(200)] + [{"orders": [Order()]}], 0
+    await run_command.aio(shop, change)
+    assert await stock(shop) == {"sum": 1000}
+
+
+def test_the_search_of_a_long_list_ends_although_its_items_refer_to_each_other():
+    def change(shop):
+        shop.orders[1].cents = sum(1 for node in nodes if node)
+
+    nodes = [{} for _ in range(100)]
+    for node in nodes:
+        node["all"] = nodes
+    assert len(Outside(change, Shop).data) == 101
 
 
 @pytest.mark.parametrize("way", range(4))

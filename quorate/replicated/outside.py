@@ -93,6 +93,8 @@ class Outside:
             """The lists to which the code only adds."""
             self.reports: set[int] = set()
             """The call's own dicts that the code only fills, and then returns or counts."""
+            self.samples: list[list[Any]] = []
+            """The few items that the search has taken from each large collection whose items the code may change."""
             self.is_complete = True
             self._is_outdated = self._has_skipped = False
             self._items_left = _SAMPLE_ITEMS
@@ -214,6 +216,10 @@ class Outside:
             self.drained.append(value)
         if is_own and "__contains__" in uses and uses & ADDING and REFILLED not in uses and not isinstance(value, dict):
             self.filters.append(value)
+        self._visit_items(value, items, uses, is_own)
+
+    def _visit_items(self, value: Any, items: Collection[Any], uses: Set[str], is_own: bool) -> None:
+        """Visit all items of a collection if a loop may change them, and otherwise only as many as are cheap."""
         limit = len(items)
         is_looped = uses & _LOOPS or (
             is_own and ANY in uses and (limit <= _SAMPLE_ITEMS or items is value or self._has_sources)
@@ -221,6 +227,8 @@ class Outside:
         if not (is_looped and self.uses.has_loop and (self._has_sources or self._may_change(items))):
             if limit > self._items_left:
                 limit, self._has_skipped = min(2, self._items_left), True  # A few items show the classes of the rest.
+                if self._may_change([*islice(items, _SAMPLE_ITEMS + 1)]):
+                    self.samples.append([*islice(items, limit)])
             self._items_left -= limit
         if limit == len(items):
             self._note_data(value, is_own)
@@ -298,7 +306,7 @@ class Outside:
             self._visit_unknown(value, uses, names)
         else:
             self._note_data(value, is_own)
-            if has_methods:
+            if has_methods or self.uses.assigned.difference(fields):
                 self.holders[id(value)] = value
             for name in fields if ANY in uses else ():
                 if is_data(type(part := attribute(value, name))):

@@ -241,6 +241,7 @@ class Reruns:
         restorable = (stored | owned | (changed.keys() - outside.data.keys())) - self._shared
         if (
             changed.keys() - restorable - outside.reports
+            or self._may_have_unseen_guard(changed.keys())
             or any(len(cache) > size and id(cache) not in restorable for cache, size in caches)
             or any(self._has_set_flag(holder, old, changed.keys()) for holder, old in holders)
         ):
@@ -254,6 +255,11 @@ class Reruns:
                 self._reported |= {key: changed[key] for key in reported}
             elif id(one) not in changed:  # This is something like an order's history, not a list of results.
                 self._changed.append((one, tuple(one[:size]), tuple(one)))
+
+    def _may_have_unseen_guard(self, changed: Set[int]) -> bool:
+        """Whether a change, such as to a total, may depend on records of a large collection that were not copied."""
+        samples, data = self._outside.samples, self._outside.data
+        return bool(samples and (changed & data.keys()) - {id(part) for part, _ in _within(chain(*samples), data)})
 
     def _has_set_flag(self, holder: Any, old: dict[Any, Any], changed: Set[int]) -> bool:
         """Whether a run has set a variable by which the next run may decide to skip some of the `changed` objects."""

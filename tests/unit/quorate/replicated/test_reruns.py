@@ -273,6 +273,26 @@ async def test_the_last_item_of_a_long_list_is_restored_together_with_a_total(sh
     assert await stock(shop) == {"sum": 1000}
 
 
+@pytest.mark.parametrize("way", ["large dict", "private attribute"])
+async def test_a_total_stays_if_the_records_that_guard_it_are_not_restored(shop, way):
+    def by_key(shop):
+        nonlocal total
+        for number in 10, 20, 30:
+            total, orders[number].cents = total + orders[number].cents, 0
+        shop.stock["sum"] = shop.stock.get("sum", 0) + total
+
+    def by_flag(shop):
+        nonlocal total
+        for record in records:
+            if not record._is_clean:
+                total, record._is_clean = total + record.order.cents, True
+        shop.stock["sum"] = shop.stock.get("sum", 0) + total
+
+    orders, records, total = {number: Order() for number in range(200)}, [PrivateRecord() for _ in range(3)], 0
+    await run_command.aio(shop, by_key if way == "large dict" else by_flag)
+    assert await stock(shop) == {"sum": 3000}
+
+
 def test_the_search_of_a_long_list_ends_although_its_items_refer_to_each_other():
     def change(shop):
         shop.orders[1].cents = sum(1 for node in nodes if node)

@@ -360,7 +360,7 @@ def _parts_of(kind: type, fields: tuple[str, ...] | None, values: Iterable[Any])
     if fields is None:
         return chain.from_iterable(map(dict.values, values) if issubclass(kind, dict) else values)
     if _keeps_in_dict(kind, fields):  # To read a field of an ORM's record might send a query.
-        return chain.from_iterable(map(dict.values, map(vars, values)))
+        return chain.from_iterable(map(dict.values, map(vars, values)))  # type: ignore[arg-type]
     records = [*values]
     return chain.from_iterable(map(getattr, records, repeat(name), repeat(None)) for name in fields)
 

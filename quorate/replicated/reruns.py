@@ -9,7 +9,11 @@ stored it in the state, or if it belongs to the call and the code names the attr
 
 A run is undone whole or not at all. A form may clean its data and set a flag, so that it does this only once. If the
 data were restored but not the flag, the next run would store the raw data. So if a run changes anything that cannot be
-restored, all its changes stay, and the call is refused if a later run builds on them in a stored object, as `+=` does.
+restored, all its changes stay.
+
+A later run may build on the changes that stayed, as `+=` does, or it may only continue where a fetch has stopped the
+earlier run. To tell these apart, a trial run begins with the stored objects in question as the first run found them.
+The call is refused unless the trial run leaves all outside objects as the run before it did.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ from itertools import chain
 from operator import is_
 from traceback import clear_frames
 from types import CellType, FunctionType, TracebackType
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from msgspec import Struct
 
@@ -45,6 +49,23 @@ _FIELDS_MAX: Final = 64
 """A dict with at most this many keys is taken for a record, such as an object of JSON."""
 
 _running: Final[set[Reruns]] = set()
+
+
+class _ModelFields(dict[str, Any]):
+    """The parts of a Pydantic model, which also remembers which fields were set, for `exclude_unset`."""
+
+    fields_set: set[str]
+
+
+class _Trial(NamedTuple):
+    """What a trial run begins with, and what it must leave behind."""
+
+    doubted: list[tuple[Any, _Parts]]
+    """The objects in which a change may have been doubled, each with its parts before the first run."""
+    objects: dict[int, tuple[Any, _Parts]]
+    """All outside data with its parts after the run before the trial."""
+    holders: list[tuple[Any, dict[Any, Any]]]
+    """The other outside objects with their variables after that run."""
 
 
 class Reruns:
@@ -70,8 +91,12 @@ class Reruns:
         """The objects to restore, with their parts before and after the last run."""
         self._reported: dict[int, tuple[Any, _Parts, _Parts]] = {}
         """The restored objects that a run has added to a list of results."""
-        self._kept: dict[int, Any] = {}
-        """The objects whose changes were not undone."""
+        self._kept: dict[int, tuple[Any, _Parts]] = {}
+        """The objects whose changes were not undone, each with its parts before the first of those changes."""
+        self._doubted: set[int] = set()
+        """The kept objects that a later run has stored, and in which that run may have doubled a change."""
+        self._trial: _Trial | None = None
+        """Is set if the next run is a trial run."""
         self._shared: set[int] = set()
         """The objects that a concurrent run of another call has used."""
         for source, uses in outside.sources.values():
@@ -104,6 +129,9 @@ class Reruns:
         self._restore()
         self._check_sizes()
         self._raise_refusal()
+        trial, self._trial = self._trial, None
+        if trial:
+            self._begin_trial(trial)
         outside = self._outside
         holders = []
         if outside.uses.changes_in_place or outside.uses.rebound:
@@ -122,10 +150,48 @@ class Reruns:
             self._moved = [(file, start, end) for file, start in self._files if (end := _position(file)) != start]
             self._resized = [(one, size) for one, size, sign in sizes if (len(one) - size) * sign > 0]
             self._note_changes(rows, caches, holders, results)
+            if trial:
+                self._judge_trial(trial)
+        if self._doubted:
+            self._trial, rows.must_run_again = self._plan_trial(), True
         if self._reported:
             self._finish_reported(_stored_ids(rows))
         self._raise_refusal()
         return result
+
+    def _plan_trial(self) -> _Trial:
+        outside = self._outside
+        objects = outside.data | {key: value for key, (value, _) in self._kept.items()}
+        doubted, self._doubted = self._doubted, set()
+        return _Trial(
+            doubted=[self._kept[key] for key in doubted],
+            objects={key: (value, _parts(value)) for key, value in objects.items()},
+            holders=[(one, outside.variables(one)) for one in outside.holders.values()],
+        )
+
+    def _begin_trial(self, trial: _Trial) -> None:
+        """Take back the changes of the doubted objects. A field that is only overwritten, such as a time, stays."""
+        for value, first in trial.doubted:
+            now = _parts(value)
+            if isinstance(first, dict) and isinstance(now, dict):
+                _put_back(value, first | {name: now[name] for name in self._outside.uses.overwritten & now.keys()}, now)
+            else:
+                _put_back(value, first, now)
+
+    def _judge_trial(self, trial: _Trial) -> None:
+        """The other objects count too, because a doubted object may have kept a total from growing twice."""
+        outside, uses = self._outside, self._outside.uses
+        if any(
+            set(parts) != value if isinstance(value, set) else _differs(parts, _parts(value), uses.overwritten)
+            for value, parts in trial.objects.values()
+        ) or any(
+            _differs(variables, outside.variables(one), frozenset() if type(one) is FunctionType else uses.never_read)
+            for one, variables in trial.holders
+        ):
+            for value, _ in trial.doubted:
+                _put_back(value, trial.objects[id(value)][1], _parts(value))
+                self._refuse_object(value)
+        self._doubted.clear()
 
     def _raise_refusal(self) -> None:
         if self._refusal:
@@ -232,8 +298,11 @@ class Reruns:
             return
         stored = _stored_ids(rows)
         for key in stored & self._kept.keys() & changed.keys():
-            if self._may_have_doubled(*changed[key]):
-                self._refuse_object(self._kept[key])
+            value, old, new = changed[key]
+            if key in self._shared and old != new:  # A trial run would disturb the other call.
+                self._refuse_object(value)
+            elif self._may_have_doubled(self._kept[key][1], old, new):
+                self._doubted.add(key)
         # The lists and dicts inside a record belong to whoever changes the record.
         named = [value for value, old, new in changed.values() if self._is_named(value, old, new)]
         inside = (part for _, parts in _within(named, among=outside.own) for part in _values(parts))
@@ -245,16 +314,20 @@ class Reruns:
             or any(len(cache) > size and id(cache) not in restorable for cache, size in caches)
             or any(self._has_set_flag(holder, old, changed.keys()) for holder, old in holders)
         ):
-            self._kept |= {key: value for key, (value, _, _) in changed.items()}
+            self._keep(changed.values())
             return
         self._changed += (change for key, change in changed.items() if key in restorable)
-        self._kept |= {key: changed[key][0] for key in changed.keys() - restorable}
+        self._keep(changed[key] for key in changed.keys() - restorable)
         for one, size in results:
             if id(one) not in owned:
                 reported = ({id(part) for part, _ in _within(one[size:])} & changed.keys()) - outside.data.keys()
                 self._reported |= {key: changed[key] for key in reported}
             elif id(one) not in changed:  # This is something like an order's history, not a list of results.
                 self._changed.append((one, tuple(one[:size]), tuple(one)))
+
+    def _keep(self, changes: Iterable[tuple[Any, _Parts, _Parts]]) -> None:
+        for value, old, _ in changes:
+            self._kept.setdefault(id(value), (value, old))
 
     def _may_have_unseen_guard(self, changed: Set[int]) -> bool:
         """Whether a change, such as to a total, may depend on records of a large collection that were not copied."""
@@ -271,12 +344,15 @@ class Reruns:
         known = _within([holder, *new.values()], among=self._outside.data)
         return any(id(part) in changed for part, _ in chain(known, _within(map(new.get, names))))
 
-    def _may_have_doubled(self, value: Any, old: _Parts, new: _Parts) -> bool:
-        """Whether a run may have built on a change that was kept. To overwrite a time or an id does no harm."""
-        if isinstance(old, tuple) or isinstance(new, tuple) or id(value) in self._shared:
-            return old != new
-        names = _changed_names(old, new) - self._outside.uses.overwritten
-        return [old.get(name, UNSET) for name in names] != [new.get(name, UNSET) for name in names]
+    def _may_have_doubled(self, first: _Parts, old: _Parts, new: _Parts) -> bool:
+        """Whether a run from `old` to `new` may have built on the kept changes, which led from `first` to `old`.
+
+        It does no harm to overwrite a time or an id, or to set a field that no earlier run has changed. A key that the
+        code does not name may still repeat an earlier change, as in `lines[uuid4()] = line`.
+        """
+        uses = self._outside.uses
+        harmless = uses.overwritten | (uses.assigned - _changed_names(first, old))
+        return not _is_same(first, old) and _differs(old, new, harmless)
 
     def _is_named(self, value: Any, old: _Parts, new: _Parts) -> bool:
         """Whether an object belongs to this call, and the code names all of its attributes or keys that differ."""
@@ -305,7 +381,7 @@ class Reruns:
             if _is_same(new, _parts(value)):
                 _put_back(value, old, new)
             else:
-                self._kept[id(value)] = value
+                self._keep([(value, old, new)])
 
 
 def _stored_ids(rows: Rows) -> set[int]:
@@ -345,7 +421,13 @@ def _parts(value: Any) -> _Parts:
     if issubclass(kind, dict):
         return dict((OrderedDict if issubclass(kind, OrderedDict) else dict).items(value))
     names = field_names(kind)
-    return tuple(value) if names is None else attributes(value, names)
+    if names is None:
+        return tuple(value)
+    if not hasattr(kind, "model_fields_set"):
+        return attributes(value, names)
+    fields = _ModelFields(attributes(value, names))
+    fields.fields_set = set(value.model_fields_set)
+    return fields
 
 
 def _is_same(old: _Parts, new: _Parts) -> bool:
@@ -359,6 +441,14 @@ def _changed_names(old: _Parts, new: _Parts) -> set[Any]:
     if isinstance(old, tuple) or isinstance(new, tuple):
         return {UNSET}
     return {name for name in old.keys() | new.keys() if old.get(name, UNSET) is not new.get(name, UNSET)}
+
+
+def _differs(old: _Parts, new: _Parts, ignored: Set[str]) -> bool:
+    """Whether the values differ, apart from some attributes or keys. An equal copy counts as no change."""
+    if isinstance(old, tuple) or isinstance(new, tuple):
+        return old != new
+    names = _changed_names(old, new) - ignored
+    return [old.get(name, UNSET) for name in names] != [new.get(name, UNSET) for name in names]
 
 
 def _values(parts: _Parts) -> Iterable[Any]:
@@ -384,6 +474,8 @@ def _put_back(value: Any, parts: _Parts, current: _Parts) -> None:
         for name in _changed_names(parts, current):
             if parts[name] is not UNSET:
                 assign(value, name, parts[name])
+        if isinstance(parts, _ModelFields):
+            assign(value, "__pydantic_fields_set__", set(parts.fields_set))
 
 
 def _within(values: Iterable[Any], among: Container[int] | None = None) -> Iterator[tuple[Any, _Parts]]:

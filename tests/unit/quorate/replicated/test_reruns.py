@@ -967,3 +967,139 @@ def test_only_a_constructor_that_changes_another_object_makes_a_call_copy_its_da
 
     assert not uses_in(Plain.__init__.__code__).changes_in_place
     assert uses_in(Meddling.__init__.__code__).changes_in_place
+
+
+class Library(Replicated, name="library"):
+    documents: Table[str, dict]
+    prices: Table[str, int]
+
+
+def fills_in_prices(library, form):
+    for item in "tea", "jam":
+        form.data[item] = library.prices[item]
+    library.documents["new"] = form.data
+
+
+def counts_versions(library, form):
+    form.data["editor"] = "ann"
+    form.data["version"] = library.documents["old"]["version"] + 1
+    library.documents["new"] = form.data
+
+
+def adds_roles(library, form):
+    roles = form.data["roles"]
+    if "user" not in roles:
+        roles.append("user")
+    if library.prices["tea"] and "buyer" not in roles:
+        roles.append("buyer")
+    library.documents["new"] = form.data
+
+
+def adds_under_a_new_key(library, form):
+    form.data[str(len(form.data))] = "line"
+    library.prices.get("tea")
+    library.documents["new"] = form.data
+
+
+def lowers_to_zero(library, form):
+    form.data["left"] = max(0, form.data["left"] - 5)
+    library.prices.get("tea")
+    library.documents["new"] = form.data
+
+
+async def a_library():
+    """Returns a client that has not read any row yet, and another client of the same store."""
+
+    def fill(library):
+        library.prices.update(tea=3, jam=3)
+        library.documents["old"] = {"version": 1}
+
+    client = Local()
+    other = Library.on(Local(client.store))
+    await run_command.aio(other, fill)
+    return client, other
+
+
+def new_document(library):
+    return run_query.aio(library, lambda library: library.documents.get("new"))
+
+
+@pytest.mark.parametrize(
+    ("change", "data", "expected"),
+    [
+        (fills_in_prices, {}, {"tea": 3, "jam": 3}),
+        (counts_versions, {}, {"editor": "ann", "version": 2}),
+        (adds_roles, {"roles": []}, {"roles": ["user", "buyer"]}),
+    ],
+)
+async def test_a_run_may_continue_where_a_fetch_has_stopped_the_run_before(change, data, expected):
+    client, other = await a_library()
+    form = SimpleNamespace(data=data)
+    await run_command.aio(Library.on(client), lambda library: change(library, form))
+    assert await new_document(other) == form.data == expected
+
+
+@pytest.mark.parametrize("change", [adds_under_a_new_key, lowers_to_zero])
+async def test_a_run_may_not_repeat_what_a_stopped_run_has_changed(change):
+    client, other = await a_library()
+    form = SimpleNamespace(data={"left": 8})
+    with pytest.raises(TypeError, match="cannot change and store an object"):
+        await run_command.aio(Library.on(client), lambda library: change(library, form))
+    assert await new_document(other) is None
+
+
+async def test_a_run_that_continues_may_also_overwrite_a_time():
+    def change(library):
+        form.data["at"] = next(clock)
+        fills_in_prices(library, form)
+
+    client, other = await a_library()
+    form, clock = SimpleNamespace(data={}), count()
+    await run_command.aio(Library.on(client), change)
+    assert await new_document(other) == form.data == {"at": next(clock) - 1, "tea": 3, "jam": 3}
+
+
+async def test_a_trial_run_does_not_double_a_total_that_the_stored_object_guards():
+    def change(library):
+        for item in "tea", "jam":
+            if item not in form.data:
+                form.data[item] = library.prices[item]
+                form.cents += form.data[item]
+        library.documents["new"] = {"prices": form.data, "cents": form.cents}
+
+    client, other = await a_library()
+    form = SimpleNamespace(data={}, cents=0)
+    with pytest.raises(TypeError, match="cannot change and store an object"):
+        await run_command.aio(Library.on(client), change)
+    assert await new_document(other) is None
+
+
+async def test_a_kept_field_may_be_computed_again_after_a_conflict():
+    def change(library):
+        cache.setdefault("editor", "ann")  # This keeps the runs from being undone.
+        counts_versions(library, form)
+
+    def edit(library):
+        library.documents["old"]["version"] = 7
+
+    client, other = await a_library()
+    client.before_commit = lambda: run_command.aio(other, edit)
+    cache, form = {}, SimpleNamespace(data={})
+    await run_command.aio(Library.on(client), change)
+    assert await new_document(other) == {"editor": "ann", "version": 8}
+
+
+async def test_a_restored_model_forgets_that_its_field_was_set():
+    class Patch(pydantic.BaseModel):
+        title: str | None = None
+        slug: str | None = None
+
+    def change(library):
+        if "slug" not in patch.model_fields_set:
+            patch.slug = patch.title.lower()
+        library.documents["new"] = library.documents["old"] | patch.model_dump(exclude_unset=True)
+
+    client, other = await a_library()
+    patch = Patch(title="Tea")
+    await run_command.aio(Library.on(client), change)
+    assert await new_document(other) == {"version": 1, "title": "Tea", "slug": "tea"}

@@ -12,7 +12,7 @@ data were restored but not the flag, the next run would store the raw data. So i
 restored, all its changes stay.
 
 A later run may build on the changes that stayed, as `+=` does, or it may only continue where a fetch has stopped the
-earlier run. To tell these apart, a trial run begins with the stored objects in question as the first run found them.
+earlier run. To tell these apart, a trial run begins with the stored objects as the first run found them.
 The call is refused unless the trial run leaves all outside objects as the run before it did.
 """
 
@@ -60,8 +60,8 @@ class _ModelFields(dict[str, Any]):
 class _Trial(NamedTuple):
     """What a trial run begins with, and what it must leave behind."""
 
-    doubted: list[tuple[Any, _Parts]]
-    """The objects in which a change may have been doubled, each with its parts before the first run."""
+    stored: dict[int, tuple[Any, _Parts]]
+    """The stored objects whose changes were kept, each with its parts before the first run."""
     objects: dict[int, tuple[Any, _Parts]]
     """All outside data with its parts after the run before the trial."""
     holders: list[tuple[Any, dict[Any, Any]]]
@@ -93,8 +93,8 @@ class Reruns:
         """The restored objects that a run has added to a list of results."""
         self._kept: dict[int, tuple[Any, _Parts]] = {}
         """The objects whose changes were not undone, each with its parts before the first of those changes."""
-        self._doubted: set[int] = set()
-        """The kept objects that a later run has stored, and in which that run may have doubled a change."""
+        self._doubted: dict[int, Set[str]] = {}
+        """The stored objects in which a run may have built on kept changes, each with the fields that had none."""
         self._trial: _Trial | None = None
         """Is set if the next run is a trial run."""
         self._shared: set[int] = set()
@@ -129,8 +129,9 @@ class Reruns:
         self._restore()
         self._check_sizes()
         self._raise_refusal()
-        trial, self._trial = self._trial, None
+        trial, self._trial, doubted = self._trial, None, self._doubted
         if trial:
+            self._doubted = {}
             self._begin_trial(trial)
         outside = self._outside
         holders = []
@@ -151,47 +152,58 @@ class Reruns:
             self._resized = [(one, size) for one, size, sign in sizes if (len(one) - size) * sign > 0]
             self._note_changes(rows, caches, holders, results)
             if trial:
-                self._judge_trial(trial)
+                self._doubted = {}
+                self._judge_trial(trial, doubted)
         if self._doubted:
-            self._trial, rows.must_run_again = self._plan_trial(), True
+            self._trial, rows.must_run_again = self._plan_trial(rows), True
         if self._reported:
             self._finish_reported(_stored_ids(rows))
         self._raise_refusal()
         return result
 
-    def _plan_trial(self) -> _Trial:
+    def _plan_trial(self, rows: Rows) -> _Trial:
         outside = self._outside
+        stored = {key: self._kept[key] for key in (_stored_ids(rows) & self._kept.keys()) | self._doubted.keys()}
+        for key in stored.keys() & self._shared:  # A trial run would disturb the other call.
+            self._refuse_object(stored[key][0])
         objects = outside.data | {key: value for key, (value, _) in self._kept.items()}
-        doubted, self._doubted = self._doubted, set()
         return _Trial(
-            doubted=[self._kept[key] for key in doubted],
+            stored,
             objects={key: (value, _parts(value)) for key, value in objects.items()},
             holders=[(one, outside.variables(one)) for one in outside.holders.values()],
         )
 
     def _begin_trial(self, trial: _Trial) -> None:
-        """Take back the changes of the doubted objects. A field that is only overwritten, such as a time, stays."""
-        for value, first in trial.doubted:
+        """Take back the changes of the stored objects. A field that is only overwritten, such as a time, stays."""
+        for value, first in trial.stored.values():
             now = _parts(value)
             if isinstance(first, dict) and isinstance(now, dict):
                 _put_back(value, first | {name: now[name] for name in self._outside.uses.overwritten & now.keys()}, now)
             else:
                 _put_back(value, first, now)
 
-    def _judge_trial(self, trial: _Trial) -> None:
-        """The other objects count too, because a doubted object may have kept a total from growing twice."""
+    def _judge_trial(self, trial: _Trial, doubted: dict[int, Set[str]]) -> None:
+        """Refuse the call if the trial run has had another outcome than the run before it.
+
+        All outside objects count, because a stored object may have kept a total from growing twice. A field that only
+        these two runs have set cannot be doubled, so it may differ, as a time of creation does.
+        """
         outside, uses = self._outside, self._outside.uses
-        if any(
-            set(parts) != value if isinstance(value, set) else _differs(parts, _parts(value), uses.overwritten)
-            for value, parts in trial.objects.values()
-        ) or any(
+        is_different = any(
             _differs(variables, outside.variables(one), frozenset() if type(one) is FunctionType else uses.never_read)
             for one, variables in trial.holders
-        ):
-            for value, _ in trial.doubted:
-                _put_back(value, trial.objects[id(value)][1], _parts(value))
-                self._refuse_object(value)
-        self._doubted.clear()
+        )
+        for key, (value, expected) in trial.objects.items():
+            now = _parts(value)
+            set_again = _changed_names(trial.stored[key][1], now) & doubted[key] if key in doubted else set()
+            if isinstance(value, set):
+                is_different |= value != set(expected)
+            else:
+                is_different |= _differs(expected, now, uses.overwritten | set_again)
+        if is_different:
+            for key, (value, _) in trial.stored.items():
+                _put_back(value, trial.objects[key][1], _parts(value))
+            self._refuse_object(trial.stored[min(doubted)][0])
 
     def _raise_refusal(self) -> None:
         if self._refusal:
@@ -290,31 +302,34 @@ class Reruns:
         self, rows: Rows, caches: list[_Sized], holders: list[tuple[Any, dict[Any, Any]]], results: list[_Sized]
     ) -> None:
         """Decide whether to undo the run. The holders come with their variables before the run."""
-        before, self._before, outside = self._before, {}, self._outside
+        before, self._before, outside, uses = self._before, {}, self._outside, self._outside.uses
         changed = {
             key: (value, old, new) for key, (value, old) in before.items() if not _is_same(old, new := _parts(value))
         }
-        if not changed:
+        if not changed and not self._doubted:
             return
         stored = _stored_ids(rows)
         for key in stored & self._kept.keys() & changed.keys():
-            value, old, new = changed[key]
-            if key in self._shared and old != new:  # A trial run would disturb the other call.
-                self._refuse_object(value)
-            elif self._may_have_doubled(self._kept[key][1], old, new):
-                self._doubted.add(key)
+            (_, first), (_, old, new) = self._kept[key], changed[key]
+            if not _is_same(first, old) and _differs(old, new, set() if key in self._shared else uses.overwritten):
+                self._doubted[key] = uses.assigned - _changed_names(first, old)
         # The lists and dicts inside a record belong to whoever changes the record.
         named = [value for value, old, new in changed.values() if self._is_named(value, old, new)]
         inside = (part for _, parts in _within(named, among=outside.own) for part in _values(parts))
         owned = {*map(id, named), *map(id, inside)}
         restorable = (stored | owned | (changed.keys() - outside.data.keys())) - self._shared
+        has_left_mark = any(len(cache) > size and id(cache) not in restorable for cache, size in caches) or any(
+            self._has_set_flag(holder, old, changed.keys()) for holder, old in holders
+        )
         if (
-            changed.keys() - restorable - outside.reports
+            has_left_mark
+            or changed.keys() - restorable - outside.reports
             or self._may_have_unseen_guard(changed.keys())
-            or any(len(cache) > size and id(cache) not in restorable for cache, size in caches)
-            or any(self._has_set_flag(holder, old, changed.keys()) for holder, old in holders)
         ):
             self._keep(changed.values())
+            if has_left_mark or changed.keys() - stored - outside.reports:
+                for key in self._doubted:  # A trial run might skip some of this run's writes.
+                    self._refuse_object(self._kept[key][0])
             return
         self._changed += (change for key, change in changed.items() if key in restorable)
         self._keep(changed[key] for key in changed.keys() - restorable)
@@ -343,16 +358,6 @@ class Reruns:
         # A library has set the variable, as a cached property does. Such code can only guard what the holder has.
         known = _within([holder, *new.values()], among=self._outside.data)
         return any(id(part) in changed for part, _ in chain(known, _within(map(new.get, names))))
-
-    def _may_have_doubled(self, first: _Parts, old: _Parts, new: _Parts) -> bool:
-        """Whether a run from `old` to `new` may have built on the kept changes, which led from `first` to `old`.
-
-        It does no harm to overwrite a time or an id, or to set a field that no earlier run has changed. A key that the
-        code does not name may still repeat an earlier change, as in `lines[uuid4()] = line`.
-        """
-        uses = self._outside.uses
-        harmless = uses.overwritten | (uses.assigned - _changed_names(first, old))
-        return not _is_same(first, old) and _differs(old, new, harmless)
 
     def _is_named(self, value: Any, old: _Parts, new: _Parts) -> bool:
         """Whether an object belongs to this call, and the code names all of its attributes or keys that differ."""
@@ -474,8 +479,8 @@ def _put_back(value: Any, parts: _Parts, current: _Parts) -> None:
         for name in _changed_names(parts, current):
             if parts[name] is not UNSET:
                 assign(value, name, parts[name])
-        if isinstance(parts, _ModelFields):
-            assign(value, "__pydantic_fields_set__", set(parts.fields_set))
+        if isinstance(parts, _ModelFields):  # Extra fields are not restored, so they stay set.
+            assign(value, "__pydantic_fields_set__", (value.model_fields_set - parts.keys()) | parts.fields_set)
 
 
 def _within(values: Iterable[Any], among: Container[int] | None = None) -> Iterator[tuple[Any, _Parts]]:

@@ -1059,6 +1059,47 @@ async def test_a_run_that_continues_may_also_overwrite_a_time():
     assert await new_document(other) == form.data == {"at": next(clock) - 1, "tea": 3, "jam": 3}
 
 
+@pytest.mark.parametrize("rest", [counts_versions, adds_roles])
+async def test_a_trial_run_makes_the_write_that_a_kept_id_has_skipped(rest):
+    def change(library):
+        library.prices.get("jam")
+        if "id" not in form.data:
+            form.data["id"] = library.prices["jam"] = library.prices["jam"] + 1
+        rest(library, form)
+
+    client, other = await a_library()
+    form = SimpleNamespace(data={"roles": []})
+    await run_command.aio(Library.on(client), change)
+    assert (await new_document(other))["id"] == await run_query.aio(other, lambda library: library.prices["jam"]) == 4
+
+
+async def test_a_time_of_creation_may_differ_in_a_trial_run():
+    def change(library):
+        form.data["editor"] = "ann"
+        old = library.documents.get("new")
+        form.data["created"] = old["created"] if old else next(clock)
+        library.documents["new"] = form.data
+
+    client, other = await a_library()
+    form, clock = SimpleNamespace(data={}), count()
+    await run_command.aio(Library.on(client), change)
+    assert await new_document(other) == {"editor": "ann", "created": next(clock) - 1}
+
+
+async def test_there_is_no_trial_run_if_a_flag_would_make_it_skip_a_write():
+    def change(library):
+        counts_versions(library, form)
+        if not form.is_counted:
+            form.is_counted = True
+            library.prices["views"] = 1
+
+    client, other = await a_library()
+    form = SimpleNamespace(data={}, is_counted=False)
+    with pytest.raises(TypeError, match="cannot change and store an object"):
+        await run_command.aio(Library.on(client), change)
+    assert await new_document(other) is None
+
+
 async def test_a_trial_run_does_not_double_a_total_that_the_stored_object_guards():
     def change(library):
         for item in "tea", "jam":

@@ -148,9 +148,11 @@ def looks_generated(meaning: Any, row: Any = None) -> bool:
     if isinstance(meaning, int | float):
         now = time.time()
         return any((now - _DAY_S) * unit <= meaning <= (now + 367 * _DAY_S) * unit for unit in (1, 1e3, 1e6, 1e9))
+    if _RANDOM_ID(str(meaning)):  # This comes first, because the start of a UUID such as 03420327-… reads as a date.
+        return not is_literal(meaning, row)
     with suppress(ValueError):
         return -1 <= (date.fromisoformat(str(meaning)[:10]) - date.today()).days <= 367
-    return bool(_RANDOM_ID(str(meaning))) and not is_literal(meaning, row)
+    return False
 
 
 def is_literal(default: Any, row: Any) -> bool:

@@ -11,6 +11,7 @@ from uuid import UUID, uuid4
 import pytest
 
 from quorate import Replicated, Table
+from quorate.replicated.samples.meanings import looks_generated
 from quorate.testing import check_shape
 from tests.unit.quorate.replicated.releases import BACK, OLD, release
 
@@ -331,3 +332,7 @@ def test_a_concealed_default_may_become_a_member_or_another_kind_of_number(file)
     after = bank("plan: Role = Role.FREE", "rate: float = 3600.0", role=role)
     assert not told(file, bank(), before)
     assert not [path for path, harm in told(file, after) if harm == MEANING]
+
+
+def test_a_random_uuid_that_begins_like_a_date_counts_as_generated():
+    assert looks_generated("03420327-9c1e-4b7a-8f35-2d6e0a1b4c59")

@@ -11,15 +11,17 @@ A run is undone whole or not at all. A form may clean its data and set a flag, s
 data were restored but not the flag, the next run would store the raw data. So if a run changes anything that cannot be
 restored, all its changes stay.
 
-A later run may build on the changes that stayed, as `+=` does, or it may only continue where a fetch has stopped the
-earlier run. To tell these apart, a trial run begins with the stored objects as the first run found them.
-The call is refused unless the trial run leaves all outside objects as the run before it did.
+If the code never reads the fields that stayed, they cannot affect a later run. Otherwise that run may build on them, as
+`+=` does, or it may only continue where a fetch has stopped the earlier run. To tell these apart, a trial run begins
+with the stored objects as the first run found them. The call is refused unless the trial run writes the same rows as
+the run before it, apart from times and random ids, and leaves the other outside objects as that run did.
 """
 
 from __future__ import annotations
 
 import os
-from collections import OrderedDict
+import re
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Container, Iterable, Iterator, Reversible, Set
 from contextlib import suppress
 from io import IOBase
@@ -47,6 +49,10 @@ _LONG_ITEMS: Final = 8
 """If a run assigns a row again and again, a collection with more items than this is copied only the first time."""
 _FIELDS_MAX: Final = 64
 """A dict with at most this many keys is taken for a record, such as an object of JSON."""
+_TIME: Final = rb"\d{4}-\d\d-\d\d[T ][\d:.]+|(?<![\d.])\d{10,}(\.\d+)?"
+_RANDOM_ID: Final = rb'(?<=")[0-9a-f]{8,}(?=")|(?<![\w-])(?=[a-z_-]*[A-Z0-9])[\w-]{16,}'
+_GENERATED: Final = re.compile(_RANDOM_ID + b"|" + _TIME)
+"""Finds the parts of a row's JSON that may differ between two correct runs."""
 
 _running: Final[set[Reruns]] = set()
 
@@ -60,10 +66,12 @@ class _ModelFields(dict[str, Any]):
 class _Trial(NamedTuple):
     """What a trial run begins with, and what it must leave behind."""
 
-    stored: dict[int, tuple[Any, _Parts]]
-    """The stored objects whose changes were kept, each with its parts before the first run."""
-    objects: dict[int, tuple[Any, _Parts]]
-    """All outside data with its parts after the run before the trial."""
+    stored: list[tuple[Any, _Parts, _Parts]]
+    """The stored objects whose changes were kept, with their parts before the first run and before the trial."""
+    writes: Counter[tuple[str, bytes]]
+    """The rows that the run before the trial has changed."""
+    others: list[tuple[Any, _Parts]]
+    """The outside data that this earlier run has not stored, with its parts after that run."""
     holders: list[tuple[Any, dict[Any, Any]]]
     """The other outside objects with their variables after that run."""
 
@@ -93,8 +101,8 @@ class Reruns:
         """The restored objects that a run has added to a list of results."""
         self._kept: dict[int, tuple[Any, _Parts]] = {}
         """The objects whose changes were not undone, each with its parts before the first of those changes."""
-        self._doubted: dict[int, Set[str]] = {}
-        """The stored objects in which a run may have built on kept changes, each with the fields that had none."""
+        self._doubted: set[int] = set()
+        """The stored objects in which a run may have built on the kept changes of an earlier run."""
         self._trial: _Trial | None = None
         """Is set if the next run is a trial run."""
         self._shared: set[int] = set()
@@ -129,10 +137,9 @@ class Reruns:
         self._restore()
         self._check_sizes()
         self._raise_refusal()
-        trial, self._trial, doubted = self._trial, None, self._doubted
-        if trial:
-            self._doubted = {}
-            self._begin_trial(trial)
+        trial, self._trial = self._trial, None
+        for value, first, _ in trial.stored if trial else ():
+            _put_back(value, first, _parts(value))
         outside = self._outside
         holders = []
         if outside.uses.changes_in_place or outside.uses.rebound:
@@ -152,8 +159,7 @@ class Reruns:
             self._resized = [(one, size) for one, size, sign in sizes if (len(one) - size) * sign > 0]
             self._note_changes(rows, caches, holders, results)
             if trial:
-                self._doubted = {}
-                self._judge_trial(trial, doubted)
+                self._judge_trial(trial, rows)
         if self._doubted:
             self._trial, rows.must_run_again = self._plan_trial(rows), True
         if self._reported:
@@ -162,48 +168,43 @@ class Reruns:
         return result
 
     def _plan_trial(self, rows: Rows) -> _Trial:
-        outside = self._outside
-        stored = {key: self._kept[key] for key in (_stored_ids(rows) & self._kept.keys()) | self._doubted.keys()}
-        for key in stored.keys() & self._shared:  # A trial run would disturb the other call.
-            self._refuse_object(stored[key][0])
+        outside, stored = self._outside, _stored_ids(rows)
+        doubted, self._doubted = self._doubted, set()
+        kept = {key: self._kept[key] for key in (*doubted, *stored & self._kept.keys())}
+        for key in kept.keys() & self._shared:  # A trial run would disturb the other call.
+            self._refuse_object(kept[key][0])
         objects = outside.data | {key: value for key, (value, _) in self._kept.items()}
         return _Trial(
-            stored,
-            objects={key: (value, _parts(value)) for key, value in objects.items()},
+            stored=[(value, first, _parts(value)) for value, first in kept.values()],
+            writes=_writes(rows),
+            others=[(value, _parts(value)) for key, value in objects.items() if key not in stored],
             holders=[(one, outside.variables(one)) for one in outside.holders.values()],
         )
 
-    def _begin_trial(self, trial: _Trial) -> None:
-        """Take back the changes of the stored objects. A field that is only overwritten, such as a time, stays."""
-        for value, first in trial.stored.values():
-            now = _parts(value)
-            if isinstance(first, dict) and isinstance(now, dict):
-                _put_back(value, first | {name: now[name] for name in self._outside.uses.overwritten & now.keys()}, now)
-            else:
-                _put_back(value, first, now)
-
-    def _judge_trial(self, trial: _Trial, doubted: dict[int, Set[str]]) -> None:
+    def _judge_trial(self, trial: _Trial, rows: Rows) -> None:
         """Refuse the call if the trial run has had another outcome than the run before it.
 
-        All outside objects count, because a stored object may have kept a total from growing twice. A field that only
-        these two runs have set cannot be doubled, so it may differ, as a time of creation does.
+        Either run may be the wrong one. The earlier run may have doubled a change, or may have skipped the write of a
+        counter because an id was kept. The trial run may have skipped a write because of a change inside a library, as
+        when the earlier run has removed a coupon from a session. The objects that are not stored count too, because a
+        stored object may have kept a total from growing twice.
         """
         outside, uses = self._outside, self._outside.uses
-        is_different = any(
-            _differs(variables, outside.variables(one), frozenset() if type(one) is FunctionType else uses.never_read)
-            for one, variables in trial.holders
-        )
-        for key, (value, expected) in trial.objects.items():
-            now = _parts(value)
-            set_again = _changed_names(trial.stored[key][1], now) & doubted[key] if key in doubted else set()
-            if isinstance(value, set):
-                is_different |= value != set(expected)
-            else:
-                is_different |= _differs(expected, now, uses.overwritten | set_again)
-        if is_different:
-            for key, (value, _) in trial.stored.items():
-                _put_back(value, trial.objects[key][1], _parts(value))
-            self._refuse_object(trial.stored[min(doubted)][0])
+        self._doubted = set()
+        if (
+            trial.writes != _writes(rows)
+            or any(
+                value != set(parts) if isinstance(value, set) else _differs(parts, _parts(value), uses.overwritten)
+                for value, parts in trial.others
+            )
+            or any(
+                _differs(old, outside.variables(one), frozenset() if type(one) is FunctionType else uses.never_read)
+                for one, old in trial.holders
+            )
+        ):
+            for value, _, parts in trial.stored:
+                _put_back(value, parts, _parts(value))
+            self._refuse_object(trial.stored[0][0])
 
     def _raise_refusal(self) -> None:
         if self._refusal:
@@ -311,8 +312,9 @@ class Reruns:
         stored = _stored_ids(rows)
         for key in stored & self._kept.keys() & changed.keys():
             (_, first), (_, old, new) = self._kept[key], changed[key]
-            if not _is_same(first, old) and _differs(old, new, set() if key in self._shared else uses.overwritten):
-                self._doubted[key] = uses.assigned - _changed_names(first, old)
+            unread = set() if key in self._shared else uses.overwritten
+            if not _is_same(first, old) and not _changed_names(first, old) <= unread and _differs(old, new, unread):
+                self._doubted.add(key)
         # The lists and dicts inside a record belong to whoever changes the record.
         named = [value for value, old, new in changed.values() if self._is_named(value, old, new)]
         inside = (part for _, parts in _within(named, among=outside.own) for part in _values(parts))
@@ -391,6 +393,11 @@ class Reruns:
 
 def _stored_ids(rows: Rows) -> set[int]:
     return {id(part) for part, _ in _within(value for _, value in rows.held())}
+
+
+def _writes(rows: Rows) -> Counter[tuple[str, bytes]]:
+    """The rows that a run has changed, without their times and random ids."""
+    return Counter((label, _GENERATED.sub(b"", raw)) for label, raw in rows.changed())
 
 
 def _position(file: Any) -> int | None:

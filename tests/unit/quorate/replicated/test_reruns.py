@@ -7,6 +7,7 @@ import gzip
 import io
 import logging
 import os
+import secrets
 import sqlite3
 import tempfile
 import time
@@ -18,8 +19,9 @@ from datetime import UTC, datetime
 from functools import cached_property, lru_cache, partial, wraps
 from itertools import count
 from operator import getitem
-from threading import Lock
+from threading import Event, Lock
 from types import SimpleNamespace
+from uuid import uuid4
 
 import attrs
 import msgspec
@@ -1048,19 +1050,97 @@ async def test_a_run_may_not_repeat_what_a_stopped_run_has_changed(change):
     assert await new_document(other) is None
 
 
-async def test_a_run_that_continues_may_also_overwrite_a_time():
-    def change(library):
-        form.data["at"] = next(clock)
+@pytest.mark.parametrize("is_default", [False, True])
+@pytest.mark.parametrize(
+    "generate",
+    [time.time, time.time_ns, lambda: datetime.now(UTC).isoformat(), lambda: str(uuid4()), secrets.token_urlsafe],
+    ids=["seconds", "nanoseconds", "text", "uuid", "token"],
+)
+async def test_a_run_that_continues_may_also_set_a_time_or_a_random_id(generate, is_default):
+    def overwrite(library):
+        form.data["at"] = generate()
+        fills_in_prices(library, form)
+
+    def set_default(library):
+        form.data.setdefault("at", generate())
         fills_in_prices(library, form)
 
     client, other = await a_library()
-    form, clock = SimpleNamespace(data={}), count()
+    form = SimpleNamespace(data={})
+    await run_command.aio(Library.on(client), set_default if is_default else overwrite)
+    assert await new_document(other) == form.data == {"at": form.data["at"], "tea": 3, "jam": 3}
+
+
+async def test_there_is_no_trial_run_if_the_code_never_reads_the_kept_fields():
+    def change(library):
+        form.data["editor"] = "ann"
+        form.data["cents"] += library.prices["tea"]
+        library.documents["new"] = form.data
+        mails.append("ann")
+        if not welcomed.is_set():
+            welcomed.set()
+            library.prices["bonus"] = 1
+
+    client, other = await a_library()
+    form, mails, welcomed = SimpleNamespace(data={"cents": 100}), [], Event()
     await run_command.aio(Library.on(client), change)
-    assert await new_document(other) == form.data == {"at": next(clock) - 1, "tea": 3, "jam": 3}
+    assert await new_document(other) == {"editor": "ann", "cents": 103}
+    assert await run_query.aio(other, lambda library: library.prices.get("bonus")) == 1
+    assert mails == ["ann"]
+
+
+def adds_a_row(library, form):
+    library.prices["bonus"] = 1
+
+
+def changes_a_row(library, form):
+    library.documents["old"]["version"] += 1
+
+
+def deletes_a_row(library, form):
+    del library.documents["old"]
+
+
+def lowers_a_price(library, form):
+    form.data["jam"] -= 1
+
+
+@pytest.mark.parametrize("write", [adds_a_row, changes_a_row, deletes_a_row, lowers_a_price])
+async def test_a_trial_run_may_not_skip_a_write_that_a_library_guards(write):
+    def change(library):
+        library.documents.get("old")
+        fills_in_prices(library, form)
+        if not welcomed.is_set():
+            welcomed.set()
+            write(library, form)
+
+    client, other = await a_library()
+    form, welcomed = SimpleNamespace(data={}), Event()
+    with pytest.raises(TypeError, match="cannot change and store an object"):
+        await run_command.aio(Library.on(client), change)
+    assert await new_document(other) is None
+
+
+async def test_a_trial_run_does_not_double_a_field_that_another_branch_overwrites():
+    def change(library):
+        order["name"] = catalogue[order["item"]]["name"]
+        postage = library.prices["tea"]
+        if order["is_free"]:
+            order["cents"] = 0
+        else:
+            order["cents"] += postage
+        order["version"] += 1
+        library.documents["new"] = order
+
+    client, other = await a_library()
+    catalogue = {number: {"name": f"item {number}"} for number in range(200)}
+    order = {"item": 7, "cents": 100, "is_free": False, "version": 1}
+    await run_command.aio(Library.on(client), change)
+    assert await new_document(other) == {"item": 7, "cents": 103, "is_free": False, "version": 2, "name": "item 7"}
 
 
 @pytest.mark.parametrize("rest", [counts_versions, adds_roles])
-async def test_a_trial_run_makes_the_write_that_a_kept_id_has_skipped(rest):
+async def test_a_trial_run_notices_the_write_that_a_kept_id_has_skipped(rest):
     def change(library):
         library.prices.get("jam")
         if "id" not in form.data:
@@ -1069,11 +1149,38 @@ async def test_a_trial_run_makes_the_write_that_a_kept_id_has_skipped(rest):
 
     client, other = await a_library()
     form = SimpleNamespace(data={"roles": []})
+    with pytest.raises(TypeError, match="cannot change and store an object"):
+        await run_command.aio(Library.on(client), change)
+    assert await new_document(other) is None
+
+
+async def test_a_trial_run_may_not_add_a_write_that_a_library_has_caused():
+    def change(library):
+        fills_in_prices(library, form)
+        if welcomed.is_set():
+            library.prices["repeats"] = 1
+        welcomed.set()
+
+    client, other = await a_library()
+    form, welcomed = SimpleNamespace(data={}), Event()
+    with pytest.raises(TypeError, match="cannot change and store an object"):
+        await run_command.aio(Library.on(client), change)
+    assert await new_document(other) is None
+
+
+async def test_a_trial_run_may_read_a_row_that_a_kept_field_has_spared_the_run_before():
+    def change(library):
+        if "version" not in form.data:
+            form.data["version"] = library.documents["old"]["version"]
+        fills_in_prices(library, form)
+
+    client, other = await a_library()
+    form = SimpleNamespace(data={})
     await run_command.aio(Library.on(client), change)
-    assert (await new_document(other))["id"] == await run_query.aio(other, lambda library: library.prices["jam"]) == 4
+    assert await new_document(other) == {"version": 1, "tea": 3, "jam": 3}
 
 
-async def test_a_time_of_creation_may_differ_in_a_trial_run():
+async def test_a_run_that_continues_may_set_a_time_of_creation():
     def change(library):
         form.data["editor"] = "ann"
         old = library.documents.get("new")
@@ -1088,7 +1195,7 @@ async def test_a_time_of_creation_may_differ_in_a_trial_run():
 
 async def test_there_is_no_trial_run_if_a_flag_would_make_it_skip_a_write():
     def change(library):
-        counts_versions(library, form)
+        fills_in_prices(library, form)
         if not form.is_counted:
             form.is_counted = True
             library.prices["views"] = 1

@@ -55,6 +55,8 @@ class Uses:
         """The attributes that the code reads from any object but the state."""
         self.assigned: set[str] = set()
         """The attributes and constant keys that the code assigns or removes."""
+        self.mentioned: set[str] = set()
+        """The attributes and constant strings in the code."""
         self.overwritten: set[str] = set()
         """The attributes and constant keys that no function reads before it sets them, unlike in `order.cents += 5`."""
         self.never_read: set[str] = set()
@@ -76,7 +78,8 @@ class Uses:
             for name, use in first_uses.items():
                 if "execute" in use or "clear" in use:
                     self.of[name].add(REFILLED)
-        self.overwritten = {name for name, _ in self._mentions} - {name for name, is_read in self._mentions if is_read}
+        self.mentioned = {name for name, _ in self._mentions}
+        self.overwritten = self.mentioned - {name for name, is_read in self._mentions if is_read}
         self.never_read = (self.assigned & self.overwritten) - self.attributes
 
     def may_change(self, kind: type, fields: Iterable[str] | None) -> bool:
@@ -195,16 +198,35 @@ def _target(steps: list[dis.Instruction], jump: int) -> int:
 def _mentions(code: CodeType, steps: list[dis.Instruction]) -> Iterable[tuple[str, bool]]:
     """The attributes and constant keys in some code, each with whether the code reads it before it sets it."""
     is_read: dict[str, bool] = {}
+    first_places: dict[str, int] = {}
     for place, step in enumerate(steps):
         if step.opname in (*_ATTRIBUTE_LOADS, "STORE_ATTR"):
             is_read.setdefault(step.argval, step.opname != "STORE_ATTR")
         elif step.opname == "LOAD_CONST" and type(step.argval) is str:
             is_set = steps[place + 1].opname == "STORE_SUBSCR" or steps[place - 1].argval == "update"
             is_read.setdefault(step.argval, not is_set)
+        else:
+            continue
+        first = first_places.setdefault(step.argval, place)
+        if not is_read[step.argval] and _is_augmented(steps, place) and _may_skip(steps, first, place):
+            is_read[step.argval] = True  # This is something like `if is_free: row.fee = 0`, `else: row.fee += 5`.
     if "update" in code.co_names:  # The names in `row.update(at=now)` are a tuple among the constants.
         keywords = (name for names in code.co_consts if type(names) is tuple for name in names)
         return (dict.fromkeys(keywords, False) | is_read).items()
     return is_read.items()
+
+
+def _is_augmented(steps: list[dis.Instruction], place: int) -> bool:
+    """Whether an attribute or a constant key is loaded for an operator such as `+=`."""
+    if steps[place].opname == "LOAD_CONST":
+        return (steps[place + 1].opname, steps[place + 1].arg) == ("COPY", 2)
+    return (steps[place - 1].opname, steps[place].opname) == ("COPY", "LOAD_ATTR")
+
+
+def _may_skip(steps: list[dis.Instruction], skipped: int, reached: int) -> bool:
+    """Whether a jump leads past one instruction, but not past a later instruction."""
+    jumps = (place for place in range(skipped) if steps[place].opcode in dis.hasjrel)
+    return any(skipped < _target(steps, jump) <= reached for jump in jumps)
 
 
 def _is_changed_key(steps: list[dis.Instruction], place: int) -> bool:

@@ -11,10 +11,10 @@ A run is undone whole or not at all. A form may clean its data and set a flag, s
 data were restored but not the flag, the next run would store the raw data. So if a run changes anything that cannot be
 restored, all its changes stay.
 
-If the code never reads the fields that stayed, they cannot affect a later run. Otherwise that run may build on them, as
-`+=` does, or it may only continue where a fetch has stopped the earlier run. To tell these apart, a trial run begins
-with the stored objects as the first run found them. The call is refused unless the trial run writes the same rows as
-the run before it, apart from times and random ids, and leaves the other outside objects as that run did.
+A later run usually just continues where a fetch has stopped the earlier run, and changes other fields. But if both runs
+change the same field or collection of a stored object, the change may have been doubled, as with `+=`. A trial run then
+begins with the stored objects as the first run found them. The call is refused unless the trial run has the same
+outcome as the run before it, apart from times and random ids.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from itertools import chain
 from operator import is_
 from traceback import clear_frames
 from types import CellType, FunctionType, TracebackType
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
-from msgspec import Struct
+from msgspec import EncodeError, Struct
 
 from quorate.replicated.code_uses import ANY
-from quorate.replicated.encoding.values import COLLECTIONS, SCALARS, field_names
+from quorate.replicated.encoding.values import COLLECTIONS, SCALARS, field_names, to_json
 from quorate.replicated.outside import UNSET, Outside, attribute, attributes, is_data, is_file, is_iterator
 from quorate.replicated.rows import Rows
 
@@ -49,10 +49,16 @@ _LONG_ITEMS: Final = 8
 """If a run assigns a row again and again, a collection with more items than this is copied only the first time."""
 _FIELDS_MAX: Final = 64
 """A dict with at most this many keys is taken for a record, such as an object of JSON."""
-_TIME: Final = rb"\d{4}-\d\d-\d\d[T ][\d:.]+|(?<![\d.])\d{10,}(\.\d+)?"
-_RANDOM_ID: Final = rb'(?<=")[0-9a-f]{8,}(?=")|(?<![\w-])(?=[a-z_-]*[A-Z0-9])[\w-]{16,}'
-_GENERATED: Final = re.compile(_RANDOM_ID + b"|" + _TIME)
-"""Finds the parts of a row's JSON that may differ between two correct runs."""
+_GENERATED: Final = re.compile(
+    rb"""
+      (?<=\d{4}-\d\d-\d\d[T ]) [\d:.]+                             # the time of day after a date
+    | (?<=") [0-9a-f]{8,} (?=")                                    # a short id
+    | (?<![\w.]) (?P<day>\d{5}) \d{5,14} (\.\d+)? (?![\w+/$=.-])   # a Unix time, apart from its first digits
+    | (?<![\w+/$=.-]) (?=[a-z_+/$=.-]*[A-Z0-9]) [\w+/$=.-]{16,}    # a UUID, a token or a salted hash
+    """,
+    re.VERBOSE,
+)
+"""Finds the parts of a value's JSON that may differ between two correct runs."""
 
 _running: Final[set[Reruns]] = set()
 
@@ -68,8 +74,8 @@ class _Trial(NamedTuple):
 
     stored: list[tuple[Any, _Parts, _Parts]]
     """The stored objects whose changes were kept, with their parts before the first run and before the trial."""
-    writes: Counter[tuple[str, bytes]]
-    """The rows that the run before the trial has changed."""
+    outcome: Counter[bytes]
+    """What the run before the trial has written and returned."""
     others: list[tuple[Any, _Parts]]
     """The outside data that this earlier run has not stored, with its parts after that run."""
     holders: list[tuple[Any, dict[Any, Any]]]
@@ -150,6 +156,7 @@ class Reruns:
         sizes = [(one, len(one), -1) for one in outside.drained] + [(one, len(one), 1) for one in outside.filters]
         caches = [(one, len(one)) for one in outside.caches]
         results = [(one, len(one)) for one in outside.results]
+        result: Any = UNSET
         try:
             self._meet_other_runs()
             result = function()
@@ -159,15 +166,15 @@ class Reruns:
             self._resized = [(one, size) for one, size, sign in sizes if (len(one) - size) * sign > 0]
             self._note_changes(rows, caches, holders, results)
             if trial:
-                self._judge_trial(trial, rows)
+                self._judge_trial(trial, _outcome(rows, result))
         if self._doubted:
-            self._trial, rows.must_run_again = self._plan_trial(rows), True
+            self._trial, rows.must_run_again = self._plan_trial(rows, result), True
         if self._reported:
             self._finish_reported(_stored_ids(rows))
         self._raise_refusal()
-        return result
+        return cast(R, result)
 
-    def _plan_trial(self, rows: Rows) -> _Trial:
+    def _plan_trial(self, rows: Rows, result: Any) -> _Trial:
         outside, stored = self._outside, _stored_ids(rows)
         doubted, self._doubted = self._doubted, set()
         kept = {key: self._kept[key] for key in (*doubted, *stored & self._kept.keys())}
@@ -176,12 +183,12 @@ class Reruns:
         objects = outside.data | {key: value for key, (value, _) in self._kept.items()}
         return _Trial(
             stored=[(value, first, _parts(value)) for value, first in kept.values()],
-            writes=_writes(rows),
+            outcome=_outcome(rows, result),
             others=[(value, _parts(value)) for key, value in objects.items() if key not in stored],
             holders=[(one, outside.variables(one)) for one in outside.holders.values()],
         )
 
-    def _judge_trial(self, trial: _Trial, rows: Rows) -> None:
+    def _judge_trial(self, trial: _Trial, outcome: Counter[bytes]) -> None:
         """Refuse the call if the trial run has had another outcome than the run before it.
 
         Either run may be the wrong one. The earlier run may have doubled a change, or may have skipped the write of a
@@ -192,7 +199,7 @@ class Reruns:
         outside, uses = self._outside, self._outside.uses
         self._doubted = set()
         if (
-            trial.writes != _writes(rows)
+            trial.outcome != outcome
             or any(
                 value != set(parts) if isinstance(value, set) else _differs(parts, _parts(value), uses.overwritten)
                 for value, parts in trial.others
@@ -303,7 +310,7 @@ class Reruns:
         self, rows: Rows, caches: list[_Sized], holders: list[tuple[Any, dict[Any, Any]]], results: list[_Sized]
     ) -> None:
         """Decide whether to undo the run. The holders come with their variables before the run."""
-        before, self._before, outside, uses = self._before, {}, self._outside, self._outside.uses
+        before, self._before, outside = self._before, {}, self._outside
         changed = {
             key: (value, old, new) for key, (value, old) in before.items() if not _is_same(old, new := _parts(value))
         }
@@ -311,9 +318,7 @@ class Reruns:
             return
         stored = _stored_ids(rows)
         for key in stored & self._kept.keys() & changed.keys():
-            (_, first), (_, old, new) = self._kept[key], changed[key]
-            unread = set() if key in self._shared else uses.overwritten
-            if not _is_same(first, old) and not _changed_names(first, old) <= unread and _differs(old, new, unread):
+            if self._may_have_doubled(self._kept[key][1], *changed[key]):
                 self._doubted.add(key)
         # The lists and dicts inside a record belong to whoever changes the record.
         named = [value for value, old, new in changed.values() if self._is_named(value, old, new)]
@@ -341,6 +346,22 @@ class Reruns:
                 self._reported |= {key: changed[key] for key in reported}
             elif id(one) not in changed:  # This is something like an order's history, not a list of results.
                 self._changed.append((one, tuple(one[:size]), tuple(one)))
+
+    def _may_have_doubled(self, first: _Parts, value: Any, old: _Parts, new: _Parts) -> bool:
+        """Whether a run from `old` to `new` may have repeated one of the kept changes, which led from `first` to `old`.
+
+        It does no harm to overwrite a field that the code never reads, or to set a field that no earlier run has
+        changed. But keys that the code does not name may stand for the same change, as in `lines[uuid4()] = line`.
+        """
+        if _is_same(first, old):
+            return False
+        if id(value) in self._shared:
+            return _differs(old, new, set())
+        uses, earlier = self._outside.uses, _changed_names(first, old)
+        harmless = _changed_names(old, new) - earlier
+        if earlier - uses.mentioned - uses.assigned:
+            harmless &= uses.mentioned
+        return _differs(old, new, harmless | uses.overwritten)
 
     def _keep(self, changes: Iterable[tuple[Any, _Parts, _Parts]]) -> None:
         for value, old, _ in changes:
@@ -395,9 +416,15 @@ def _stored_ids(rows: Rows) -> set[int]:
     return {id(part) for part, _ in _within(value for _, value in rows.held())}
 
 
-def _writes(rows: Rows) -> Counter[tuple[str, bytes]]:
-    """The rows that a run has changed, without their times and random ids."""
-    return Counter((label, _GENERATED.sub(b"", raw)) for label, raw in rows.changed())
+def _outcome(rows: Rows, result: Any) -> Counter[bytes]:
+    """A run's number of writes, its result and its changed rows, without their times and random ids."""
+    outcome: Counter[bytes] = Counter()
+    for name, value in ("writes", rows.changes), ("result", result), *rows.changed():
+        text = to_json(name)
+        with suppress(EncodeError, TypeError, ValueError):  # A deleted row has no JSON, and a result need not have any.
+            text += to_json(value)
+        outcome[_GENERATED.sub(rb"\g<day>*", text)] += 1
+    return outcome
 
 
 def _position(file: Any) -> int | None:

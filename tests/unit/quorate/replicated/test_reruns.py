@@ -12,6 +12,7 @@ import sqlite3
 import tempfile
 import time
 import zipfile
+from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, field, make_dataclass, replace
@@ -1053,8 +1054,14 @@ async def test_a_run_may_not_repeat_what_a_stopped_run_has_changed(change):
 @pytest.mark.parametrize("is_default", [False, True])
 @pytest.mark.parametrize(
     "generate",
-    [time.time, time.time_ns, lambda: datetime.now(UTC).isoformat(), lambda: str(uuid4()), secrets.token_urlsafe],
-    ids=["seconds", "nanoseconds", "text", "uuid", "token"],
+    [
+        pytest.param(time.time, id="seconds"),
+        pytest.param(time.time_ns, id="nanoseconds"),
+        pytest.param(lambda: datetime.now(UTC).isoformat(), id="text"),
+        pytest.param(lambda: str(uuid4()), id="uuid"),
+        pytest.param(secrets.token_urlsafe, id="token"),
+        pytest.param(lambda: f"scrypt$1${b64encode(os.urandom(32)).decode()}", id="salted hash"),
+    ],
 )
 async def test_a_run_that_continues_may_also_set_a_time_or_a_random_id(generate, is_default):
     def overwrite(library):
@@ -1071,10 +1078,11 @@ async def test_a_run_that_continues_may_also_set_a_time_or_a_random_id(generate,
     assert await new_document(other) == form.data == {"at": form.data["at"], "tea": 3, "jam": 3}
 
 
-async def test_there_is_no_trial_run_if_the_code_never_reads_the_kept_fields():
+async def test_there_is_no_trial_run_if_the_runs_change_different_fields():
     def change(library):
-        form.data["editor"] = "ann"
+        form.data["editor"] = form.data["editor"].lower()
         form.data["cents"] += library.prices["tea"]
+        form.data["pin"] = secrets.randbelow(10_000)
         library.documents["new"] = form.data
         mails.append("ann")
         if not welcomed.is_set():
@@ -1082,9 +1090,9 @@ async def test_there_is_no_trial_run_if_the_code_never_reads_the_kept_fields():
             library.prices["bonus"] = 1
 
     client, other = await a_library()
-    form, mails, welcomed = SimpleNamespace(data={"cents": 100}), [], Event()
+    form, mails, welcomed = SimpleNamespace(data={"editor": "Ann", "cents": 100}), [], Event()
     await run_command.aio(Library.on(client), change)
-    assert await new_document(other) == {"editor": "ann", "cents": 103}
+    assert await new_document(other) == {"editor": "ann", "cents": 103, "pin": form.data["pin"]}
     assert await run_query.aio(other, lambda library: library.prices.get("bonus")) == 1
     assert mails == ["ann"]
 
@@ -1102,26 +1110,62 @@ def deletes_a_row(library, form):
 
 
 def lowers_a_price(library, form):
-    form.data["jam"] -= 1
+    form.data["tea"] -= 1
 
 
-@pytest.mark.parametrize("write", [adds_a_row, changes_a_row, deletes_a_row, lowers_a_price])
+def returns_a_page(library, form):
+    return "/thanks"
+
+
+def adds_a_referrer(library, form):
+    form.data["referrer"] = str(uuid4())
+
+
+@pytest.mark.parametrize(
+    "write", [adds_a_row, changes_a_row, deletes_a_row, lowers_a_price, returns_a_page, adds_a_referrer]
+)
 async def test_a_trial_run_may_not_skip_a_write_that_a_library_guards(write):
     def change(library):
         library.documents.get("old")
         fills_in_prices(library, form)
-        if not welcomed.is_set():
-            welcomed.set()
-            write(library, form)
+        if welcomed.is_set():
+            return None
+        welcomed.set()
+        return write(library, form)
 
     client, other = await a_library()
-    form, welcomed = SimpleNamespace(data={}), Event()
+    form, welcomed = SimpleNamespace(data={"referrer": ""}), Event()
     with pytest.raises(TypeError, match="cannot change and store an object"):
         await run_command.aio(Library.on(client), change)
     assert await new_document(other) is None
 
 
-async def test_a_trial_run_does_not_double_a_field_that_another_branch_overwrites():
+def adds_a_fee_by_key(library, form):
+    if form.is_free:
+        form.data["cents"] = 0
+    else:
+        form.data["cents"] += 5
+    library.documents["new"] = {"tea": library.prices["tea"], "order": form.data}
+
+
+def adds_a_fee_by_attribute(library, form):
+    if form.is_free:
+        form.order.cents = 0
+    else:
+        form.order.cents += 5
+    library.documents["new"] = {"tea": library.prices["tea"], "order": form.order}
+
+
+@pytest.mark.parametrize("change", [adds_a_fee_by_key, adds_a_fee_by_attribute])
+async def test_a_field_counts_as_read_if_only_another_branch_overwrites_it(change):
+    client, other = await a_library()
+    form = SimpleNamespace(data={"cents": 100}, order=Order(), is_free=False)
+    with pytest.raises(TypeError, match="cannot change and store an object"):
+        await run_command.aio(Library.on(client), lambda library: change(library, form))
+    assert await new_document(other) is None
+
+
+async def test_a_run_that_continues_does_not_double_a_field_that_another_branch_overwrites():
     def change(library):
         order["name"] = catalogue[order["item"]]["name"]
         postage = library.prices["tea"]
@@ -1139,13 +1183,12 @@ async def test_a_trial_run_does_not_double_a_field_that_another_branch_overwrite
     assert await new_document(other) == {"item": 7, "cents": 103, "is_free": False, "version": 2, "name": "item 7"}
 
 
-@pytest.mark.parametrize("rest", [counts_versions, adds_roles])
-async def test_a_trial_run_notices_the_write_that_a_kept_id_has_skipped(rest):
+async def test_a_trial_run_notices_the_write_that_a_kept_id_has_skipped():
     def change(library):
         library.prices.get("jam")
         if "id" not in form.data:
             form.data["id"] = library.prices["jam"] = library.prices["jam"] + 1
-        rest(library, form)
+        adds_roles(library, form)
 
     client, other = await a_library()
     form = SimpleNamespace(data={"roles": []})

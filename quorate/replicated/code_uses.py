@@ -55,8 +55,6 @@ class Uses:
         """The attributes that the code reads from any object but the state."""
         self.assigned: set[str] = set()
         """The attributes and constant keys that the code assigns or removes."""
-        self.mentioned: set[str] = set()
-        """The attributes and constant strings in the code."""
         self.overwritten: set[str] = set()
         """The attributes and constant keys that no function reads before it sets them, unlike in `order.cents += 5`."""
         self.never_read: set[str] = set()
@@ -78,8 +76,7 @@ class Uses:
             for name, use in first_uses.items():
                 if "execute" in use or "clear" in use:
                     self.of[name].add(REFILLED)
-        self.mentioned = {name for name, _ in self._mentions}
-        self.overwritten = self.mentioned - {name for name, is_read in self._mentions if is_read}
+        self.overwritten = {name for name, _ in self._mentions} - {name for name, is_read in self._mentions if is_read}
         self.never_read = (self.assigned & self.overwritten) - self.attributes
 
     def may_change(self, kind: type, fields: Iterable[str] | None) -> bool:
@@ -208,7 +205,7 @@ def _mentions(code: CodeType, steps: list[dis.Instruction]) -> Iterable[tuple[st
         else:
             continue
         first = first_places.setdefault(step.argval, place)
-        if not is_read[step.argval] and _is_augmented(steps, place) and _may_skip(steps, first, place):
+        if not is_read[step.argval] and _is_augmented(steps, place) and _is_in_else(steps, first, place):
             is_read[step.argval] = True  # This is something like `if is_free: row.fee = 0`, `else: row.fee += 5`.
     if "update" in code.co_names:  # The names in `row.update(at=now)` are a tuple among the constants.
         keywords = (name for names in code.co_consts if type(names) is tuple for name in names)
@@ -223,10 +220,14 @@ def _is_augmented(steps: list[dis.Instruction], place: int) -> bool:
     return (steps[place - 1].opname, steps[place].opname) == ("COPY", "LOAD_ATTR")
 
 
-def _may_skip(steps: list[dis.Instruction], skipped: int, reached: int) -> bool:
-    """Whether a jump leads past one instruction, but not past a later instruction."""
-    jumps = (place for place in range(skipped) if steps[place].opcode in dis.hasjrel)
-    return any(skipped < _target(steps, jump) <= reached for jump in jumps)
+def _is_in_else(steps: list[dis.Instruction], first: int, second: int) -> bool:
+    """Whether the first instruction is in the body of an `if`, and the second instruction is in its `else`."""
+    for test in range(first):
+        if steps[test].opname.startswith("POP_JUMP") and first < (other := _target(steps, test)) <= second:
+            end = steps[other - 1].opname
+            if end.startswith("RETURN") or (end == "JUMP_FORWARD" and _target(steps, other - 1) > second):
+                return True
+    return False
 
 
 def _is_changed_key(steps: list[dis.Instruction], place: int) -> bool:

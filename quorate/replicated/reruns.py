@@ -351,17 +351,14 @@ class Reruns:
         """Whether a run from `old` to `new` may have repeated one of the kept changes, which led from `first` to `old`.
 
         It does no harm to overwrite a field that the code never reads, or to set a field that no earlier run has
-        changed. But keys that the code does not name may stand for the same change, as in `lines[uuid4()] = line`.
+        changed. A trial run in those cases would repeat the function's side effects without need.
         """
         if _is_same(first, old):
             return False
         if id(value) in self._shared:
             return _differs(old, new, set())
-        uses, earlier = self._outside.uses, _changed_names(first, old)
-        harmless = _changed_names(old, new) - earlier
-        if earlier - uses.mentioned - uses.assigned:
-            harmless &= uses.mentioned
-        return _differs(old, new, harmless | uses.overwritten)
+        further = _changed_names(old, new) - _changed_names(first, old)
+        return _differs(old, new, further | self._outside.uses.overwritten)
 
     def _keep(self, changes: Iterable[tuple[Any, _Parts, _Parts]]) -> None:
         for value, old, _ in changes:

@@ -29,7 +29,7 @@ import msgspec
 import pydantic
 import pytest
 
-from quorate import Queue, Replicated, Table, change_rows, command, run_command, run_query
+from quorate import Counter, Queue, Replicated, Table, change_rows, command, run_command, run_query
 from quorate.replicated import reruns
 from quorate.replicated.code_uses import uses_in
 from quorate.replicated.outside import Outside, is_data
@@ -975,6 +975,7 @@ def test_only_a_constructor_that_changes_another_object_makes_a_call_copy_its_da
 class Library(Replicated, name="library"):
     documents: Table[str, dict]
     prices: Table[str, int]
+    points: Counter
 
 
 def fills_in_prices(library, form):
@@ -998,8 +999,17 @@ def adds_roles(library, form):
     library.documents["new"] = form.data
 
 
-def adds_under_a_new_key(library, form):
-    form.data[str(len(form.data))] = "line"
+def sums_prices(library, form):
+    """Two runs change the sum, so this needs a trial run."""
+    for item in "tea", "jam":
+        if item not in form.data:
+            form.data[item] = library.prices[item]
+            form.data["sum"] = form.data.get("sum", 0) + form.data[item]
+    library.documents["new"] = form.data
+
+
+def adds_a_note(library, form):
+    form.data["notes"].append("seen")
     library.prices.get("tea")
     library.documents["new"] = form.data
 
@@ -1031,6 +1041,7 @@ def new_document(library):
     ("change", "data", "expected"),
     [
         (fills_in_prices, {}, {"tea": 3, "jam": 3}),
+        (sums_prices, {}, {"tea": 3, "jam": 3, "sum": 6}),
         (counts_versions, {}, {"editor": "ann", "version": 2}),
         (adds_roles, {"roles": []}, {"roles": ["user", "buyer"]}),
     ],
@@ -1042,10 +1053,10 @@ async def test_a_run_may_continue_where_a_fetch_has_stopped_the_run_before(chang
     assert await new_document(other) == form.data == expected
 
 
-@pytest.mark.parametrize("change", [adds_under_a_new_key, lowers_to_zero])
+@pytest.mark.parametrize("change", [adds_a_note, lowers_to_zero])
 async def test_a_run_may_not_repeat_what_a_stopped_run_has_changed(change):
     client, other = await a_library()
-    form = SimpleNamespace(data={"left": 8})
+    form = SimpleNamespace(data={"left": 8, "notes": []})
     with pytest.raises(TypeError, match="cannot change and store an object"):
         await run_command.aio(Library.on(client), lambda library: change(library, form))
     assert await new_document(other) is None
@@ -1066,16 +1077,16 @@ async def test_a_run_may_not_repeat_what_a_stopped_run_has_changed(change):
 async def test_a_run_that_continues_may_also_set_a_time_or_a_random_id(generate, is_default):
     def overwrite(library):
         form.data["at"] = generate()
-        fills_in_prices(library, form)
+        sums_prices(library, form)
 
     def set_default(library):
         form.data.setdefault("at", generate())
-        fills_in_prices(library, form)
+        sums_prices(library, form)
 
     client, other = await a_library()
     form = SimpleNamespace(data={})
     await run_command.aio(Library.on(client), set_default if is_default else overwrite)
-    assert await new_document(other) == form.data == {"at": form.data["at"], "tea": 3, "jam": 3}
+    assert await new_document(other) == form.data == {"at": form.data["at"], "tea": 3, "jam": 3, "sum": 6}
 
 
 async def test_there_is_no_trial_run_if_the_runs_change_different_fields():
@@ -1110,7 +1121,7 @@ def deletes_a_row(library, form):
 
 
 def lowers_a_price(library, form):
-    form.data["tea"] -= 1
+    form.data["sum"] -= 1
 
 
 def returns_a_page(library, form):
@@ -1127,7 +1138,7 @@ def adds_a_referrer(library, form):
 async def test_a_trial_run_may_not_skip_a_write_that_a_library_guards(write):
     def change(library):
         library.documents.get("old")
-        fills_in_prices(library, form)
+        sums_prices(library, form)
         if welcomed.is_set():
             return None
         welcomed.set()
@@ -1199,9 +1210,22 @@ async def test_a_trial_run_notices_the_write_that_a_kept_id_has_skipped():
 
 async def test_a_trial_run_may_not_add_a_write_that_a_library_has_caused():
     def change(library):
-        fills_in_prices(library, form)
+        sums_prices(library, form)
         if welcomed.is_set():
             library.prices["repeats"] = 1
+        welcomed.set()
+
+    client, other = await a_library()
+    form, welcomed = SimpleNamespace(data={}), Event()
+    with pytest.raises(TypeError, match="cannot change and store an object"):
+        await run_command.aio(Library.on(client), change)
+    assert await new_document(other) is None
+
+
+async def test_a_trial_run_may_not_add_another_amount_to_a_counter():
+    def change(library):
+        sums_prices(library, form)
+        library.points.add(1 if welcomed.is_set() else 30)
         welcomed.set()
 
     client, other = await a_library()
@@ -1215,12 +1239,12 @@ async def test_a_trial_run_may_read_a_row_that_a_kept_field_has_spared_the_run_b
     def change(library):
         if "version" not in form.data:
             form.data["version"] = library.documents["old"]["version"]
-        fills_in_prices(library, form)
+        sums_prices(library, form)
 
     client, other = await a_library()
     form = SimpleNamespace(data={})
     await run_command.aio(Library.on(client), change)
-    assert await new_document(other) == {"version": 1, "tea": 3, "jam": 3}
+    assert await new_document(other) == {"version": 1, "tea": 3, "jam": 3, "sum": 6}
 
 
 async def test_a_run_that_continues_may_set_a_time_of_creation():
@@ -1238,7 +1262,7 @@ async def test_a_run_that_continues_may_set_a_time_of_creation():
 
 async def test_there_is_no_trial_run_if_a_flag_would_make_it_skip_a_write():
     def change(library):
-        fills_in_prices(library, form)
+        sums_prices(library, form)
         if not form.is_counted:
             form.is_counted = True
             library.prices["views"] = 1
@@ -1250,7 +1274,7 @@ async def test_there_is_no_trial_run_if_a_flag_would_make_it_skip_a_write():
     assert await new_document(other) is None
 
 
-async def test_a_trial_run_does_not_double_a_total_that_the_stored_object_guards():
+async def test_a_total_is_not_doubled_if_the_stored_object_guards_it():
     def change(library):
         for item in "tea", "jam":
             if item not in form.data:
@@ -1260,9 +1284,38 @@ async def test_a_trial_run_does_not_double_a_total_that_the_stored_object_guards
 
     client, other = await a_library()
     form = SimpleNamespace(data={}, cents=0)
+    await run_command.aio(Library.on(client), change)
+    assert await new_document(other) == {"prices": {"tea": 3, "jam": 3}, "cents": 6}
+
+
+async def test_a_trial_run_may_not_double_a_total_that_the_stored_object_guards():
+    def change(library):
+        for item in "tea", "jam":
+            if item not in form.items:
+                totals["cents"] += library.prices[item]
+                form.items.append(item)
+        library.documents["new"] = {"items": form.items}
+
+    client, other = await a_library()
+    form, totals = SimpleNamespace(items=[]), {"cents": 0}
     with pytest.raises(TypeError, match="cannot change and store an object"):
         await run_command.aio(Library.on(client), change)
     assert await new_document(other) is None
+
+
+async def test_a_loop_that_fills_a_dict_runs_to_its_end_only_once():
+    def change(library):
+        for item in order["items"]:
+            order["prices"][item] = library.prices[item]
+        order["number"] = secrets.token_hex(2)
+        library.documents["new"] = order
+        charges.append(order["number"])
+
+    client, other = await a_library()
+    order, charges = {"items": ["tea", "jam"], "prices": {}}, []
+    await run_command.aio(Library.on(client), change)
+    assert await new_document(other) == {"items": ["tea", "jam"], "prices": {"tea": 3, "jam": 3}, "number": charges[0]}
+    assert len(charges) == 1
 
 
 async def test_a_kept_field_may_be_computed_again_after_a_conflict():

@@ -12,6 +12,7 @@ from tests.support.fixtures import (
     previous,
     pytest_runtest_makereport,
     quick_starts,
+    quorate_servers,
     shared,
 )
 
@@ -25,5 +26,6 @@ __all__ = [
     "previous",
     "pytest_runtest_makereport",
     "quick_starts",
+    "quorate_servers",
     "shared",
 ]

@@ -10,7 +10,7 @@ import pytest
 
 from actors.gateway.admission.store_filter import filter_for
 from quorate import Client, KeyValue, Node, NodeConfig, Refused, SyncClient
-from quorate.testing import Servers, quorate_servers  # noqa: F401
+from quorate.testing import Servers
 from storage.kv.messages.protocol import delete
 from storage.kv.store import KeyValueStore
 from tests.ports import free_ports
@@ -86,7 +86,7 @@ def test_a_wrapped_store_serves_keys():
 @pytest.mark.parametrize(
     ("quorate_servers", "state"), [(Guests, LOOKALIKE), ((3, Private), b"")], indirect=["quorate_servers"]
 )
-def test_clients_of_0_2_0(quorate_servers, state, tmp_path):  # noqa: F811
+def test_clients_of_0_2_0(quorate_servers, state, tmp_path):
     """Their command line is refused. Their library is only if the class says that it has no such commands."""
     address, old = quorate_servers.addresses[0], program_of(tmp_path / "old", LEVEL_2)
     said = subprocess.run([*old, "kv", "put", "a", "1", "--address", address], capture_output=True, check=False)

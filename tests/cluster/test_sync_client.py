@@ -17,13 +17,11 @@ import pytest
 
 from actors.raft.core.membership_changes import MembershipChanges
 from quorate import Found, LeaseLost, LockBusy, Put, SyncClient, Unreachable
-from quorate.testing import Servers, quorate_servers
+from quorate.testing import Servers
 from storage.kv.messages.protocol import decode_result, get
 from storage.levels import LEVEL
 from tests.support.command import environment
 from tests.support.waiting import wait_until
-
-__all__ = ["quorate_servers"]
 
 pytestmark = pytest.mark.cluster
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from quorate import testing
 from tests.support.cluster import Cluster
 from tests.support.launcher import launching
 from tests.support.releases import LEVEL_2, LEVEL_3, LEVEL_4, OLDER, PREVIOUS, RELEASE, program_of
@@ -52,6 +53,16 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """
     for cluster in made(tmp_path_factory.mktemp("shared") / "cluster"):
         yield cluster.form(3)
+
+
+@pytest.fixture(scope="module")
+def quorate_servers(request: pytest.FixtureRequest) -> Iterator[testing.Servers]:
+    """The public fixture of this name, except that its servers stop with the test file.
+
+    The servers run on a thread of this process. If they outlived the file, they would keep their descriptors, and
+    would run into the stand-ins that a later simulation puts in place of the product's classes.
+    """
+    yield from testing.quorate_servers.__wrapped__(request)
 
 
 @pytest.fixture(scope="session")

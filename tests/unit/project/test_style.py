@@ -115,6 +115,18 @@ def test_nothing_imports_a_test_file() -> None:
     assert imported == [], "move what is shared to the folder's harness.py or fakes.py, or to tests/support/"
 
 
+def test_no_test_keeps_servers_in_its_process_for_the_whole_run() -> None:
+    """A later simulation would replace the classes of those servers. The recipes never share a run with simulations."""
+    importers = [
+        name(path)
+        for path in mentioning("quorate_servers", sources())
+        if name(path).startswith("tests/") and not name(path).startswith("tests/recipes/")
+        if any(module == "quorate.testing.quorate_servers" for module, _ in imports(path))
+    ]
+
+    assert importers == [], "use the fixture of tests/support/fixtures.py, whose servers stop with the test file"
+
+
 def test_loggers_are_named_by_area() -> None:
     """`__name__` differs between the checkout and the wheel, so a logger of that name could not be configured once."""
     unnamed = [

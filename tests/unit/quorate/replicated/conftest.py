@@ -2,19 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import pytest
 
-from quorate.testing import Servers
+from tests.support.fixtures import quorate_servers
 from transport.client.local_route import LocalRoute
 
-
-@pytest.fixture(scope="module")
-def quorate_servers() -> Iterator[Servers]:
-    """The public fixture would keep a server and its descriptors for each file until the last test has ended."""
-    with Servers() as servers:
-        yield servers
+__all__ = ["quorate_servers"]
 
 
 @pytest.fixture

@@ -82,6 +82,16 @@ def test_the_new_half_of_a_blue_green_deploy_serves_when_the_old_half_is_killed(
 
 
 @pytest.mark.slow
+def test_standbys_that_are_down_during_a_recover_tell_the_operator_to_empty_them():
+    pair = faults.a_blue_green_deploy_kills_the_old_half, faults.a_majority_restarts_slowly
+    life = LifeRun(90058, Trace(print), faults=pair, step=24)
+    life.run()
+
+    assert life.counts["the operator runs recover"] == 1
+    assert life.counts["the operator replaces a survivor that has returned too late"] == 3
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 def test_no_absence_of_a_listed_majority_leads_to_a_second_cluster(seed):
     away = faults.a_majority_is_away_for_long

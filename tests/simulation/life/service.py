@@ -237,11 +237,16 @@ class Service:
             await self.retire([host])
 
     def _is_late_survivor(self, host):
-        """Its cluster has a successor. Only `--auto-recover` gives up a voter's copy, so otherwise an operator must."""
-        judge = self.world.judge
-        is_former = has_data(host) and not judge.may_have_latest_data(cluster_of(host))
-        is_voter = is_former and host in judge.survivors.copies
-        return is_voter and (not self.habits.auto_recover or self._has_lost_majority(host))
+        """Its cluster has a successor. Only `--auto-recover` gives up a survivor's copy, so otherwise an operator must.
+
+        A standby counts too, because it may have writes that the recovered server lacked. A newcomer follows by itself.
+        """
+        if not has_data(host) or self.world.judge.may_have_latest_data(cluster_of(host)):
+            return False
+        state = host.process.raft.state
+        is_newcomer = state.configurations.is_newcomer(host.process.node.identity.id, state.engine.commit)
+        is_survivor = not (is_newcomer or state.configuration.restoring)
+        return is_survivor and (not self.habits.auto_recover or self._has_lost_majority(host))
 
     def _has_served_beside_successor(self, host):
         """It has joined a cluster that could not ask the bucket.  To empty its disk is a choice between data."""

@@ -565,8 +565,8 @@ class Ownership:
             self._set_orphaned(self._how_orphaned(me, found))
         return None
 
-    def prospect(self, write: LastWrite, now: Time) -> Prospect:
-        """The answer for --auto-recover.  write: the store's last."""
+    def prospect(self, write: LastWrite | None, now: Time) -> Prospect:
+        """The answer for --auto-recover.  write: the store's last, or None if that is unknown."""
         if not self.is_lost:
             return Prospect()
         prospect = self.remainder.prospect(self._raft, write, now.boot, self._watch.silent_s)

@@ -37,7 +37,6 @@ from actors.backups.ownership import STALE_S, TICK_S, Ownership, Request
 from actors.backups.restorable import why_not_restorable
 from actors.backups.spool import scratch_in
 from actors.gossip.messages import FoundingAnswer, LeaseOwner, MayFound, ReadLease
-from actors.raft.apply.changes import LastWrite
 from actors.raft.core.messages import LeaderChanged, RaftStatusRequest, SetSeal, StoreRequest, WhoLeads
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from actors.verdict import OwnershipVerdict, Succession, VerdictRequest
@@ -145,10 +144,12 @@ class OwnershipActor(Actor):
             return Prospect(is_lost=True, why_needed=why, is_blocked=True)
         try:
             store = (await self.context.ref("raft").ask(StoreRequest(), timeout_s=RAFT_TIMEOUT_S)).value
-            await self._ask_raft()
+            raft = await self._ask_raft()
         except AskError as error:
             return Prospect(is_lost=True, why_needed=str(error), is_blocked=True)
-        return self._core.prospect(store["last_write"] if store else LastWrite(), self._now())
+        # If Raft has applied entries between the two answers, the store's answer may lack the last write.
+        is_current = store is not None and store["applied_index"] == raft.applied_index
+        return self._core.prospect(store["last_write"] if is_current else None, self._now())
 
     @handles(Hold)
     async def _on_hold(self, msg: Hold, sender: Sender) -> Permit:
@@ -310,7 +311,7 @@ class OwnershipActor(Actor):
             reading, backups = await self._lease.peek(), await recent_backups(self._target)
             self._target.check_key()
             self._core.dry_run(self._as_founder(), cluster_id, reading, backups)
-            is_latest = raft.serves and not self._core.prospect(LastWrite(), self._now()).has_successor
+            is_latest = raft.serves and not self._core.prospect(None, self._now()).has_successor
             why_not = await why_not_restorable(
                 self._target,
                 scratch_in(self._config.data_dir),

@@ -118,11 +118,13 @@ class Remainder:
         is_reloading = not has_fault and raft.applied_index < raft.commit_index <= self._shipped_index
         return is_first_try or is_reloading or not self._why_needed(raft)
 
-    def prospect(self, raft: RaftStatus, write: LastWrite, now: float, silent_s: float = 0.0) -> Prospect:
-        """Whether the target can stand in for this server, whose store has this last write."""
+    def prospect(self, raft: RaftStatus, write: LastWrite | None, now: float, silent_s: float = 0.0) -> Prospect:
+        """Whether the target can stand in for this server.  write: the store's last, or None if that is unknown."""
         why = self._why_needed(raft) or ("" if self._is_fresh(now) else NOT_ASKED)
         is_blocked = bool(self._fault(raft))
-        if not why and self._successor_lacks(write):
+        if write is None:
+            why = why or NOT_SHIPPED
+        elif not why and self._successor_lacks(write):
             why, is_blocked = SUCCESSOR_LACKS, True
         return Prospect(
             is_lost=True,

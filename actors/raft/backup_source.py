@@ -43,7 +43,8 @@ class BackupSource:
         if keys is None:
             return Json(None)
         leases = [one.id for one in keys.leases]
-        return Json({"revision": keys.revision, "leases": leases, "last_write": self._last_write()})
+        write, applied = self._last_write(), self._applier.applied
+        return Json({"revision": keys.revision, "leases": leases, "last_write": write, "applied_index": applied})
 
     def preview(self, msg: PreviewRequest, sender: Sender) -> None:
         """Answer with a `Preview`, or with None while the state is loading or a leader is adding to it.

@@ -8,8 +8,11 @@ import pytest
 from attrs import evolve
 
 from actors.backups.lease_io import LeaseClient
+from actors.backups.lease_messages import ProspectRequest
 from actors.backups.messages import Mistrust
 from actors.backups.ownership import STALE_S
+from actors.raft.backup_source import BackupSource
+from actors.raft.core.messages import StoreRequest
 from actors.server.survivor import Survivor
 from storage.kv.messages.protocol import put
 from tests.simulation.life.service import cluster_of, until
@@ -326,6 +329,23 @@ async def test_a_late_survivor_keeps_writes_that_the_successor_lacks(world):
     await come_back(world, start(world, **AUTO))
     survivor.host.island, survivor.host.reaches_bucket = 0, True
     await stays(survivor, "the successor is missing writes")
+
+
+@story
+async def test_a_last_write_that_was_read_before_the_log_was_applied_proves_nothing(world):
+    """A restarted server may finish applying its log between the answer of its store and that of Raft."""
+    *lost, survivor = await serve(world, **AUTO)
+    earlier = await world.ask("raft", StoreRequest(), survivor)
+    await write_unshipped(world, [*lost, survivor])
+    lose(world, lost)
+    survivor.host.island = 1
+    world.written.popitem()
+    await come_back(world, start(world, **AUTO))
+    survivor.host.reaches_bucket = True
+    await stays(survivor, "the successor is missing writes")
+
+    with mock.patch.object(BackupSource, "answer", return_value=earlier):
+        assert (await world.ask("mark", ProspectRequest(), survivor)).why_needed
 
 
 @pytest.mark.long

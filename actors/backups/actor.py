@@ -153,8 +153,13 @@ class BackupsActor(Actor):
 
     @handles(BreakOff)
     def _on_break_off(self, msg: BreakOff, sender: Sender) -> None:
-        while sender.is_local and self._asked:
+        if not sender.is_local:
+            return
+        while self._asked:
             self._asked.pop().reschedule(0)
+        self._end_schedule()
+        if self._leader.ready:
+            self._begin_schedule()  # It waits until the seal is lifted.
 
     async def _follow(self) -> None:
         while True:

@@ -277,9 +277,9 @@ class FinalActor(Actor):
             await asyncio.wait(ends, timeout=spare_s, return_when=asyncio.FIRST_COMPLETED)
             if backup.done():
                 return backup.result()
+        # A backup would take the ownership lease back after the release. A scheduled one may predate the seal.
+        self.context.ref("backups").tell(BreakOff())
         if self._backup is not None:
-            # It would take the ownership lease back after the release.
-            self.context.ref("backups").tell(BreakOff())
             await asyncio.wait([self._backup[2]])
             self._backup = None
         return (

@@ -16,7 +16,7 @@ class BackUp(Struct, frozen=True):
 
 @message("backups.break_off", retry=False)
 class BreakOff(Struct, frozen=True):
-    """End the backups that BackUp has asked for. They answer with a failure."""
+    """End all backups that are under way. Those that BackUp has asked for answer with a failure."""
 
 
 @message("backups.status")

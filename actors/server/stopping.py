@@ -256,7 +256,8 @@ class Stopping:
         ending = Ending(self._identity.id, loop.time())
         while True:
             own: RaftView = await self._ask("raft", ViewRequest())
-            if self._has_left and len(own.servers) > 1:
+            # A lone server leaves without being removed. It still leads, even if a standby was added meanwhile.
+            if self._has_left and len(own.servers) > 1 and not own.is_leader:
                 self._verdict = "go"
                 return
             roll = await call_roll(partial(self._system.ref, owner="node"), own, self._patience_s)

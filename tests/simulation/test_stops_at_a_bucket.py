@@ -6,9 +6,11 @@ import pytest
 
 from actors.backups.lease import NAME, decode
 from actors.config import STOP_TIMEOUT_DEFAULT_S
+from actors.reconciler.actor import Reconciler
 from storage.backup.target import Target, TargetError
 from storage.kv.messages.protocol import decode_result, get, put
 from tests.simulation.life.bucket import Fate
+from tests.simulation.life.service import until
 from tests.simulation.life.world import World
 from tests.simulation.trace import Trace
 from tests.support.memory_target import MemoryTarget
@@ -91,6 +93,58 @@ def test_a_store_that_is_too_large_for_the_grace_begins_no_base(shop, monkeypatc
         await shop.book(servers[0])
         assert await shop.stop(servers) == [0]
         assert (shop.lease.ended, shop.has_final_base) == (True, False)
+
+
+@SLOW
+def test_a_scheduled_backup_that_ends_during_a_stop_does_not_take_the_released_lease_back(shop, monkeypatch):
+    monkeypatch.setattr("actors.backups.final.BACKUP_BYTES_PER_S", 1)
+    upload, waiting = Target.upload, []
+
+    def is_closed(host):
+        return host.process and host.process.raft.state.configuration.seal == "closed"
+
+    async def upload_at_the_release(target, name, file):
+        waiting.append(name)
+        while not any(map(is_closed, shop.hosts.values())):  # noqa: ASYNC110 - Raft has no event for it
+            await asyncio.sleep(0.005)
+        await upload(target, name, file)
+
+    @shop.run
+    async def story():
+        servers = await shop.found(3, backup_every=7.0)
+        monkeypatch.setattr(Target, "upload", upload_at_the_release)
+        await shop.book(servers[0])
+        assert await until(lambda: waiting, 20)
+        for server in servers:
+            if not server.raft.state.engine.is_leader:
+                server.stop()
+        await asyncio.sleep(0.01)  # The leader hears of their stops first, so it does not hand over.
+        assert await shop.stop(servers) == [0] * 3
+        assert (shop.lease.released, shop.lease.ended) == (True, True)
+
+
+def test_the_last_voter_ends_its_cluster_in_order_if_a_standby_is_added_while_it_leaves(shop, monkeypatch):
+    """Only a server that a leader has removed may rely on the others, and erase its data without a trial restore."""
+    views = Reconciler._views
+
+    async def slow_views(reconciler):
+        found = await views(reconciler)
+        await asyncio.sleep(0.05)
+        return found
+
+    @shop.run
+    async def story():
+        (last,) = await shop.found()
+        await shop.book(last)
+        monkeypatch.setattr(Reconciler, "_views", slow_views)
+        shop.add_host("app", peers=last.host.address).start()
+        await asyncio.sleep(0.02)
+        assert len(last.raft.state.configuration.servers) == 1
+        assert await last.call(lambda node: node.leave())
+        await asyncio.sleep(0.06)
+        assert len(last.raft.state.configuration.servers) == 2
+        assert await shop.stop([last]) == [0]
+        assert (shop.lease.ended, shop.has_final_base) == (True, True)
 
 
 def test_a_stop_right_after_the_start_loses_nothing(shop):

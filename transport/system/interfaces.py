@@ -4,16 +4,30 @@ from __future__ import annotations
 
 import socket as net
 from contextlib import suppress
-from ipaddress import IPv6Address
+from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 
 
 def interface_hosts(*, with_ipv6: bool) -> dict[str, str]:
     """The addresses of IPv4, and those of IPv6 if asked for, each with its interface's name if that is known.
 
-    Loopback and link-local addresses are among them. An interface's primary IPv4 address comes before its other
-    addresses. The result is empty if the system cannot answer, for example because no file descriptor is free.
+    Loopback and link-local addresses are among them. An interface's primary IPv4 address, which is its first that is
+    neither link-local nor labelled, comes before its other addresses. The result is empty if the system cannot answer,
+    for example because no file descriptor is free.
     """
+    labels = _labels(with_ipv6=with_ipv6)
+    # The kernel lists addresses by scope and age, so avahi's or keepalived's may come before the host's own.
+    hosts = sorted(labels, key=lambda host: (ip_address(host).is_link_local, ":" in labels[host]))
+    return {host: labels[host].partition(":")[0] for host in hosts}
+
+
+def labelled_hosts() -> set[str]:
+    """The addresses that were added to an interface under a label of their own, such as eth0:1."""
+    return {host for host, label in _labels(with_ipv6=False).items() if ":" in label}
+
+
+def _labels(*, with_ipv6: bool) -> dict[str, str]:
+    """Each address with its label, which is the name of its interface unless it was given another."""
     try:
         import psutil
 
@@ -23,9 +37,9 @@ def interface_hosts(*, with_ipv6: bool) -> dict[str, str]:
     except OSError:
         return _ipv6_hosts() if with_ipv6 else {}
     families = (net.AF_INET, net.AF_INET6) if with_ipv6 else (net.AF_INET,)
-    # A link-local address comes with its zone (fe80::1%eth0), and an alias with its label (eth0:1).
+    # A link-local address comes with its zone (fe80::1%eth0).
     return {
-        one.address.partition("%")[0]: name.partition(":")[0]
+        one.address.partition("%")[0]: name
         for name, found in interfaces.items()
         for one in found
         if one.family in families

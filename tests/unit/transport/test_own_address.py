@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -100,6 +101,42 @@ def test_a_floating_address_does_not_make_the_choice_ambiguous(machine, monkeypa
     monkeypatch.setattr(own_address, "interface_hosts", lambda **_: {"10.0.0.7": "eth0", "10.0.0.1": "eth0"})
 
     assert find(peers=()) == "10.0.0.7"
+
+
+def give_interfaces(monkeypatch, listing):
+    """The kernel lists these addresses under these labels, in this order."""
+    found = {
+        label: [SimpleNamespace(family=socket.AF_INET, address=host) for host in hosts]
+        for label, hosts in listing.items()
+    }
+    monkeypatch.setattr("psutil.net_if_addrs", lambda: found)
+
+
+@pytest.mark.parametrize(
+    "listing",
+    [
+        {"eth0:avahi": ["169.254.7.7"], "eth0": ["10.0.0.1"]},
+        {"eth0": ["169.254.7.7", "10.0.0.1"]},
+        {"eth0:1": ["10.0.0.200"], "eth0": ["10.0.0.1"]},
+        {"eth0": ["10.0.0.1"], "eth1:1": ["10.9.0.200"]},
+        {"lo": ["127.0.0.1"], "lo:0": ["10.0.0.200"], "eth0": ["10.0.0.1"]},
+        {"eth0:avahi": ["169.254.7.7"], "eth0:1": ["10.0.0.1"]},
+    ],
+    ids=["avahi", "link-local", "floating", "alone on its interface", "on loopback", "nothing else"],
+)
+def test_a_labelled_address_is_the_last_choice(monkeypatch, listing):
+    give_interfaces(monkeypatch, listing)
+
+    assert find(peers=()) == "10.0.0.1"
+
+
+@pytest.mark.parametrize(("peer", "own"), [("10.0.0.2", "10.0.0.1"), ("10.9.0.2", "10.9.0.1")])
+def test_a_route_gives_a_labelled_address_only_if_its_subnet_has_no_other(monkeypatch, peer, own):
+    give_interfaces(monkeypatch, {"eth0:1": ["10.0.0.200"], "eth0:2": ["10.9.0.1"], "eth0": ["10.0.0.1"]})
+    routes = {"10.0": "10.0.0.200", "10.9": "10.9.0.1"}
+    monkeypatch.setattr(own_address, "source_towards", lambda target: routes[target.host[:4]])
+
+    assert find(peers=(Address(peer, 7946),)) == own
 
 
 def test_peers_on_this_machine_are_reached_by_loopback() -> None:

@@ -40,6 +40,7 @@ from actors.runtime.system import System
 from actors.server.container import ContainerWatch
 from actors.server.erasing import erase_if_safe
 from actors.server.faults import LinkFaults
+from actors.server.loopback_names import warn_of_loopback_names
 from actors.server.status_types import Member, Status
 from actors.server.stopping import Stopping
 from actors.server.wiring import Wiring, import_etcd, import_http, import_rest, load_backup_keys
@@ -145,6 +146,7 @@ class Node:
         self._requests = Requests(self._gateway)
         self._leaving: asyncio.Task[dict[str, Any]] | None = None
         self._following_address: asyncio.Task[None] | None = None
+        self._checking_names: asyncio.Task[None] | None = None
         self._exit: asyncio.Future[int]
         self._failure: QuorateError | None = None
         """Why this server has to go, although no supervisor has given up."""
@@ -191,6 +193,7 @@ class Node:
             self.survivor.start()
             self._container.start()
             self._following_address = asyncio.create_task(self._follow_address(), name="follow the address")
+            self._checking_names = asyncio.create_task(warn_of_loopback_names(self.config, self.remembered))
         except BaseException as error:
             was_stopped = not self._is_open
             await self.stop()
@@ -344,8 +347,8 @@ class Node:
         finally:
             if self._survivor is not None:
                 self._survivor.cancel()
-            if self._following_address is not None:
-                self._following_address.cancel()
+            for task in filter(None, (self._following_address, self._checking_names)):
+                task.cancel()
             await self._stop_actors()
             try:
                 if replacement or (self.config.erase_on_stop and not self.is_starting and self.identity.cluster_id):

@@ -84,7 +84,10 @@ _TURNED_AWAY = (
     "it answers, but no link comes up: it may have another key, or not be a Quorate server; check the key and the port"
 )
 _MUTE = "it answers, but no link comes up: it says nothing, so it is stalled or not a Quorate server; check the port"
-_ONE_WAY = "it reaches this server, but cannot be reached: check its --advertise, and the firewall"
+_ONE_WAY = (
+    "it reaches this server, but cannot be reached: check its --advertise, whether its --bind leads to loopback, and "
+    "the firewall"
+)
 _LARGE_LOST = (
     "the connection for log entries broke while the connection for heartbeats still works, so large packets may be "
     "getting lost or damaged; if this happens again, check the MTU"

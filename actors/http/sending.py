@@ -32,6 +32,7 @@ class Output:
         self._request = request
         self._caller = caller
         self._response = response
+        self._parts = 0
 
     async def write(self, data: bytes) -> None:
         """Return when the connection has taken all but the last part.  Raises ConnectionError."""
@@ -46,10 +47,13 @@ class Output:
         """Whether the client has gone."""
         return self._request.transport is None
 
-    def taken(self) -> int:
-        """What the client's system has acknowledged.  On a slow link one part may take long."""
-        transport = self._request.transport
-        return bytes_moved(transport.get_extra_info("socket").fileno())[0] if transport else 0
+    def taken(self) -> object:
+        """A value that changes while the client reads.  On a slow link one part may take long."""
+        if not (transport := self._request.transport):
+            return 0
+        acknowledged = bytes_moved(transport.get_extra_info("socket").fileno())[0]
+        # If the kernel does not count bytes, the only sign is that it takes more of them.
+        return acknowledged or (self._parts, transport.get_write_buffer_size())
 
     def drop(self) -> str:
         """Close the connection."""
@@ -61,6 +65,7 @@ class Output:
         await self._response.prepare(self._request)
         for number, start in enumerate(range(0, len(data), PART_BYTES), 1):
             await self._response.write(data[start : start + PART_BYTES])
+            self._parts += 1
             if number % _PARTS_PER_YIELD == 0:
                 await asyncio.sleep(0)
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from transport.links.context import Drops
 from transport.links.unread import Connection, peer_of
-from transport.system.tcp import HAS_BYTE_COUNTS, bytes_moved
+from transport.system.tcp import bytes_moved, has_byte_counts
 from transport.telemetry.logs import logger
 
 _SIGNATURE_BYTES: Final = 10
@@ -31,12 +31,12 @@ _log = logger("quorate.links")
 class Caller:
     """The other end of a connection that ZeroMQ has just accepted."""
 
-    def __init__(self, connection: Connection, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, connection: Connection, loop: asyncio.AbstractEventLoop, *, is_counted: bool) -> None:
         self._connection, self._loop, self._pauses_s = connection, loop, iter(_PAUSES_S)
         self.host, self.port = peer_of(connection.fd) if connection.inode else ("", 0)
         # Without byte counts, the only sign is that ZeroMQ has not hung up at once.
-        self.has_greeted = bool(self.host) and not HAS_BYTE_COUNTS
-        if self.host and HAS_BYTE_COUNTS:
+        self.has_greeted = bool(self.host) and not is_counted
+        if self.host and is_counted:
             self._look()
 
     def _look(self) -> None:
@@ -54,12 +54,13 @@ class WrongKeys:
     def __init__(self, drops: Drops, loop: asyncio.AbstractEventLoop, *, is_secured: bool) -> None:
         self._drops, self._loop = drops, loop
         self._why = "with another key or no key" if is_secured else "with a key although this server has none"
+        self._has_byte_counts = has_byte_counts()
         self._suspects: set[tuple[str, int]] = set()
         self._unexplained, self._unexplained_at = 0, -inf
 
     def accepted(self, connection: Connection) -> Caller:
         """Begin to watch a new connection."""
-        caller = Caller(connection, self._loop)
+        caller = Caller(connection, self._loop, is_counted=self._has_byte_counts)
         # If this caller is a suspect already, it has only inherited the descriptor of the connection that failed.
         self._suspects.discard((caller.host, caller.port))
         return caller

@@ -1,7 +1,7 @@
 """Options and counts of TCP connections.
 
 Only Linux tells how many bytes a connection has moved, and ends one whose data stays unacknowledged for a given time.
-Elsewhere the counts are 0, and heartbeats and time-outs have to do.
+Elsewhere, and under gVisor, the counts are 0, and heartbeats and time-outs have to do.
 """
 
 from __future__ import annotations
@@ -21,8 +21,7 @@ with suppress(ImportError):  # Windows has neither.  Statements, so that tools w
     import fcntl
     import termios
 
-HAS_BYTE_COUNTS: Final = IS_LINUX and hasattr(net, "TCP_INFO")
-"""Whether the functions below that count bytes know anything."""
+_HAS_TCP_INFO: Final = IS_LINUX and hasattr(net, "TCP_INFO")
 
 CONNECTING: Final[int] = getattr(errno, "WSAEWOULDBLOCK", errno.EINPROGRESS)
 """What `connect_ex` of a socket that does not block returns while the connection is being made."""
@@ -31,6 +30,7 @@ _TCP_INFO: Final[int] = getattr(net, "TCP_INFO", 0)
 _COUNTS: Final = struct.Struct("=QQ")
 _COUNTS_AT: Final = 120
 """Where Linux says, in `struct tcp_info`, how many bytes the other end has acknowledged, and how many came from it."""
+_TRIAL_S: Final = 0.2
 
 
 def keep_alive(socket: net.socket, probe_s: int, silence_ms: int) -> None:
@@ -47,9 +47,26 @@ def socket_error_text(number: int) -> str:
     return str(getattr(net, "errorTab", {}).get(number) or os.strerror(number))
 
 
+def has_byte_counts() -> bool:
+    """Whether the kernel counts a connection's bytes.  Only a trial shows it, because gVisor answers with zeros."""
+    if not _HAS_TCP_INFO:
+        return False
+    try:
+        with net.socket() as trial:
+            trial.settimeout(_TRIAL_S)
+            # A socket may connect to itself, so no port has to be opened.
+            trial.bind(("127.0.0.1", 0))
+            trial.connect(trial.getsockname())
+            trial.sendall(b"?")
+            trial.recv(1, net.MSG_PEEK)  # An unread byte makes the close free the port at once, without TIME_WAIT.
+            return bytes_moved(trial.fileno())[1] > 0
+    except OSError:
+        return False
+
+
 def bytes_moved(fd: int) -> tuple[int, int]:
     """How many bytes the other end of a connection has acknowledged, and how many came from it; zeros if unknown."""
-    if not HAS_BYTE_COUNTS:
+    if not _HAS_TCP_INFO:
         return 0, 0
     # The descriptor may be closed by now, or another connection's. That does no harm: the end of this one is known
     # soon.
@@ -78,7 +95,7 @@ def bytes_read(fd: int) -> int:
 
 
 def _length_of(fd: int, queue: str) -> int:
-    if not HAS_BYTE_COUNTS:
+    if not _HAS_TCP_INFO:
         return 0
     try:
         return int(struct.unpack("i", fcntl.ioctl(fd, getattr(termios, queue), bytes(4)))[0])

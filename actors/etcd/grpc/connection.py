@@ -223,7 +223,8 @@ class GrpcCall:
             on_its_way = bytes_queued(fd) + transport.get_write_buffer_size()
             self._stalled_at = sent, connection.sent, acknowledged + on_its_way
         if connection.is_paused:
-            return acknowledged
+            # If the kernel does not count bytes, the only sign is that it takes more of them.
+            return acknowledged or connection.sent - transport.get_write_buffer_size()
         # On a slow link the client cannot open the window before the bytes on their way have arrived.
         arrived = min(acknowledged, self._stalled_at[2])
         return arrived, sent if connection.h2.send_window > 0 else connection.sent

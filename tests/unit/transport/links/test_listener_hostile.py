@@ -10,6 +10,7 @@ import socket
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -17,7 +18,7 @@ from tests.unit.transport.links.harness import RawPeer, Server, header, port_of,
 from transport import keys
 from transport.limits import LinkLimits
 from transport.links.listener import Arrival
-from transport.system.tcp import HAS_BYTE_COUNTS
+from transport.system.tcp import bytes_moved, has_byte_counts
 from transport.wire import pack
 
 SEED = 20_261_123
@@ -231,7 +232,7 @@ async def test_garbage_on_a_port_with_a_key(rss_growth_max_kib: int) -> None:
         assert server.dropped("handshake failed") == 3
 
 
-@pytest.mark.skipif(not HAS_BYTE_COUNTS, reason="needs the kernel's byte counts")
+@pytest.mark.skipif(not has_byte_counts(), reason="needs the kernel's byte counts")
 async def test_frequent_http_checks_are_not_logged_but_one_wrong_handshake_is(caplog):
     async with Server() as server:
         for _ in range(6):
@@ -245,3 +246,26 @@ async def test_frequent_http_checks_are_not_logged_but_one_wrong_handshake_is(ca
             await until(lambda: listener._handshaking, "the connection is accepted")
             caller.sendall(GREETING[10:].replace(b"NULL\0", b"CURVE"))
             await until(lambda: "from 127.0.0.1 with a key although" in caplog.text, "the caller is named")
+
+
+async def test_a_wrong_handshake_is_logged_if_the_kernel_counts_no_bytes(caplog, monkeypatch):
+    """Under gVisor, `tcp_info` has its full size, but the counts stay zero."""
+    zeros = SimpleNamespace(size=16, unpack_from=lambda *_: (0, 0))
+    monkeypatch.setattr("transport.system.tcp._COUNTS", zeros)
+    async with Server() as server:
+        (listener,) = server.links._entrance._listeners.values()
+        with socket.create_connection(("127.0.0.1", port_of(server.address))) as caller:
+            await until(lambda: listener._handshaking, "the connection is accepted")
+            caller.sendall(GREETING.replace(b"NULL\0", b"CURVE"))
+            await until(lambda: "from 127.0.0.1 with a key although" in caplog.text, "the caller is named")
+
+
+def test_the_trial_agrees_with_the_counts_of_a_real_connection():
+    with (
+        socket.create_server(("127.0.0.1", 0)) as port,
+        socket.create_connection(port.getsockname()) as caller,
+        port.accept()[0] as accepted,
+    ):
+        accepted.sendall(b"abc")
+        caller.recv(3)
+        assert has_byte_counts() == (bytes_moved(caller.fileno())[1] == 3)

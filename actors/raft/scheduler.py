@@ -3,6 +3,7 @@
 1. A deadline gets its entry at once, whatever work is under way. So a lock ends on time during an index build.
 2. Only one step is in flight, and the kinds of work take turns.
 3. The next step also waits for the followers that clients depend on, so that no call waits behind a pile of steps.
+   Any voter may become the leader, so even a voter without clients may lag by only a few steps.
 4. Each request of a client lengthens the pause after a step. Without clients there is no pause.
 5. Both waits are limited, so the work finishes under any load.
 
@@ -40,6 +41,13 @@ LONGEST_PAUSE: Final = 2.0
 """This multiple leaves two thirds of a busy server's time to its clients."""
 FOLLOWER_PATIENCE: Final = 20
 """A follower may take this many times as long for a step as the leader did."""
+VOTER_PILE_S: Final = 0.05
+"""A voter without clients may lag by the steps that the leader applies in this time, and by one more."""
+FAR_BEHIND: Final = 1000
+"""A voter that has more entries to apply may be too slow for the clients' writes alone, and never catch up.
+
+So it gets only ``FOLLOWER_PATIENCE``, whereas a step waits up to ``LONGEST_WAIT_S`` for any other voter's pile.
+"""
 SLOWEST_COUNTED: Final = 3
 """The pause after a step grows with the time that followers needed, up to this multiple of the leader's time.
 
@@ -170,20 +178,31 @@ class Scheduler:
     def _lagging(self, now: float) -> list[str]:
         """The followers for which the next step waits."""
         state, leader = self._core.state, self._core.leader
-        if now >= leader.step.applied_at + min(FOLLOWER_PATIENCE * leader.step.took_s, LONGEST_WAIT_S):
+        waited_s = now - leader.step.applied_at
+        if waited_s >= LONGEST_WAIT_S:
             return []
         working = leader.working_peers()
+        piling = [peer for peer in working if self._is_voter_with_pile(peer, now)]
+        if waited_s >= FOLLOWER_PATIENCE * leader.step.took_s:
+            return [peer for peer in piling if state.engine.commit - leader.progress[peer].applied <= FAR_BEHIND]
         lagging = [peer for peer in working if self._serves(peer) and self._lags(peer, now)]
         # Every write needs a majority, so the clients of other servers may depend on a voter that has no clients.
         delays_writes = now < self._busy_until and not state.is_quorum({*working} - {*lagging})
-        needed = state.configuration.voters if delays_writes else ()
+        needed = state.configuration.voters if delays_writes else piling
         return [peer for peer in lagging if peer in needed or self._has_clients(peer, now)]
 
-    def _lags(self, peer: str, now: float) -> bool:
+    def _is_voter_with_pile(self, peer: str, now: float) -> bool:
+        """A voter that has stopped applying does not count, because waiting would not shrink its pile."""
+        progress = self._core.leader.progress[peer]
+        is_applying = now < progress.advanced_at + LONGEST_WAIT_S and self._serves(peer)
+        is_voter = peer in self._core.state.configuration.voters
+        return is_voter and is_applying and self._lags(peer, now, VOTER_PILE_S)
+
+    def _lags(self, peer: str, now: float, pile_s: float = 0.0) -> bool:
         """A distant follower's reports are old, so it may seem to lag by the steps that fit into a round trip."""
         progress, step = self._core.leader.progress[peer], self._core.leader.step
-        allowed = round(progress.round_trip_s / max(step.took_s, _SHORTEST_WAIT_S))
-        if now >= self._busy_until:
+        allowed = round((progress.round_trip_s + pile_s) / max(step.took_s, _SHORTEST_WAIT_S))
+        if pile_s or now >= self._busy_until:
             allowed += 1  # This saves time in a quiet cluster.
         return progress.applied < self._step_indexes[min(allowed, len(self._step_indexes) - 1)]
 

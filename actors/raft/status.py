@@ -313,7 +313,7 @@ def _server_view(core: RaftCore, server: Server) -> ServerView:
         is_stalled=is_led and _is_stalled(core, server.id),
         stored_s_ago=core.stalled_peers.stored_s_ago(server.id) if is_led else 0.0,
         side=next((number for number, side in enumerate(sides, 1) if any(one.id == server.id for one in side)), 0),
-        is_loading=is_led and core.leader.progress[server.id].is_loading,
+        is_loading=is_led and not core.leader.progress[server.id].is_ready_to_lead,
         round_trip_s=min(core.leader.progress[server.id].latest_trips_s, default=None) if is_led else None,
     )
 

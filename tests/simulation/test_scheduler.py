@@ -150,9 +150,16 @@ def need_for_the_majority(cluster, process):
         slow_down(one, 0.16)
 
 
-def test_a_slow_follower_without_clients_does_not_hold_up_the_work(cluster, monkeypatch):
+def take_the_vote(cluster, process):
+    leader = cluster.leader
+    leader.change("demote", process.id)
+    cluster.until(lambda: not leader.members()[process.id])
+
+
+def test_a_slow_standby_without_clients_does_not_hold_up_the_work(cluster, monkeypatch):
     monkeypatch.setattr("actors.raft.scheduler.CALLERS_S", NEWS_S)
     slow = cluster.follower
+    take_the_vote(cluster, slow)
     read_a_while_ago(cluster, slow)
     slow.from_gateway(Read([(1 << 50, RAW + get("visits"), ATTESTED)]))  # A client of the leader confirms a read.
     for one in cluster.all:
@@ -210,6 +217,132 @@ def test_a_follower_that_applies_nothing_does_not_stop_the_work(cluster, monkeyp
         patch.setattr(cluster.follower.server.core, "committed", lambda _: [])
         begin_build(cluster, 4)
         seconds_to_finish(cluster, lambda _: (write(cluster), cluster.run(0.05)))
+
+
+def voters_with_a_slow_one(cluster, step_s):
+    """Return the slow follower and the quick follower."""
+    slow = cluster.follower
+    for one in cluster.all:
+        slow_down(one, step_s if one is slow else 0.01)
+    cluster.run(NEWS_S + 1)
+    return slow, next(one for one in cluster.all if one not in (slow, cluster.leader))
+
+
+def begin_delete(cluster, rows):
+    fill(cluster, "old/", rows)
+    cluster.write(delete(b"old"))
+
+
+def begin_expiry(cluster, rows):
+    cluster.set(HOUR_MS, *map(str, range(rows)))
+    cluster.set_clocks(HOUR_MS)
+    cluster.until(lambda: backlog(cluster))
+
+
+@pytest.mark.parametrize(
+    ("begin", "load", "step_s"),
+    [(begin_build, write, 0.1), (begin_delete, rest, 0.1), (begin_expiry, rest, 0.1), (begin_build, rest, 0.3)],
+)
+def test_a_slow_voter_without_clients_keeps_only_a_few_steps(cluster, begin, load, step_s):
+    (slow, _), piles = voters_with_a_slow_one(cluster, step_s), []
+    begin(cluster, 24)
+    seconds_to_finish(cluster, lambda _: (load(cluster), piles.append(unapplied_steps(cluster, slow))))
+    assert 1 < max(piles) <= 9
+
+
+@pytest.mark.parametrize("fault", ["is frozen", "applies nothing", "takes no entries", "is loading"])
+def test_a_hung_or_loading_voter_does_not_hold_up_the_work(cluster, monkeypatch, fault):
+    """The leader needs up to 2 s to tell a hung voter from a slow voter."""
+    voter, _ = voters_with_a_slow_one(cluster, 0.1)
+    begin_build(cluster, 40)
+    with monkeypatch.context() as patch:
+        if fault == "is frozen":
+            voter.pause()
+        elif fault == "applies nothing":
+            patch.setattr(voter.server.core, "committed", lambda _: [])
+        elif fault == "takes no entries":
+            patch.setattr(voter.server.core.follower, "is_paused", True)
+        else:
+            patch.setattr(voter.server.core.state, "loads_until", 1 << 30)
+        assert seconds_to_finish(cluster, rest) < 3
+    voter.resume()
+    slow_down(voter, 0)
+
+
+def pile_up_writes(cluster, slow):
+    """An import or a restore consists of a client's commands, which the leader does not pace."""
+    slow.server.apply_s = lambda _: 0.1
+    for _ in range(80):
+        write(cluster)
+    cluster.run(2.5)
+    assert slow.server.applied < cluster.leader.server.applied - 30
+
+
+def test_the_work_does_not_crawl_for_a_voter_that_cannot_keep_up_with_the_writes(cluster, monkeypatch):
+    monkeypatch.setattr("actors.raft.scheduler.FAR_BEHIND", 30)
+    slow, _ = voters_with_a_slow_one(cluster, 0.1)
+    pile_up_writes(cluster, slow)
+    begin_build(cluster, 16)
+    assert seconds_to_finish(cluster, lambda _: (write(cluster), cluster.run(0.05))) < 4
+    slow_down(slow, 0)
+
+
+def elect_after_a_crash(cluster, winner, other):
+    """The winner has the longest log. Return how long it takes until a write is answered."""
+    leader, clock = cluster.leader, cluster.simulation.clock
+    other.crash(0, is_torn=False)
+    write(cluster)
+    leader.crash(0, is_torn=False)
+    other.start()
+    cluster.until(lambda: winner.leads)
+    won_at = clock.now
+    cluster.until(lambda: (one := cluster.leader.server).applied == one.commit)
+    write(cluster)
+    leader.start()
+    return clock.now - won_at
+
+
+def test_a_slow_voter_that_is_elected_during_a_build_serves_soon(cluster):
+    slow, quick = voters_with_a_slow_one(cluster, 0.1)
+    begin_build(cluster, 60)
+    cluster.run(0.7)
+    assert elect_after_a_crash(cluster, slow, quick) < 1.5
+    slow_down(slow, 0)
+
+
+def test_a_voter_that_is_elected_with_a_pile_passes_the_lead_on(cluster):
+    slow, quick = voters_with_a_slow_one(cluster, 0.1)
+    pile_up_writes(cluster, slow)
+    assert elect_after_a_crash(cluster, slow, quick) < 1.5
+    assert cluster.leader is quick
+
+
+def test_the_lead_is_not_passed_on_to_another_voter_with_a_pile(cluster, monkeypatch):
+    slow, other = voters_with_a_slow_one(cluster, 0.1)
+    leader = cluster.leader
+    with monkeypatch.context() as patch:
+        patch.setattr(other.server.core, "committed", lambda _: [])
+        pile_up_writes(cluster, slow)
+        leader.crash(0, is_torn=False)
+        term = cluster.leader.server.term
+        cluster.run(2)
+        assert cluster.leader.server.term == term
+    leader.start()
+
+
+def test_the_lead_is_not_handed_to_a_voter_with_a_pile(cluster):
+    (slow, quick), leader = voters_with_a_slow_one(cluster, 0.1), cluster.leader
+    pile_up_writes(cluster, slow)
+    core = leader.server.core
+    core.leader.progress[slow.id].latest_trips_s.append(0.0)  # The nearest voter is the usual choice.
+    assert core.handover.successor() == quick.id
+    while slow.server.applied < leader.server.applied:
+        assert "until it has applied" in core.transfer(leader.local_now(), slow.id)
+        cluster.run(0.1)
+
+    cluster.run(0.5)
+    assert core.transfer(leader.local_now(), slow.id) == ""
+    cluster.until(lambda: slow.leads)
 
 
 @pytest.mark.parametrize("cluster", [7, 8], indirect=True)

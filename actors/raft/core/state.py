@@ -252,6 +252,12 @@ class RaftState:
         return self.divergence.why or self.quarantine.why
 
     @property
+    def is_behind(self) -> bool:
+        """Whether this server has had committed entries to apply for so long that another voter should lead."""
+        is_late = self.now - self.freshness.fresh_at > self.timing.election_min_s
+        return is_late and self.freshness.applied_index < self.engine.commit
+
+    @property
     def may_lead(self) -> bool:
         """Whether this server may stand for election."""
         return self.is_voter and not self.quarantine.why

@@ -7,7 +7,8 @@ the target's process is gone. The engine's own transfer is not used, because it 
 (docs/internals/raft.md, row 11).
 
 If a leader were still loading its state, every call would have to wait. So only a stopping leader hands over to a
-loading server, and a loading server that wins an election passes the leadership on.
+loading server, and a loading server that wins an election passes the leadership on. The same goes for a server that is
+behind with applying the log. A slow server can be far behind after an import, because the scheduler paces only steps.
 """
 
 from math import inf
@@ -60,15 +61,19 @@ class Transfer:
             return f"{state.configuration.name_of(target or successor)} cannot lead until it stores entries again"
         if self._leader.progress[target or successor].is_loading and not is_stopping:
             return f"{state.configuration.name_of(target or successor)} cannot lead until it has loaded its store"
+        if self._leader.progress[target or successor].is_behind and not is_stopping:
+            return f"{state.configuration.name_of(target or successor)} cannot lead until it has applied its log"
         self.attempt = _Attempt(target or successor, state.now + state.timing.election_max_s)
         self._leader.hurry(self.attempt.target)
         return ""
 
-    def pass_on(self) -> None:
-        """Hand over as soon as another voter has said that it has loaded its state."""
+    def pass_on(self, index: int) -> None:
+        """Hand over as soon as another voter has said that it has loaded its state, and applied the log up to index."""
         successor = self.successor()
-        if self.attempt is None and successor is not None and self._leader.progress[successor].acked_round:
-            self.begin("")
+        if self.attempt is None and successor is not None:
+            progress = self._leader.progress[successor]
+            if progress.acked_round and progress.applied >= index:
+                self.begin("")
 
     def successor(self) -> str | None:
         """The other voter to hand over to, if there is one: heard last, loaded, with most of the log, and nearest."""
@@ -108,7 +113,7 @@ class Transfer:
         progress = self._leader.progress[peer]
         is_fit = self._is_heard(peer) and not progress.is_in_quarantine and not progress.lag.is_stalled
         round_trip_s = min(progress.latest_trips_s, default=inf)
-        return is_fit, not progress.is_loading, self._state.engine.match_index[peer], -round_trip_s, peer
+        return is_fit, progress.is_ready_to_lead, self._state.engine.match_index[peer], -round_trip_s, peer
 
     def _is_heard(self, peer: str) -> bool:
         last_ack = self._leader.progress[peer].last_ack

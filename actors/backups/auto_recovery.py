@@ -11,17 +11,20 @@ cluster, as they do after the loss of all servers. The survivor gives up its vot
    alone proves nothing, because a majority behind a partition can serve for any length of time.
 6. A trial restore has reached its last write.
 7. The target has the entries that it has only stored (uncommitted.py). The latest log goes first (`_why_not_next`).
-8. It has neither voted nor stored an entry meanwhile (actors/server/survivor.py).
+8. Its `Plan` is the same after the trial as before, and it has neither voted nor stored an entry meanwhile
+   (actors/server/survivor.py).
 
 Survivors may be late, and so may a whole majority. If a successor has every write that a late server knows to be
 committed, rules 3 to 5 and 7 do not apply, and the server only waits until the successor has a quorum
-(`_why_not_join`). Any further entries stay in the copy of its files.
+(`_why_not_join`). Any further entries stay in the copy of its files, which then only a person deletes.
 """
 
 from __future__ import annotations
 
 from math import ceil
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal
+
+from attrs import frozen
 
 from actors.app import STORE
 from actors.progress import Progress
@@ -32,10 +35,40 @@ from transport.util.text import counted, escaped
 if TYPE_CHECKING:
     from actors.backups.lease_messages import Prospect
     from actors.config import NodeConfig
+    from actors.raft.status import RaftStatus
 
 RESTART_S: Final = {"local": 25.0, "lan": 120.0, "wan": 120.0}
 """How long a survivor waits for voters that nobody has replaced and that have left the DNS name, by timing profile."""
 STILL_LISTED: Final = "the missing voters may only be restarting or cut off, because --peer may still lead to them"
+
+
+@frozen
+class Plan:
+    """What a survivor does, given one set of facts."""
+
+    why_stay: str = ""
+    """Why it must not step aside now. If this is empty, it may."""
+    has_successor: bool = False
+    uncommitted: Literal["ship", "keep", "drop"] = "keep"
+    """What becomes of the writes that it has only stored. It drops them only if none can be the last copy of an
+    acknowledged write."""
+
+
+def decide(raft: RaftStatus, prospect: Prospect, evidence: Evidence, restart_s: float) -> Plan:
+    """Decide whether a survivor steps aside, and how. The prospect must not be older than Raft's status."""
+    if why := why_stay(prospect, evidence, restart_s):
+        return Plan(why)
+    has_ended = prospect.is_released and not prospect.has_successor
+    is_all_committed = raft.quorum and raft.sealed and raft.configuration_committed
+    if has_ended or is_all_committed:
+        return Plan(has_successor=prospect.has_successor, uncommitted="drop")
+    if not raft.serves:  # The founders' restore is not applied here, so there is nothing to ship the entries onto.
+        return Plan(has_successor=prospect.has_successor)
+    if not prospect.has_successor:
+        return Plan(uncommitted="ship")
+    # Almost every leader that is cut off has uncommitted entries, so they do not keep a server out. But if the old
+    # cluster has a leader again, that leader is about to commit or replace them.
+    return Plan("the old cluster is still committing its last entries") if raft.quorum else Plan(has_successor=True)
 
 
 def why_never(config: NodeConfig, app: str) -> str:

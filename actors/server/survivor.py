@@ -27,18 +27,20 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from attrs import evolve
 from msgspec import ValidationError, convert
 from msgspec.structs import replace
 
 from actors.backups.auto_recovery import (
     RESTART_S,
+    Plan,
+    decide,
     is_quorum_listed,
     latest_term,
     objection,
     time_left,
     way_out,
     why_never,
-    why_stay,
 )
 from actors.backups.lease_io import FILE_NAME as WATCHED
 from actors.backups.lease_messages import DryRun, DryRunRequest, Prospect, ProspectRequest
@@ -55,8 +57,9 @@ from actors.raft.recovery import Evidence, Peer, RecoveryError, Standing, plan_r
 from actors.raft.status import RaftStatus
 from actors.runtime.actor import AskError, Timeout
 from actors.verdict import Orphaned, OwnershipVerdict, VerdictRequest
+from storage.backup.target import in_thread
 from storage.disk.data_dir import begin_anew
-from storage.disk.recovery import move_empty_server, read_sound
+from storage.disk.recovery import move_empty_server, read_sound, unshipped_copies
 from storage.disk.serf_db import KnownMember
 from transport.address import parse_address
 from transport.address_choice import servers_of
@@ -84,6 +87,12 @@ ORPHANED_S: Final = 5.0
 """How long it stays in a cluster that seems to be over: the others may be starting."""
 TARGET_TIMEOUT_S: Final = 10.0
 TRIAL_TIMEOUT_S: Final = 3_600.0
+MAY_HOLD_WRITES: Final = (
+    "may hold writes that the successor lacks, so this folder stays until you delete it. Such writes have either "
+    "failed, or were acknowledged just before the old cluster was lost. To read them, copy the folder to a new folder "
+    "DIR. Then, without any QUORATE_ variables, run `quorate recover --data-dir DIR`, "
+    "`quorate start --data-dir DIR --bind 127.0.0.1:7990` and `quorate export old.jsonl --address 127.0.0.1:7990`"
+)
 _NO_SUCH_NAME: Final = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
 
 _log = logger("quorate.node")
@@ -122,8 +131,10 @@ class Survivor:
         self.auto_fault = NOT_ASKED if host.config.auto_recover else None
         """As `Standing.auto_recover_fault`."""
         self.is_auto_blocked = False
-        self.warnings: list[str] = []
-        """For `health`: why --auto-recover does not act."""
+        self._waits: list[str] = []
+        """Why --auto-recover does not act."""
+        self._unshipped: list[Path] = []
+        """The copies that may hold writes which the successor lacks."""
         self.countdown = Tracker(_log.info)
         self._is_held_back = False
         self._objection = self._log_fault = ""
@@ -134,6 +145,11 @@ class Survivor:
         self._following: asyncio.Task[None] | None = None
 
     @property
+    def warnings(self) -> list[str]:
+        """The lines for `health`."""
+        return [*self._waits, *(f"{copy} {MAY_HOLD_WRITES}" for copy in self._unshipped)]
+
+    @property
     def can_auto_recover(self) -> bool:
         """Whether --auto-recover needs only time and replacements, as far as this server knows."""
         return self.auto_fault is not None and not (self.is_auto_blocked or self._is_held_back)
@@ -141,6 +157,8 @@ class Survivor:
     def start(self) -> None:
         """Follow a recovery for as long as this server is empty, and watch for a lost majority."""
         self._start_following()
+        self._announce_copies()
+        self._tasks.add(asyncio.create_task(self._watch_copies(), name="watch the copies"))
         if not self._host.config.auto_recover:
             return
         if why := why_never(self._host.config, self._host.identity.app):
@@ -254,12 +272,12 @@ class Survivor:
         while True:
             with suppress(ClientError, AskError):  # An actor is being restarted.
                 shown = self.countdown.shown
-                before, why = self.warnings, await self._look()
+                before, why = self._waits, await self._look()
                 if self.countdown.shown is shown:  # The look has ended before it came to the time that is left.
                     self.countdown.shown = []
-                self.warnings = [f"--auto-recover waits: {why}"] if why else []
-                if why and before == self.warnings != logged:  # A reason that passes at once is no news.
-                    _log.info("%s", *(logged := self.warnings))
+                self._waits = [f"--auto-recover waits: {why}"] if why else []
+                if why and before == self._waits != logged:  # A reason that passes at once is no news.
+                    _log.info("%s", *(logged := self._waits))
             await asyncio.sleep(FOLLOW_S)
 
     async def _look(self) -> str:
@@ -282,48 +300,51 @@ class Survivor:
         prospect = await self._prospect()
         if prospect.why_needed and not prospect.is_blocked:
             return prospect.why_needed if prospect.is_lost else ""
+        return await self._try_to_step_aside()
+
+    async def _try_to_step_aside(self) -> str:
+        """Returns why the server stays. Every step follows from one plan, and none of them asks for facts again."""
+        raft, plan = await self._decide()
         # A trial downloads the whole store, so there is no further trial while the last step keeps failing.
-        if why := await self._why_stay() or (self._log_fault and await self._why_log_needed(raft)):
+        why = (await self._ship_log(raft, plan) if self._log_fault else plan).why_stay
+        if why := why or await self._why_trial_fails():
             return why
-        # The trial takes its time, so all are asked again after it.
-        if why := await self._why_trial_fails() or await self._why_stay() or await self._why_log_needed(raft):
-            return why
-        if not self.is_recovering:
-            await self._step_aside(raft, has_successor=prospect.has_successor)
-        return ""
+        _, after_trial = await self._decide()
+        if after_trial != plan:
+            return after_trial.why_stay
+        plan = await self._ship_log(raft, plan)
+        if not (plan.why_stay or self.is_recovering):
+            await self._step_aside(raft, plan)
+        return plan.why_stay
 
     async def _prospect(self) -> Prospect:
         prospect: Prospect = await self._ask_actor("mark", ProspectRequest())
         self.auto_fault, self.is_auto_blocked = prospect.why_needed or self._objection, prospect.is_blocked
         return prospect
 
-    async def _why_log_needed(self, raft: RaftStatus) -> str:
-        """Have the log's uncommitted writes shipped. Returns why the server must still keep its log, or ""."""
-        prospect = await self._prospect()
-        has_ended = prospect.is_released and not prospect.has_successor
-        is_all_committed = raft.quorum and raft.sealed and raft.configuration_committed
-        if prospect.why_needed or has_ended or is_all_committed or self.is_recovering or not raft.serves:
-            return prospect.why_needed
-        if prospect.has_successor:
-            # Almost every leader that is cut off has uncommitted entries, so they do not keep a server out. But if the
-            # old cluster has a leader again, that leader is about to commit or replace them.
-            latest: RaftStatus = await self._ask_actor("raft", RaftStatusRequest())
-            return "the old cluster is still committing its last entries" if latest.quorum else ""
+    async def _ship_log(self, raft: RaftStatus, plan: Plan) -> Plan:
+        """Have the log's uncommitted writes shipped, if the plan says so. Returns the rest of the plan."""
+        if plan.uncommitted != "ship" or self.is_recovering:
+            return plan
         question = HandOverLog(raft.last_term, raft.last_index)
         why: str | None = (await self._ask_actor("shipper", question, TRIAL_TIMEOUT_S)).value
         if why is None and raft.last_term < self._latest_terms.get(self._host.identity.cluster_id, 0):
-            why = ""  # A log with a later term has every acknowledged write of this log, and it was shipped first.
-        elif why is None:
+            # A log with a later term has every acknowledged write of this log, and its server ships first. But that
+            # server may have been lost before it could.
+            self._log_fault = ""
+            return evolve(plan, uncommitted="keep")
+        if why is None:
             why = f"{DOES_NOT_FIT}. To keep them, run `recover --address {self._host.identity.address}`"
             self._is_held_back = True
         self._log_fault = why
-        return self._log_fault
+        return Plan(why) if why else evolve(plan, uncommitted="drop")
 
     async def _why_trial_fails(self) -> str:
         prospect: Prospect = await self._ask_actor("mark", ProspectRequest(tries_restore=True), TRIAL_TIMEOUT_S)
         return prospect.why_needed
 
-    async def _why_stay(self) -> str:
+    async def _decide(self) -> tuple[RaftStatus, Plan]:
+        """Gather the facts, and decide. Asking other servers takes seconds, so this server's own facts come last."""
         config = self._host.config
         # A sealed server lets no replacement into its gossip, so only DNS may know them.
         peers = sorted({*config.peers, *self._peers_of_others})
@@ -339,11 +360,14 @@ class Survivor:
         self._latest_terms[cluster_id] = max(self._latest_terms.get(cluster_id, 0), latest_term(evidence))
         ours = (one for one in evidence.answers.values() if one.cluster_id in ("", cluster_id))
         self._peers_of_others = {peer for one in ours for peer in one.peer_options}
+        raft: RaftStatus = await self._ask_actor("raft", RaftStatusRequest())
         facts = await self._prospect(), evidence, RESTART_S[config.timing_profile]
         self.countdown.show(now, time_left(*facts))
-        why, command = why_stay(*facts), way_out(*facts)
+        plan, command = decide(raft, *facts), way_out(*facts)
         self._is_held_back, self._objection = bool(command), objection(*facts[:2])
-        return f"{why}. If you cannot change that, and the missing voters are lost, run `{command}`" if command else why
+        if command:
+            plan = Plan(f"{plan.why_stay}. If you cannot change that, and the missing voters are lost, run `{command}`")
+        return raft, plan
 
     async def _addresses_of(self, peer: str) -> list[str] | None:
         """None if DNS fails to answer."""
@@ -353,19 +377,18 @@ class Survivor:
         except (OSError, ValueError) as error:
             return [] if isinstance(error, socket.gaierror) and error.errno in _NO_SUCH_NAME else None
 
-    async def _step_aside(self, raft: RaftStatus, *, has_successor: bool) -> None:
+    async def _step_aside(self, raft: RaftStatus, plan: Plan) -> None:
         host, left = self._host, self._host.identity.cluster_id
-        may_lose_writes = False
 
         def empty(path: Path) -> None:
-            nonlocal may_lose_writes
             stopped = read_sound(path)
-            if _has_gone_on(raft, stopped.raft, is_replaced=has_successor):
+            if _has_gone_on(raft, stopped.raft, is_replaced=plan.has_successor):
                 raise RecoveryError("it has voted or stored entries in the meantime")
-            self.copy = str(stopped.back_up_once().absolute())
-            if has_successor:
-                uncommitted = (data for data, index, _ in stopped.raft.entries if index > raft.commit_index)
-                may_lose_writes = any(map(decode_commands, uncommitted))
+            uncommitted = (data for data, index, _ in stopped.raft.entries if index > raft.commit_index)
+            is_shipped = plan.uncommitted == "drop" or not any(map(decode_commands, uncommitted))
+            self.copy = str(stopped.back_up_once(is_shipped=is_shipped).absolute())
+            self._announce_copies()
+            if plan.has_successor:
                 with suppress(OSError):
                     (path / WATCHED).unlink()  # It says that this server's cluster was replaced.
             begin_anew(path)
@@ -384,25 +407,30 @@ class Survivor:
             "cluster %s %s, and the backup target has every write that this server knows to be committed. Restarting "
             "this server as a new, empty one; its old files are kept in %s",
             left,
-            "was replaced" if has_successor else "has lost its majority",
+            "was replaced" if plan.has_successor else "has lost its majority",
             self.copy,
         )
-        if may_lose_writes:
-            _log.warning(
-                "%s may hold writes that the successor lacks. This server does not know whether they were committed, "
-                "so they have either failed or were acknowledged at the last moment. The next automatic recovery "
-                "deletes this folder. To read those writes, copy the folder to a new folder DIR. Then, without any "
-                "QUORATE_ variables, run `quorate recover --data-dir DIR`, "
-                "`quorate start --data-dir DIR --bind 127.0.0.1:7990` and "
-                "`quorate export old.jsonl --address 127.0.0.1:7990`",
-                self.copy,
-            )
         self._audit("recover.auto", left, OK)
         self._start_following(left)
 
+    def _announce_copies(self) -> None:
+        before, self._unshipped = self._unshipped, unshipped_copies(self._host.config.data_dir.absolute())
+        for copy in self._unshipped:
+            if copy not in before:
+                _log.warning("%s %s", copy, MAY_HOLD_WRITES)
+
+    async def _watch_copies(self) -> None:
+        """Drop the warning about a copy once a person has deleted the copy. A disk that hangs blocks only a thread."""
+        config = self._host.config
+        while self._unshipped or config.auto_recover:
+            await asyncio.sleep(FOLLOW_S)
+            if announced := self._unshipped:
+                gone = {*announced} - {*await in_thread(partial(unshipped_copies, config.data_dir.absolute()))}
+                self._unshipped = [copy for copy in self._unshipped if copy not in gone]
+
     def _warn(self, line: str) -> None:
         _log.warning("%s", line)
-        self.warnings = [line]
+        self._waits = [line]
 
     async def _ask_actor(self, name: str, question: object, timeout_s: float = ASK_TIMEOUT_S) -> Any:
         return await self._host.system.ref(name, owner="node").ask(question, timeout_s=timeout_s)

@@ -7,6 +7,7 @@ recovery and repeat it. Undoing replaces one file after the other and removes th
 
 from __future__ import annotations
 
+import os
 import shutil
 import time
 from calendar import timegm
@@ -32,6 +33,10 @@ from transport.system.disk import sync
 BACKUP_PREFIX = "before-recovery-"
 UNDO_PREFIX = "before-undo-"
 AUTO_SUFFIX = ".auto"
+UNSHIPPED_SUFFIX = ".unshipped"
+"""Earlier releases delete every copy whose suffix begins with ".auto", so a copy that must stay has this suffix."""
+_SHIPPED_FILE = "shipped"
+"""Marks a copy whose writes are all at the backup target. The copies of earlier releases never have this file."""
 _FILES = (RAFT_DB, SERF_DB)
 
 
@@ -51,11 +56,19 @@ class Stopped:
         """Copy both files into a folder beside them; returns it. Raises StorageError."""
         return _copy_files(self.path, _next_copy(self.path, BACKUP_PREFIX))
 
-    def back_up_once(self) -> Path:
-        """Like `back_up`, in place of earlier copies of this kind: no operator is there to remove them."""
-        copy = _copy_files(self.path, _next_copy(self.path, BACKUP_PREFIX).with_suffix(AUTO_SUFFIX))
-        for earlier in {*self.path.glob(f"{BACKUP_PREFIX}*{AUTO_SUFFIX}*")} - {copy}:
+    def back_up_once(self, *, is_shipped: bool) -> Path:
+        """Like `back_up`, but this deletes the earlier copies that are not needed, because no operator is there to.
+
+        is_shipped: the backup target has every acknowledged write of these files, so the next call may delete the copy.
+        """
+        suffix = AUTO_SUFFIX if is_shipped else UNSHIPPED_SUFFIX
+        copy = _copy_files(self.path, _next_copy(self.path, BACKUP_PREFIX).with_suffix(suffix))
+        shipped = [mark.parent for mark in self.path.glob(f"{BACKUP_PREFIX}*{AUTO_SUFFIX}/{_SHIPPED_FILE}")]
+        for earlier in (*shipped, *self.path.glob(f"{BACKUP_PREFIX}*.new")):
             shutil.rmtree(earlier, ignore_errors=True)
+        if is_shipped:
+            with suppress(OSError):  # Without the mark, the copy is only kept for longer than necessary.
+                (copy / _SHIPPED_FILE).touch()
         return copy
 
     def write(self, cluster_id: str, term: int, entry: bytes, others: list[KnownMember]) -> None:
@@ -162,6 +175,12 @@ def _copy_files(path: Path, folder: Path) -> Path:
         shutil.rmtree(draft, ignore_errors=True)
         raise StorageError(f"cannot make a copy in {folder}: {error.strerror or error}; nothing was changed") from error
     return folder
+
+
+def unshipped_copies(path: Path) -> list[Path]:
+    """The copies of --auto-recover that may hold writes which the successor lacks. Only a person deletes these."""
+    automatic = (copy for copy in _copies(path) if copy.suffix in (AUTO_SUFFIX, UNSHIPPED_SUFFIX))
+    return [copy for copy in automatic if not os.path.exists(copy / _SHIPPED_FILE)]
 
 
 def _copies(path: Path) -> list[Path]:

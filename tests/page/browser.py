@@ -56,6 +56,7 @@ _SEEN: Final = """
         level: document.getElementById("notice").dataset.level,
         title: text(document.getElementById("verdict-title")),
         verdict: text(document.getElementById("verdict-text")),
+        warnings: [...document.querySelectorAll("#warnings li")].map(text),
         since: text(document.getElementById("since")),
         servers: rows("servers-table"),
         sizes: rows("sizes-table"),

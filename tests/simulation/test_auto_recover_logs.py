@@ -1,10 +1,12 @@
 """--auto-recover keeps the writes that survivors have only stored, and old servers keep their committed writes."""
 
 import asyncio
+import shutil
 from math import inf
 from unittest.mock import patch
 
 import pytest
+from attrs import evolve
 
 from actors.server.survivor import Survivor
 from storage.kv.messages.protocol import decode_result, grant, put
@@ -118,6 +120,60 @@ def test_a_former_leader_joins_and_warns_if_it_has_an_unacknowledged_write(resta
 
     world = Story()
     world.run(tell)
+
+
+async def warnings_of(server):
+    return str((await server.ask("health"))["warnings"])
+
+
+@story
+async def test_a_copy_with_unshipped_writes_is_named_and_kept_until_a_person_deletes_it(world):
+    former, *_ = await replace_all_after_a_write(world, 0)
+    await come_back(world, [*world.servers, former := bring_back([former])[0]])
+    (copy,) = copies(former)
+    assert f"{copy} may hold writes" in await warnings_of(former)
+
+    assert await until(lambda: former.raft.state.is_voter, 60)
+    lose(world, world.servers[:-1])
+    await come_back(world, [former, *start(world, 2, **AUTO)])
+    (later,) = {*copies(former)} - {copy}
+    assert copy.exists()
+    assert str(later) not in await warnings_of(former)
+
+    former.kill()
+    former.host.config = evolve(former.host.config, auto_recover=False)
+    await come_back(world, [*world.servers[1:], former := former.host.start()])
+    assert f"{copy} may hold writes" in await warnings_of(former)
+    assert (await former.ask("health"))["healthy"]
+    shutil.rmtree(copy)
+    await asyncio.sleep(4)
+    assert "may hold writes" not in await warnings_of(former)
+
+
+@story
+async def test_a_survivor_decides_anew_if_a_successor_appears_during_its_trial(world):
+    former, lost, behind = old = await serve(world, **AUTO)
+    behind.host.island, former.host.reaches_bucket, lost.host.reaches_bucket = 1, False, False
+    await world.propose(put("acknowledged", b"x"))
+    lose(world, old)
+    why_trial_fails, is_due, has_successor = Survivor._why_trial_fails, [], []
+
+    async def slow_trial(survivor):
+        is_due.append(True)
+        await until(lambda: has_successor)
+        return await why_trial_fails(survivor)
+
+    world.patch(Survivor, "_why_trial_fails", slow_trial)
+    (former,), new = bring_back([former]), start(world, 2, **AUTO)
+    assert await until(lambda: is_due, 60)
+    lose(world, new)
+    former.host.island, former.host.listed_until = 1, world.now
+    await come_back(world, start(world, **AUTO))
+    bring_back([former])
+    await asyncio.sleep(5)
+    has_successor.append(True)
+    await come_back(world, [*world.servers, former])
+    assert f"{copies(former)[0]} may hold writes" in await warnings_of(former)
 
 
 async def diverge(world):

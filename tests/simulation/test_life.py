@@ -43,6 +43,17 @@ def test_a_returning_cluster_believes_a_successor_that_takes_it_for_a_neighbour(
     assert not life.counts["a replaced cluster that cannot ask the bucket takes a write"]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 24))])
+def test_a_write_that_only_the_former_leader_has_is_in_an_announced_copy(seed):
+    """The seed chooses the moments at which the leader's network and bucket return."""
+    both = faults.the_leader_loses_power_after_a_write_and_its_network_returns_late, faults.dns_keeps_a_dead_address
+    life = LifeRun(seed, faults=both, step=1000, habits=Habits(auto_recover=True))
+    life.run()
+
+    assert life.counts["an acknowledged write is only in an announced copy"]
+
+
 def test_each_fault_meets_each_option_within_2000_seeds():
     runs = [LifeRun(seed) for seed in range(2000)]
     kinds = {

@@ -65,8 +65,11 @@ class Survivor(Protocol):
     copy: str
     auto_fault: str | None
     is_auto_blocked: bool
-    warnings: list[str]
     countdown: Tracker
+
+    @property
+    def warnings(self) -> list[str]:
+        """The lines for `health`."""
 
     @property
     def can_auto_recover(self) -> bool:

@@ -84,6 +84,7 @@ function showVerdict(health, status) {
   const ill = ailing();
   const { alive, voters } = livingVoters();
   const needed = Math.floor(voters / 2) + 1;
+  let further = health.warnings ?? []; // A worse verdict must not hide these, because it may last for days.
   if (status && !status.quorum) {
     notice("bad", "No quorum", `${status.why_no_quorum}.`);
   } else if (!health.healthy) {
@@ -101,9 +102,15 @@ function showVerdict(health, status) {
     notice("warn", "Degraded", `${who}. ${spare(alive - needed)}`);
   } else if (health.warnings?.length) {
     notice("warn", "Warning", `${health.warnings.join("; ")}.`);
+    further = [];
   } else {
     notice("ok", "Healthy", `${status?.leader ?? "A leader"} leads in term ${count(status?.term)}. ${spare(alive - needed)}`);
   }
+  reconcile(byId("warnings"), [...further.entries()], {
+    key: ([position]) => String(position),
+    build: () => make("li"),
+    update: (item, [, warning]) => say(item, `Warning: ${warning}.`),
+  });
 }
 
 function showProgress(waits) {

@@ -218,6 +218,32 @@ async def hosts_lose_power(life):
 
 
 @_fault(steps=30)
+async def the_leader_loses_power_after_a_write_and_its_network_returns_late(life):
+    """The rest of its majority is lost for good, and the other replicas have missed that write."""
+    app, before = life.app, life.judge.latest
+    leader, *others = sorted(app.replicas, key=lambda host: not leads(host))
+    majority, rest = [leader, *others[: len(app.replicas) // 2]], others[len(app.replicas) // 2 :]
+    with _cut(product(majority, rest)):
+        if leader.process:
+            await life.judge.write(leader.process, 2.0)
+        leader.switch_off()
+        life.judge.falls_silent(leader)
+        app.give_up(leader)
+        _lose(life, majority[1:])
+    await until(lambda: life.judge.latest != before, 45.0)
+    if leader in app.strays:
+        network_s = life.rng.uniform(0.0, 12.0)
+        bucket_s = life.rng.choice((network_s, life.rng.uniform(0.0, 12.0)))
+        leader.is_off, leader.listed_until = False, inf
+        leader.delay_network(network_s, bucket_s)
+        app.restart(leader)
+        await asyncio.sleep(max(network_s, bucket_s))
+        if leader.process:
+            leader.process.runs_since = life.now  # it could show no life before
+        await asyncio.sleep(WATCH_S)
+
+
+@_fault(steps=30)
 async def hosts_freeze(life):
     hosts = [*life.app.replicas]
     for host in hosts:

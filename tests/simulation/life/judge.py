@@ -250,6 +250,7 @@ class Judge:
             may_be_lost = write.cluster in self._may_lose or key in self._beside_successor
             if key not in keys and (write.cluster == self.latest or not may_be_lost):
                 violated(Invariant.NO_WRITE_LOST, f"{key} of {write.cluster} is lost without a cause")
+        await self.survivors.check_copies(keys)
         self._world.counts["a write that was never shipped is lost"] = len(writes.keys() - keys)
         return await self._why_target_differs(keys)
 

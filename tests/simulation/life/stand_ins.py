@@ -24,6 +24,7 @@ from actors.gossip.config import LOCAL
 from actors.raft.recovery import Standing
 from actors.runtime.actor import StartAnew
 from actors.runtime.system import Cell, OperatorKill, System, SystemLimits
+from actors.server.survivor import ASK_TIMEOUT_S
 from actors.server.wiring import import_rest
 from storage.disk.raft_db import RaftDb
 from transport.frozen_texts import CONNECTION_REFUSED
@@ -270,6 +271,8 @@ class Links:
 async def _ask_all(_survivor, addresses):
     """`status` of other servers, as a client asks it."""
     own, said = _process().host, {}
+    if not own.has_network:
+        await asyncio.sleep(ASK_TIMEOUT_S)  # TCP repeats its SYN, so the network may come up meanwhile.
     for address in sorted(addresses):
         host = own.world.hosts.get(next(iter(own.world.addresses_of(address)), address))
         if host and address != own.address and own.reaches(host) and host.links:

@@ -4,6 +4,8 @@
 2. It gives its copy up only with `--auto-recover`, and then nothing that it had applied is lost. Neither is an
    acknowledged write that it had only stored, unless another cluster had already taken the target over.
 3. It keeps its copy while a majority of the voters reaches the bucket or itself, or merely restarts.
+4. Any acknowledged write on the disk that it gives up is in the successor, or else in a copy of its files. `health`
+   names that copy from the start, and the copy is still there and still named in the end.
 """
 
 import asyncio
@@ -36,10 +38,21 @@ class Copy:
     revision: int = -1
     keys: frozenset = frozenset()
     unapplied: frozenset = frozenset()
-    """The keys that it has only stored, and can still ship."""
+    """The keys that it has only stored."""
+    can_ship: bool = False
     could_ship_since: float = 0.0
     reasons_to_stay: dict = field(factory=dict)
     """Each with the time since which it holds."""
+
+
+@define
+class GivenUp:
+    """The acknowledged writes on a disk that a server has emptied, and the folder with the copy of that disk."""
+
+    host: object
+    keys: frozenset
+    folder: object
+    was_silent: bool = False
 
 
 class Survivors:
@@ -49,6 +62,7 @@ class Survivors:
         self._world, self._judge = world, judge
         self.copies = {}
         """By host."""
+        self._given_up = []
 
     async def watch(self):
         while True:
@@ -71,7 +85,7 @@ class Survivors:
         if (store := process.store).revision != copy.revision:
             copy.revision = store.revision
             copy.keys = frozenset(item.key for item in decode_result(store.read(list_keys())).items)
-        copy.unapplied = frozenset() if self._judge.has_successor(copy.cluster) else _unapplied_keys(process.raft)
+        copy.unapplied, copy.can_ship = _unapplied_keys(process.raft), not self._judge.has_successor(copy.cluster)
         reasons = ["it has a leader"] if state.leader else self._reasons_to_stay(host, copy)
         copy.reasons_to_stay = {why: copy.reasons_to_stay.get(why, now) for why in reasons}
         if state.leader or not (self._judge.can_ship(copy.cluster) and process.has_bucket_for(0.0)):
@@ -102,7 +116,10 @@ class Survivors:
             violated(Invariant.GOOD_COPY, f"{host.name} gives its copy up without --auto-recover")
         self._world.count("a survivor steps aside")
         self._judge.must_keep(copy.keys, host)
-        if acknowledged := copy.unapplied & self._judge.writes.keys():
+        acknowledged = copy.unapplied & self._judge.writes.keys()
+        self._given_up.append(GivenUp(host, acknowledged, max(host.config.data_dir.glob("before-recovery-*"))))
+        self._world.time.spawn(self._look_for_warning(self._given_up[-1]))
+        if acknowledged and copy.can_ship:
             self._world.count("a survivor steps aside with an acknowledged write that it has not applied")
             self._judge.must_keep(acknowledged, host)
         if self._judge.must_stay_one_cluster:
@@ -110,3 +127,16 @@ class Survivors:
         for why, since in copy.reasons_to_stay.items():
             if self._world.now - since > REACT_S and self._judge.owner == copy.cluster:
                 violated(Invariant.ONE_CLUSTER, f"{host.name} steps aside, although {why}")
+
+    async def _look_for_warning(self, given_up):
+        if health := given_up.host.process and await given_up.host.process.ask("health"):
+            given_up.was_silent |= str(given_up.folder) not in str(health["warnings"])
+
+    async def check_copies(self, served):
+        """Judge rule 4, given the keys that the last cluster serves."""
+        for one in [*self._given_up]:
+            if lost := one.keys - served:
+                await self._look_for_warning(one)
+                if one.was_silent or not one.folder.exists():
+                    violated(Invariant.NO_WRITE_LOST, f"{one.host.name} has dropped {min(lost)} in silence")
+                self._world.counts["an acknowledged write is only in an announced copy"] = 1

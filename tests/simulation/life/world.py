@@ -134,13 +134,22 @@ class Host:
         self.unheard = []
         """The hosts whose messages to this one are lost."""
         self.reaches_bucket = self.hears_bucket = True
+        self.has_network = self.has_mounted_bucket = True
+        """A host that boots may start its server before these are up. Requests to the bucket then fail at once."""
 
     def reaches(self, other):
-        return self.island == other.island and not other.is_off and self not in other.unheard
+        has_network = self is other or (self.has_network and other.has_network)
+        return has_network and self.island == other.island and not other.is_off and self not in other.unheard
 
     def start(self):
         self.is_off, self.process = False, Process(self)
         return self.process
+
+    def delay_network(self, network_s, bucket_s):
+        """The network and the bucket come up only so many seconds from now."""
+        self.has_network = self.has_mounted_bucket = False
+        self.world.time.loop.call_later(network_s, setattr, self, "has_network", True)
+        self.world.time.loop.call_later(bucket_s, setattr, self, "has_mounted_bucket", True)
 
     def switch_off(self):
         self.is_off = True
@@ -194,6 +203,8 @@ class Process:
 
     def fate_of_request(self):
         fate = self.world.bucket.draw() if self.host.reaches_bucket else Fate.LOST
+        if not self.host.has_mounted_bucket:
+            fate = Fate.REFUSED
         if fate is Fate.ANSWERED and not self.host.hears_bucket:
             fate = Fate.ANSWER_LOST
         if fate is not Fate.ANSWERED:
@@ -206,7 +217,8 @@ class Process:
         """Whether it has run for so long, and no fault has kept it from the bucket."""
         well_since = max(self.runs_since, self.troubled_at + NOTICE_S)
         # A follower leaves the bucket to its leader, so it meets no fault there.
-        return self.host.reaches_bucket and self.host.hears_bucket and self.world.now - well_since > seconds
+        has_bucket = self.host.reaches_bucket and self.host.hears_bucket and self.host.has_mounted_bucket
+        return has_bucket and self.world.now - well_since > seconds
 
     @property
     def store(self):

@@ -3,6 +3,7 @@
 from unittest.mock import ANY, patch
 
 from actors.backups import auto_recovery, remainder
+from actors.backups.auto_recovery import Plan
 from actors.backups.expiry import ExpiryWatch
 from actors.backups.lease import OwnershipLease
 from actors.backups.lease_messages import Prospect
@@ -133,15 +134,17 @@ def listed_voters_are_given_up_after_ten_minutes() -> Patch:
     def until_then(rule):
         return lambda prospect, facts, wait_s: "" if prospect.silent_s >= 5 * wait_s else rule(prospect, facts, wait_s)
 
-    return patch.multiple(
-        "actors.server.survivor", why_stay=until_then(auto_recovery.why_stay), way_out=until_then(auto_recovery.way_out)
-    )
+    def decide(raft, prospect, facts, wait_s):
+        is_over = prospect.silent_s >= 5 * wait_s
+        return Plan(uncommitted="ship") if is_over else auto_recovery.decide(raft, prospect, facts, wait_s)
+
+    return patch.multiple("actors.server.survivor", decide=decide, way_out=until_then(auto_recovery.way_out))
 
 
 @_fails("a_survivor_that_restarts_before_it_ships_keeps_its_last_write", LOGS)
 def only_applied_writes_are_kept() -> Patch:
     """a survivor gives up the entries that it has only stored"""
-    return patch.object(Survivor, "_why_log_needed", return_value="")
+    return patch.object(Survivor, "_ship_log", side_effect=lambda _, plan: plan)
 
 
 @_fails("a_returning_majority_keeps_another_write_with_the_same_revision", LOGS)
@@ -201,7 +204,19 @@ def a_restart_forgets_the_last_commit() -> Patch:
 @_fails("a_lost_majority_comes_back_twice_and_one_copy_is_kept")
 def copies_pile_up() -> Patch:
     """each automatic recovery leaves one more copy"""
-    return patch.object(Stopped, "back_up_once", Stopped.back_up)
+    return patch.object(Stopped, "back_up_once", lambda stopped, **_: stopped.back_up())
+
+
+@_fails("a_write_that_only_the_former_leader_has_is_in_an_announced_copy[0]", "../simulation/test_life.py")
+def a_late_survivor_drops_its_last_entries() -> Patch:
+    """a survivor takes its uncommitted writes for shipped, although a successor has restored without them"""
+    return patch.object(Plan, "uncommitted", property(lambda _: "drop", lambda *_: None))
+
+
+@_fails("a_copy_with_unshipped_writes_is_named_and_kept_until_a_person_deletes_it", LOGS)
+def any_earlier_copy_is_deleted() -> Patch:
+    """the next automatic recovery deletes a copy that may hold the only record of a write"""
+    return patch.multiple("storage.disk.recovery", UNSHIPPED_SUFFIX=".auto", _SHIPPED_FILE="raft.db")
 
 
 @_fails("founders_of_a_faster_profile_wait_for_the_owners_expiry")

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from storage.disk.data_check import check_data_dir
 from storage.disk.data_dir import DataDir
 from storage.disk.raft_db import RaftDb
-from storage.disk.recovery import UnsoundError, recovered_server, stopped_server
+from storage.disk.recovery import UnsoundError, recovered_server, stopped_server, unshipped_copies
 from storage.disk.serf_db import KnownMember, SerfWrite
 from storage.errors import DataDirError, StorageError
 from tests.unit.storage.disk.journals import entries, stored, turn
@@ -53,6 +53,31 @@ def test_the_log_is_kept_with_one_more_entry(folder: Path) -> None:
     assert (after.hard_state.term, after.hard_state.voted_for) == (TERM, None)
     assert (after.cluster_id, after.commit) == ("c2", before.commit)
     assert check_data_dir(folder).findings == []
+
+
+def test_an_automatic_copy_replaces_only_copies_that_are_known_to_be_shipped(folder: Path) -> None:
+    with stopped_server(folder) as stopped:
+        by_a_person = stopped.back_up()
+        copy = stopped.back_up()
+        of_earlier_release = copy.rename(copy.with_suffix(".auto"))
+        stopped.back_up_once(is_shipped=True)
+        unshipped = stopped.back_up_once(is_shipped=False)
+        stopped.back_up_once(is_shipped=True)
+        latest = stopped.back_up_once(is_shipped=True)
+
+    assert sorted(folder.glob("before-*")) == [by_a_person, of_earlier_release, unshipped, latest]
+    assert unshipped_copies(folder) == [of_earlier_release, unshipped]
+    assert not unshipped.match("before-recovery-*.auto*"), "an earlier release would delete it"
+
+
+@pytest.mark.parametrize("is_shipped", [True, False])
+def test_an_automatic_copy_can_be_recovered_in_another_folder(folder: Path, is_shipped: bool) -> None:
+    with stopped_server(folder) as stopped:
+        old = shutil.copytree(stopped.back_up_once(is_shipped=is_shipped), folder.parent / "old")
+    recover(old)
+
+    assert stored(old).entries[:-1] == stored(folder).entries
+    DataDir.open(old).close()
 
 
 def test_members_that_stay_are_found_where_they_are_now(folder: Path) -> None:

@@ -4,12 +4,17 @@ A browser keeps the cookie of the response that arrives last. With a single cook
 replace the bookmark of a later write. So there are three kinds of cookie:
 
     quorate=TEXT~TOKEN       what the visitor has seen; any response may replace it
-    quorate-REVISION=TEXT    a write; its name is new, so no parallel response can replace it
+    quorate-NUMBER=TEXT      a write; its name is new, so no parallel response can replace it
     quorate-doubt=TOKEN      a random token for a write without such a cookie, or for a call that raised
 
 A request reads at the highest of these revisions. If the two tokens differ, its first query is linearizable, and its
 response then copies the token into the first cookie. A response deletes the cookies of earlier writes that its own
 request has brought, so a visitor usually has only one of them.
+
+Several clusters may share a domain, and so its cookies. A cluster therefore leaves the cookies of another cluster's
+writes alone, unless it sets a new token, which makes the next query of every cluster linearizable.
+
+The application never sees these cookies, because caches such as Django's use the Cookie header as a key.
 """
 
 from __future__ import annotations
@@ -21,15 +26,17 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, MutableMapp
 from functools import lru_cache
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
+from zlib import crc32
 
-from quorate.bookmarks import Block, Position, parse
+from quorate.bookmarks import Block, RequestPosition, parse
 
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
 __all__ = ["ASGIBookmarks", "WSGIBookmarks"]
 
-_COOKIE: Final = re.compile(r"(?:^|[;,]) ?(quorate(?:-doubt|-[0-9]{1,19})?)=([\w.~-]{0,120})", re.ASCII)
+_COOKIE: Final = re.compile(r"(?:^|[;,]) ?(quorate(?:-doubt|-[0-9]{1,19})?)=([\w.~-]{0,120})[^;,]*", re.ASCII)
+_PUBLIC: Final = re.compile(r"(?:^|,)\s*(?:public|s-maxage=\d+)\s*(?:,|$)", re.IGNORECASE)
 _SEEN: Final = "quorate"
 _DOUBT: Final = "quorate-doubt"
 _DELETIONS_MAX: Final = 16
@@ -55,36 +62,48 @@ class _Visit:
         self._seen, self._token = cookies.pop(_SEEN, ""), cookies.pop(_DOUBT, "")[:16]
         self._writes = {name: _parse(text) for name, text in cookies.items()}
         text, _, settled_token = self._seen.partition("~")
-        marks = [_parse(text), *self._writes.values()]
-        is_sure = settled_token == self._token and min(marks)[0] == max(marks)[0]
-        self.position = Position(*max(marks)) if is_sure else Position("", 0)
+        latest = _parse(text) if settled_token == self._token else ("", 0)
+        for mark in self._writes.values():
+            if mark[0] == latest[0] and mark > latest:
+                latest = mark
+        self.position = RequestPosition(*latest)
 
-    def cookies(self) -> list[str]:
-        """The values of the response's Set-Cookie headers."""
-        if not self.position.was_used:
+    def cookies(self, cache_controls: Iterable[str]) -> list[str]:
+        """The values of the Set-Cookie headers for a response with these Cache-Control headers."""
+        position = self.position
+        position.cover_strays()
+        if not position.was_used:
             return []
-        text, new = self.position.text(), {}
+        text, new = position.text(), {}
         if text and (seen := f"{text}~{self._token}") != self._seen:
             new[_SEEN] = seen
         cluster, revision = _parse(text)
-        if text and not self.position.may_have_written:
-            true = {name: mark for name, mark in self._writes.items() if (cluster, 0) <= mark <= (cluster, revision)}
+        replaced = {name: mark for name, mark in self._writes.items() if mark[0] in (cluster, "")}
+        if text and not (position.may_have_written or position.has_strays):
+            true = {name: mark for name, mark in replaced.items() if (cluster, 0) <= mark <= (cluster, revision)}
             kept = max(true, key=true.__getitem__, default="")
-        elif text and hash(self._header) not in _recent_writers:
+        elif text and not position.has_written_elsewhere and hash(self._header) not in _recent_writers:
             _recent_writers.append(hash(self._header))
-            new[kept := f"{_SEEN}-{revision}"] = text
+            # Two clusters may have the same revision, so the name depends on the cluster too.
+            new[kept := f"{_SEEN}-{revision ^ crc32(cluster.encode())}"] = text
         else:
-            new[kept := _DOUBT] = secrets.token_hex(8)
-        deleted = [f"{name}=; Path=/; Max-Age=0" for name in self._writes if name != kept]
+            new[kept := _DOUBT], replaced = secrets.token_hex(8), self._writes
+        deleted = [f"{name}=; Path=/; Max-Age=0" for name in replaced if name != kept]
+        if (new or deleted) and not position.may_have_written and any(map(_PUBLIC.search, cache_controls)):
+            return []  # A shared cache such as nginx does not keep a response that sets a cookie.
         added = [f"{name}={value}; Path=/; HttpOnly; SameSite=Lax" for name, value in new.items()]
         return added + deleted[:_DELETIONS_MAX]
+
+
+def _without_own_cookies(header: str) -> str:
+    return _COOKIE.sub("", header).lstrip(";, ")
 
 
 class WSGIBookmarks:
     """Run each request of a WSGI application inside its visitor's `Bookmark`, which is kept in cookies.
 
     For Flask, write `app.wsgi_app = WSGIBookmarks(app.wsgi_app)`. For Django, write
-    `application = WSGIBookmarks(get_wsgi_application())`.
+    `application = WSGIBookmarks(get_wsgi_application())`. The queries of a websocket stay linearizable.
     """
 
     def __init__(self, app: WSGIApplication) -> None:
@@ -92,9 +111,13 @@ class WSGIBookmarks:
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         """Handle one request."""
-        visit = _Visit(environ.get("HTTP_COOKIE", ""))
+        visit = _Visit(header := environ.pop("HTTP_COOKIE", ""))
+        if others := _without_own_cookies(header):
+            environ["HTTP_COOKIE"] = others
         block = Block(visit.position)
-        response = _Response(visit, start_response)
+        # A websocket lives inside this call, and never learns of the visitor's later cookies.
+        block.is_open = "websocket" not in environ.get("HTTP_UPGRADE", "").lower()
+        response = _Response(visit, block, start_response)
         try:
             body = self._app(environ, response.start)
             if not response.has_started:
@@ -112,8 +135,8 @@ class _Response:
     _write: Callable[[bytes], object] | None = None
     _is_sent = False
 
-    def __init__(self, visit: _Visit, start_response: StartResponse) -> None:
-        self._visit, self._start_response = visit, start_response
+    def __init__(self, visit: _Visit, block: Block, start_response: StartResponse) -> None:
+        self._visit, self._block, self._start_response = visit, block, start_response
 
     def start(self, status: str, headers: list[tuple[str, str]], exc_info: Any = None) -> Callable[[bytes], object]:
         self.has_started, self._status, self._headers = True, status, headers
@@ -126,7 +149,9 @@ class _Response:
 
     def send_headers(self) -> None:
         if self.has_started and not self._is_sent:
-            cookies = [("Set-Cookie", cookie) for cookie in self._visit.cookies()]
+            self._block.is_open = False
+            controls = (value for name, value in self._headers if name.lower() == "cache-control")
+            cookies = [("Set-Cookie", cookie) for cookie in self._visit.cookies(controls)]
             self._write = self._start_response(self._status, [*self._headers, *cookies])
         self._is_sent = True
 
@@ -159,19 +184,27 @@ class ASGIBookmarks:
 
     async def __call__(self, scope: MutableMapping[str, Any], receive: Any, send: Any) -> None:
         """Handle one connection."""
-        if scope["type"] != "http":
+        if scope["type"] not in ("http", "websocket"):
             await self._app(scope, receive, send)
             return
 
         async def send_with_cookies(message: MutableMapping[str, Any]) -> None:
             if message["type"] == "http.response.start":
                 block.is_open = False
-                cookies = [(b"set-cookie", cookie.encode()) for cookie in visit.cookies()]
-                message = {**message, "headers": [*message.get("headers", ()), *cookies]}
+                headers = [*message.get("headers", ())]
+                controls = (value.decode("latin-1") for name, value in headers if name.lower() == b"cache-control")
+                cookies = [(b"set-cookie", cookie.encode()) for cookie in visit.cookies(controls)]
+                message = {**message, "headers": headers + cookies}
             await send(message)
 
-        visit = _Visit(b"; ".join(value for name, value in scope["headers"] if name == b"cookie").decode("latin-1"))
+        header = b"; ".join(value for name, value in scope["headers"] if name == b"cookie").decode("latin-1")
+        if (others := _without_own_cookies(header)) != header:
+            # The scope is not copied, because other middleware reads what the application adds to it.
+            scope["headers"] = [one for one in scope["headers"] if one[0] != b"cookie"]
+            scope["headers"] += [(b"cookie", others.encode("latin-1"))] if others else []
+        visit = _Visit(header)
         block = Block(visit.position)
+        block.is_open = scope["type"] == "http"
         try:
             await self._app(scope, receive, send_with_cookies)
         finally:

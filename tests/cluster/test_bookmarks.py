@@ -3,16 +3,18 @@
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from random import Random
 
 import pytest
 
 from quorate import Bookmark, OutcomeUnknown, Refused, SyncClient, run_query
-from quorate.bookmarks import parse
+from quorate.bookmarks import BLOCK, MarkedCall, parse
 from quorate.internals import has_local_socket, has_own_server
+from quorate.replicated.backends import LAST_WRITE
 from quorate.replicated.calls.call import Invocation
 from quorate.replicated.calls.links import LocalLink, LoopLink
+from quorate.web import WSGIBookmarks
 from tests.cluster.harness import generate, lose, recover
 from tests.serializability.visitors import Board, Checker, without_comparison
 from tests.support.fetches import record_fetches
@@ -97,6 +99,27 @@ def test_a_thread_uses_a_bookmark_only_if_it_is_given_one(cost, client):
             wait_until("this thread's block still reads locally", lambda: cost(board.one) == [LOCAL])
             outliving = copy_context()
         assert pool.submit(outliving.run, cost, board.one).result() == [LINEARIZABLE]
+
+
+@pytest.mark.parametrize("then_reads", [False, True])
+def test_a_visitor_sees_what_the_view_has_written_through_a_thread_pool(cost, client, then_reads):
+    def view(_environ, start_response):
+        with ThreadPoolExecutor(1) as pool:
+            written.append(pool.submit(Context().run, write).result())
+        if then_reads:
+            assert MarkedCall(BLOCK.get(), cluster, may_lag=True).at_least == written[0]
+        start_response("200 OK", [])
+        return []
+
+    def write():
+        board.write()
+        return LAST_WRITE.get()
+
+    board, written, headers = Board.on(client), [], []
+    cluster, _ = parse(text := reached(cost, board.one))
+    WSGIBookmarks(view)({"HTTP_COOKIE": f"quorate={text}~"}, lambda _, given: headers.extend(given))
+
+    assert [value.split(";")[0].split("=")[1].rstrip("~") for _, value in headers] == [f"{cluster}.{written[0]}"] * 2
 
 
 def test_the_first_query_after_taking_a_lock_is_linearizable(cost, client):

@@ -1,5 +1,7 @@
 """The middleware's cookies never let a request read behind a write whose response has arrived."""
 
+import re
+from functools import partial
 from itertools import permutations
 from random import Random
 from types import SimpleNamespace
@@ -9,7 +11,7 @@ from wsgiref.validate import validator
 import pytest
 
 from quorate import Bookmark, Replicated, command, delete_instance, query, web
-from quorate.bookmarks import BLOCK, parse
+from quorate.bookmarks import BLOCK, STRAYS, MarkedCall, parse
 from quorate.web import ASGIBookmarks, WSGIBookmarks
 from tests.support.pages import blocks
 
@@ -42,25 +44,25 @@ class Browser:
     def __init__(self, **cookies):
         self.cookies = cookies
 
-    def send(self, view):
+    def send(self, view, *headers):
         """Return the Set-Cookie headers of a response, which has not arrived yet."""
 
         def app(_environ, start_response):
-            start_response("200 OK", HEADERS)
+            start_response("200 OK", [*HEADERS, *headers])
             self.floor = floor()
             view()
             return [b""]
 
         return self.send_to(app)
 
-    def send_to(self, app):
+    def send_to(self, app, **variables):
         def start_response(_status, given):
             headers.extend(given)
             return chunks.append
 
         headers, chunks = [], []
         environ = {"HTTP_COOKIE": "; ".join(map("=".join, self.cookies.items())), "QUERY_STRING": ""}
-        setup_testing_defaults(environ)
+        setup_testing_defaults(environ := environ | variables)
         body = validator(WSGIBookmarks(validator(app)))(environ, start_response)
         self.body = b"".join([*chunks, *body])
         body.close()
@@ -163,6 +165,7 @@ def test_a_generator_and_the_write_function_get_their_cookies(site):
         write = start_response("200 OK", HEADERS)
         site.write()
         write(b"a")
+        assert not BLOCK.get().is_open
         return [b"b"]
 
     browser = Browser()
@@ -186,7 +189,104 @@ async def test_asgi_joins_cookie_headers_and_ends_the_block_with_the_headers(sit
     for kind in "websocket", "http":
         await ASGIBookmarks(app)({"type": kind, "headers": headers}, None, send)
     now = revision(site)
-    assert sent == [f"quorate=memory.{now}~", f"quorate-{now}=memory.{now}", "quorate-7="]
+    assert [sent[0], sent[2]] == [f"quorate=memory.{now}~", "quorate-7="]
+    assert re.fullmatch(rf"quorate-[0-9]{{1,19}}=memory\.{now}", sent[1]), "0.9.0 reads no other name"
+
+
+@pytest.mark.parametrize(
+    ("header", "others"),
+    [
+        ("quorate=memory.5~", None),
+        ("quorate=memory.5~; a=1; quorate-7=memory.7; b=2; quorate-doubt=ab", "a=1; b=2"),
+        ("a=1,quorate=memory.5~", "a=1"),
+        ('my-quorate=1; quorate-theme="dark, é"', 'my-quorate=1; quorate-theme="dark, é"'),
+    ],
+)
+async def test_the_application_sees_only_its_own_cookies(header, others):
+    async def asgi(scope, *_):
+        assert scope["headers"] == [(b"host", b"x")] + ([(b"cookie", others.encode("latin-1"))] if others else [])
+        scope["route"] = "/"
+
+    def wsgi(environ, start_response):
+        start_response("200 OK", HEADERS)
+        return [repr(environ.get("HTTP_COOKIE")).encode()]
+
+    (browser := Browser()).send_to(wsgi, HTTP_COOKIE=header)
+    assert browser.body.decode() == repr(others)
+    scope = {"type": "http", "headers": [(b"host", b"x"), (b"cookie", header.encode("latin-1"))]}
+    await ASGIBookmarks(asgi)(scope, None, None)
+    assert scope["route"] == "/"
+
+
+@pytest.mark.parametrize(
+    ("control", "is_public"),
+    [("public", True), ("max-age=60, Public", True), ("s-maxage=60", True), ("private", False), ("x-public", False)],
+)
+async def test_a_public_response_sets_cookies_only_if_it_has_written(site, control, is_public):
+    def miss():
+        with pytest.raises(LookupError):
+            site.fail()
+
+    async def asgi(_scope, _receive, send):
+        await site.read.aio()
+        await send({"type": "http.response.start", "headers": [(b"Cache-Control", control.encode())]})
+
+    async def send(message):
+        sent.extend(name for name, _ in message["headers"])
+
+    for view in site.read, miss:
+        assert bool(Browser().send(view, ("cache-control", control))) != is_public
+    assert Browser().send(site.write, ("Cache-Control", control))
+    sent = []
+    await ASGIBookmarks(asgi)({"type": "http", "headers": []}, None, send)
+    assert (b"set-cookie" in sent) != is_public
+
+
+def test_the_queries_of_a_wsgi_websocket_are_ordinary(site):
+    def app(_environ, start_response):
+        start_response("200 OK", HEADERS)
+        return [repr(BLOCK.get().is_open).encode()]
+
+    browser = Browser()
+    for upgrade, is_open in ("h2c", b"True"), ("WebSocket", b"False"):
+        browser.send_to(app, HTTP_UPGRADE=upgrade)
+        assert browser.body == is_open
+
+
+def call_on(cluster, revision, *, writes):
+    """A view with one call to this cluster. Its attribute `floor` is the oldest revision that the call may read."""
+
+    def view():
+        call = MarkedCall(BLOCK.get(), cluster, may_lag=True)
+        view.floor = float("inf") if call.at_least is None else call.at_least
+        call.end(cluster, revision, has_written=writes)
+
+    return view
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_no_order_of_responses_loses_a_write_of_two_clusters_on_one_domain(seed, monkeypatch):
+    """Both clusters pass through the same revisions, and some writes come from a thread pool."""
+    monkeypatch.setattr(STRAYS, "latest", {})
+    random, browser, under_way = Random(seed), Browser(), []
+    latest, acknowledged = {"a": 1, "b": 1}, {"a": 0, "b": 0}
+    for _ in range(200):
+        web._recent_writers.clear()
+        cluster = random.choice("ab")
+        if under_way and random.random() < 0.55:
+            headers, cluster, written = under_way.pop(random.randrange(len(under_way)))
+            browser.receive(headers)
+            acknowledged[cluster] = max(acknowledged[cluster], written)
+        elif (kind := random.random()) < 0.6:
+            under_way.append((browser.send(read := call_on(cluster, latest[cluster], writes=False)), cluster, 0))
+            assert read.floor >= acknowledged[cluster]
+        else:
+            latest[cluster] += 1
+            write = call_on(cluster, latest[cluster], writes=True)
+            in_pool = partial(STRAYS.note, cluster, latest[cluster])
+            then_other = call_on(other := "ab".replace(cluster, ""), latest[other], writes=False)
+            views = [write] if kind < 0.9 else [in_pool] if kind < 0.95 else [write, then_other]
+            under_way.append((browser.send(lambda: [view() for view in views]), cluster, latest[cluster]))  # noqa: B023
 
 
 def test_the_manuals_bookmark_travels_in_a_header(site):

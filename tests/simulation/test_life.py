@@ -54,6 +54,14 @@ def test_a_write_that_only_the_former_leader_has_is_in_an_announced_copy(seed):
     assert life.counts["an acknowledged write is only in an announced copy"]
 
 
+@pytest.mark.slow
+def test_a_replica_whose_cluster_has_served_during_its_successors_restore_tells_the_operator():
+    life = LifeRun(265, faults=(faults.hosts_are_cut_off, faults.a_blue_green_deploy_kills_the_old_half), step=10)
+    life.run()
+
+    assert life.counts["the operator replaces a replica with writes that the successor lacks"]
+
+
 def test_each_fault_meets_each_option_within_2000_seeds():
     runs = [LifeRun(seed) for seed in range(2000)]
     kinds = {

@@ -80,6 +80,8 @@ class Judge:
         """The keys of survivors that have made way for a successor, each with a host that had it."""
         self.owner, self.at_target = "", set()
         """The cluster of the ownership lease, and the keys in any segment or base."""
+        self.owned_from = {}
+        """By cluster, when it has taken the ownership lease."""
         self._last_segment, self._previous_owners = (0, ""), {}
         self.has_only_passing_faults = True
         self._could_meet_since = {}
@@ -192,6 +194,7 @@ class Judge:
         if name == lease.NAME:
             found = lease.decode(data, name)
             self.owner, self._previous_owners = found.cluster_id, found.previous_owners
+            self.owned_from.setdefault(found.cluster_id, self._world.now)
             if found.cluster_id == self.latest:
                 self._ended = self.latest if found.released else ""
             elif not found.restoring:

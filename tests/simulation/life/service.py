@@ -252,7 +252,8 @@ class Service:
         """It has joined a cluster that could not ask the bucket.  To empty its disk is a choice between data."""
         judge, cluster = self.world.judge, cluster_of(host)
         is_former = has_data(host) and not judge.may_have_latest_data(cluster)
-        return is_former and judge.served_at[cluster] > judge.served_from[judge.latest]
+        began = min(judge.served_from.get(judge.latest, inf), judge.owned_from.get(judge.latest, inf))
+        return is_former and judge.served_at[cluster] > began
 
     def _is_survivor(self, host):
         if host.island or not has_data(host) or not self.world.judge.may_have_latest_data(cluster_of(host)):

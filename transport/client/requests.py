@@ -24,6 +24,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import chain
+from math import inf
 from operator import attrgetter
 from typing import Any, Final, Protocol
 
@@ -379,6 +380,12 @@ class Calls:
     _questions: deque[Call] = field(factory=deque, init=False)
     _all_queues: tuple[deque[Call], ...] = field(init=False)
     _sent: dict[int, _Sent] = field(factory=dict, init=False)
+    _watches: dict[int, _Sent] = field(factory=dict, init=False)
+    """The watches under way. They are not in `_sent`, because there may be thousands that need no attention."""
+    _watches_end: float = field(default=inf, init=False)
+    """No attempt in `_watches` ends before this time."""
+    _watches_due: dict[str, float] = field(factory=dict, init=False)
+    """By server, the `due` of the latest watch."""
     _late: dict[int, _Sent] = field(factory=dict, init=False)
     """Requests whose calls were queued again. A late answer still counts."""
     _sizes: defaultdict[str, int] = field(factory=lambda: defaultdict(int), init=False)
@@ -406,7 +413,7 @@ class Calls:
     @property
     def is_idle(self) -> bool:
         """Whether no call is queued or in flight."""
-        return not self._sent and not self.has_queued
+        return not (self._sent or self._watches or self.has_queued)
 
     @property
     def has_queued(self) -> bool:
@@ -449,7 +456,7 @@ class Calls:
     def should_speak(self, now: float, address: str) -> bool:
         """Whether a live server would be heard now: it owes an answer, and nothing large is on its way."""
         dues = [sent.due for sent in self._sent.values() if sent.address == address]
-        return bool(dues) and max(dues) <= now
+        return self._sizes.get(address, 0) > 0 and max([self._watches_due.get(address, now), *dues]) <= now
 
     def add(self, call: Call) -> None:
         """Queue a call."""
@@ -529,9 +536,10 @@ class Calls:
         request = Request(self._last_id, op, payload, max(1, round(timeout_s * 1000)), traces, "", first.for_store)
         if not self.send(address, encode_request(request, origin or self.origin, self.grant)):
             return False
-        self._sent[request.id] = _Sent(address, calls, len(payload), now, now + travel_s, ends, leads)
-        self._sizes[address] = size
         kind = first.op
+        under_way = self._watches if kind == WATCH else self._sent
+        under_way[request.id] = _Sent(address, calls, len(payload), now, now + travel_s, ends, leads)
+        self._sizes[address] = size
         if kind in _BATCHED:
             self._last_size = len(calls)
             self._under_way += len(calls)
@@ -540,6 +548,8 @@ class Calls:
                 self._last_reads = len(calls)
         elif kind == ATTESTED:
             self._attested += 1
+        elif kind == WATCH:
+            self._watches_end, self._watches_due[address] = min(self._watches_end, ends), now + travel_s
         return True
 
     def _room(self, queue: deque[Call]) -> int:
@@ -618,7 +628,7 @@ class Calls:
 
     def _take_sent(self, number: int) -> _Sent | None:
         """Remove and return a request in flight; None if there is no such request."""
-        sent = self._sent.pop(number, None)
+        sent = self._sent.pop(number, None) or self._watches.pop(number, None)
         if sent is not None:
             if (op := sent.calls[0].op) in _BATCHED:
                 self._under_way -= len(sent.calls)
@@ -687,7 +697,7 @@ class Calls:
         self._retry_sent(address, lambda _: True)
         for number in [number for number, sent in self._late.items() if sent.address == address]:
             del self._late[number]
-        for number, sent in list(self._sent.items()):
+        for number, sent in (self._sent | self._watches).items():
             if sent.address == address:
                 self._take_sent(number)
                 for call in sent.calls:
@@ -715,7 +725,11 @@ class Calls:
                 for call in over:
                     known = call.last_error or (self.session_error if call.op == SESSION_COMMANDS else None)
                     call.refuse(_copy(known) if known else Unreachable(why_unsent))
-        for number, sent in list(self._sent.items()):
+        watches = {}
+        if now >= self._watches_end:
+            watches = {number: sent for number, sent in self._watches.items() if sent.ends <= now}
+            self._watches_end = min((sent.ends for sent in self._watches.values() if sent.ends > now), default=inf)
+        for number, sent in (self._sent | watches).items():
             over = [call for call in sent.calls if call.deadline <= now]
             for call in over:
                 call.give_up(f"no answer from {sent.address} in time")
@@ -734,7 +748,7 @@ class Calls:
 
     def end(self, why: ClientError) -> None:
         """End all calls: the client is closed, or no server lets it in."""
-        for address in {sent.address for sent in self._sent.values()}:
+        for address in {sent.address for sent in (self._sent | self._watches).values()}:
             self.lost(address, str(why))
         for queue in self._all_queues:
             for call in queue:
@@ -744,7 +758,7 @@ class Calls:
     def _retry_sent(self, address: str, is_over: Callable[[_Sent], bool]) -> None:
         """Queue again what a server has not answered, where that does no harm."""
         again: list[Call] = []
-        for number, sent in list(self._sent.items()):
+        for number, sent in (self._sent | self._watches).items():
             if sent.address == address and sent.calls[0].op in _REPEATED and is_over(sent):
                 self._take_sent(number)
                 self._late[number] = sent

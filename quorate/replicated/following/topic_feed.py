@@ -233,7 +233,9 @@ class TopicFeed:
             self._forget_oldest()
         self._added_since_sweep = 0
         if self.listeners:
-            self._sweeper = loop_of(self._client).call_later(LINGER_S, self._sweep, lifetime)
+            # A client may have thousands of quiet feeds, which have nothing to forget.
+            pause_s = LINGER_S if self._recent else 4 * LINGER_S
+            self._sweeper = loop_of(self._client).call_later(pause_s, self._sweep, lifetime)
         else:
             lifetime.reschedule(0)
 

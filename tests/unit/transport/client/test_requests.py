@@ -275,3 +275,26 @@ def test_queries_that_did_not_fit_into_the_answer_are_asked_again_at_once() -> N
     assert promises[0].result == b"A"
     assert isinstance(promises[2].error, RequestFailed)
     assert bench.flush() == [[[b"b"], "linearizable"]]
+
+
+def test_a_tick_does_not_visit_quiet_watches_but_ends_each_attempt_in_time() -> None:
+    class Unvisited(dict):
+        def __iter__(self):
+            raise AssertionError("a tick has visited every watch")
+
+        items = values = keys = __iter__
+
+    bench = Bench()
+    for now in 0.0, 5.0:
+        bench.call(WATCH, b"%d" % now, deadline=1_000.0)
+        bench.flush(now=now)
+    watches, bench.calls._watches = bench.calls._watches, Unvisited(bench.calls._watches)
+    assert not bench.calls.expire(19.0, "")
+    assert bench.calls.should_speak(19.0, A)
+    assert not bench.calls.should_speak(19.0, B)
+    assert bench.calls.waits_since(A) is None
+
+    bench.calls._watches = watches
+    for now, again in (21.0, [b"0"]), (24.0, []), (26.0, [b"5"]):
+        assert bench.calls.expire(now, "") == ({A} if again else set())
+        assert bench.flush(now=now) == again

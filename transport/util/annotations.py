@@ -2,15 +2,21 @@
 
 From Python 3.14 on, an annotation without quotes may name something that is imported only under `TYPE_CHECKING`. The
 functions of `inspect` evaluate annotations by default, and then raise NameError.
+
+Python 3.14 also evaluates an annotation only when its class is complete. A field or a method called `date` then hides
+the type `date` from all annotations of the class, and not only from the later ones. `unhide_types` undoes that.
 """
 
 from __future__ import annotations
 
+import builtins
 import inspect
 import re
 import sys
 from collections.abc import Callable
-from typing import Any, ClassVar, Final, ForwardRef, get_origin
+from contextlib import suppress
+from types import CellType, FunctionType, ModuleType
+from typing import Any, ClassVar, Final, ForwardRef, get_args, get_origin, get_type_hints
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format
@@ -34,6 +40,7 @@ def written_annotations(cls: type) -> dict[str, Any]:
 
     A `ClassVar[...]` or a `Final[...]` becomes a bare `ClassVar`. It is no field, so its type need not be defined.
     """
+    _unhide_in_class(cls)
     written = inspect.get_annotations(cls, **_AS_FAR_AS_DEFINED)
     return {name: ClassVar if _is_constant(annotation) else annotation for name, annotation in written.items()}
 
@@ -41,3 +48,44 @@ def written_annotations(cls: type) -> dict[str, Any]:
 def _is_constant(annotation: Any) -> bool:
     text = annotation.__forward_arg__ if isinstance(annotation, ForwardRef) else annotation
     return bool(_CONSTANT(text)) if isinstance(text, str) else get_origin(annotation) in (ClassVar, Final)
+
+
+def unhide_types(annotation: Any, seen: set[int] | None = None) -> None:
+    """Mend the classes in an annotation, and those in their annotations, so that no member hides a type of its name.
+
+    The classes themselves have to change, because msgspec reads their annotations.
+    """
+    if not _AS_FAR_AS_DEFINED:  # Before Python 3.14, nothing is hidden.
+        return
+    seen = set() if seen is None else seen
+    origin, inner = get_origin(annotation) or annotation, [*get_args(annotation)]
+    if id(origin) not in seen:
+        seen.add(id(origin))
+        with suppress(Exception):  # If the annotations matter, the codec reports what is wrong with them.
+            if isinstance(origin, type):
+                for base in origin.__mro__:
+                    _unhide_in_class(base)
+                inner += get_type_hints(origin, **_AS_FAR_AS_DEFINED).values()
+            elif _is_type(origin):
+                inner.append(getattr(origin, "__supertype__", None) or origin.__value__)  # A NewType, or an alias.
+    for one in inner:
+        unhide_types(one, seen)
+
+
+def _unhide_in_class(cls: type) -> None:
+    """Let the class's annotations see a global or built-in type, even if a member that is no type has its name."""
+    annotate = getattr(cls, "__annotate__", None)
+    if not (isinstance(annotate, FunctionType) and annotate.__closure__):
+        return
+    code, scope = annotate.__code__, annotate.__globals__
+    cells = dict(zip(code.co_freevars, annotate.__closure__, strict=True))
+    members = cells["__classdict__"].cell_contents if "__classdict__" in cells else {}
+    shared = (name for name in code.co_names if name in members and not _is_type(members[name]))
+    if hiding := {name for name in shared if _is_type(scope.get(name, vars(builtins).get(name)))}:
+        cells["__classdict__"] = CellType({name: value for name, value in members.items() if name not in hiding})
+        setattr(cls, "__annotate__", FunctionType(code, scope, closure=tuple(cells.values())))  # noqa: B010
+
+
+def _is_type(value: object) -> bool:
+    """Whether it is a type, or a module that may have types, as in `datetime.date`."""
+    return isinstance(value, type | ModuleType) or bool(get_origin(value)) or type(value).__module__ == "typing"

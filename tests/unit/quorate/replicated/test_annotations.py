@@ -139,3 +139,83 @@ def test_a_class_needs_only_the_types_of_its_fields(program, client, tmp_path, m
     check_shape(program.Site, tmp_path / "site.json")
     with pytest.raises(TypeError, match=r"needs the types of its fields at run time.*Hidden"):
         program.Unstorable.on(client)
+
+
+HIDING = """
+import datetime
+from dataclasses import dataclass
+from datetime import date
+from typing import Annotated, NamedTuple, NewType
+import attrs, msgspec
+from quorate import Replicated, Table, command, query
+
+@dataclass
+class Base:
+    tags: dict[str, date]
+    def dict(self): ...
+
+@dataclass
+class Row(Base):
+    day: date | None = None
+    date: str = ""
+
+@attrs.define
+class Wrapper:
+    rows: list[Row]
+    def list(self): ...
+
+class Mixin:
+    times: Table[str, datetime.time]
+    datetime: int = 0
+
+class Diary(Replicated, Mixin, name="diary"):
+    Key = str
+    MOST = 3
+    days: Table[Key, date]
+    wrapped: Table[str, NewType("Wrapped", Wrapper)]
+    sets: Table[str, Annotated[set[int], msgspec.Meta(max_length=MOST)]]
+    date: str = ""
+
+    @command
+    def set(self, table, value):
+        getattr(self, table)["k"] = value
+
+    @query
+    def get(self, table):
+        return getattr(self, table)["k"]
+
+DAY = date(2026, 5, 1)
+VALUES = {"days": DAY, "wrapped": Wrapper([Row({"a": DAY}, DAY, "x")]), "sets": {1}, "times": datetime.time(7)}
+
+def local_class():
+    from decimal import Decimal as price
+    class Shop(Replicated, name="shop"):
+        prices: Table[str, price]
+        price: str = ""
+    Shop.in_memory()
+"""
+
+
+@pytest.fixture
+def hiding(monkeypatch):
+    module = ModuleType("hiding_program")
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    exec(HIDING, vars(module))
+    return module
+
+
+def test_a_later_member_hides_no_type_of_its_name(hiding, client):
+    diary = hiding.Diary.on(client)
+    for table, value in hiding.VALUES.items():
+        diary.set(table, value)
+        assert diary.get(table) == value
+    with pytest.raises(TypeError, match="length <= 3"):
+        diary.set("sets", {1, 2, 3, 4})
+
+
+def test_a_member_that_hides_a_local_type_gets_a_remedy(hiding):
+    """Earlier Pythons refuse this class themselves."""
+    with pytest.raises((TypeError, NameError)) as refusal:
+        hiding.local_class()
+    if sys.version_info >= (3, 14):
+        assert refusal.match(r"Shop\.prices .* import the type under another name")

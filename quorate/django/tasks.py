@@ -6,18 +6,19 @@ import asyncio
 import json
 import os
 import socket
-import sys
 import traceback
+from collections.abc import Callable
 from contextvars import copy_context
 from copy import deepcopy
 from dataclasses import dataclass, field
 from datetime import datetime
-from functools import cache
+from functools import cache, partial
 from inspect import iscoroutinefunction
+from math import inf
 from secrets import token_hex
 from threading import Timer
-from time import sleep, time
-from typing import Any, Final
+from time import monotonic, sleep, time
+from typing import Any, Final, TypeVar
 
 import django
 from asgiref.sync import async_to_sync
@@ -25,24 +26,35 @@ from django.utils.module_loading import import_string
 from django.utils.timezone import now
 
 from quorate import Queue, Replicated, Retry, StoreFull, SyncClient, Table, TooLarge, command, consume, hosted, query
+from quorate.django.task_libraries import calling_library, library_of
+from quorate.django.transactions import call_after_commit
 from quorate.internals import method_counts_of
 from quorate.replicated.calls.statistics import names_of
+from quorate.replicated.workers.failures import UNLIMITED, is_from_exit
+from quorate.replicated.workers.handlers import causes_of, outside_time_limit
+from quorate.replicated.workers.stops import is_exiting
+from quorate.watch import is_transient
+from transport.client.errors import ClientError
 from transport.telemetry.logs import logger, with_error_texts
 
-if django.VERSION < (6,) or "django_tasks" in sys.modules:
-    from django_tasks import base, exceptions, signals
+if django.VERSION < (6,):
     from django_tasks.backends.base import BaseTaskBackend
     from django_tasks.utils import normalize_json
 else:
-    from django.tasks import base, exceptions, signals
     from django.tasks.backends.base import BaseTaskBackend
     from django.utils.json import normalize_json
+
+T = TypeVar("T")
 
 _log = logger("quorate.django.tasks", with_error_texts)
 
 _IMPORT_TRIES: Final = 60
 _IMPORT_PAUSE_S: Final = 10
 _TRACEBACK_CHARS: Final = 20_000
+_ID_CHARS: Final = 64
+"""Django promises that the id of a result is no longer than this."""
+_AFTER_COMMIT_S: Final = 20
+"""After a commit, a request waits for so long for the cluster. By default, gunicorn kills a request after 30 s."""
 _RECORD_S: Final = 5
 """A task keeps its item for so long after its time limit, because only the item's holder can record the failure."""
 
@@ -72,14 +84,16 @@ class _Tasks(Replicated, name="django-tasks"):
 
     @command
     def add(self, row: _Row) -> None:
+        if row.id in self.rows:  # The response to an earlier try was lost.
+            return
         self.rows[row.id] = row
         self.due.append(row.id, delay_s=row.run_after.timestamp() - time() if row.run_after else 0)
 
     @command
     def save(self, row: _Row, keep_s: float | None = None) -> bool:
-        """Return False if the task already has an outcome, as when it returns after its time limit."""
+        """Return False if the task already has another outcome, as when it returns after its time limit."""
         if row.id not in self.rows or self.rows[row.id].finished_at:
-            return False
+            return self.rows.get(row.id) == row
         self.rows.set(row.id, row, ttl_s=keep_s)
         return True
 
@@ -93,6 +107,8 @@ class TaskBackend(BaseTaskBackend):
 
     Its `OPTIONS` are the arguments of `consume`, such as `concurrency`, and these:
 
+    enqueue_on_commit: If True, a task that you enqueue inside an SQL transaction is stored when the transaction
+        commits. The default is False.
     keep_s: For how many seconds the result of a finished task is kept. The default is a day.
     attempts: How often a task is started if its workers die. The default is 5.
     time_limit_s: A task that runs for longer fails with `TimeoutError`. A coroutine is cancelled. A plain function runs
@@ -103,7 +119,10 @@ class TaskBackend(BaseTaskBackend):
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
+        self._library = calling_library()
+        self.task_class = self._library.base.Task
         self._worker_options = dict(self.options)
+        self._enqueues_on_commit = self._worker_options.pop("enqueue_on_commit", False)
         self._keep_s = self._worker_options.pop("keep_s", 86400)
         self._attempts = self._worker_options.pop("attempts", 5)
         if not (0 < self._keep_s <= 10 * 365 * 86400 and self._attempts >= 1):
@@ -115,24 +134,49 @@ class TaskBackend(BaseTaskBackend):
     def worker(self, queue_name: str = "default") -> consume:
         """Return a consumer that runs the tasks of a queue. Use it in a `with` block, or call its `start`."""
         # `_run` counts the attempts itself, because the result of a dead-lettered task would say RUNNING for ever.
-        return consume(self._queue(queue_name).due, self._run, attempts=self._attempts + 100, **self._worker_options)
+        return consume(self._queue(queue_name).due, self._run, attempts=UNLIMITED, **self._worker_options)
+
+    def validate_task(self, task: Any) -> None:
+        (library_of(task) or self._library).backends.base.BaseTaskBackend.validate_task(self, task)
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         self.validate_task(task)
         _import_task(task.module_path)  # Otherwise only the worker would notice that it cannot find the task.
         arguments = json.dumps(normalize_json([args, kwargs]))
         row = _Row(f"{token_hex(12)}-{task.queue_name}", task.module_path, arguments, task.run_after, now())
+        if self._enqueues_on_commit and call_after_commit(partial(self._add_after_commit, row)):
+            return self._result(row)
         self._queue(task.queue_name).add(row)
-        return self._announce(signals.task_enqueued, row)
+        return self._announce("task_enqueued", row)
 
     def get_result(self, result_id: str) -> Any:
         try:
-            row = self._queue(_queue_name_in(str(result_id))).find(str(result_id))
+            row = self._find(str(result_id))
         except (TooLarge, ValueError):  # An id often comes from a URL.
             row = None
         if row is None:
-            raise exceptions.TaskResultDoesNotExist(result_id)
+            raise self._library.exceptions.TaskResultDoesNotExist(result_id)
         return self._result(row)
+
+    def _add_after_commit(self, row: _Row) -> None:
+        """Wait out a short outage, because an exception can no longer roll the transaction back."""
+        try:
+            _through_outage(partial(self._queue(_queue_name_in(row.id)).add, row), _AFTER_COMMIT_S)
+        except Exception as error:
+            error.add_note(f"The SQL transaction has committed, but its task {row.path} may not have been enqueued.")
+            raise
+        self._announce("task_enqueued", row)
+
+    def _result_id(self, row: _Row) -> str:
+        """Cut a long name of a queue short, if `_find` can complete it from QUEUES. Workers need the whole name."""
+        return row.id[:_ID_CHARS] if _queue_name_in(row.id) in self.queues else row.id
+
+    def _find(self, result_id: str) -> _Row | None:
+        whole_ids = (f"{result_id.partition('-')[0]}-{name}" for name in self.queues)
+        for task_id in {result_id, *(one for one in whole_ids if one[:_ID_CHARS] == result_id)}:
+            if row := self._queue(_queue_name_in(task_id)).find(task_id):
+                return row
+        return None
 
     def _queue(self, name: str) -> _Tasks:
         return _Tasks.on(_client(), f"{self.alias}.{name}")
@@ -144,7 +188,7 @@ class TaskBackend(BaseTaskBackend):
             return
         try:
             task = _import_task(row.path)
-        except Exception as error:
+        except BaseException as error:
             row.failed_imports += 1
             if row.failed_imports >= _IMPORT_TRIES:
                 self._finish(row, error)
@@ -160,10 +204,13 @@ class TaskBackend(BaseTaskBackend):
         row.status, row.last_attempted_at = "RUNNING", now()
         row.started_at = row.started_at or row.last_attempted_at
         row.worker_ids.append(f"{socket.gethostname()}:{os.getpid()}")
-        queue.save(row)
+        with outside_time_limit():
+            _through_outage(partial(queue.save, row))  # A lost response must not use up an attempt.
         try:
             row.value_json = json.dumps(normalize_json(self._call(task, row)))
-        except (Exception, SystemExit) as error:
+        except BaseException as error:
+            if is_exiting() and any(map(is_from_exit, causes_of(error))):
+                raise  # Another worker runs the task again. A stop that has taken the item away also refuses `_finish`.
             self._finish(row, error)  # Django's receiver logs the exception that is being handled.
             return
         try:
@@ -172,8 +219,9 @@ class TaskBackend(BaseTaskBackend):
             self._finish(row, error)
 
     def _call(self, task: Any, row: _Row) -> Any:
-        result = self._announce(signals.task_started, row)
-        args = [base.TaskContext(task_result=result), *result.args] if task.takes_context else result.args
+        result = self._announce("task_started", row)
+        context = [library_of(task).TaskContext(task_result=result)] if task.takes_context else []
+        args = [*context, *result.args]
         if self._limit_s is None:
             return task.call(*args, **result.kwargs)
         # Another thread records the failure, because the function may never return.
@@ -203,21 +251,22 @@ class TaskBackend(BaseTaskBackend):
             took_s = max(0, (finished_at - (row.last_attempted_at or finished_at)).total_seconds())
             method_counts_of(_client()).count(names, took_s, rows_read=0, rows_written=0, fetches=0, trouble=trouble)
             if error is not None:  # Django logs this too, but by default its log is printed only with DEBUG.
-                _log.warning("the task %s with the id %s has failed", row.path, row.id, exc_info=error)
-            self._announce(signals.task_finished, row)
+                _log.warning("the task %s with the id %s has failed", row.path, self._result_id(row), exc_info=error)
+            self._announce("task_finished", row)
 
     def _save_outcome(self, row: _Row) -> bool:
-        """Wait for room in a full store, because giving up would run a finished task again."""
-        while True:
-            try:
-                return self._queue(_queue_name_in(row.id)).save(row, self._keep_s)
-            except StoreFull:
-                _log.warning("the result of the task %s is waiting, because the store is full", row.id)
-                sleep(1)
+        """Wait out an outage or a full store, because giving up would run a finished task again."""
+        with outside_time_limit():
+            while True:
+                try:
+                    return _through_outage(partial(self._queue(_queue_name_in(row.id)).save, row, self._keep_s))
+                except StoreFull:
+                    _log.warning("the result of the task %s is waiting, because the store is full", row.id)
+                    sleep(1)
 
-    def _announce(self, signal: Any, row: _Row) -> Any:
+    def _announce(self, signal_name: str, row: _Row) -> Any:
         result = self._result(row)
-        signal.send_robust(type(self), task_result=result)
+        getattr(library_of(result.task).signals, signal_name).send_robust(type(self), task_result=result)
         return result
 
     def _result(self, row: _Row) -> Any:
@@ -225,11 +274,12 @@ class TaskBackend(BaseTaskBackend):
         try:
             task = _import_task(row.path)
         except ImportError:
-            task = base.task(_missing_task, **place)
+            task = self._library.task(_missing_task, **place)
+        base = library_of(task).base
         args, kwargs = json.loads(row.arguments_json)
         result = base.TaskResult(
             task=task.using(run_after=row.run_after, **place),
-            id=row.id,
+            id=self._result_id(row),
             status=base.TaskResultStatus(row.status),
             enqueued_at=row.enqueued_at,
             started_at=row.started_at,
@@ -251,6 +301,18 @@ def _client() -> SyncClient:
     return hosted().start()
 
 
+def _through_outage(call: Callable[[], T], timeout_s: float = inf) -> T:
+    """Repeat a call until the cluster answers. In a task, the loss of the item ends the wait with `LeaseLost`."""
+    end = monotonic() + timeout_s
+    while True:
+        try:
+            return call()
+        except ClientError as error:
+            if not is_transient(error) or monotonic() >= end:
+                raise
+        sleep(0.1)
+
+
 def _queue_name_in(task_id: str) -> str:
     return task_id.partition("-")[2]
 
@@ -258,7 +320,7 @@ def _queue_name_in(task_id: str) -> str:
 def _import_task(path: str) -> Any:
     """Only a task is accepted, so that a row in the store cannot make a worker call any other function."""
     task = import_string(path)
-    if not isinstance(task, base.Task):
+    if library_of(task) is None:
         raise ImportError(f"{path} is not a task. Put @task directly on the function's definition")
     return task
 

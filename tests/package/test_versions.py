@@ -47,6 +47,16 @@ def test_a_python_with_the_newest_dependencies(version, wheel, tmp_path):
     works(python, tmp_path, "tests/cluster/test_sync_client.py", *REPLICATED)
 
 
+def test_django_6_with_the_backport_of_its_tasks(wheel, tmp_path):
+    """Django 6 needs Python 3.12, so the recipes may have run only on Django 5.2."""
+    needs = [
+        one for one in PROJECT["dependency-groups"]["recipes"] if one.startswith(("channels", "django", "uvicorn["))
+    ]
+    python = install(tmp_path, wheel, "django>=6", *needs, *TOOLS, python=find_python("3.12", tmp_path))
+    options = ("-q", "-m", "recipes and not long", "-p", "no:cacheprovider", "--basetemp", tmp_path / "tests")
+    assert "skipped" not in run(python, "-m", "pytest", *options, "tests/recipes/test_django_backends.py", cwd=ROOT)
+
+
 def test_the_lowest_dependencies(wheel, tmp_path):
     """All at once, on the lowest Python: for later ones some have no wheels."""
     pins = lowest([*PROJECT["project"]["dependencies"], *OPTIONAL["grpc"], *OPTIONAL["otel"], *OPTIONAL["s3"]])

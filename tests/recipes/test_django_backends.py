@@ -9,6 +9,7 @@ import pytest
 from websockets.exceptions import InvalidHandshake
 from websockets.sync.client import connect
 
+from quorate.testing import Servers
 from tests.support.asgi_replicas import asgi_replicas
 from tests.support.command import ROOT, environment
 from tests.support.pages import one_with
@@ -17,6 +18,7 @@ from tests.support.waiting import DEADLINE_S, wait_until
 pytestmark = pytest.mark.recipes
 
 SETTINGS = "SECRET_KEY = 'test'\nALLOWED_HOSTS = ['127.0.0.1']\nROOT_URLCONF = 'web'\nINSTALLED_APPS = []\n"
+DATABASES = "DATABASES = {name: {'ENGINE': 'django.db.backends.sqlite3'} for name in ('default', 'other')}\n"
 
 
 @pytest.fixture
@@ -27,9 +29,9 @@ def site(tmp_path):
     return tmp_path
 
 
-def python(site, *arguments):
+def python(site, *arguments, **more):
     """Run a command that must not start a server, which would make its data directory."""
-    variables = {"PYTHONPATH": str(ROOT), "DJANGO_SETTINGS_MODULE": "settings", "QUORATE_DATA_DIR": "data"}
+    variables = {"PYTHONPATH": str(ROOT), "DJANGO_SETTINGS_MODULE": "settings", "QUORATE_DATA_DIR": "data"} | more
     subprocess.run([sys.executable, *arguments], cwd=site, env=environment(variables), timeout=120, check=True)
     assert not (site / "data").exists()
 
@@ -44,6 +46,25 @@ def visit(replica):
 
 def test_the_projects_tests_pass_in_memory(site):
     python(site, "-m", "django", "test", "cases")
+
+
+def test_a_task_waits_for_the_commit_with_the_manuals_settings(site):
+    with (site / "settings.py").open("a") as settings:
+        settings.write(DATABASES)
+    python(site, "-m", "django", "test", "commit_cases")
+
+
+@pytest.mark.parametrize("first", ["django.tasks", "django_tasks"])
+def test_djangos_tasks_and_their_backport_work_side_by_side(site, first):
+    pytest.importorskip("django.tasks", reason="it needs Django 6, which tests/package/test_versions.py installs")
+    command = "from django.core.management import execute_from_command_line as run; run(['', 'test', 'library_cases'])"
+    python(site, "-c", f"import {first}; {command}")
+
+
+def test_a_task_that_pythons_exit_breaks_is_left_to_another_worker(site):
+    with Servers() as servers:
+        for step in "exit", "resume":
+            python(site, "exiting.py", step, QUORATE_CLIENT_ONLY="true", QUORATE_ADDRESS=servers.addresses[0])
 
 
 @pytest.mark.parametrize(("module", "name"), [("layer", "_Channels"), ("tasks", "_Tasks")])

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from math import ceil, inf
@@ -30,6 +31,8 @@ from storage.kv.messages.claim_protocol import ERROR_CHARS_MAX, Ending
 from storage.kv.messages.job_keys import tag_in
 from transport.frozen_texts import PYTHON_EXITS
 
+UNLIMITED: Final = sys.maxsize
+"""The `attempts` of a consumer whose handler decides for itself when to give up."""
 PAUSE_MAX_S: Final = 3_600.0
 """Pauses between retries grow up to this, or `retry_s` if that is more."""
 ALONE_S: Final = 30.0
@@ -60,7 +63,7 @@ class Retries:
             if any(isinstance(cause, StoreFull) for cause in causes):
                 return None
             is_outage = any(map(is_transient, causes)) and self._claims.is_cut_off(job)
-            if is_outage or (is_stopping and any(map(_is_from_exit, causes))):
+            if is_outage or (is_stopping and any(map(is_from_exit, causes))):
                 log.warning(
                     "%s returns to the queue%s, and this does not count as a failed attempt",
                     self._claims.label(job),
@@ -76,7 +79,8 @@ class Retries:
         """Count an attempt."""
         failures = job.item_name.failures + 1
         error, text = (None, why) if isinstance(why, str) else (why, text_of(why))
-        what = f"{self._claims.label(job)} has failed attempt {failures} of {self._attempts}"
+        limit = "" if self._attempts == UNLIMITED else f" of {self._attempts}"
+        what = f"{self._claims.label(job)} has failed attempt {failures}{limit}"
         cause = "" if error else f": {text}{job.hung_at}"
         if failures >= self._attempts:
             log.error("%s, and is dead-lettered%s", what, cause, exc_info=error)
@@ -165,6 +169,6 @@ def _requested_delay_ms(error: BaseException) -> int:
     return max(1, round(error.delay_s * 1_000)) if isinstance(error, Retry) else 0
 
 
-def _is_from_exit(error: BaseException) -> bool:
+def is_from_exit(error: BaseException) -> bool:
     """An ending program cancels its tasks, and Python then refuses new threads and work for pools."""
     return isinstance(error, asyncio.CancelledError) or (isinstance(error, RuntimeError) and PYTHON_EXITS in str(error))

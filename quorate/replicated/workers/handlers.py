@@ -12,8 +12,8 @@ import os
 import queue
 import sys
 import threading
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from contextvars import Context
 from dataclasses import replace
 from functools import partial
@@ -358,7 +358,7 @@ class Threads:
 
         if len(self._users) < _LOOPS_MAX:
             started = self._loop.create_future()
-            start_thread(lambda: asyncio.run(serve(started)))
+            start_thread(lambda: _run_loop(serve(started)))
             self._users[started] = 0
         own = min(self._users, key=self._users.__getitem__)
         self._users[own] += 1
@@ -501,6 +501,19 @@ class Workers:
             await asyncio.wait(self._tasks, timeout=timeout_s)
 
 
+@contextmanager
+def outside_time_limit() -> Iterator[None]:
+    """In a handler, stop the clock of `time_limit_s` for the length of the block."""
+    job = FENCE.get()
+    assert isinstance(job, Job)
+    deadline, job.deadline, stopped_at = job.deadline, inf, monotonic()
+    try:
+        yield
+    finally:
+        stopped_s = monotonic() - stopped_at
+        job.began_at, job.deadline = job.began_at + stopped_s, deadline + stopped_s
+
+
 def drop_frames(error: BaseException) -> None:
     """Free a handler's variables now. They are in cycles with its error, and a full collection may be hours away."""
     for cause in causes_of(error):
@@ -521,6 +534,17 @@ def _serve_calls(inbox: Inbox) -> None:
     while call := inbox.get():
         call()
         del call  # An idle thread must not keep its last item.
+
+
+def _run_loop(main: Coroutine[Any, Any, None]) -> None:
+    """Like `asyncio.run`, but a task that raises SystemExit or KeyboardInterrupt does not end the others' loop."""
+    # A greenlet shares the main thread, where these exceptions may come from a signal.
+    exits = (SystemExit, KeyboardInterrupt) if hub_of_caller() is None else ()
+    with asyncio.Runner() as runner:
+        task = runner.get_loop().create_task(main)
+        while not task.done():
+            with suppress(*exits):
+                runner.get_loop().run_until_complete(task)
 
 
 async def _result_of(function: Callable[[], Awaitable[object]]) -> Result:

@@ -4,6 +4,7 @@ import asyncio
 import time
 from contextlib import suppress
 from datetime import timedelta
+from itertools import product
 from threading import Event
 from unittest.mock import Mock, patch
 
@@ -11,15 +12,17 @@ import pytest
 from asgiref.sync import async_to_sync
 from channels.exceptions import ChannelFull, MessageTooLarge
 from channels.layers import get_channel_layer
-from django.test import SimpleTestCase
+from django.test import SimpleTestCase, override_settings
+from django.utils.module_loading import import_string
 from django.utils.safestring import mark_safe
 from django.utils.timezone import now
 from web import tasks
 
-from quorate import Compacted, StoreFull, hosted
+from quorate import Compacted, NoLeader, OutcomeUnknown, StoreFull, hosted
 from quorate.django.layer import ChannelLayer
 from quorate.django.tasks import TaskBackend, _client, _Tasks
 from quorate.internals import method_counts_of
+from quorate.replicated.calls.fence import FENCE
 
 client = hosted().start()
 
@@ -125,8 +128,21 @@ async def repeat(text, times):
 
 
 @tasks.task
-def die():
-    raise GeneratorExit  # The backend does not catch this, so the attempt ends without a result, as after a kill.
+def end(error_path):
+    raise import_string(error_path)
+
+
+@tasks.task
+async def end_async(error_path):
+    end.call(error_path)
+
+
+@tasks.task
+def lose_item_once():
+    if not released.is_set():
+        released.set()
+        FENCE.get().cancel()  # A stopping worker does this.
+        raise asyncio.CancelledError
 
 
 released = Event()
@@ -150,6 +166,9 @@ def status_after(seconds, result):
 
 
 class Tasks(SimpleTestCase):
+    def setUp(self):
+        released.clear()
+
     def test_a_task_waits_for_its_time_and_its_result_expires(self):
         result = repeat.using(run_after=now() + timedelta(hours=1)).enqueue(mark_safe("a"), times=2)
         assert [status_after(2000, result) for _ in range(2)] == ["READY", "SUCCESSFUL"]
@@ -209,8 +228,68 @@ class Tasks(SimpleTestCase):
         assert result.errors[0].exception_class is ImportError
 
     def test_a_task_fails_when_its_attempts_are_used_up(self):
-        assert status_after(600, result := die.enqueue()) == "FAILED"
+        # The attempt ends without a result, as after a kill.
+        def finish(backend, row, error=None):
+            if error is None:
+                raise OSError
+            real_finish(backend, row, error)
+
+        real_finish = TaskBackend._finish
+        with patch.object(TaskBackend, "_finish", finish), self.assertLogs("quorate.consume") as logs:
+            assert status_after(600, result := repeat.enqueue("a", 1)) == "FAILED"
         assert result.attempts == 5
+        assert "has failed attempt 1, and" in logs.output[0]
+
+    def test_a_base_exception_fails_the_task_once(self):
+        names = "GeneratorExit", "KeyboardInterrupt", "SystemExit", "BaseException"
+        for path in "asyncio.CancelledError", *(f"builtins.{name}" for name in names):
+            for task, options in product((end, end_async), ({}, {"time_limit_s": 60})):
+                with self.subTest(path, task=task.name, **options), self.assertLogs("quorate.django"):
+                    result = task.enqueue(path)
+                    with TaskBackend("default", {"OPTIONS": options}).worker():
+                        client.drain(600)
+                    result.refresh()
+                    assert (result.attempts, result.errors[0].exception_class) == (1, import_string(path))
+
+    def test_a_task_that_its_worker_cancels_runs_again(self):
+        assert status_after(60, result := lose_item_once.enqueue()) == "SUCCESSFUL"
+        assert (result.attempts, result.errors) == (2, [])
+
+    def test_a_task_runs_once_through_an_outage_that_outlasts_its_time_limit(self):
+        result, queue, finished = repeat.enqueue("a", 1), _Tasks.on(client, "default.default"), Mock()
+        errors = iter([NoLeader, OutcomeUnknown, None] * 2)  # The start and the outcome each meet an outage.
+
+        def save(*args):
+            if (error := next(errors, None)) is NoLeader:
+                time.sleep(0.6)
+                raise error("away")
+            is_saved = queue.save(*args)
+            if error:
+                raise error("the response is lost")
+            return is_saved
+
+        tasks.signals.task_finished.connect(receiver := lambda task_result, **_: finished(task_result.id))
+        self.addCleanup(tasks.signals.task_finished.disconnect, receiver)
+        with (
+            patch.object(TaskBackend, "_queue", return_value=Mock(due=queue.due, find=queue.find, save=save)),
+            patch("quorate.django.tasks._RECORD_S", 0),
+            TaskBackend("default", {"OPTIONS": {"time_limit_s": 0.5}}).worker(),
+        ):
+            client.drain(60)
+        result.refresh()
+        assert (result.status, result.attempts) == ("SUCCESSFUL", 1)
+        finished.assert_called_once_with(result.id)
+
+    def test_an_id_has_at_most_64_characters(self):
+        names = ["q" * 39, "q" * 99 + "a", "q" * 99 + "b"]
+        backend = {"BACKEND": "quorate.django.tasks.TaskBackend", "QUEUES": ["default", *names]}
+        with override_settings(TASKS={"default": backend}):
+            for name in names:
+                result = repeat.using(queue_name=name).enqueue(name, 1)
+                with tasks.default_task_backend.worker(name):
+                    client.drain()
+                found = repeat.get_result(result.id)
+                assert (len(found.id), found.id, found.return_value) == (64, result.id, name)
 
     def test_the_test_client_starts_no_worker(self):
         task_id = self.client.get("/announce/hello").text

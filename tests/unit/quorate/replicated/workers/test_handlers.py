@@ -1,5 +1,6 @@
 """A handler's surroundings: its error is in the log, its item keeps newer fields, and its process pool works."""
 
+import asyncio
 import multiprocessing
 import threading
 from concurrent.futures import ProcessPoolExecutor
@@ -107,6 +108,29 @@ def test_an_errors_text_is_in_the_programs_log_and_in_no_servers(
     assert ("neither true nor false" in caplog.text) == (setting == "flase")
     assert not any(text in caplog.text for text in ("987654", "\nERROR forged", "\x1b"))
     assert WHY not in str([entry_of(record) for record in caplog.records])
+
+
+@pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, GeneratorExit, asyncio.CancelledError])
+@pytest.mark.parametrize("place", ["function", "coroutine", "subtask"])
+def test_a_base_exception_fails_only_its_own_job(memory, caplog, kind, place):
+    handled, till = SimpleQueue(), New.on(memory)
+
+    def function(payment):
+        if payment.currency == "JPY":
+            raise kind
+        handled.put(payment)
+
+    async def coroutine(payment):
+        function(payment)
+
+    async def subtask(payment):
+        await asyncio.create_task(coroutine(payment))
+
+    till.submit(Payment(1))
+    with consume(till.waiting, locals()[place], attempts=1):
+        assert handled.get(timeout=DEADLINE_S) == Payment(1)
+    assert "attempt 1 of 1, and is dead-lettered" in caplog.text
+    assert kind.__name__ in caplog.text
 
 
 def count(client):

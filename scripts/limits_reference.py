@@ -330,6 +330,28 @@ SECTIONS: Final = {
             "other calls may write those rows again",
         ),
     ),
+    "Topics": (
+        Limit("a message, as JSON", _size, "storage.kv.messages.protocol VALUE_BYTES_MAX", "refused"),
+        Limit(
+            "the messages of one `@command`, together with its keys and new rows",
+            _size,
+            "transport.limits COMMAND_BYTES_MAX",
+            "refused",
+        ),
+        Limit(
+            "messages of one `@command`, plus their topics and the rows that it writes",
+            _count,
+            "storage.kv.messages.commit_protocol ROWS_WRITTEN_MAX",
+            "refused",
+        ),
+        Limit("`keep_s`", _days, "quorate.replicated.containers DURATION_MAX_S", "`Topic` raises `ValueError`"),
+        Limit(
+            "the latest messages of a topic that a client keeps for its listeners",
+            _size,
+            "quorate.replicated.following.topic_feed _RECENT_BYTES",
+            "a listener that is further behind fetches its messages from the store",
+        ),
+    ),
     "Locks, leases and sessions": (
         Limit(
             "shortest time to live of a lease",

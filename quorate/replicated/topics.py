@@ -11,6 +11,8 @@ from quorate.replicated.containers import Container
 from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.queues import delay_ms_of
 from quorate.replicated.rows import Rows
+from storage.kv.messages.protocol import VALUE_BYTES_MAX
+from transport.client.errors import TooLarge
 
 if TYPE_CHECKING:
     from quorate.replicated.backends import Backend
@@ -41,6 +43,11 @@ class Topic(Container, Generic[V]):
         """Send a copy of the message to all listeners, if the command commits. Publishers never conflict."""
         codec = self._codec
         value = codec.without_dropped(codec.encode(message))
+        if len(value) > VALUE_BYTES_MAX:
+            raise TooLarge(
+                f"a message for {codec.label} takes {len(value)} bytes, but the limit is {VALUE_BYTES_MAX}. Publish it "
+                "in parts, or store it elsewhere and publish its key"
+            )
         self._rows.writer(codec.label).publish(self._key, value, self._keep_ms)
 
     @property
@@ -58,6 +65,11 @@ def open_topic(declared: Topic[Any], rows: Rows, prefix: str, codec: ValueCodec)
     view: Topic[Any] = object.__new__(Topic)
     view._rows, view._key, view._codec, view._keep_ms = rows, prefix, codec, declared._keep_ms
     return view
+
+
+def publish_for(view: Topic[V], message: V, keep_s: float) -> None:
+    """Publish a message with its own `keep_s`, for a class whose settings are unknown when it is declared."""
+    open_topic(Topic(keep_s=keep_s), view._rows, view._key, view._codec).publish(message)
 
 
 class TopicReference(Topic[Any]):

@@ -26,6 +26,7 @@ from storage.kv.messages.claim_protocol import Claim, Claimed
 from storage.kv.messages.commit_protocol import (
     RANGES_MAX,
     ROWS_READ_MAX,
+    ROWS_WRITTEN_MAX,
     Commit,
     CountedCommit,
     KeyedCommit,
@@ -912,10 +913,24 @@ def _with_jobs(commit: Commit, pending: Pending) -> KeyedCommit:
 
 
 def _within_limits(commit: Commit) -> bytes:
+    messages = commit.messages if isinstance(commit, TopicCommit) else []
+    if messages:
+        others = len(commit.writes) + len(commit.appends) + len({topic for topic, _, _ in messages})
+        if len(messages) + others > ROWS_WRITTEN_MAX:
+            raise TooLarge(
+                f"a command may write at most {ROWS_WRITTEN_MAX} rows, and each message and each of their topics "
+                f"counts as a row. This command has {len(messages) + others}, so nothing was written or published. "
+                "Split the work into several calls"
+            )
     if (error := commit_error(commit)) and error.code == "too_large":
         raise TooLarge(f"{error.message}. {_IN_BATCHES}")  # The store's own text is frozen.
     refuse(error)
     command = encode(commit)
+    if len(command) > COMMAND_BYTES_MAX and messages:
+        raise TooLarge(
+            f"the command's messages, keys and new rows take {len(command)} bytes, but the limit is "
+            f"{COMMAND_BYTES_MAX}, so nothing was written or published. Split the work into several calls"
+        )
     if len(command) > COMMAND_BYTES_MAX:
         raise TooLarge(
             f"the command's keys and new rows take {len(command)} bytes, but the limit is {COMMAND_BYTES_MAX}, so "

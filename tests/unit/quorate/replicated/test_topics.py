@@ -319,12 +319,24 @@ def test_mistakes_get_advice(room):
         run_command(room, lambda room: room.said.publish("not a line"))
     with pytest.raises(TypeError, match="takes the Topic of an object"):
         listen(room.mails)
-    with pytest.raises(TooLarge):
-        run_command(room, lambda room: [room.typing.publish(1) for _ in range(5_001)])
     with pytest.raises(TypeError, match="keep_s=600"):
         type("Bare", (Replicated,), {"__annotations__": {"said": Topic[str]}})
     with pytest.raises(ValueError, match="above 0"):
         Topic(keep_s=0)
+
+
+@pytest.mark.parametrize(
+    ("count", "size", "refusal"),
+    [(1, 2 << 20, "a message for Feed.said takes"), (2, 1 << 20, "command's messages"), (5_000, 1, "each message")],
+)
+def test_a_refusal_speaks_of_messages(memory, count, size, refusal):
+    class Feed(Replicated, name="feed"):
+        said: Topic[str] = Topic(keep_s=60)
+
+    feed = Feed.on(memory)
+    with pytest.raises(TooLarge, match=refusal):
+        run_command(feed, lambda feed: [feed.said.publish("x" * size) for _ in range(count)])
+    run_command(feed, lambda feed: [feed.said.publish("x") for _ in range(count - 1)])
 
 
 def test_check_shape_covers_the_messages(tmp_path, monkeypatch):

@@ -10,37 +10,46 @@ import asyncio
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import cached_property
 from threading import Lock
+from time import time
 from typing import Any, Final
 from uuid import uuid4
 
 from channels.exceptions import ChannelFull, MessageTooLarge
 from channels.layers import BaseChannelLayer
-from msgspec import msgpack
 
-from quorate import ClientError, Replicated, Table, TooLarge, Topic, command, hosted, listen, query
+from quorate import ClientError, Replicated, Table, TooLarge, Topic, command, hosted, query
 from quorate.django.mailboxes import Mailboxes, Operation
+from quorate.django.messages import decode, encode
+from quorate.replicated.containers import DURATION_MAX_S
+from quorate.replicated.topics import publish_for
 from transport.telemetry.logs import logger
 
 _log = logger("quorate.django")
 
 _ECHO_WAIT_S: Final = 5
 """How long a call waits for its operation to come back. The operation is committed, so the call succeeds either way."""
+_KEEP_MIN_S: Final = 15
+"""The store keeps an operation at least this long, because a process that misses one closes all its websockets.
+Two elections in a row take up to 10 s in the profile `wan`."""
+_FLUSH_ROWS: Final = 1000
 
 
 class _Channels(Replicated, name="django-channels"):
-    operations: Topic[Operation] = Topic(keep_s=60)
+    operations: Topic[Operation] = Topic(keep_s=_KEEP_MIN_S)
     waiting: Table[tuple[str, int], bytes]
     """The numbered messages of each named channel. The items of a Queue would not expire."""
     members: Table[tuple[str, str], int]
     """The named channels of each group, with their capacities."""
 
     @command
-    def apply(self, operation: Operation, capacity: int, expiry_s: float, group_expiry_s: float) -> list[str]:
+    def apply(
+        self, operation: Operation, capacity: int, expiry_s: float, group_expiry_s: float, *, skips_named: bool
+    ) -> list[str]:
         """Carry out an operation, and return the named channels that were too full for its message."""
         channel, group, is_named = operation.channel, operation.group, operation.is_named
         receivers = {}
         if not is_named:
-            self.operations.publish(operation)
+            publish_for(self.operations, operation, min(max(expiry_s, _KEEP_MIN_S), DURATION_MAX_S))
         match operation.kind:
             case "send" if is_named:
                 receivers = {channel: capacity}
@@ -48,11 +57,8 @@ class _Channels(Replicated, name="django-channels"):
                 self.members.set((group, channel), capacity, ttl_s=group_expiry_s)
             case "group_discard" if is_named:
                 self.members.pop((group, channel), None)
-            case "group_send":
-                receivers = {name: most for (_, name), most in self.members.range(prefix=(group,))}
-            case "flush":
-                self.waiting.clear()
-                self.members.clear()
+            case "group_send" if not skips_named:
+                receivers = self.named_members(group)
         full = []
         for name, most in receivers.items():
             number = self.end_of(name, is_last=True) + 1
@@ -65,6 +71,19 @@ class _Channels(Replicated, name="django-channels"):
     @command
     def take(self, channel: str) -> bytes | None:
         return self.waiting.pop((channel, self.end_of(channel)), None)
+
+    @command
+    def flush_some(self) -> bool:
+        """Delete some messages and memberships of named channels, and return whether more may be left."""
+        tables: list[Table[Any, Any]] = [self.waiting, self.members]
+        rows = [(table, key) for table in tables for key, _ in table.range(limit=_FLUSH_ROWS)]
+        for table, key in rows:
+            del table[key]
+        return len(rows) >= _FLUSH_ROWS
+
+    @query
+    def named_members(self, group: str) -> dict[str, int]:
+        return {name: capacity for (_, name), capacity in self.members.range(prefix=(group,))}
 
     @query
     def end_of(self, channel: str, *, is_last: bool = False) -> int:
@@ -80,15 +99,18 @@ class ChannelLayer(BaseChannelLayer):
     """The layer for Channels, `quorate.django.layer.ChannelLayer`. Its arguments are the keys of `CONFIG`.
 
     prefix: Layers with different prefixes share nothing.
-    expiry: For how many seconds a message waits to be received.
+    expiry: For how many seconds a message waits to be received. The store keeps every message for a group or a consumer
+        this long, and at least for 15 seconds.
     group_expiry: For how many seconds a named channel stays in a group. A consumer stays until it ends, or until it has
         not called `receive` for this long.
     capacity: How many messages may wait in a channel. Beyond that, `send` to a named channel raises `ChannelFull`. Any
-        other message is dropped with a warning.
+        other message is dropped with a warning, unless an outage has caused the backlog.
     channel_capacity: Other capacities for the channels whose names match these patterns.
     """
 
-    extensions = ("groups", "flush")
+    ChannelFull, MessageTooLarge = ChannelFull, MessageTooLarge
+    MAX_NAME_LENGTH = 101  # The specification asks for names of 100 characters, and Channels compares with "<".
+    invalid_name_error = BaseChannelLayer.invalid_name_error.replace("100", "101")
 
     def __init__(
         self,
@@ -102,7 +124,7 @@ class ChannelLayer(BaseChannelLayer):
         if min(expiry, group_expiry, capacity, *(channel_capacity or {}).values()) <= 0:
             raise ValueError("the expiries and capacities in CHANNEL_LAYERS must be above 0")
         super().__init__(expiry, capacity, self.compile_capacities(channel_capacity or {}))
-        self.prefix, self.group_expiry = prefix, group_expiry
+        self.prefix, self.group_expiry, self.extensions = prefix, group_expiry, ["groups", "flush"]
         self._lock = Lock()
         self._mailboxes: Mailboxes | None = None
         self._interrupted: dict[str, list[Future[bytes | None]]] = {}
@@ -124,9 +146,9 @@ class ChannelLayer(BaseChannelLayer):
     async def receive(self, channel: str) -> Any:
         self.require_valid_channel_name(channel)
         if "!" not in channel:
-            return msgpack.decode(await self._receive_named(channel))
+            return decode(await self._receive_named(channel))
         if self._mailboxes and (body := await self._mailboxes.take(channel)):
-            return msgpack.decode(body)
+            return decode(body)
         raise LookupError(
             f"cannot receive from {channel}, because the channel belongs to another process, was unused for too long, "
             "or has missed messages. Get another channel from new_channel"
@@ -134,7 +156,7 @@ class ChannelLayer(BaseChannelLayer):
 
     async def send(self, channel: str, message: dict[str, Any]) -> None:
         self.require_valid_channel_name(channel)
-        if await self._apply(Operation("send", channel, body=_encode(message))):
+        if await self._apply(Operation("send", channel, body=encode(message))):
             raise ChannelFull(channel)
 
     async def group_add(self, group: str, channel: str) -> None:
@@ -149,31 +171,40 @@ class ChannelLayer(BaseChannelLayer):
 
     async def group_send(self, group: str, message: dict[str, Any]) -> None:
         self.require_valid_group_name(group)
-        for channel in await self._apply(Operation("group_send", group=group, body=_encode(message))):
+        operation = Operation("group_send", group=group, body=encode(message))
+        try:
+            full = await self._apply(operation)
+        except TooLarge:  # Each named channel gets a copy, and the copies do not fit into one command.
+            full = await self._apply(operation, skips_named=True)
+            for channel in await self._store.named_members.aio(group):
+                full += await self._apply(Operation("send", channel, body=operation.body))
+        for channel in full:
             _log.warning("dropped a message for %s, because the channel has reached its `capacity`", channel)
 
     async def flush(self) -> None:
         self._interrupted.clear()
+        while await self._store.flush_some.aio():
+            pass
         await self._apply(Operation("flush"))
 
-    async def _apply(self, operation: Operation) -> list[str]:
+    async def close(self) -> None:
+        """Do nothing, because the layer shares the client of `hosted()` with the rest of the process."""
+
+    async def _apply(self, operation: Operation, *, skips_named: bool = False) -> list[str]:
         """Return when this process's mailboxes have the operation too, so that a sender cannot outrun them."""
         applied = self._mailboxes.expect(operation) if self._mailboxes and not operation.is_named else None
-        capacity = self.get_capacity(operation.channel)
-        try:
-            full = await self._store.apply.aio(operation, capacity, self.expiry, self.group_expiry)
-        except TooLarge as error:
-            raise MessageTooLarge(str(error)) from error
+        capacity, operation.sent_at = self.get_capacity(operation.channel), time()
+        full = await self._store.apply.aio(operation, capacity, self.expiry, self.group_expiry, skips_named=skips_named)
         if applied and not applied.done():
             await asyncio.wait([asyncio.wrap_future(applied)], timeout=_ECHO_WAIT_S)
         return full
 
     async def _running_mailboxes(self) -> Mailboxes:
         while not (old := self._mailboxes) or old.error or not old.is_alive():
-            operations = listen(self._store.operations, after=await self._store.last_id.aio())
+            last_id = await self._store.last_id.aio()
             with self._lock:
                 if self._mailboxes is old:
-                    (new := Mailboxes(operations, self.expiry, self.group_expiry)).start()
+                    (new := Mailboxes(self._store.operations, last_id, self.expiry, self.group_expiry)).start()
                     self._mailboxes = new
         return old
 
@@ -202,19 +233,3 @@ class ChannelLayer(BaseChannelLayer):
             with self._lock:
                 self._interrupted.setdefault(channel, []).append(taking)
             raise
-
-
-def _encode(message: dict[str, Any]) -> bytes:
-    return msgpack.encode(message, enc_hook=_plain)
-
-
-def _plain(value: object) -> object:
-    """Convert a subclass that msgspec does not encode by itself, such as a rendered template or NumPy's float64."""
-    if isinstance(value, str):
-        return str.__str__(value)
-    if isinstance(value, bytes):
-        return bytes(value)
-    for kind in int, float:
-        if isinstance(value, kind):
-            return kind(value)
-    raise TypeError(f"a message cannot contain a {type(value).__name__}. Convert it to text, bytes or a dict")

@@ -1,8 +1,11 @@
 """The project's tests, which run under Django's runner and so on a store in memory."""
 
 import asyncio
+import json
+import random
 import time
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import timedelta
 from itertools import product
 from threading import Event
@@ -16,10 +19,12 @@ from django.test import SimpleTestCase, override_settings
 from django.utils.module_loading import import_string
 from django.utils.safestring import mark_safe
 from django.utils.timezone import now
+from msgspec import msgpack
 from web import tasks
 
 from quorate import Compacted, NoLeader, OutcomeUnknown, StoreFull, hosted
 from quorate.django.layer import ChannelLayer
+from quorate.django.messages import encode
 from quorate.django.tasks import TaskBackend, _client, _Tasks
 from quorate.internals import method_counts_of
 from quorate.replicated.calls.fence import FENCE
@@ -31,7 +36,37 @@ def later(seconds):
     return patch("quorate.django.mailboxes.monotonic", lambda: time.monotonic() + seconds)
 
 
+def sent_ago(seconds):
+    return patch("quorate.django.layer.time", lambda: time.time() - seconds)
+
+
+def rows_of(field):
+    return len(client.kv.list(f"replicated/django-channels/default/{field}/").items)
+
+
+async def broadcast(layer, numbers, group="room"):
+    for number in numbers:
+        await layer.group_send(group, {"n": number})
+
+
+async def member_of(layer):
+    await layer.group_add("room", channel := await layer.new_channel())
+    return channel
+
+
+async def numbers_in(layer, channel, count):
+    return [(await asyncio.wait_for(layer.receive(channel), 30))["n"] for _ in range(count)]
+
+
+async def wait_in_vain(layer, channel):
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(layer.receive(channel), 0.01)
+
+
 class Layer(SimpleTestCase):
+    def setUp(self):
+        self.enterContext(patch("quorate.django.mailboxes._LATE_S", 5))  # A busy machine is not an outage.
+
     def test_each_call_may_have_its_own_loop_and_each_test_an_empty_store(self):
         layer, message = get_channel_layer(), {"bytes": b"\xff", "html": mark_safe("<b>")}
         for _ in range(5):
@@ -120,6 +155,134 @@ class Layer(SimpleTestCase):
         await layer.send(channel, {})
         with pytest.raises(Compacted):
             await layer.receive(channel)
+
+    async def test_a_backlog_stays_in_the_store_and_a_stuck_consumer_delays_nobody(self):
+        layer = ChannelLayer(capacity=3)
+        quick, stuck = await member_of(layer), await member_of(layer)
+        with sent_ago(10):
+            await broadcast(layer, range(20))
+        await broadcast(layer, range(20, 30))
+        assert len(layer._mailboxes._boxes[stuck].messages) == 3
+        with later(61):
+            assert await numbers_in(layer, quick, 30) == [*range(30)]
+        client.advance(61)
+        await broadcast(layer, [30])
+        assert await numbers_in(layer, quick, 1) == [30]
+        assert await numbers_in(layer, stuck, 3) == [0, 1, 2]
+        for _ in range(2):
+            with pytest.raises(Compacted):
+                await layer.receive(stuck)
+
+    async def test_a_backlog_follows_the_changes_of_groups_and_a_flush(self):
+        layer = ChannelLayer(capacity=1)
+        channel, other = await member_of(layer), await member_of(layer)
+        with sent_ago(10):
+            await broadcast(layer, [0, 1])
+            await broadcast(layer, [-1], "hall")
+            await layer.group_add("hall", channel)
+            await layer.group_discard("room", other)
+            await broadcast(layer, [2])
+            await layer.group_discard("room", channel)
+            await broadcast(layer, [-2])
+            await layer.send(other, {"n": -3})
+            await layer.send(channel, {"n": 3})
+            await broadcast(layer, [4], "hall")
+        assert await numbers_in(layer, channel, 5) == [*range(5)]
+        await layer.flush()
+        await layer.send(other, {"n": 5})
+        assert await numbers_in(layer, other, 1) == [5]
+
+    async def test_a_backlog_outlasts_cancellations_and_serves_several_receivers(self):
+        layer = ChannelLayer(capacity=1)
+        channel = await member_of(layer)
+        with sent_ago(10):
+            await broadcast(layer, range(20))
+        for turns in range(10):
+            receiving = asyncio.create_task(layer.receive(channel))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            receiving.cancel()
+            await asyncio.wait([receiving])
+            assert await (layer.receive(channel) if receiving.cancelled() else receiving) == {"n": turns}
+        got = await asyncio.gather(*(numbers_in(layer, channel, 1) for _ in range(10)))
+        assert sorted(got) == [[number] for number in range(10, 20)]
+
+    async def test_the_burst_of_a_sender_that_catches_up_is_not_dropped(self):
+        layer = ChannelLayer(capacity=1)
+        channel = await member_of(layer)
+        with sent_ago(10):
+            await broadcast(layer, [0], "elsewhere")
+        await wait_in_vain(layer, channel)
+        await broadcast(layer, range(3))
+        assert await numbers_in(layer, channel, 3) == [0, 1, 2]
+
+    async def test_capacity_applies_again_after_a_backlog_and_to_a_consumer_that_was_too_slow_before(self):
+        layer = ChannelLayer(capacity=1)
+        channel = await member_of(layer)
+        with sent_ago(10):
+            await broadcast(layer, range(3))
+        assert await numbers_in(layer, channel, 3) == [0, 1, 2]
+        await wait_in_vain(layer, channel)
+        with later(16), self.assertLogs("quorate.django") as logs:
+            await broadcast(layer, [3, 4])
+            with sent_ago(10):
+                await broadcast(layer, [5])
+        assert len(logs.output) == 2
+
+    async def test_the_store_keeps_a_message_for_the_expiry_but_through_an_election(self):
+        for expiry, kept_s in (1, 15), (30, 30), (90, 90):
+            await ChannelLayer(expiry=expiry).group_send("nobody", {})
+            for seconds, count in (kept_s - 1, 1), (2, 0):
+                client.advance(seconds)
+                assert rows_of("operations") == count
+
+    async def test_any_message_of_a_megabyte_as_json_arrives(self):
+        layer, rng = ChannelLayer(), random.Random(0)
+        channels = await member_of(layer), "first", "second"
+        for channel in channels:
+            await layer.group_add("room", channel)
+        for data in (
+            [0.0] * 262_000,
+            [float(f"{rng.randrange(1, 100) / 10}e-{rng.randrange(10, 99)}") for _ in range(132_000)],
+            "".join(rng.choices("0123456789abcdef", k=1_048_000)),
+        ):
+            assert 1_000_000 < len(json.dumps(data, separators=(",", ":"))) < 1 << 20
+            await layer.group_send("room", message := {"data": data, "bytes": b"\xff"})
+            for channel in channels:
+                assert await layer.receive(channel) == message
+        with pytest.raises(layer.MessageTooLarge):
+            await layer.group_send("room", {"data": rng.randbytes(1_200_000)})
+
+    def test_the_previous_release_reads_the_messages_that_it_could_send(self):
+        message = {"text": "x" * (1 << 20), "floats": [0.5] * 10_000}
+        assert msgpack.decode(encode(message)) == message
+
+    async def test_an_unreadable_message_is_refused_at_the_sender(self):
+        @dataclass(frozen=True)
+        class Point:
+            x: int
+
+        layer = ChannelLayer()
+        for send in layer.send, layer.group_send:
+            with pytest.raises(TypeError, match="no receiver could read"):
+                await send("named", {"at": {Point(1): 2}})
+
+    async def test_the_layer_has_what_the_specification_lists(self):
+        layer, name = ChannelLayer(), "n" * 100
+        assert (layer.ChannelFull, layer.MessageTooLarge) == (ChannelFull, MessageTooLarge)
+        assert layer.extensions == ["groups", "flush"]
+        await layer.group_add(name, name)
+        await layer.close()
+        await broadcast(layer, [0], name)
+        assert await numbers_in(layer, name, 1) == [0]
+
+    async def test_a_flush_deletes_more_rows_than_one_command_can(self):
+        layer = ChannelLayer()
+        for number in range(100):
+            await layer.group_add("room", f"named{number}")
+        await broadcast(layer, range(51))
+        await layer.flush()
+        assert rows_of("waiting") == rows_of("members") == 0
 
 
 @tasks.task

@@ -1,0 +1,63 @@
+"""The stored form of a message of Channels.
+
+A message is plain msgpack if that fits into the store, and every release can read that form. But msgpack takes nine
+bytes for a float, where JSON may take three. So a larger message has its floats as text, and is compressed.
+"""
+
+from __future__ import annotations
+
+import zlib
+from typing import Any, Final
+
+from channels.exceptions import MessageTooLarge
+from msgspec import DecodeError, msgpack
+
+from storage.kv.messages.protocol import VALUE_BYTES_MAX
+
+_STORED_BYTES_MAX: Final = VALUE_BYTES_MAX * 3 // 4 - 512
+"""The store has a message in base64, beside the other fields of its operation."""
+_PLAIN_BYTES_MAX: Final = 3 << 20
+"""No message of 1 MiB as JSON is larger as msgpack."""
+_COMPRESSED: Final = b"\xc1"
+"""No msgpack begins with this byte."""
+
+
+def encode(message: dict[str, Any]) -> bytes:
+    """Raise an error here for a message that `decode` could not read, because it would close every receiver."""
+    body = msgpack.encode(message, enc_hook=_plain)
+    try:
+        received = msgpack.decode(body)
+    except DecodeError as error:
+        raise TypeError(f"no receiver could read this message: {error}. Use text for the keys of its dicts") from None
+    if _STORED_BYTES_MAX < len(body) <= _PLAIN_BYTES_MAX:
+        body = _COMPRESSED + zlib.compress(msgpack.encode(_with_floats_as_text(received)))
+    if len(body) > _STORED_BYTES_MAX:
+        raise MessageTooLarge("the message was not sent, because it is larger than 1 MiB. Send it in several parts")
+    return body
+
+
+def decode(body: bytes) -> Any:
+    """Read a message in either form."""
+    if body.startswith(_COMPRESSED):
+        return msgpack.decode(zlib.decompress(body[1:]), ext_hook=lambda _, text: float(text))
+    return msgpack.decode(body)
+
+
+def _with_floats_as_text(value: object) -> object:
+    if isinstance(value, dict):
+        return {key: _with_floats_as_text(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_with_floats_as_text(item) for item in value]
+    return msgpack.Ext(0, repr(value).encode()) if isinstance(value, float) else value
+
+
+def _plain(value: object) -> object:
+    """Convert a subclass that msgspec does not encode by itself, such as a rendered template or NumPy's float64."""
+    if isinstance(value, str):
+        return str.__str__(value)
+    if isinstance(value, bytes):
+        return bytes(value)
+    for kind in int, float:
+        if isinstance(value, kind):
+            return kind(value)
+    raise TypeError(f"a message cannot contain a {type(value).__name__}. Convert it to text, bytes or a dict")

@@ -21,7 +21,7 @@ from math import inf
 from typing import Final
 
 from transport.address import Address, is_loopback
-from transport.own_address import own_hosts, resolved, source_towards, without_label
+from transport.own_address import own_hosts, resolved, source_towards
 from transport.system.interfaces import interface_hosts
 from transport.telemetry.logs import logger
 
@@ -119,7 +119,7 @@ class _Moves:
         """The right address for a server that started before its network, when the host had only a bridge."""
         if not self._is_guess:
             return ""
-        sources = {without_label(source) for source in {*map(source_towards, await self._addresses())}}
+        sources = {*map(source_towards, await self._addresses())}
         if self._used[0] in sources or not await self._peers():
             self._is_guess = False
             return ""

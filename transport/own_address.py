@@ -14,7 +14,7 @@ from typing import Final
 
 from transport.address import Address, is_loopback
 from transport.address_choice import servers_of
-from transport.system.interfaces import interface_hosts, labelled_hosts
+from transport.system.interfaces import interface_hosts
 from transport.telemetry.logs import logger
 
 PATIENCE_S: Final = 30.0
@@ -90,19 +90,7 @@ def _towards(targets: Iterable[Address], bind: Address) -> list[str]:
     """This host's addresses among the targets, or else those from which it reaches them."""
     sources = {target.host: source_towards(target) for target in targets if bind.is_ipv6 or not target.is_ipv6}
     named = [host for host, source in sources.items() if host == source]
-    return _one_family(named or (without_label(source) for source in sources.values() if source))
-
-
-def without_label(source: str) -> str:
-    """The host's own address in the subnet of a labelled `source`, or else `source` itself.
-
-    If DHCP removes the host's address and adds it again, the subnet's routes start at a floating address that stayed.
-    """
-    labelled = labelled_hosts()
-    if source not in labelled:
-        return source
-    hosts = [host for host in interface_hosts(with_ipv6=False) if host not in labelled]
-    return next((host for host in hosts if source_towards(Address(host, 1)) == source), source)
+    return _one_family(named or filter(None, sources.values()))
 
 
 def source_towards(target: Address) -> str:
@@ -120,15 +108,10 @@ def own_hosts(bind: Address) -> list[str]:
 
 
 def _without_secondaries(hosts: Iterable[str]) -> list[str]:
-    """Keep only the primary IPv4 address of each interface, because a further address may float between hosts.
-
-    An address with a label may float even if its interface has no other, so it counts only if nothing else is left.
-    """
+    """Keep only the primary IPv4 address of each interface, because a further address may float between hosts."""
     interfaces = interface_hosts(with_ipv6=False)
     first = {name: host for host, name in reversed(interfaces.items())}
-    primaries = [host for host in hosts if not interfaces.get(host) or first[interfaces[host]] == host]
-    labelled = labelled_hosts()
-    return [host for host in primaries if host not in labelled] or primaries
+    return [host for host in hosts if not interfaces.get(host) or first[interfaces[host]] == host]
 
 
 def _one_family(hosts: Iterable[str]) -> list[str]:

@@ -21,11 +21,6 @@ def interface_hosts(*, with_ipv6: bool) -> dict[str, str]:
     return {host: labels[host].partition(":")[0] for host in hosts}
 
 
-def labelled_hosts() -> set[str]:
-    """The addresses that were added to an interface under a label of their own, such as eth0:1."""
-    return {host for host, label in _labels(with_ipv6=False).items() if ":" in label}
-
-
 def _labels(*, with_ipv6: bool) -> dict[str, str]:
     """Each address with its label, which is the name of its interface unless it was given another."""
     try:

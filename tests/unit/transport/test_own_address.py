@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import socket
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from attrs import Factory, define
 
-from transport import address_choice, own_address
+from transport import address_change, address_choice, own_address
 from transport.address import Address, parse_address
 from transport.address_choice import servers_of
 from transport.own_address import OwnAddressError, find_own_address
@@ -118,11 +118,10 @@ def give_interfaces(monkeypatch, listing):
         {"eth0:avahi": ["169.254.7.7"], "eth0": ["10.0.0.1"]},
         {"eth0": ["169.254.7.7", "10.0.0.1"]},
         {"eth0:1": ["10.0.0.200"], "eth0": ["10.0.0.1"]},
-        {"eth0": ["10.0.0.1"], "eth1:1": ["10.9.0.200"]},
         {"lo": ["127.0.0.1"], "lo:0": ["10.0.0.200"], "eth0": ["10.0.0.1"]},
         {"eth0:avahi": ["169.254.7.7"], "eth0:1": ["10.0.0.1"]},
     ],
-    ids=["avahi", "link-local", "floating", "alone on its interface", "on loopback", "nothing else"],
+    ids=["avahi", "link-local", "floating", "on loopback", "nothing else"],
 )
 def test_a_labelled_address_is_the_last_choice(monkeypatch, listing):
     give_interfaces(monkeypatch, listing)
@@ -130,13 +129,25 @@ def test_a_labelled_address_is_the_last_choice(monkeypatch, listing):
     assert find(peers=()) == "10.0.0.1"
 
 
-@pytest.mark.parametrize(("peer", "own"), [("10.0.0.2", "10.0.0.1"), ("10.9.0.2", "10.9.0.1")])
-def test_a_route_gives_a_labelled_address_only_if_its_subnet_has_no_other(monkeypatch, peer, own):
-    give_interfaces(monkeypatch, {"eth0:1": ["10.0.0.200"], "eth0:2": ["10.9.0.1"], "eth0": ["10.0.0.1"]})
-    routes = {"10.0": "10.0.0.200", "10.9": "10.9.0.1"}
-    monkeypatch.setattr(own_address, "source_towards", lambda target: routes[target.host[:4]])
+def test_a_label_does_not_decide_between_interfaces(monkeypatch):
+    give_interfaces(monkeypatch, {"eth0:0": ["10.0.0.1"], "docker0": ["172.17.0.1"]})
 
-    assert find(peers=(Address(peer, 7946),)) == own
+    with pytest.raises(OwnAddressError, match=r"10\.0\.0\.1, 172\.17\.0\.1, and no peer can decide"):
+        find(peers=())
+
+
+@pytest.mark.parametrize("peer", ["10.0.0.1", "10.0.0.2"], ids=["named", "routed"])
+def test_an_alias_that_leads_to_the_peers_is_kept_beside_a_floating_address(monkeypatch, peer):
+    give_interfaces(monkeypatch, {"eth0": ["192.0.2.1", "10.0.0.200"], "eth0:1": ["10.0.0.1"]})
+    routes = {"192.": "192.0.2.1", "10.0": "10.0.0.1"}
+    for module in (own_address, address_change):
+        monkeypatch.setattr(module, "source_towards", lambda target: routes[target.host[:4]])
+    monkeypatch.setattr(address_change, "_reaches", AsyncMock(return_value=True))
+    peers = (Address(peer, 7946), Address("10.0.0.3", 7946))
+
+    assert find(peers=peers) == "10.0.0.1"
+    moves = address_change._Moves("10.0.0.1", 7946, AsyncMock(return_value=peers), can_move=True)
+    assert asyncio.run(moves.first_route()) == ""
 
 
 def test_peers_on_this_machine_are_reached_by_loopback() -> None:

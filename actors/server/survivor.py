@@ -91,7 +91,8 @@ MAY_HOLD_WRITES: Final = (
     "may hold writes that the successor lacks, so this folder stays until you delete it. Such writes have either "
     "failed, or were acknowledged just before the old cluster was lost. To read them, copy the folder to a new folder "
     "DIR. Then, without any QUORATE_ variables, run `quorate recover --data-dir DIR`, "
-    "`quorate start --data-dir DIR --bind 127.0.0.1:7990` and `quorate export old.jsonl --address 127.0.0.1:7990`"
+    "`quorate start --data-dir DIR --bind 127.0.0.1:7990` and `quorate export old.jsonl --address 127.0.0.1:7990`. "
+    "Compare that export with an export of the successor"
 )
 _NO_SUCH_NAME: Final = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
 

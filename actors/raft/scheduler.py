@@ -40,14 +40,9 @@ POLLS_PER_S: Final = 5
 LONGEST_PAUSE: Final = 2.0
 """This multiple leaves two thirds of a busy server's time to its clients."""
 FOLLOWER_PATIENCE: Final = 20
-"""A follower may take this many times as long for a step as the leader did."""
+"""A follower may take this many times as long for a step as the leader did. A voter with a pile may take longer."""
 VOTER_PILE_S: Final = 0.05
 """A voter without clients may lag by the steps that the leader applies in this time, and by one more."""
-FAR_BEHIND: Final = 1000
-"""A voter that has more entries to apply may be too slow for the clients' writes alone, and never catch up.
-
-So it gets only ``FOLLOWER_PATIENCE``, whereas a step waits up to ``LONGEST_WAIT_S`` for any other voter's pile.
-"""
 SLOWEST_COUNTED: Final = 3
 """The pause after a step grows with the time that followers needed, up to this multiple of the leader's time.
 
@@ -184,7 +179,7 @@ class Scheduler:
         working = leader.working_peers()
         piling = [peer for peer in working if self._is_voter_with_pile(peer, now)]
         if waited_s >= FOLLOWER_PATIENCE * leader.step.took_s:
-            return [peer for peer in piling if state.engine.commit - leader.progress[peer].applied <= FAR_BEHIND]
+            return [peer for peer in piling if self._is_busy_with_steps(peer)]
         lagging = [peer for peer in working if self._serves(peer) and self._lags(peer, now)]
         # Every write needs a majority, so the clients of other servers may depend on a voter that has no clients.
         delays_writes = now < self._busy_until and not state.is_quorum({*working} - {*lagging})
@@ -197,6 +192,11 @@ class Scheduler:
         is_applying = now < progress.advanced_at + LONGEST_WAIT_S and self._serves(peer)
         is_voter = peer in self._core.state.configuration.voters
         return is_voter and is_applying and self._lags(peer, now, VOTER_PILE_S)
+
+    def _is_busy_with_steps(self, peer: str) -> bool:
+        """A voter that is busy with the clients' entries instead may never catch up, however long the steps wait."""
+        applied = self._core.leader.progress[peer].applied
+        return applied in self._step_indexes or applied + 1 in self._step_indexes
 
     def _lags(self, peer: str, now: float, pile_s: float = 0.0) -> bool:
         """A distant follower's reports are old, so it may seem to lag by the steps that fit into a round trip."""

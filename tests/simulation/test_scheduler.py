@@ -241,7 +241,13 @@ def begin_expiry(cluster, rows):
 
 @pytest.mark.parametrize(
     ("begin", "load", "step_s"),
-    [(begin_build, write, 0.1), (begin_delete, rest, 0.1), (begin_expiry, rest, 0.1), (begin_build, rest, 0.3)],
+    [
+        (begin_build, write, 0.1),
+        (begin_delete, rest, 0.1),
+        (begin_expiry, rest, 0.1),
+        (begin_build, rest, 0.3),
+        (begin_build, write, 0.5),
+    ],
 )
 def test_a_slow_voter_without_clients_keeps_only_a_few_steps(cluster, begin, load, step_s):
     (slow, _), piles = voters_with_a_slow_one(cluster, step_s), []
@@ -278,8 +284,7 @@ def pile_up_writes(cluster, slow):
     assert slow.server.applied < cluster.leader.server.applied - 30
 
 
-def test_the_work_does_not_crawl_for_a_voter_that_cannot_keep_up_with_the_writes(cluster, monkeypatch):
-    monkeypatch.setattr("actors.raft.scheduler.FAR_BEHIND", 30)
+def test_the_work_does_not_crawl_for_a_voter_that_cannot_keep_up_with_the_writes(cluster):
     slow, _ = voters_with_a_slow_one(cluster, 0.1)
     pile_up_writes(cluster, slow)
     begin_build(cluster, 16)

@@ -195,7 +195,7 @@ def _target(steps: list[dis.Instruction], jump: int) -> int:
 def _mentions(code: CodeType, steps: list[dis.Instruction]) -> Iterable[tuple[str, bool]]:
     """The attributes and constant keys in some code, each with whether the code reads it before it sets it."""
     is_read: dict[str, bool] = {}
-    first_places: dict[str, int] = {}
+    stores: dict[str, list[int]] = {}
     for place, step in enumerate(steps):
         if step.opname in (*_ATTRIBUTE_LOADS, "STORE_ATTR"):
             is_read.setdefault(step.argval, step.opname != "STORE_ATTR")
@@ -204,8 +204,10 @@ def _mentions(code: CodeType, steps: list[dis.Instruction]) -> Iterable[tuple[st
             is_read.setdefault(step.argval, not is_set)
         else:
             continue
-        first = first_places.setdefault(step.argval, place)
-        if not is_read[step.argval] and _is_augmented(steps, place) and _is_in_else(steps, first, place):
+        places = stores.setdefault(step.argval, [place])
+        if step.opname == "STORE_ATTR" or steps[place + 1].opname == "STORE_SUBSCR":
+            places.append(place)
+        elif not is_read[step.argval] and _is_augmented(steps, place) and _is_in_else(steps, places, place):
             is_read[step.argval] = True  # This is something like `if is_free: row.fee = 0`, `else: row.fee += 5`.
     if "update" in code.co_names:  # The names in `row.update(at=now)` are a tuple among the constants.
         keywords = (name for names in code.co_consts if type(names) is tuple for name in names)
@@ -220,14 +222,20 @@ def _is_augmented(steps: list[dis.Instruction], place: int) -> bool:
     return (steps[place - 1].opname, steps[place].opname) == ("COPY", "LOAD_ATTR")
 
 
-def _is_in_else(steps: list[dis.Instruction], first: int, second: int) -> bool:
-    """Whether the first instruction is in the body of an `if`, and the second instruction is in its `else`."""
-    for test in range(first):
-        if steps[test].opname.startswith("POP_JUMP") and first < (other := _target(steps, test)) <= second:
+def _is_in_else(steps: list[dis.Instruction], stores: list[int], addition: int) -> bool:
+    """Whether a field is first set in the body of an `if`, while the `else` adds to the field without setting it."""
+    for test in range(stores[0]):
+        if steps[test].opname.startswith("POP_JUMP") and stores[0] < (other := _target(steps, test)) <= addition:
             end = steps[other - 1].opname
-            if end.startswith("RETURN") or (end == "JUMP_FORWARD" and _target(steps, other - 1) > second):
+            is_else = end.startswith("RETURN") or (end == "JUMP_FORWARD" and _target(steps, other - 1) > addition)
+            if is_else and not any(_always_reaches(steps, other, store) for store in stores):
                 return True
     return False
+
+
+def _always_reaches(steps: list[dis.Instruction], start: int, end: int) -> bool:
+    jumps = (place for place in range(start, end) if steps[place].opcode in dis.hasjrel)
+    return start <= end and all(_target(steps, jump) <= end for jump in jumps)
 
 
 def _is_changed_key(steps: list[dis.Instruction], place: int) -> bool:

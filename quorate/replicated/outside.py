@@ -69,9 +69,10 @@ class Outside:
     ) -> None:
         self._owner, self._may_capture, self._has_sources = owner, may_capture, False
         self._function, state = _innermost(function)
+        self.code = self._function.__code__
         self._packages = {str(one.__module__).partition(".")[0] for one in (self._function, owner)}
         self._helpers: set[CodeType] = set()
-        self._read_uses = partial(uses_in, self._function.__code__, state)
+        self._read_uses = partial(uses_in, self.code, state)
         self.uses = self._read_uses()
         self._is_outdated = True
         while self._is_outdated:  # A helper may name further attributes of an object that the search has passed.
@@ -95,6 +96,9 @@ class Outside:
             """The call's own dicts that the code only fills, and then returns or counts."""
             self.samples: list[list[Any]] = []
             """The few items that the search has taken from each large collection whose items the code may change."""
+            self.names: dict[int, str] = {}
+            """For each object, the variable through which the search has reached it, or "" if there is none."""
+            self._name = ""
             self.is_complete = True
             self._is_outdated = self._has_skipped = False
             self._items_left = _SAMPLE_ITEMS
@@ -131,6 +135,7 @@ class Outside:
         while self._waiting:
             value, uses, is_own = visit = self._waiting.popleft()
             if seen.setdefault((id(value), id(uses), is_own), visit) is visit:
+                self._name = self.names[id(value)]
                 self._visit(value, uses, is_own)
 
     def _visit(self, value: Any, uses: Set[str], is_own: bool) -> None:
@@ -163,6 +168,7 @@ class Outside:
     def _add(self, value: Any, uses: Set[str], is_own: bool = False) -> None:
         if value is not UNSET and not is_immutable(type(value)):
             self._waiting.append((value, uses, is_own))
+            self.names.setdefault(id(value), self._name)
 
     def _is_followed(self, function: Any) -> bool:
         if type(function) is not FunctionType:
@@ -189,6 +195,7 @@ class Outside:
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True) if is_own else ():
             if name in in_code.rebound and name in in_code.of and name in variables:
                 self._note_data(cell, is_own)
+                self.names[id(cell)] = name
         for name in (variables.keys() & in_code.of.keys()) | in_code.globals:
             value = variables[name] if name in variables else function.__globals__.get(name)
             if value is None and name in function.__globals__:
@@ -198,6 +205,7 @@ class Outside:
             is_of_callback = name in variables and not is_own and not is_stand_in
             if self._may_capture or is_of_callback or type(value) is FunctionType:
                 uses = self.uses.of.get(name, _ANY) if ANY in in_code.of[name] else in_code.of[name]
+                self._name = name
                 self._add(value, uses, is_own and name in variables)
 
     def _visit_collection(self, value: Any, uses: Set[str], is_own: bool) -> None:

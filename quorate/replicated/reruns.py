@@ -28,7 +28,7 @@ from io import IOBase
 from itertools import chain
 from operator import is_
 from traceback import clear_frames
-from types import CellType, FunctionType, TracebackType
+from types import CellType, CodeType, FunctionType, TracebackType
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from msgspec import EncodeError, Struct
@@ -37,6 +37,7 @@ from quorate.replicated.code_uses import ANY
 from quorate.replicated.encoding.values import COLLECTIONS, SCALARS, field_names, to_json
 from quorate.replicated.outside import UNSET, Outside, attribute, attributes, is_data, is_file, is_iterator
 from quorate.replicated.rows import Rows
+from transport.telemetry.logs import logger
 
 R = TypeVar("R")
 
@@ -61,6 +62,10 @@ _GENERATED: Final = re.compile(
 """Finds the parts of a value's JSON that may differ between two correct runs."""
 
 _running: Final[set[Reruns]] = set()
+_warned: Final[set[tuple[CodeType, str]]] = set()
+"""The functions and variables about which this process has warned."""
+
+_log = logger("quorate.calls")
 
 
 class _ModelFields(dict[str, Any]):
@@ -113,6 +118,8 @@ class Reruns:
         """Is set if the next run is a trial run."""
         self._shared: set[int] = set()
         """The objects that a concurrent run of another call has used."""
+        self._last_run: tuple[list[Any], list[tuple[Any, dict[Any, Any]]]] = [], []
+        """The captured data that the last run has changed, and the other objects with their variables before it."""
         for source, uses in outside.sources.values():
             self._note_source(source, uses)
 
@@ -143,6 +150,8 @@ class Reruns:
         self._restore()
         self._check_sizes()
         self._raise_refusal()
+        if any(self._last_run):
+            self._warn_of_changes()
         trial, self._trial = self._trial, None
         for value, first, _ in trial.stored if trial else ():
             _put_back(value, first, _parts(value))
@@ -173,6 +182,25 @@ class Reruns:
             self._finish_reported(_stored_ids(rows))
         self._raise_refusal()
         return cast(R, result)
+
+    def _warn_of_changes(self) -> None:
+        outside, (changed, holders) = self._outside, self._last_run
+        for holder, old in holders:
+            is_object = type(holder) is not FunctionType
+            if is_object and _changed_names(old, outside.variables(holder)) & outside.uses.assigned:
+                changed.append(holder)
+        for value in changed:
+            name = outside.names[id(value)]
+            if (outside.code, name) not in _warned:
+                _warned.add((outside.code, name))
+                _log.warning(
+                    "%s is about to run again, and it has changed %s, which was made outside the call. Work that "
+                    "depends on this data may be repeated or skipped, such as a payment that a field should allow "
+                    "only once. Pass the data as an argument and return the results. Do such work before the call, "
+                    "or in a job",
+                    self._label,
+                    f"the variable {name!r}" if name else f"an object ({type(value).__name__})",
+                )
 
     def _plan_trial(self, rows: Rows, result: Any) -> _Trial:
         outside, stored = self._outside, _stored_ids(rows)
@@ -314,9 +342,15 @@ class Reruns:
         changed = {
             key: (value, old, new) for key, (value, old) in before.items() if not _is_same(old, new := _parts(value))
         }
+        self._last_run = [], holders
         if not changed and not self._doubted:
             return
         stored = _stored_ids(rows)
+        for key in (changed.keys() & outside.data.keys()) - outside.reports:
+            value, old, new = changed[key]
+            # Any other change may be that of another thread, or may only fill a global cache.
+            if key in stored or key in outside.own or _changed_names(old, new) & outside.uses.assigned:
+                self._last_run[0].append(value)
         for key in stored & self._kept.keys() & changed.keys():
             if self._may_have_doubled(self._kept[key][1], *changed[key]):
                 self._doubted.add(key)

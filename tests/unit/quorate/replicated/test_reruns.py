@@ -7,6 +7,7 @@ import gzip
 import io
 import logging
 import os
+import re
 import secrets
 import sqlite3
 import tempfile
@@ -1167,7 +1168,34 @@ def adds_a_fee_by_attribute(library, form):
     library.documents["new"] = {"tea": library.prices["tea"], "order": form.order}
 
 
-@pytest.mark.parametrize("change", [adds_a_fee_by_key, adds_a_fee_by_attribute])
+def adds_a_fee_that_it_only_sometimes_sets(library, form):
+    if form.is_free:
+        form.order.cents = 0
+    else:
+        if form.data["cents"] > 500:
+            form.order.cents = 5
+        form.order.cents += 5
+    library.documents["new"] = {"tea": library.prices["tea"], "order": form.order}
+
+
+async def test_a_field_that_both_branches_set_needs_no_trial_run():
+    def change(library):
+        if form.is_free:
+            form.data["fee"] = 0
+        else:
+            form.data["fee"] = 5 if form.data else 6
+            for item in "tea", "jam":
+                form.data["fee"] += library.prices[item]
+        library.documents["new"] = {"code": secrets.token_hex(3), "form": form.data}
+
+    client, other = await a_library()
+    form = SimpleNamespace(data={"name": "ann"}, is_free=False)
+    await run_command.aio(Library.on(client), change)
+    prices = await run_query.aio(other, lambda library: library.prices["tea"] + library.prices["jam"])
+    assert (await new_document(other))["form"] == {"name": "ann", "fee": 5 + prices}
+
+
+@pytest.mark.parametrize("change", [adds_a_fee_by_key, adds_a_fee_by_attribute, adds_a_fee_that_it_only_sometimes_sets])
 async def test_a_field_counts_as_read_if_only_another_branch_overwrites_it(change):
     client, other = await a_library()
     form = SimpleNamespace(data={"cents": 100}, order=Order(), is_free=False)
@@ -1347,3 +1375,67 @@ async def test_a_restored_model_forgets_that_its_field_was_set():
     patch = Patch(title="Tea")
     await run_command.aio(Library.on(client), change)
     assert await new_document(other) == {"version": 1, "title": "Tea", "slug": "tea"}
+
+
+@pytest.fixture
+def warned(caplog, monkeypatch):
+    """Returns what the warnings so far have named."""
+    monkeypatch.setattr(reruns, "_warned", set())
+    return lambda: re.findall(r"has changed (.*), which was made outside", caplog.text)
+
+
+async def test_a_changed_record_is_named_once_before_the_work_is_repeated(shop, warned):
+    async def check_out(key):
+        def pay(shop):
+            if not order.notes:
+                warnings_at_charges.append(len(warned()))
+                order.notes.append("paid")
+            shop.orders[key] = Order(order.cents + shop.stock.get(f"item {key}", 0))
+
+        order = Order()
+        await run_command.aio(shop, pay)
+
+    warnings_at_charges = []
+    for key in 1, 2:
+        await check_out(key)
+    assert warned() == ["the variable 'order'"]
+    assert warnings_at_charges[:2] == [0, 1]
+
+
+async def test_the_warning_names_each_kind_of_captured_data(shop, warned):
+    def count(shop):
+        nonlocal total
+        total += 1
+        shop.stock.get("a")
+
+    def flag(shop):
+        user.is_welcomed = True
+        shop.stock.get("b")
+
+    def inside(shop):
+        form.order.cents += 1
+        shop.stock.get("c")
+
+    def given(order, shop):
+        order.cents += 1
+        shop.stock.get("d")
+
+    total, user, form = 0, SimpleNamespace(), SimpleNamespace(order=Order())
+    for function in count, flag, inside, partial(given, Order()):
+        await run_command.aio(shop, function)
+    assert warned() == ["the variable 'total'", "the variable 'user'", "the variable 'form'", "an object (Order)"]
+
+
+async def test_arguments_new_rows_and_lists_of_results_get_no_warning(shop, warned):
+    def change(shop, given):
+        given.cents += 1
+        shop.orders[1] = Order(captured.cents)
+        shop.orders[1].notes.append("new")
+        results.append("run")
+        shop.stock.get("tea")
+
+    captured, results = Order(), []
+    await run_command.aio(shop, change, Order())
+    await shop.place.aio(captured)
+    assert len(results) > 1
+    assert not warned()

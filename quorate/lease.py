@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, Self
 
 from quorate.cleanup import cleanup_of, outcome
 from quorate.errors import LeaseLost
+from quorate.unstarted import NeedsStart, note_start
 from quorate.watch import is_transient
 from transport.client.errors import ClientError, ClusterReplaced, NotFound, TurnedAway
 from transport.system.clock import boot_time
@@ -32,7 +33,7 @@ ENTERED_TWICE: Final = (
 )
 
 
-class Lease:
+class Lease(NeedsStart):
     """A lease that is renewed automatically while you are inside its `async with` block.
 
     You get a lease from `client.lease(ttl_s=10)`.
@@ -71,6 +72,7 @@ class Lease:
         return not self._lost and self._clock() < self._ends
 
     async def __aenter__(self) -> Self:
+        note_start(self)
         if self._is_entered:
             raise RuntimeError(ENTERED_TWICE)
         self._is_entered = True

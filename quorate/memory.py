@@ -24,6 +24,7 @@ from quorate.lock import Lock
 from quorate.memory_store import Consumer, MemoryStore
 from quorate.results import result_of
 from quorate.sync_client import SyncClient
+from quorate.unstarted import expect_start
 from storage.kv.messages.protocol import Changes, Leased, Watch, decode_query, decode_result, encode, grant, revoke
 from storage.kv.state.deadlines import EXPIRY_MAX_MS
 from transport.client.blocking import CLOSED, ClientThread
@@ -152,12 +153,12 @@ class AsyncMemoryClient(Client):
 
     def lease(self, ttl_s: float = 10.0) -> Lease:
         """A lease that no move of the clock ends."""
-        return Lease(_Holder(self), ttl_s)
+        return expect_start(Lease(_Holder(self), ttl_s), "lease", "`async with client.lease(...):`")
 
     def lock(self, name: str, *, ttl_s: float = 10.0, value: bytes | str = b"", timeout_s: float | None = None) -> Lock:
         """A lock that no move of the clock ends."""
         lock = super().lock(name, ttl_s=ttl_s, value=value, timeout_s=timeout_s)
-        lock._lease = self.lease(ttl_s)
+        lock._lease = Lease(_Holder(self), ttl_s)
         return lock
 
     async def _close(self) -> None:

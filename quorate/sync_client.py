@@ -21,6 +21,7 @@ from quorate.key_value import KeyValue
 from quorate.lease import ENTERED_TWICE, Lease
 from quorate.lock import Lock, holder_of
 from quorate.settings.destination import from_environment
+from quorate.unstarted import NeedsStart, expect_start, note_start
 from quorate.watch import Update, Watch
 from storage.kv.messages.protocol import Answered, Compare, Found, Leased, Op, Page
 from transport.address import parse_addresses
@@ -146,7 +147,8 @@ class SyncClient(BlockingClient[Client]):
         The key is removed when the block exits. If your program dies, the key is removed `ttl_s` seconds after the last
         renewal.
         """
-        return SyncLease(self, lambda client: client.lease(ttl_s))
+        lease = SyncLease(self, lambda client: client.lease(ttl_s))
+        return expect_start(lease, "lease", "`with client.lease(...):`")
 
     def lock(
         self, name: str, *, ttl_s: float = 10.0, value: bytes | str = b"", timeout_s: float | None = None
@@ -165,8 +167,9 @@ class SyncClient(BlockingClient[Client]):
         A program that stalls for longer than `ttl_s` loses its lock, and may continue for a moment before it notices.
         So protect each write with `lock.guard()`, or with `lock.token` if you write to a system outside this cluster.
         """
-        self._checks.lock(name, ttl_s=ttl_s, value=value, timeout_s=timeout_s)
-        return SyncLock(self, lambda client: client.lock(name, ttl_s=ttl_s, value=value, timeout_s=timeout_s))
+        note_start(self._checks.lock(name, ttl_s=ttl_s, value=value, timeout_s=timeout_s))
+        lock = SyncLock(self, lambda client: client.lock(name, ttl_s=ttl_s, value=value, timeout_s=timeout_s))
+        return expect_start(lock, "lock", "`with client.lock(...):`")
 
     def holder(self, name: str) -> Found | None:
         """Return the key of the lock's current holder, or None if the lock is free.
@@ -335,7 +338,7 @@ class SyncWatch:
             yield update
 
 
-class _Held(Generic[H]):
+class _Held(NeedsStart, Generic[H]):
     """A lease or a lock that a task on the client's loop holds for a thread."""
 
     def __init__(self, client: BlockingClient[Client], make: Callable[[Client], H]) -> None:
@@ -361,6 +364,7 @@ class _Held(Generic[H]):
         return self._is_entered and self._held is not None and self._held.is_held
 
     def __enter__(self) -> Self:
+        note_start(self)
         if self._is_entered:
             raise RuntimeError(ENTERED_TWICE)
         thread = self._client._thread()
@@ -399,6 +403,7 @@ class _Held(Generic[H]):
             self._thread = None
 
     async def __aenter__(self) -> Self:
+        note_start(self)
         if self._is_entered:
             raise RuntimeError(ENTERED_TWICE)
         self._block = self._held_for_task()

@@ -32,6 +32,7 @@ from quorate.settings.destination import is_client_only
 from quorate.settings.environment import PREFIX
 from quorate.settings.server_options import read_settings
 from quorate.sync_client import SyncClient
+from quorate.unstarted import NeedsStart, expect_start, note_start
 from storage.backup.location import anchored
 from transport.client.blocking import give_back
 from transport.client.errors import NoLeader, OutcomeUnknown, Unreachable
@@ -68,7 +69,7 @@ def hosted(config: NodeConfig | str | PathLike[str] | None = None, *, timeout_s:
     return Hosted(config, timeout_s)
 
 
-class Hosted:
+class Hosted(NeedsStart):
     """The object that `hosted` returns.
 
     It does not read its settings or start the server until you enter it or call `start`.
@@ -80,6 +81,7 @@ class Hosted:
         self._worker: Worker | Guest | ClientOnly | None = None
         self._key: HostKey | None = None
         self._is_in_memory = False
+        expect_start(self, "hosted", "`with hosted() as client:` or `client = hosted().start()`")
 
     def start(self) -> SyncClient:
         """Keep the server running until this process exits, and return a client.
@@ -159,6 +161,7 @@ class Hosted:
             await _run_async(self._outlast_restore(*error))
 
     def _memory(self) -> MemoryStore | None:
+        note_start(self)  # Every way to start begins here.
         memory = store_of_tests()
         self._is_in_memory = memory is not None
         return memory

@@ -6,6 +6,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING
 
 from quorate.replicated.transactions.transaction import Restart
+from quorate.unstarted import NeedsStart, expect_start, note_start
 
 if TYPE_CHECKING:
     from quorate.replicated.classes import Replicated
@@ -41,12 +42,14 @@ def savepoint(state: Replicated, /) -> AbstractContextManager[None, None]:
     return _Savepoint(rows) if rows.is_command else nullcontext()
 
 
-class _Savepoint:
+class _Savepoint(NeedsStart):
     def __init__(self, rows: Rows) -> None:
         self._rows = rows
         self._saved: list[SavedState] = []
+        expect_start(self, "savepoint", "`with savepoint(self):`")
 
     def __enter__(self) -> None:
+        note_start(self)
         self._saved.append(self._rows.save())
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:

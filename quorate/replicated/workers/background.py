@@ -17,6 +17,7 @@ from quorate.client import Client
 from quorate.internals import async_client, loop_of
 from quorate.replicated.calls.client_loop import call_soon, wait_for
 from quorate.sync_client import AnyClient, SyncClient
+from quorate.unstarted import NeedsStart, expect_start, note_start
 from transport.client.errors import Unreachable
 from transport.system.forks import is_uwsgi_master
 from transport.system.grace import grace_left_s, is_under_run
@@ -30,7 +31,7 @@ _listening: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakV
 """Only one task of each loop looks for the notice of `run`."""
 
 
-class Background(ABC):
+class Background(NeedsStart, ABC):
     """A task of one process.  It runs inside a `with` or an `async with`, or from `start` to `stop`."""
 
     _NAME: ClassVar[str]
@@ -39,10 +40,14 @@ class Background(ABC):
     """What that makes, such as "consumer"."""
 
     def __init__(self, client: AnyClient) -> None:
+        # A subclass calls this last, so that a refused argument does not also lead to the warning.
         self._client = client
         self._ended: Future[None]
         self._ask_to_stop: Callable[[], None]
         self._pid = 0
+        form = f"{self._NAME}(...)"
+        remedy = f"`with {form}:` or `{form}.start()`" if isinstance(client, SyncClient) else f"`async with {form}:`"
+        expect_start(self, self._NAME, remedy, warns_at_exit=True)
 
     async def __aenter__(self) -> Self:
         self._begin(asyncio.get_running_loop())
@@ -64,6 +69,7 @@ class Background(ABC):
 
         This needs a `SyncClient`. If the process forks afterwards, only the parent continues the background work.
         """
+        note_start(self)
         if not isinstance(self._client, SyncClient):
             raise TypeError(
                 f"start() and a plain `with` need a SyncClient. With a Client, write `async with {self._NAME}(...)`"
@@ -88,6 +94,7 @@ class Background(ABC):
         """Start the task, from the program's thread.  home: the program's loop, if it has one."""
 
     def _begin(self, home: asyncio.AbstractEventLoop | None) -> None:
+        note_start(self)
         if self._pid == os.getpid():
             raise RuntimeError(f"this {self._NOUN} has already been started")
         if is_uwsgi_master():

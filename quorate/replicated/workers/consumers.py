@@ -125,9 +125,9 @@ class consume(Background):  # noqa: N801 - it is used like a function, as contex
             raise ValueError(f"stop_s must be 0 or more seconds, or None, not {stop_s!r:.80}")
         if time_limit_s is not None and not (_is_number(time_limit_s) and 0 < time_limit_s < inf):
             raise ValueError(f"time_limit_s must be a number of seconds above 0, or None, not {time_limit_s!r:.80}")
-        super().__init__(queue.backend.client)
-        checked = Handler(handler, self._client)
+        checked = Handler(handler, queue.backend.client)
         self._settings = _Settings(queue, checked, concurrency, attempts, retry_s, ttl_s, stop_s, time_limit_s)
+        super().__init__(queue.backend.client)
 
     def stop(self) -> None:
         """Stop taking items, and wait up to `stop_s` seconds for the running jobs.

@@ -93,10 +93,10 @@ class schedule(Background):  # noqa: N801 - it is used like a function, as conte
                 f"schedule takes a queue of a replicated object, as in `site.outbox` outside of its methods, "
                 f"not {type(queue).__name__}"
             )
-        super().__init__(queue.backend.client)
         self._queue = queue
         tag = "" if key is None else checked_tag(key, "the key of a schedule")
         self._timetable = Timetable(queue.prefix, queue.codec, item, Cron(cron, tz), _checked_limit(max_late_s), tag)
+        super().__init__(queue.backend.client)
 
     def stop(self) -> None:
         """Stop appending items from this process.

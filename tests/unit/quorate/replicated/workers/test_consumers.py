@@ -585,8 +585,10 @@ async def test_a_handler_that_blocks_the_loop_keeps_its_item(quorate_servers: Se
 def test_mistakes_are_refused_at_once(memory: MemoryClient) -> None:
     work, stranger = Work.on(memory), Work.in_memory()
     untyped: Any = consume
-    consume(work.jobs, str.upper)  # type: ignore[arg-type]  # mypy fails here unless it finds the wrong type
-    consume(work.jobs, work.count)
+    with pytest.warns(RuntimeWarning, match="never started"):
+        consume(work.jobs, str.upper)  # type: ignore[arg-type]  # mypy fails here unless it finds the wrong type
+    with pytest.warns(RuntimeWarning, match="never started"):
+        consume(work.jobs, work.count)
     for queue, handler, why in [
         (Work.jobs, print, "takes a queue of a replicated object"),
         (work.jobs, None, "takes a function"),

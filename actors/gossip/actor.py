@@ -327,6 +327,8 @@ class GossipActor(Actor):
         status = "forgotten" if change.forgotten else member.status
         if status == Status.FAILED and self._has_announced_stop(member):
             _log.info("%s at %s has stopped, as it announced", member.name, member.address)
+        elif status == Status.SUSPECT and self._has_announced_stop(member):
+            _log.debug("%s at %s is stopping, as it announced", member.name, member.address)
         elif status == Status.FAILED and change.old_status in ("", Status.FAILED):
             # Only the servers that saw it go know why.
             _log.info("%s at %s is down", member.name, member.address)

@@ -63,6 +63,8 @@ if TYPE_CHECKING:
     from actors.gossip.peer_names import PeerNames
     from actors.gossip.second_cluster import FounderCalls
 
+QUIET_S: Final = 120.0
+"""For so long a missing founder is no reason for a warning, because a person may be starting them one by one."""
 CALLERS_MAX = 64
 FOUNDERS_MAX: Final = 64
 """As many as Raft's configuration holds."""
@@ -153,12 +155,14 @@ class Bootstrap:
         self._next_at = inf
         self._warns_at = inf
         """From then on the log says what this server waits for."""
+        self._has_named_missing = False
 
     def begin(self, now: float) -> None:
         if self._is_on and self._is_gated:
             self._joiner.begins_at = now + self._config.listen_s
         if self._expect:
             self._next_at = self._began_at = now
+            self._joiner.quiet_until = now + QUIET_S
             self._warns_at = now + 2 * (self._config.listen_s + self._config.join_timeout_s)
 
     # --- time ---
@@ -193,8 +197,18 @@ class Bootstrap:
             self._shared.out.append(MayFound(self._ready))
         self._consider(now)
         if now >= self._warns_at and not self._callers:
-            for line in self._obstacles(now):
+            self._report_wait(now)
+
+    def _report_wait(self, now: float) -> None:
+        lines = self._obstacles(now)
+        has_owner = bool(self._owner) and not self._is_lease_free
+        has_more = self._gate or self._objection or self._doubts or self._planned or self._other_list[1] or has_owner
+        if has_more or now >= self._began_at + QUIET_S:
+            for line in lines:
                 self._shared.note_once(WARNING, f"not starting a cluster yet: {line}")
+        elif lines and not self._has_named_missing:
+            self._has_named_missing = True
+            self._shared.note(INFO, f"not starting a cluster yet: {'; '.join(lines)}")
 
     def _ask(self, now: float, addresses: Iterable[str]) -> None:
         for address in addresses:
@@ -426,6 +440,7 @@ class Bootstrap:
             self._found(members)
         elif not self._gate:
             self._gate = "the backup target has not answered yet"
+            self._warns_at = max(self._warns_at, now + self._config.join_timeout_s)
             self._shared.out.append(MayFound(ready))
 
     def on_gate(self, now: float, cluster_id: str, why_not: str) -> None:

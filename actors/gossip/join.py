@@ -98,6 +98,8 @@ class Joiner:
         self.is_stopped = False
         self.begins_at = -inf
         """No attempt begins earlier: a founder reads its target's ownership lease first."""
+        self.quiet_until = -inf
+        """Until then this founder expects that the others have not started yet, and bootstrap.py says so."""
         self.expects: tuple[str, ...] = ()
         """The ids in that ownership lease.  Stale DNS may lead to a neighbour, which knows none of them and refuses."""
 
@@ -196,7 +198,7 @@ class Joiner:
         self._lease_reached(now, target, member_id)
         return True
 
-    def refused(self, now: float, nonce: int, code: str, reason: str) -> bool:
+    def refused(self, now: float, nonce: int, code: str, reason: str, *, by_founder: bool = False) -> bool:
         """An attempt was refused. False for an attempt that is not under way."""
         target = self._under_way(nonce)
         if target is None:
@@ -210,14 +212,15 @@ class Joiner:
         if not target.asked and (is_done or not (target.is_peer or target.member_id)):
             self._lease_reached(now, target, self._roster.own_id)
         else:
-            self._fail(now, target, reason)
+            self._fail(now, target, reason, is_starting=by_founder)
         return True
 
     def undelivered(self, now: float, address: str) -> None:
         """The links take no message to this address; they may have said why."""
         target = self._targets.get(address)
         if target is not None and target.nonce:
-            self._fail(now, target, target.no_link or "no connection")
+            is_starting = target.no_link in ("", CONNECTION_REFUSED)
+            self._fail(now, target, target.no_link or "no connection", is_starting=is_starting)
 
     def explain(self, address: str, reason: str) -> None:
         """Why there is no link to this address so far. It may still come up, so an attempt under way goes on."""
@@ -326,7 +329,7 @@ class Joiner:
         self._deadlines.set(target.address, now + self._config.join_timeout_s)
         self._shared.counts["join attempts"] += 1
         cluster_id = self._shared.cluster_id
-        if target.attempts == 1:
+        if target.attempts == 1 and (cluster_id or now >= self.quiet_until):
             self._shared.note(INFO, f"asking {target.address} to {'meet again' if cluster_id else 'join'}")
         join = self._calls.join(now, target.nonce, self._expected_at(target), is_asked=target.asked)
         self._shared.send(target.address, join)
@@ -340,7 +343,8 @@ class Joiner:
         # A caller's address may have passed to a neighbour since.
         return self.expects or ((target.member_id,) if target.member_id and not target.is_peer else ())
 
-    def _fail(self, now: float, target: JoinTarget, error: str) -> None:
+    def _fail(self, now: float, target: JoinTarget, error: str, *, is_starting: bool = False) -> None:
+        """is_starting: whether the error means no more than that the other server has not finished starting."""
         target.nonce = 0
         target.error = error
         config = self._config
@@ -354,8 +358,11 @@ class Joiner:
             self._shared.out.append(JoinDone(target.address, error))
         self._deadlines.set(target.address, now + (config.join_retry_min_s if target.asked else distance_s))
         self._shared.out.append(LookElsewhere(target.address))
+        if now < self.quiet_until and not self._shared.cluster_id:
+            if not is_starting:
+                self._shared.note_once(INFO, f"cannot reach {target.address} ({error})")
         # The first failures, then ever fewer: it goes on for ever.
-        if target.attempts & (target.attempts - 1) == 0:
+        elif target.attempts & (target.attempts - 1) == 0:
             self._shared.note(
                 INFO,
                 f"cannot reach {target.address} ({error}), attempt {target.attempts}; next try in {distance_s:.1f} s",
@@ -440,7 +447,8 @@ class JoinHandshake:
             self._other_clusters.refused_by(now, source, refusal)
         elif refusal.code == NEIGHBOUR:
             self._other_clusters.taken_for_neighbour(source, refusal)
-        if self._joiner.refused(now, refusal.nonce, refusal.code, f"refused: {reason}"):
+        by_founder = not refusal.cluster_id
+        if self._joiner.refused(now, refusal.nonce, refusal.code, f"refused: {reason}", by_founder=by_founder):
             if refusal.code not in (NOT_READY, NEIGHBOUR):
                 self._shared.note_once(WARNING, f"{source.address} refused this server: {reason}")
             # Once it was let in, a refusal is not the end of it: others may have seen more.

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import json
+import logging
 import os
 import signal
 import threading
@@ -31,6 +32,7 @@ from quorate.settings.reloading import reload_settings
 from quorate.settings.server_options import read_settings
 from quorate.settings.trace_setup import exported_traces
 from storage.disk.raft_db import FILE_NAME as RAFT_DB
+from transport.address import parse_address
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
 from transport.frozen_texts import HOSTED_SERVER_LEFT
@@ -86,6 +88,17 @@ def main(descriptor: int, settings: str, source: str = "null") -> None:
     Folder(config.data_dir).write(ERROR, reason)
 
 
+def _is_for_development(config: NodeConfig) -> bool:
+    """Whether the server is alone on loopback, without any setting of production. Its start then logs one line."""
+    addresses = filter(None, (config.bind, config.http_address, config.etcd))
+    has_more = config.peers or config.key_file or config.backup_to or config.http_hosts or config.etcd_url
+    return not has_more and all(parse_address(address).is_loopback for address in addresses)
+
+
+def _is_warning(record: logging.LogRecord) -> bool:
+    return record.levelno >= logging.WARNING
+
+
 def _read_again(source: str) -> NodeConfig:
     given = json.loads(source)
     return read_settings(NodeConfig(**given) if isinstance(given, dict) else given, warns=False)
@@ -103,8 +116,11 @@ class ApplicationServer(ServerProcess):
 
     def announce_start(self) -> None:
         """Let the waiting workers go on."""
-        warn_if_left_open(self.node.config)
+        self._log_start()
         self._locks.take(Flag.SERVING)
+
+    def _log_start(self) -> None:
+        warn_if_left_open(self.node.config)
 
     def announce_stop(self) -> None:
         """Make `is_ready()` false."""
@@ -142,6 +158,9 @@ class _Hosted(ApplicationServer):
         self._signalled_at = inf
         self._is_stopped = False
         self.why_it_ended = "it was stopped"
+        if _is_for_development(config) and config.log_level == "info":
+            for handler in logging.root.handlers:
+                handler.addFilter(_is_warning)
 
     def listen_for_stop(self, loop: asyncio.AbstractEventLoop) -> None:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -149,14 +168,23 @@ class _Hosted(ApplicationServer):
         # In a thread, so that a server whose loop hangs does not outlive its program.
         threading.Thread(target=self._watch_workers, args=(loop,), name="workers", daemon=True).start()
 
-    def announce_start(self) -> None:
-        node = self.node
-        _log.info("serving at %s as process %d, from %s", node.identity.address, os.getpid(), node.config.data_dir)
+    def _log_start(self) -> None:
+        for handler in logging.root.handlers:
+            handler.removeFilter(_is_warning)
+        config = self.node.config
+        is_empty = self._is_new and not (config.peers or config.backup_to)  # Otherwise its data comes from there.
+        serving = f"serving at {self.node.identity.address} as process {os.getpid()}"
+        if _is_for_development(config):
+            page = f", with HTTP at {config.http_address}" if config.http_address else ""
+            data = _NO_DATA % config.data_dir if is_empty else f"the data is in {config.data_dir}"
+            _log.info("%s%s, open to this machine's users; %s", serving, page, data)
+        else:
+            _log.info("%s, from %s", serving, config.data_dir)
+            if is_empty:
+                _log.warning(_NO_DATA, config.data_dir)
+            super()._log_start()
         if self._is_new:
-            if not (node.config.peers or node.config.backup_to):  # Otherwise its data comes from there.
-                _log.warning(_NO_DATA, node.config.data_dir)
             self.folder.remove(NEW)
-        super().announce_start()
 
     def announce_stop(self) -> None:
         if why := why_it_gave_up(self.node):

@@ -9,16 +9,13 @@ import pytest
 
 from tests.support.command import environment, run
 from tests.support.hosting import HOLD, Host
-from tests.support.waiting import wait_until
+from tests.support.pages import blocks
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.cluster
 
 CONTAINER = ("unshare", "--user", "--map-root-user", "--pid", "--kill-child", "--mount-proc")
-BUSY_MACHINE = re.compile(
-    r"took \d+ ms|has been handling|has been blocked|disk is slow|target has not answered yet"
-    # The first founder names the others after three seconds, and a busy machine may take longer to start them.
-    r"|not starting a cluster yet: \S+: no answer yet"
-)
+BUSY_MACHINE = re.compile(r"took \d+ ms|has been handling|has been blocked|disk is slow|target has not answered yet")
 ASK = "from transport.system.processes import shell_that_drops_sigterm as ask; print(ask())"
 WAITING_INIT = """
 import signal, subprocess, sys
@@ -148,4 +145,47 @@ def test_a_hosted_replica_that_joins_is_not_called_empty(cluster, tmp_path):
     host.variables |= {"QUORATE_PEER": first.address, "QUORATE_NAME": "joiner"}
     with host.running("-c", HOLD):
         wait_until("it has entered", lambda: "entered" in host.log)
+    assert not alarms(host.log)
+
+
+@pytest.mark.slow
+def test_the_program_of_the_readme_logs_one_line_before_its_result(tmp_path):
+    host = Host(tmp_path / "host")
+    host.variables |= {"QUORATE_HTTP": f"127.0.0.1:{host.port}", "PYTHONUNBUFFERED": "1"}
+    with host.running("-c", blocks("README.md", "Quorate")[0].text) as process:
+        assert process.wait(DEADLINE_S) == 0
+    before = host.log.partition("True False")[0].splitlines()
+    # On a busy machine, the election may end only after the server has opened its ports.
+    (line,) = [line for line in before if "quorate.raft" not in line and not BUSY_MACHINE.search(line)]
+    assert re.search(f"INFO .*serving at {host.address}.* new, empty store in {host.data_dir}", line)
+
+
+WAITING_WORKERS = """
+import sys
+from quorate import NoLeader, Queue, Replicated, consume, hosted, run_query, schedule, singleton
+
+class Post(Replicated, name="post"):
+    outbox: Queue[str]
+
+with hosted(timeout_s=1) as client:
+    post = Post.on(client)
+    with consume(post.outbox, print), schedule(post.outbox, "x", cron="@daily"), singleton(client, "one", print):
+        for _ in range(6):
+            try:
+                run_query(post, lambda post: len(post.outbox))
+            except NoLeader:
+                print("no leader")
+"""
+
+
+@pytest.mark.slow
+def test_a_first_replica_says_once_what_it_waits_for_and_its_workers_say_nothing(tmp_path):
+    host = Host(tmp_path / "host")
+    absent = f"127.0.0.1:{host.port}"
+    host.variables |= {"QUORATE_PEER": f"{host.address} {absent}", "QUORATE_BOOTSTRAP_EXPECT": "2"}
+    with host.running("-c", WAITING_WORKERS) as process:
+        assert process.wait(DEADLINE_S) == 0
+    assert "no leader\n" in host.log
+    assert host.log.count(f"not starting a cluster yet: {absent}: no answer yet") == 1
+    assert not re.search("cannot reach|keeps trying|will try again", host.log)
     assert not alarms(host.log)

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from quorate.client import Client
 from quorate.errors import StoreFull
+from quorate.internals import awaits_founders
 from quorate.replicated.calls.links import is_unknown_command
 from quorate.results import result_of
 from quorate.watch import is_transient
@@ -103,6 +104,8 @@ class ClaimSender:
 
     def report(self, error: ClientError) -> None:
         """Log an outage once, and a refusal once."""
+        if awaits_founders(self._client, error):
+            return
         kind = Unreachable if is_transient(error) else type(error)
         if kind is self.last_error:  # One timeout proves nothing: this process may have stood still.
             self.outage_at = monotonic()

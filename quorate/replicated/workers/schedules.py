@@ -19,7 +19,7 @@ from weakref import WeakValueDictionary
 
 from quorate.client import Client
 from quorate.errors import Compacted
-from quorate.internals import loop_of
+from quorate.internals import awaits_founders, loop_of
 from quorate.memory import AsyncMemoryClient, memory_of
 from quorate.memory_store import MemoryStore
 from quorate.replicated.calls.client_loop import submit
@@ -201,13 +201,13 @@ class _InCluster:
                 await self._wait()
             except ClientError as error:
                 kind = Unreachable if is_transient(error) else type(error)
-                if kind is not last_error and self._client.is_open:
+                if kind is not last_error and self._client.is_open and not awaits_founders(self._client, error):
+                    last_error = kind
                     _log.warning(
                         "a request from a schedule of %s failed, and the schedule keeps trying: %s",
                         self._queue.prefix,
                         error,
                     )
-                last_error = kind
                 await asyncio.sleep(_RETRY_S)
 
     async def _wait(self) -> None:

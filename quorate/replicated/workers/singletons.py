@@ -19,7 +19,7 @@ from typing import Final, ParamSpec, TypeVar
 from quorate.cleanup import outcome
 from quorate.client import Client
 from quorate.errors import LeaseLost
-from quorate.internals import loop_of, release
+from quorate.internals import awaits_founders, loop_of, release
 from quorate.key_value import check_key, check_ttl
 from quorate.lock import check_name
 from quorate.replicated.calls.client_loop import call_soon, is_on_loop, submit, wait_for
@@ -150,7 +150,7 @@ class singleton(Background):  # noqa: N801 - it is used like a function, as cont
                     self._start_thread(partial(run.call, self._work, home))
                     await self._supervise(client, run)
             except ClientError as error:
-                if client.is_open:
+                if client.is_open and not awaits_founders(client, error):
                     _log.warning("singleton %r does not hold its lock, and will try again: %s", self._name, error)
             if task.cancelling():
                 return  # a lease that was lost at the same time has hidden the cancellation

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from actors.gossip.bootstrap import Bootstrap
-from actors.gossip.context import Source
+from actors.gossip.context import INFO, WARNING, Source
 from actors.gossip.member import MemberRecord
-from actors.gossip.messages import BootstrapStatus, FoundCluster
+from actors.gossip.messages import BootstrapStatus, FoundCluster, Note
 from storage.levels import LEVEL
 from tests.unit.actors.gossip.simnet import Host, Net
 
@@ -134,6 +134,22 @@ def test_founders_with_different_lists_say_so() -> None:
     assert clusters([outdated, *new]) == {""}
     for host in (outdated, *new):
         assert "restart each server whose list is outdated" in host.core.report.status(net.now)["mustering"][0]
+
+
+def test_a_founder_names_the_missing_ones_once_and_warns_only_after_two_minutes() -> None:
+    net = Net(3)
+    host = net.add("a", peers=[address(peer) for peer in "abc"], expect=3)
+
+    def about_missing(level: int) -> list[str]:
+        notes = (effect for _, effect in host.effects if isinstance(effect, Note) and effect.level == level)
+        return [note.text for note in notes if "not starting" in note.text]
+
+    net.run(110)
+    assert about_missing(INFO) == ["not starting a cluster yet: b:7946: no answer yet; c:7946: no answer yet"]
+    assert not about_missing(WARNING)
+    assert "attempt" not in host.notes()
+    net.run(20)
+    assert len(about_missing(WARNING)) == 2
 
 
 @pytest.mark.parametrize("names_itself", [True, False])

@@ -40,6 +40,45 @@ for name, value, fields in pickle.load(sys.stdin.buffer):
     print(name)
 """
 EXPECTED = {b"Conflict", b"Found", b"Member", b"NoLeader", b"Stale", b"Update"}
+DUMP_ERRORS = """
+import pickle, sys, quorate
+
+class Site(quorate.Replicated, name="site"):
+    users: quorate.Table[int, str]
+
+def error_of(use):
+    try:
+        quorate.run_command(Site.in_memory(), use)
+    except ValueError as error:
+        return error
+
+HUGE = 10**22
+uses = lambda site: site.users[HUGE], lambda site: site.users.range(HUGE), lambda site: site.users.set(HUGE, "")
+errors = [error_of(use) for use in uses]
+pickle.dump([(error, error.args) for error in errors], sys.stdout.buffer)
+"""
+LOAD_ERRORS = """
+import pickle, sys, quorate
+
+errors = pickle.load(sys.stdin.buffer)
+for (error, args), kind in zip(errors, (KeyError, quorate.TooLarge, ValueError), strict=True):
+    assert isinstance(error, kind) and error.args == args, error
+    print(type(error).__name__)
+"""
+ERRORS_OF_TABLES = [b"NoSuchKeyError", b"ValueTooLargeError", b"ImpossibleKeyError"]
+DUMP_CLASSES = """
+import pickle, sys, quorate
+
+public = {name: getattr(quorate, name) for name in quorate.__all__}
+pickle.dump({name: kind for name, kind in public.items() if isinstance(kind, type)}, sys.stdout.buffer)
+"""
+LOAD_CLASSES = """
+import pickle, sys, quorate
+
+for name, kind in pickle.load(sys.stdin.buffer).items():
+    assert kind is getattr(quorate, name), name
+    print(name)
+"""
 PICKLED_MODULES = [(LEVEL_2, b"storage.kv_protocol"), (LEVEL_3, b"quorate"), (LEVEL_4, b"quorate.replicated.queues")]
 
 
@@ -63,6 +102,34 @@ def test_pickles_of_an_earlier_checkout_load(module: bytes, earlier: tuple[str, 
 
     assert module in pickled
     assert set(run(LOAD, ROOT, pickled).split()) >= EXPECTED
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("earlier", ["0.8.0", "0.9.0"], indirect=True)
+def test_pickled_errors_of_tables_load(earlier: tuple[str, str]) -> None:
+    """`quorate` does not export these errors, so `DUMP` misses them."""
+    pickled = run(DUMP_ERRORS, Path(earlier[1]).parent)
+
+    assert b"quorate.replicated.containers" in pickled
+    assert run(LOAD_ERRORS, ROOT, pickled).split() == ERRORS_OF_TABLES
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("earlier", ["0.9.0"], indirect=True)
+def test_an_earlier_release_loads_our_pickled_errors_of_tables(earlier: tuple[str, str]) -> None:
+    """During an upgrade, a new worker may send its error to a program that has not been replaced yet."""
+    pickled = run(DUMP_ERRORS, ROOT)
+
+    assert run(LOAD_ERRORS, Path(earlier[1]).parent, pickled).split() == ERRORS_OF_TABLES
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("earlier", ["0.9.0"], indirect=True)
+def test_pickles_of_the_public_classes_themselves_load(earlier: tuple[str, str]) -> None:
+    """A pickled annotation, such as `Table[int, str]`, names the module of its class."""
+    pickled = run(DUMP_CLASSES, Path(earlier[1]).parent)
+
+    assert set(run(LOAD_CLASSES, ROOT, pickled).split()) >= {b"Counter", b"Index", b"Table"}
 
 
 @pytest.mark.long

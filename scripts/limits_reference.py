@@ -344,7 +344,7 @@ SECTIONS: Final = {
             "storage.kv.messages.commit_protocol ROWS_WRITTEN_MAX",
             "refused",
         ),
-        Limit("`keep_s`", _days, "quorate.replicated.containers DURATION_MAX_S", "`Topic` raises `ValueError`"),
+        Limit("`keep_s`", _days, "quorate.replicated.tables.containers DURATION_MAX_S", "`Topic` raises `ValueError`"),
         Limit(
             "the latest messages of a topic that a client keeps for its listeners",
             _size,

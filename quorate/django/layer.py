@@ -20,7 +20,7 @@ from channels.layers import BaseChannelLayer
 from quorate import ClientError, Replicated, Table, TooLarge, Topic, command, hosted, query
 from quorate.django.mailboxes import Mailboxes, Operation
 from quorate.django.messages import decode, encode
-from quorate.replicated.containers import DURATION_MAX_S
+from quorate.replicated.tables.containers import DURATION_MAX_S
 from quorate.replicated.topics import publish_for
 from transport.telemetry.logs import logger
 

@@ -4,6 +4,8 @@ Each part imports only those below it:
 
 - workers/: consumers of queues, and singletons
 - the files here: what a program declares and calls
+- captured/: undoes what a discarded run has done to captured data and files
+- tables/: tables, indexes and decoded rows, as a running method sees them
 - samples/: the sample rows of `check_shape`
 - following/: keeps up with the store's changes, for `watch`, `listen` and `stale`
 - calls/: takes a call to the cluster, and retries it after a conflict
@@ -15,25 +17,17 @@ The files here:
 - classes.py: `Replicated`
 - methods.py: `@command` and `@query`
 - functions.py: `run_query` and `run_command`
-- reruns.py: undoes what a discarded run has done to captured data and files
-- outside.py: finds such data and files, by what code_uses.py reads from the function's bytecode
-- nested_calls.py: watches what a method changes when a command has called it
-- saved_rows.py: which rows a savepoint copies
 - savepoints.py: `savepoint`
 - instances.py: lists, deletes and names instances
 - many_rows.py: `change_rows`, which changes a table in batches
 - fields.py: the descriptors of fields
-- containers.py: `Table` and `Counter`
-- new_keys.py: the keys that `Table.add` gives
 - queues.py: `Queue`; pickles of `FailedItem` name this module
 - topics.py, listeners.py: `Topic` and `listen`
-- indexes.py: `Index`, and the checks of unique ones
-- list_ranges.py: gives a row with a list one place in a range
-- rows.py: the decoded rows of one run
 - backends.py: sends calls to a cluster, or runs them in memory
 - shape_file.py: `check_shape`, which compares a class with a committed file
 - stored_shapes.py: warns of a class that does not fit the shapes in the store
 - early_builds.py: has the servers build indexes before a call needs them
 - query_watch.py: a query's `watch`
 - shared_watch.py: lets the loops over equal queries share their runs
+- containers.py, indexes.py: the names under which pickles know the classes of tables/
 """

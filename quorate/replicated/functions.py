@@ -10,8 +10,8 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 from uuid import UUID
 
 from quorate.replicated.calls.call import Invocation
+from quorate.replicated.captured.code_uses import uses_in
 from quorate.replicated.classes import Replicated
-from quorate.replicated.code_uses import uses_in
 from quorate.replicated.encoding.values import SCALARS
 from quorate.replicated.methods import BoundMethod, Method
 from quorate.replicated.transactions.prefetch import Habits

@@ -34,15 +34,15 @@ from quorate.client import Client
 from quorate.errors import Compacted, Conflict, Duplicate, StoreFull
 from quorate.replicated.backends import Backend, ClusterBackend
 from quorate.replicated.calls.costs import RequestCount, count_requests
+from quorate.replicated.captured.outside import Outside
+from quorate.replicated.captured.reruns import Reruns
 from quorate.replicated.classes import Replicated
-from quorate.replicated.containers import Table, stored_items, stored_range
 from quorate.replicated.encoding.alignment import is_record
 from quorate.replicated.encoding.layout import path_segment
 from quorate.replicated.fields import Field
 from quorate.replicated.methods import BoundMethod, Method, command, is_method_running, query
-from quorate.replicated.outside import Outside
-from quorate.replicated.reruns import Reruns
-from quorate.replicated.rows import ABSENT, Rows
+from quorate.replicated.tables.containers import Table, stored_items, stored_range
+from quorate.replicated.tables.rows import ABSENT, Rows
 from quorate.replicated.transactions.transaction import Transaction, prefix_end
 from storage.kv.messages.protocol import LIST_LIMIT_MAX
 from transport.client.errors import (

@@ -12,10 +12,10 @@ from itertools import count, islice
 from math import ceil
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 
-from quorate.replicated.containers import DURATION_MAX_S, Container, results
 from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.values import ValueCodec
-from quorate.replicated.rows import Rows
+from quorate.replicated.tables.containers import DURATION_MAX_S, Container, results
+from quorate.replicated.tables.rows import Rows
 from quorate.replicated.transactions.prefetch import Origin
 from quorate.replicated.transactions.transaction import prefix_end
 from storage.kv.messages.job_keys import TAG_START, locator_key, locator_key_of, tag_for, tag_in

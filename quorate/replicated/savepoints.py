@@ -10,7 +10,7 @@ from quorate.unstarted import NeedsStart, expect_start, note_start
 
 if TYPE_CHECKING:
     from quorate.replicated.classes import Replicated
-    from quorate.replicated.rows import Rows, SavedState
+    from quorate.replicated.tables.rows import Rows, SavedState
 
 
 def savepoint(state: Replicated, /) -> AbstractContextManager[None, None]:

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 
-from quorate.replicated.containers import Container
 from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.queues import delay_ms_of
-from quorate.replicated.rows import Rows
+from quorate.replicated.tables.containers import Container
+from quorate.replicated.tables.rows import Rows
 from storage.kv.messages.protocol import VALUE_BYTES_MAX
 from transport.client.errors import TooLarge
 

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from quorate import Replicated, SyncClient, Table, command, delete_instance
-from quorate.replicated import new_keys
+from quorate.replicated.tables import new_keys
 from tests.support.command import typed
 from tests.support.waiting import DEADLINE_S
 

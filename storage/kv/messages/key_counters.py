@@ -1,7 +1,7 @@
 """The counters and blocks from which `Table.add` takes new keys, as far as a restore has to know them.
 
-The format is described in quorate/replicated/new_keys.py. A restore must give no key out twice, so it never lowers a
-counter. It also leaves the backup's blocks out, because their processes have since used more keys of them.
+The format is described in quorate/replicated/tables/new_keys.py. A restore must give no key out twice, so it never
+lowers a counter. It also leaves the backup's blocks out, because their processes have since used more keys of them.
 """
 
 import re

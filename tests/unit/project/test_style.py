@@ -20,7 +20,17 @@ ARROWS = {
 }
 # The rooms of a folder, of which each imports only later ones. "" stands for the files directly in the folder.
 ROOMS = {
-    "quorate/replicated": ["workers", "", "samples", "following", "calls", "transactions", "encoding"],
+    "quorate/replicated": [
+        "workers",
+        "",
+        "captured",
+        "tables",
+        "samples",
+        "following",
+        "calls",
+        "transactions",
+        "encoding",
+    ],
     "storage/kv": ["", "etcd", "tables", "state", "messages"],
 }
 # `python -m quorate` needs this file to be in the library. It only starts the command line, and nothing imports it.

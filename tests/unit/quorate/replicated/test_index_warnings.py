@@ -10,7 +10,7 @@ import pydantic
 import pytest
 
 from quorate import Duplicate, change_rows
-from quorate.replicated import rows
+from quorate.replicated.tables import rows
 from quorate.replicated.transactions import index_checks
 from quorate.testing import MemoryClient
 from storage.kv.messages import protocol as kv

@@ -26,7 +26,7 @@ from quorate import (
     query,
 )
 from quorate.memory import memory_of
-from quorate.replicated import new_keys
+from quorate.replicated.tables import new_keys
 from quorate.testing import MemoryClient
 from tests.unit.actors.runtime.virtual_time import story
 from tests.unit.quorate.replicated.rivals import Process, World

@@ -31,9 +31,9 @@ import pydantic
 import pytest
 
 from quorate import Counter, Queue, Replicated, Table, change_rows, command, run_command, run_query
-from quorate.replicated import reruns
-from quorate.replicated.code_uses import uses_in
-from quorate.replicated.outside import Outside, is_data
+from quorate.replicated.captured import reruns
+from quorate.replicated.captured.code_uses import uses_in
+from quorate.replicated.captured.outside import Outside, is_data
 from tests.unit.quorate.replicated.sites import Local, site_of
 
 LINES = b"a\nb\nc\n"

@@ -11,9 +11,9 @@ import pydantic
 import pytest
 
 from quorate import Queue, Replicated, Table, command, query, savepoint
-from quorate.replicated import saved_rows
 from quorate.replicated.calls import costs
 from quorate.replicated.encoding.contents import Contents
+from quorate.replicated.tables import saved_rows
 from quorate.replicated.transactions.transaction import Transaction
 from tests.serializability.simulated import FlakyClient, LoggedStore
 
@@ -217,7 +217,7 @@ async def test_the_warning_about_a_slow_call_names_savepoints(monkeypatch, caplo
             it.jobs.append([])
 
     now = [0.0]
-    for module in ("rows", "calls.costs"):
+    for module in ("tables.rows", "calls.costs"):
         monkeypatch.setattr(f"quorate.replicated.{module}.perf_counter", lambda: now[0])
     monkeypatch.setattr(costs, "_warned", {})
     monkeypatch.setattr(saved_rows, "Contents", copy_slowly)

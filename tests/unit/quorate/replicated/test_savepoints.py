@@ -16,8 +16,8 @@ import pydantic
 import pytest
 
 from quorate import Counter, Duplicate, Queue, Replicated, Table, command, query, savepoint
-from quorate.replicated import nested_calls
 from quorate.replicated.encoding.contents import Contents
+from quorate.replicated.tables import nested_calls
 from tests.serializability.simulated import FlakyClient, LoggedStore
 from tests.support.pages import one_with
 

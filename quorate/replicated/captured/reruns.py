@@ -33,10 +33,10 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from msgspec import EncodeError, Struct
 
-from quorate.replicated.code_uses import ANY
+from quorate.replicated.captured.code_uses import ANY
+from quorate.replicated.captured.outside import UNSET, Outside, attribute, attributes, is_data, is_file, is_iterator
 from quorate.replicated.encoding.values import COLLECTIONS, SCALARS, field_names, to_json
-from quorate.replicated.outside import UNSET, Outside, attribute, attributes, is_data, is_file, is_iterator
-from quorate.replicated.rows import Rows
+from quorate.replicated.tables.rows import Rows
 from transport.telemetry.logs import logger
 
 R = TypeVar("R")

@@ -33,7 +33,7 @@ from types import (
 from typing import Any, Final, TypeVar, cast
 from uuid import UUID
 
-from quorate.replicated.code_uses import ADDING, ANY, REFILLED, uses_in
+from quorate.replicated.captured.code_uses import ADDING, ANY, REFILLED, uses_in
 from quorate.replicated.encoding.values import COLLECTIONS, SCALARS, field_names
 
 F = TypeVar("F", bound=Callable[..., Any])

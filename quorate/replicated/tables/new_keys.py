@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from quorate.replicated.encoding.layout import KEY_BLOCKS, KEY_COUNTERS, KeyCodec
-from quorate.replicated.rows import Rows
+from quorate.replicated.tables.rows import Rows
 from quorate.replicated.transactions.transaction import Transaction
 from storage.kv.messages.key_counters import counter_value
 

@@ -21,14 +21,14 @@ from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.missed_rows import missed_rows
 from quorate.replicated.encoding.unknown_fields import Draft, UnknownFields, ValuePart
 from quorate.replicated.encoding.values import SCALARS, Gaps, ValueCodec, to_json
-from quorate.replicated.saved_rows import SavedRows, Savepoints
+from quorate.replicated.tables.saved_rows import SavedRows, Savepoints
 from quorate.replicated.transactions.loops import Bounds, Loop
 from quorate.replicated.transactions.prefetch import Habits, Prefetch
 from quorate.replicated.transactions.transaction import SavedWrites, Transaction
 from transport.util.interrupts import is_from_signal
 
 if TYPE_CHECKING:
-    from quorate.replicated.indexes import RunIndex
+    from quorate.replicated.tables.indexes import RunIndex
 
 ABSENT: Final[Any] = object()
 
@@ -95,9 +95,9 @@ class Rows:
     has_missed_rows = False
     """Whether the run has read a row that an index misses. Its lookups then check the value of each row."""
     on_assign: Callable[[str, Any], None] | None = None
-    """Gets each key and value that the run stores, if the value may have been made outside the call (reruns.py)."""
+    """Gets each key and value that the run stores, if the value may have been made outside the call."""
     must_run_again = False
-    """Whether the run is discarded, because reruns.py has to check by another run that no change was doubled."""
+    """Whether the run is discarded, because `Reruns` has to check by another run that no change was doubled."""
     changes = 0
     """How often the run has written, not counting changes in place."""
     half_done: frozenset[tuple[str, str]] = frozenset()

@@ -23,7 +23,7 @@ from quorate.replicated.encoding.unknown_fields import UnknownFields
 from quorate.replicated.encoding.values import SCALARS
 
 if TYPE_CHECKING:
-    from quorate.replicated.rows import DecodedRow
+    from quorate.replicated.tables.rows import DecodedRow
 
 _DISPLACED_MAX: Final = 8
 """How many of a row's earlier values are examined. A loop may assign the same row thousands of times."""

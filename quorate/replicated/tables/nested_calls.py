@@ -16,7 +16,7 @@ import msgspec
 
 from quorate.replicated.encoding.alignment import is_dump_of, parse
 from quorate.replicated.encoding.values import SCALARS, field_names, nested, to_json
-from quorate.replicated.rows import ABSENT, Rows
+from quorate.replicated.tables.rows import ABSENT, Rows
 from transport.telemetry.logs import logger
 
 _WATCHED_VALUES_MAX: Final = 32

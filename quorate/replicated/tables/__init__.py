@@ -1,0 +1,10 @@
+"""What a running method works on: tables, their indexes, and their decoded rows.
+
+- containers.py: `Table` and `Counter`
+- new_keys.py: the keys that `Table.add` gives
+- indexes.py: `Index`, and the checks of unique ones
+- list_ranges.py: gives a row with a list one place in a range
+- nested_calls.py: watches what a method changes when a command has called it
+- rows.py: the decoded rows of one run
+- saved_rows.py: which rows a savepoint copies
+"""

@@ -1,0 +1,615 @@
+"""`Table` and `Counter`: fields of a replicated class that are more than one value, as is `Queue`.
+
+A class declares them by annotation.  The objects are views that last for one run of a method.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import (
+    Callable,
+    Generator,
+    ItemsView,
+    Iterable,
+    Iterator,
+    KeysView,
+    Mapping,
+    MutableMapping,
+    ValuesView,
+)
+from copy import copy
+from datetime import timedelta
+from functools import partial
+from itertools import islice, repeat, tee
+from operator import index as as_int
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Self, TypeVar, cast, overload
+
+from quorate.replicated.encoding.index_layout import Declared, declared
+from quorate.replicated.encoding.layout import ImpossibleKeyError, KeyCodec
+from quorate.replicated.encoding.values import ValueCodec
+from quorate.replicated.tables.new_keys import NewKeys
+from quorate.replicated.tables.rows import ABSENT, Rows
+from quorate.replicated.transactions.loops import Bounds
+from quorate.replicated.transactions.offsets import skip_rows
+from quorate.replicated.transactions.prefetch import Origin, RangeReading
+from quorate.replicated.transactions.transaction import prefix_end
+from storage.kv.messages.commit_protocol import PAST_ALL_ROWS, Range
+from storage.kv.messages.protocol import NUMBER_MAX
+from transport.client.errors import BadRequest, TooLarge
+
+if TYPE_CHECKING:
+    from quorate.replicated.tables.indexes import Index
+
+K = TypeVar("K")
+V = TypeVar("V")
+T = TypeVar("T")
+IntKey = TypeVar("IntKey", bound=int)
+
+DURATION_MAX_S: Final = 3_660 * 86_400
+"""The longest TTL or delay. A Unix time that is given by mistake is above this."""
+
+
+class NoSuchKeyError(KeyError, ValueError):
+    """No row can have the key. Programs of earlier releases catch this as a ValueError."""
+
+
+class ValueTooLargeError(TooLarge, ValueError):
+    """A bound, a cursor or a sought value has no stored form. Earlier programs catch this as a ValueError too."""
+
+
+# A pickled error may go to a program of an earlier release, which knows only this name.
+NoSuchKeyError.__module__ = ValueTooLargeError.__module__ = "quorate.replicated.containers"
+
+
+class Container:
+    """The base of the views of tables, counters, queues and topics."""
+
+    __slots__ = ("_codec", "_key", "_keys", "_rows")
+    _rows: Rows
+    _key: str
+    _codec: ValueCodec
+    _keys: KeyCodec
+
+    def __init__(self) -> None:
+        raise TypeError(
+            f"you cannot create a {type(self).__name__} yourself. Declare it with only an annotation, as in `seats: "
+            "Table[str, int]`"
+        )
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._key}>"
+
+    def __reduce__(self) -> NoReturn:
+        # A copy of a view would still read and write the same rows.
+        raise TypeError(
+            f"{self._codec.label} cannot be copied or pickled, because it is only a view of stored rows. Use dict() "
+            "on a Table, list() on a Queue, or the value of a Counter"
+        )
+
+
+def open_view(kind: type[Container], rows: Rows, key: str, codec: ValueCodec, keys: KeyCodec | None) -> Container:
+    """A view of the rows at `key`.  Programs cannot make one: they declare it by an annotation."""
+    view = object.__new__(kind)
+    view._rows, view._key, view._codec = rows, key, codec
+    if keys is not None:
+        view._keys = keys
+    return view
+
+
+def is_view_of(view: Container, rows: Rows, key: str) -> bool:
+    """Whether a view shows the rows at `key`, in the same run of a method."""
+    return view._rows is rows and view._key == key
+
+
+class Results(islice, Generic[T]):  # type: ignore[type-arg]  # `islice` takes no type argument at run time.
+    """An iterator that is false if it has nothing left. A plain one would make `if table.range(...)` always true.
+
+    It is an `islice` of a `tee`, so that a loop runs no further Python code for each row.
+    """
+
+    __slots__ = ("_ahead", "_source")
+    _ahead: Iterator[T]
+    _source: Iterable[T]
+
+    def __bool__(self) -> bool:
+        return next(copy(self._ahead), ABSENT) is not ABSENT
+
+    def close(self) -> None:
+        """End it without reading the rest."""
+        if isinstance(self._source, Generator):
+            self._source.close()
+        next(self, None)  # A test may have read one ahead.
+
+    def send(self, _: object, /) -> Any:
+        """The next item, as from a generator that ignores what it is sent."""
+        return next(self)
+
+    def throw(self, *error: Any) -> Any:
+        """End it and raise an exception, as a generator does that catches none."""
+        self.close()
+        return (item for item in self).throw(*error)
+
+
+def results(source: Iterable[T], limit: int | None = None) -> Iterator[T]:
+    """The first items of a generator, as `Results`."""
+    (ahead,) = tee(source if limit is None else islice(source, limit), 1)
+    made: Results[T] = Results(ahead, None)
+    made._source, made._ahead = source, ahead
+    return made
+
+
+def check_limit(limit: int | None) -> None:
+    """Raise ValueError unless this is None or a number of rows."""
+    if limit is not None and (limit < 0 or not hasattr(limit, "__index__")):
+        raise ValueError(f"limit must be 0 or more rows, not {limit}")
+
+
+def checked_offset(offset: int) -> int:
+    """An offset that servers accept. Raises ValueError unless this is a number of rows."""
+    if not hasattr(offset, "__index__") or offset < 0:
+        raise ValueError(f"offset must be 0 or more rows, not {offset!r:.80}")
+    return min(as_int(offset), PAST_ALL_ROWS)
+
+
+def continued(span_of: Callable[..., Range], sort_key_of: Callable[..., str], *, reverse: bool) -> Callable[..., Range]:
+    """`span_of` with `after` as a further argument. sort_key_of: makes the row's sort key of the range and `after`."""
+
+    def rest(*bounds: Any) -> Range:
+        low, high = span = span_of(*bounds[:-1])
+        try:
+            sort_key = sort_key_of(span, bounds[-1])
+        except ImpossibleKeyError as error:
+            raise ValueTooLargeError(f"{error}. Pass the previous page's last row as after=") from None
+        return (low, min(high, sort_key)) if reverse else (max(low, sort_key + "\0"), high)
+
+    return rest
+
+
+class Table(Container, MutableMapping[K, V]):
+    """A mapping that is sorted by key, and stores each item as a separate row.
+
+        seats: Table[str, Booking]
+
+    A key is a str, int, UUID, date, datetime or enum, or a tuple of these types. A loop fetches the rows one page at a
+    time, while `len` and `count` fetch no rows at all.
+
+    To look rows up by their attributes, declare indexes:
+
+        users: Table[int, User] = Table(unique=["email"], index=["plan", ("team", "name")])
+
+    index: The attributes by which you want to find rows with `by`. A tuple declares one index on several attributes.
+    unique: Declares indexes just as `index` does, but no two rows may have the same value. Storing a second row with
+        that value raises Duplicate.
+    ignore_case: The attributes that these indexes compare without regard to case. An accented letter also matches its
+        decomposed Unicode spelling. The rows themselves keep the spelling that you gave them.
+    """
+
+    __slots__ = ("_declared",)
+
+    def __init__(
+        self,
+        *,
+        unique: Iterable[str | tuple[str, ...]] | None = None,
+        index: Iterable[str | tuple[str, ...]] | None = None,
+        ignore_case: Iterable[str] = (),
+    ) -> None:
+        if unique is None and index is None and not ignore_case:
+            super().__init__()
+        self._key, self._declared = (
+            "of a class",
+            declared([] if unique is None else unique, [] if index is None else index, ignore_case),
+        )
+
+    def by(self, *attributes: str | tuple[str, ...]) -> Index[K, V]:
+        """Return the index on these attributes, as in `self.users.by("email").find(email)`.
+
+        Name the attributes in the same way as the class declares the index.
+        """
+        wanted = attributes[0] if len(attributes) == 1 else attributes
+        raise TypeError(f"{self._codec.label} has no index. Declare one with `= Table(index=[{wanted!r:.80}])`")
+
+    def __getitem__(self, key: K) -> V:
+        try:
+            rows, stored = self._rows, self._key + self._keys.encode(key)
+        except ImpossibleKeyError:
+            raise NoSuchKeyError(key) from None
+        if rows.may_read_more(self._keys) and rows.lacks(stored):
+            rows.prefetch().expect_beside(key, self._origin())
+        value: V = rows.get(stored, self._codec)
+        if value is ABSENT:
+            raise KeyError(key)
+        return value
+
+    def __contains__(self, key: object) -> bool:
+        try:
+            return self._rows.has(self._checked(key))
+        except ImpossibleKeyError:
+            return False
+
+    def __setitem__(self, key: K, value: V) -> None:
+        self._rows.put(self._key + self._keys.encode(key), self._codec, value)
+
+    def __delitem__(self, key: K) -> None:
+        try:
+            rows, stored = self._rows, self._key + self._keys.encode(key)
+        except ImpossibleKeyError:
+            raise NoSuchKeyError(key) from None
+        if rows.may_read_more(self._keys) and rows.lacks(stored):
+            rows.prefetch().expect_beside(key, self._origin())
+        if not rows.has(stored):
+            raise KeyError(key)
+        rows.delete(stored, self._codec)
+
+    def __len__(self) -> int:
+        return self._count((self._key, prefix_end(self._key)), sys._getframe(1))
+
+    def __iter__(self) -> Iterator[K]:
+        return self._all_keys(reverse=False)
+
+    def __reversed__(self) -> Iterator[K]:
+        return self._all_keys(reverse=True)
+
+    def __ior__(self, other: Mapping[K, V] | Iterable[tuple[K, V]]) -> Self:
+        self.update(other)
+        return self
+
+    @overload
+    def get(self, key: K, default: None = None) -> V | None: ...
+    @overload
+    def get(self, key: K, default: V) -> V: ...
+    @overload
+    def get(self, key: K, default: T) -> V | T: ...
+    def get(self, key: K, default: Any = None) -> Any:
+        """Return the value for a key, or `default` if the table has no such row."""
+        try:
+            value = self._rows.get(self._checked(key), self._codec)
+        except ImpossibleKeyError:
+            return default
+        return default if value is ABSENT else value
+
+    def add(self: Table[IntKey, V], row: V) -> IntKey:
+        """Store a row under a new int key, and return that key.
+
+        This never replaces an existing row. Keys start at 1 and stay below 2**53. They increase within one process, but
+        they have gaps, and they do not tell you in which order the rows were committed.
+        """
+
+        def assign(key: Any) -> None:
+            self[key] = row
+
+        return cast("IntKey", NewKeys(self._rows, self._key, self._keys, self._codec.label).take(assign))
+
+    def set(self, key: K, value: V, *, ttl_s: float | None = None) -> None:
+        """Store a row that expires `ttl_s` seconds after the commit.
+
+        The seconds are measured in real time. If `ttl_s` is None, the row never expires.
+
+        `set` replaces any expiry that the row had. To keep the expiry, assign with `table[key] = value`, or change the
+        value in place.
+        """
+        ttl_ms = 0 if ttl_s is None else _ttl_ms(ttl_s, self._codec.label)
+        if not ttl_ms:
+            # Below level 4 this is a plain write, which must lose if the level rises and the row gets an expiry first.
+            self._rows.has(self._checked(key))
+        self[key] = value
+        self._rows.writer(self._codec.label).expire(self._key + self._keys.encode(key), ttl_ms)
+
+    def get_many(self, keys: Iterable[K]) -> dict[K, V]:
+        """Fetch the rows for several keys in one request, and return them as a dict.
+
+        The dict is in the order of `keys`, and leaves out the keys that have no row. Every key counts as read, so your
+        command runs again if another call inserts one of the missing keys first. If you change a value in place, the
+        change is saved, just as with `table[key]`.
+        """
+        if isinstance(keys, str | bytes):
+            raise TypeError(
+                f"{self._codec.label}.get_many takes a list of keys, not {keys!r:.80}. To get a single key, put it in "
+                "a list"
+            )
+        rows, wanted = self._rows, []
+        for key in keys:
+            try:
+                wanted.append((key, self._key + self._keys.encode(key)))
+            except ImpossibleKeyError:
+                continue
+        rows.reader().used_get_many = True
+        rows.require([stored for _, stored in wanted])
+        return {key: value for key, stored in wanted if (value := rows.get(stored, self._codec)) is not ABSENT}
+
+    if not TYPE_CHECKING:  # The types are those of the base.
+
+        def setdefault(self, key: K, default: V = None) -> V:
+            """The value of a key.  If the table has no such row, the default is assigned first."""
+            if (value := self._rows.get(self._checked(key), self._codec)) is not ABSENT:
+                return value
+            self[key] = default
+            return default
+
+    def keys(self) -> KeysView[K]:
+        """Return a view of the keys, in sorted order."""
+        return _TableKeys(self)
+
+    def items(self) -> ItemsView[K, V]:
+        """Return a view of the (key, value) pairs, sorted by key."""
+        return _Items(self)
+
+    def values(self) -> ValuesView[V]:
+        """Return a view of the values, sorted by their keys."""
+        return _Values(self)
+
+    def clear(self) -> None:
+        """Delete all rows.
+
+        Each row counts towards the limit on how many rows one call may write. To empty a large table, use
+        `change_rows`.
+        """
+        for key in self._rows.keys(self._key, prefix_end(self._key)):
+            self._rows.delete(key, self._codec)
+
+    def delete_stored(self, text: str) -> None:
+        """Delete a row by the text of its stored key, without the table's prefix.
+
+        You need this only if another program has written a row whose key is not of this table's key type, because
+        `del table[key]` cannot name such a row.
+        """
+        if not self._rows.has(self._key + text):
+            raise KeyError(text)
+        self._rows.delete(self._key + text, self._codec)
+
+    def range(
+        self,
+        start: K | tuple[Any, ...] | None = None,
+        stop: K | tuple[Any, ...] | None = None,
+        *,
+        prefix: str | tuple[Any, ...] | None = None,
+        after: K | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        offset: int = 0,
+    ) -> Iterator[tuple[K, V]]:
+        """Iterate over the (key, value) pairs with `start <= key < stop`.
+
+        The result is false if the range is empty, so you can test it with `if`.
+
+        start, stop: The bounds of the range. If the keys are tuples, a bound can also be just the first parts of a key.
+            For example, `("ann",)` sorts before every key that starts with "ann".
+        prefix: Selects the str keys that start with this text, or the tuple keys that start with these parts.
+        after: Continues after this key. To get the next page, pass the last key of the previous page. That works even
+            if its row has been deleted since.
+        reverse: If true, the iteration starts with the highest key.
+        limit: The maximum number of rows.
+        offset: How many rows to skip first, for numbered pages. The skipped rows are not fetched.
+        """
+        check_limit(limit)
+        bounds: Bounds = start, stop, prefix
+        span_of: Callable[..., Range] = self._span
+        if after is not None:
+            bounds, span_of = (*bounds, after), continued(span_of, self._sort_key, reverse=reverse)
+        rows, caller, (low, high) = self._rows, sys._getframe(1), span_of(*bounds)
+        if offset:
+            return results(self._at_offset((low, high), checked_offset(offset), reverse, limit or 0), limit)
+        if low >= high:
+            return results(())
+        rows.note_scan(self._key, self._keys, self._codec)
+        if (loop := rows.loop_at(caller, self._key, bounds)) and not loop.turns_page((start, stop, prefix)):
+            rows.prefetch().before_range(
+                loop, (low, high), RangeReading(self._origin(), span_of, reverse, limit), caller
+            )
+        read = rows.page if limit and not rows.is_command else rows.items
+        return results(read(low, high, self._codec, reverse, self._keys, len(self._key), limit or 0), limit)
+
+    def _at_offset(self, span: Range, offset: int, reverse: bool, limit: int) -> Iterator[tuple[K, V]]:
+        rows, run = self._rows, self._rows.reader()
+        rows.note_scan(self._key, self._keys, self._codec)
+        page = run.first_page(span, limit, reverse=reverse)
+        (low, high), left = skip_rows(run, None, page, offset, partial(self._count, caller=sys._getframe(1)))
+        if low < high:
+            read = rows.page if limit and not (left or rows.is_command) else rows.items
+            items = read(low, high, self._codec, reverse, self._keys, len(self._key), limit and limit + left)
+            yield from islice(items, left, None)
+
+    def count(
+        self,
+        *,
+        start: K | tuple[Any, ...] | None = None,
+        stop: K | tuple[Any, ...] | None = None,
+        prefix: str | tuple[Any, ...] | None = None,
+        limit: int | None = None,
+    ) -> int:
+        """Return how many rows `range` would yield for these arguments, without fetching the rows."""
+        check_limit(limit)
+        rows, caller, span = self._rows, sys._getframe(1), self._span(start, stop, prefix)
+        if loop := rows.loop_at(caller, self._key, (start, stop, prefix)):
+            rows.prefetch().before_range(loop, span, RangeReading(self._origin(), self._span, is_count=True), caller)
+        count = self._count(span, caller)
+        return count if limit is None else min(count, limit)
+
+    def _count(self, span: Range, caller: FrameType) -> int:
+        rows = self._rows
+        if lacking := rows.flushed().lacking_for_count(*span):
+            rows.prefetch().before_count(lacking, self._origin(), caller)
+        return rows.count(*span)
+
+    def _origin(self) -> Origin:
+        return Origin(self._key, self._keys, self._codec)
+
+    def _span(self, start: Any, stop: Any, prefix: Any) -> Range:
+        return stored_range(self, start, stop, prefix)[1:]
+
+    def _sort_key(self, _: Range, after: object) -> str:
+        return self._key + self._keys.encode_cursor(after)
+
+    def _checked(self, key: object) -> str:
+        """The stored form of a key that a method tests for.  Its absence may be a guess."""
+        rows, stored = self._rows, self._key + self._keys.encode(key)
+        if rows.lacks(stored):
+            rows.prefetch().before_check(key, stored, self._origin(), sys._getframe(2))
+        return stored
+
+    def _all_keys(self, *, reverse: bool) -> Iterator[K]:
+        self._rows.note_scan(self._key, self._keys, self._codec)
+        keys = self._rows.keys(self._key, prefix_end(self._key), reverse)
+        return map(self._keys.decode, keys, repeat(len(self._key)))
+
+
+def stored_range(table: Table[Any, Any], start: object, stop: object, prefix: object) -> tuple[str, str, str]:
+    """A table's prefix in the store, and the stored bounds for these arguments of `range`."""
+    base, keys = table._key, table._keys
+    try:
+        low = base if prefix is None else base + keys.encode_prefix(prefix)
+    except ImpossibleKeyError:
+        return base, base, base
+    high = prefix_end(low)
+    try:
+        if start is not None:
+            low = max(low, base + keys.encode_bound(start))
+        if stop is not None:
+            high = min(high, base + keys.encode_bound(stop))
+    except ImpossibleKeyError as error:
+        raise ValueTooLargeError(f"{error}. Pass None for a range without this bound") from None
+    return base, low, high
+
+
+def stored_items(table: Table[K, V], low: str, high: str, wanted: int) -> Iterator[tuple[str, int, K, V]]:
+    """The keys and values between two stored bounds, each after its stored key and its size."""
+    rows, keys, codec, skip = table._rows, table._keys, table._codec, len(table._key)
+    rows.note_scan(table._key, keys, codec)
+    for stored, raw in rows.flushed().scan(low, high, wanted=wanted):
+        yield stored, len(stored) + len(raw), keys.decode(stored, skip), rows.found(stored, codec, raw)
+
+
+def _ttl_ms(ttl_s: object, label: str) -> int:
+    if isinstance(ttl_s, bool) or not isinstance(ttl_s, int | float):
+        hint = ". Call total_seconds() to convert a timedelta" if isinstance(ttl_s, timedelta) else ""
+        raise TypeError(f"{label}.set takes a number of seconds or None as ttl_s, not {ttl_s!r:.80}{hint}")
+    if not 0 < ttl_s <= DURATION_MAX_S:
+        raise ValueError(
+            f"{label}.set takes a ttl_s above 0 and up to {DURATION_MAX_S:,} (10 years), not {ttl_s!r:.80}. Pass None "
+            "for a row that never expires, or delete a row that has already expired"
+        )
+    return max(1, round(ttl_s * 1000))
+
+
+def declared_indexes(default: object) -> Declared | None:
+    """The indexes of a field whose default is `Table(...)`."""
+    return getattr(default, "_declared", None) if isinstance(default, Table) else None
+
+
+class _TableKeys(KeysView[K]):
+    """The keys of a table, as a set that can be reversed."""
+
+    _mapping: Table[K, Any]
+
+    def __reversed__(self) -> Iterator[K]:
+        return reversed(self._mapping)
+
+
+class _Items(ItemsView[K, V]):
+    """The items of a table, read in pages."""
+
+    _mapping: Table[K, V]
+
+    def __iter__(self) -> Iterator[tuple[K, V]]:
+        return self._mapping.range()
+
+    def __reversed__(self) -> Iterator[tuple[K, V]]:
+        return self._mapping.range(reverse=True)
+
+
+class _Values(ValuesView[V]):
+    """The values of a table, read in pages."""
+
+    _mapping: Table[Any, V]
+
+    def __iter__(self) -> Iterator[V]:
+        return (value for _, value in self._mapping.range())
+
+    def __reversed__(self) -> Iterator[V]:
+        return (value for _, value in self._mapping.range(reverse=True))
+
+    def __contains__(self, value: object) -> bool:
+        return any(one is value or one == value for one in self)
+
+
+class Counter(Container):  # noqa: PLW1641 - it changes, so `self.stock in {0, 1}` must raise
+    """An integer that all processes can add to without conflicting with each other.
+
+    Declare it as `sold: Counter`. It starts at 0. Comparing the counter, formatting it or passing it to `int()` reads
+    its `value`.
+    """
+
+    __slots__ = ()
+
+    def add(self, amount: int = 1) -> None:
+        """Add an amount, which may be negative, without reading the counter."""
+        if type(amount) is not int:
+            raise TypeError(f"{self._codec.label} can only add an int, not {amount!r:.80}")
+        self._rows.writer(self._codec.label).add(self._key, amount)
+
+    @property
+    def value(self) -> int:
+        """The current total.
+
+        A command that reads the total conflicts with other processes that add to the counter, so read it in a query
+        where you can.
+        """
+        self._rows.reader()
+        try:
+            value: int = self._rows.get(self._key, self._codec, b"0")
+        except (TypeError, BadRequest):
+            raise TypeError(
+                f"{self._codec.label} cannot read {self._key!r}, because the stored value is not an integer. Repair "
+                "it with reset()"
+            ) from None
+        return value
+
+    def reset(self, value: int = 0) -> None:
+        """Set the counter to a value, without reading it.
+
+        This also repairs a counter whose stored row does not hold an integer.
+        """
+        if type(value) is not int:
+            raise TypeError(f"{self._codec.label} can only hold an int, not {value!r:.80}")
+        if abs(value) > NUMBER_MAX:
+            raise ValueError(f"{self._codec.label} must stay within ±(2**63 - 1)")
+        self._rows.writer(self._codec.label).put(self._key, b"%d" % value)
+
+    def __bool__(self) -> bool:
+        return self.value != 0
+
+    def __int__(self) -> int:
+        return self.value
+
+    def __str__(self) -> str:
+        return str(self.value)
+
+    def __format__(self, spec: str) -> str:
+        return format(self.value, spec)
+
+    def __eq__(self, other: object) -> bool:
+        return self.value == other
+
+    def __lt__(self, other: float | Counter) -> bool:
+        return self.value < other
+
+    def __le__(self, other: float | Counter) -> bool:
+        return self.value <= other
+
+    def __gt__(self, other: float | Counter) -> bool:
+        return self.value > other
+
+    def __ge__(self, other: float | Counter) -> bool:
+        return self.value >= other
+
+    # A type checker that saw these would accept `+=`.
+    if not TYPE_CHECKING:
+
+        def __iadd__(self, amount: Any) -> NoReturn:
+            # After `total = self.sold`, `total += 1` would change the counter.
+            raise TypeError(
+                f"{self._codec.label} does not support += or -=. Change it with add(amount), or use its value in a "
+                "calculation"
+            )
+
+        __isub__ = __iadd__

@@ -28,7 +28,7 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
-from quorate.bookmarks import Block, RequestPosition, parse
+from quorate.bookmarks import BLOCK, Block, RequestPosition, parse
 
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
@@ -56,7 +56,7 @@ hundreds of parallel writes could push a login out of the browser's cookies.
 class _Visit:
     """The bookmark of one request."""
 
-    def __init__(self, header: str) -> None:
+    def __init__(self, header: str, method: str) -> None:
         self._header = header
         cookies = dict(_COOKIE.findall(header))
         self._seen, self._token = cookies.pop(_SEEN, ""), cookies.pop(_DOUBT, "")[:16]
@@ -66,7 +66,7 @@ class _Visit:
         for mark in self._writes.values():
             if mark[0] == latest[0] and mark > latest:
                 latest = mark
-        self.position = RequestPosition(*latest)
+        self.position = RequestPosition(*latest, covers_strays=method not in ("GET", "HEAD"))
 
     def cookies(self, cache_controls: Iterable[str]) -> list[str]:
         """The values of the Set-Cookie headers for a response with these Cache-Control headers."""
@@ -89,10 +89,20 @@ class _Visit:
         else:
             new[kept := _DOUBT], replaced = secrets.token_hex(8), self._writes
         deleted = [f"{name}=; Path=/; Max-Age=0" for name in replaced if name != kept]
-        if (new or deleted) and not position.may_have_written and any(map(_PUBLIC.search, cache_controls)):
+        if (
+            (new or deleted)
+            and not (position.may_have_written or position.has_strays)
+            and any(map(_PUBLIC.search, cache_controls))
+        ):
             return []  # A shared cache such as nginx does not keep a response that sets a cookie.
         added = [f"{name}={value}; Path=/; HttpOnly; SameSite=Lax" for name, value in new.items()]
         return added + deleted[:_DELETIONS_MAX]
+
+
+def _is_covered() -> bool:
+    """Whether this middleware also wraps an outer application, which has taken the request's cookies already."""
+    block = BLOCK.get()
+    return bool(block and block.is_open and isinstance(block.position, RequestPosition))
 
 
 def _without_own_cookies(header: str) -> str:
@@ -111,7 +121,9 @@ class WSGIBookmarks:
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         """Handle one request."""
-        visit = _Visit(header := environ.pop("HTTP_COOKIE", ""))
+        if _is_covered():
+            return self._app(environ, start_response)
+        visit = _Visit(header := environ.pop("HTTP_COOKIE", ""), environ.get("REQUEST_METHOD", ""))
         if others := _without_own_cookies(header):
             environ["HTTP_COOKIE"] = others
         block = Block(visit.position)
@@ -184,7 +196,7 @@ class ASGIBookmarks:
 
     async def __call__(self, scope: MutableMapping[str, Any], receive: Any, send: Any) -> None:
         """Handle one connection."""
-        if scope["type"] not in ("http", "websocket"):
+        if scope["type"] not in ("http", "websocket") or _is_covered():
             await self._app(scope, receive, send)
             return
 
@@ -202,7 +214,7 @@ class ASGIBookmarks:
             # The scope is not copied, because other middleware reads what the application adds to it.
             scope["headers"] = [one for one in scope["headers"] if one[0] != b"cookie"]
             scope["headers"] += [(b"cookie", others.encode("latin-1"))] if others else []
-        visit = _Visit(header)
+        visit = _Visit(header, scope.get("method", "GET"))
         block = Block(visit.position)
         block.is_open = scope["type"] == "http"
         try:

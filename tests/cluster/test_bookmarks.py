@@ -117,7 +117,9 @@ def test_a_visitor_sees_what_the_view_has_written_through_a_thread_pool(cost, cl
 
     board, written, headers = Board.on(client), [], []
     cluster, _ = parse(text := reached(cost, board.one))
-    WSGIBookmarks(view)({"HTTP_COOKIE": f"quorate={text}~"}, lambda _, given: headers.extend(given))
+    WSGIBookmarks(view)(
+        {"HTTP_COOKIE": f"quorate={text}~", "REQUEST_METHOD": "POST"}, lambda _, given: headers.extend(given)
+    )
 
     assert [value.split(";")[0].split("=")[1].rstrip("~") for _, value in headers] == [f"{cluster}.{written[0]}"] * 2
 

@@ -73,14 +73,16 @@ def unhide_types(annotation: Any, seen: set[int] | None = None) -> None:
 
 
 def _unhide_in_class(cls: type) -> None:
-    """Let the class's annotations see a global or built-in type, even if a member that is no type has its name."""
+    """Let the class's annotations see a global or built-in type, even if a method or a field has its name."""
     annotate = getattr(cls, "__annotate__", None)
     if not (isinstance(annotate, FunctionType) and annotate.__closure__):
         return
     code, scope = annotate.__code__, annotate.__globals__
     cells = dict(zip(code.co_freevars, annotate.__closure__, strict=True))
     members = cells["__classdict__"].cell_contents if "__classdict__" in cells else {}
-    shared = (name for name in code.co_names if name in members and not _is_type(members[name]))
+    shared = [name for name in code.co_names if name in members and not _is_type(members[name])]
+    # The names of the fields are among the constants. Any other value is probably meant, as in `Literal[type]`.
+    shared = [name for name in shared if name in code.co_consts or hasattr(members[name], "__get__")]
     if hiding := {name for name in shared if _is_type(scope.get(name, vars(builtins).get(name)))}:
         cells["__classdict__"] = CellType({name: value for name, value in members.items() if name not in hiding})
         setattr(cls, "__annotate__", FunctionType(code, scope, closure=tuple(cells.values())))  # noqa: B010

@@ -150,7 +150,7 @@ class singleton(Background):  # noqa: N801 - it is used like a function, as cont
                     self._start_thread(partial(run.call, self._work, home))
                     await self._supervise(client, run)
             except ClientError as error:
-                if client.is_open and not awaits_founders(client, error):
+                if not awaits_founders(client, error) and client.is_open:
                     _log.warning("singleton %r does not hold its lock, and will try again: %s", self._name, error)
             if task.cancelling():
                 return  # a lease that was lost at the same time has hidden the cancellation

@@ -44,7 +44,7 @@ class Browser:
     def __init__(self, **cookies):
         self.cookies = cookies
 
-    def send(self, view, *headers):
+    def send(self, view, *headers, method="POST"):
         """Return the Set-Cookie headers of a response, which has not arrived yet."""
 
         def app(_environ, start_response):
@@ -53,7 +53,7 @@ class Browser:
             view()
             return [b""]
 
-        return self.send_to(app)
+        return self.send_to(app, REQUEST_METHOD=method)
 
     def send_to(self, app, **variables):
         def start_response(_status, given):
@@ -240,6 +240,23 @@ async def test_a_public_response_sets_cookies_only_if_it_has_written(site, contr
     sent = []
     await ASGIBookmarks(asgi)({"type": "http", "headers": []}, None, send)
     assert (b"set-cookie" in sent) != is_public
+
+
+def test_a_write_of_another_thread_sets_no_cookie_on_a_get(monkeypatch):
+    monkeypatch.setattr(STRAYS, "latest", {})
+    for revision, method in enumerate(["GET", "HEAD", "POST"], 1):
+        cookies = Browser().send(partial(STRAYS.note, "memory", revision), method=method)
+        assert bool(cookies) == (method == "POST")
+
+
+def test_a_second_middleware_inside_the_first_changes_nothing(site):
+    def app(_environ, start_response):
+        start_response("200 OK", HEADERS)
+        return [str(floor()).encode()]
+
+    (browser := Browser()).visit(site.write)
+    assert browser.send_to(WSGIBookmarks(app)) == []
+    assert browser.body.decode() == str(revision(site))
 
 
 def test_the_queries_of_a_wsgi_websocket_are_ordinary(site):

@@ -145,7 +145,7 @@ HIDING = """
 import datetime
 from dataclasses import dataclass
 from datetime import date
-from typing import Annotated, NamedTuple, NewType
+from typing import Annotated, Literal, NewType
 import attrs, msgspec
 from quorate import Replicated, Table, command, query
 
@@ -158,6 +158,8 @@ class Base:
 class Row(Base):
     day: date | None = None
     date: str = ""
+    type = "row"
+    kind: Literal[type] = "row"
 
 @attrs.define
 class Wrapper:

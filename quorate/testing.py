@@ -1,7 +1,7 @@
 """Tools for testing a program that uses Quorate.
 
-`MemoryClient` needs no server, and has a clock that your test controls. You can also run real servers inside the test
-process:
+`MemoryClient` needs no server, and has a clock that your test controls. To test an application that calls `hosted()`,
+see `quorate.pytest_plugin`. You can also run real servers inside the test process:
 
     from quorate.testing import quorate_servers
 

@@ -49,7 +49,10 @@ SECTIONS: Final = {
     "Transactions": "Compare Op Put Delete Get Answered",
     "Results": "Found Page Stale Update Change Leased",
     "Servers and state machines": "Node NodeConfig Status Member StateMachine Timed frozen_view",
-    "Tests": "MemoryClient quorate_servers Servers count_requests RequestCount check_shape check_state_machine",
+    "Tests": (
+        "MemoryClient quorate_memory quorate_servers Servers count_requests RequestCount check_shape "
+        "check_state_machine"
+    ),
     "Errors": (
         "QuorateError ClientError Unreachable TurnedAway NoLeader Diverged ClusterReplaced OutcomeUnknown "
         "SessionExpired RequestFailed Overloaded Refused BadRequest TooLarge NotFound Conflict Duplicate "
@@ -76,6 +79,7 @@ OTHER_HOMES: Final = {
     "check_state_machine": "quorate.testing",
     "check_shape": "quorate.testing",
     "count_requests": "quorate.testing",
+    "quorate_memory": "quorate.pytest_plugin",
     "quorate_servers": "quorate.testing",
 }
 """Names that `quorate` itself does not export."""

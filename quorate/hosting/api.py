@@ -20,9 +20,9 @@ from actors.config import ConfigError, NodeConfig
 from quorate.client import Client
 from quorate.hosting.advice import as_variables
 from quorate.hosting.client_only import ClientOnly, refuse_stray_store
-from quorate.hosting.django_tests import store_of_tests
 from quorate.hosting.guest import Guest, find_run, local_address
 from quorate.hosting.host_key import HostKey
+from quorate.hosting.isolation import store_of_tests
 from quorate.hosting.manager import GunicornWorker, find_gunicorn_worker
 from quorate.hosting.worker import Worker
 from quorate.internals import HostedClient, SharingClient, async_client, hosted_sync_client
@@ -60,8 +60,8 @@ def hosted(config: NodeConfig | str | PathLike[str] | None = None, *, timeout_s:
     There are three cases in which `hosted` does not start a server:
 
     - Under `quorate run`, it uses the server that `run` has started.
-    - In Django's tests, the client is a `quorate.testing.MemoryClient`. Each test sees only the data that its
-      `setUpTestData` has written.
+    - In Django's tests, and under pytest if `conftest.py` imports `quorate_memory`, the client uses a store in memory.
+      No test sees what another test has written.
     - With QUORATE_CLIENT_ONLY=true, the client connects to QUORATE_ADDRESS, or to the peers if that is not set.
     """
     if not isinstance(config, NodeConfig | str | PathLike | None):
@@ -117,6 +117,7 @@ class Hosted(NeedsStart):
     def __enter__(self) -> SyncClient:
         if memory := self._memory():
             self._stack = ExitStack()
+            self._stack.callback(self._leave_memory)
             return self._stack.enter_context(client_of(memory))
         worker = self._make_worker()
         with ExitStack() as stack:
@@ -140,6 +141,7 @@ class Hosted(NeedsStart):
     async def __aenter__(self) -> Client:
         if memory := self._memory():
             self._async_stack = AsyncExitStack()
+            self._async_stack.callback(self._leave_memory)
             return await self._async_stack.enter_async_context(AsyncMemoryClient(memory))
         worker = self._make_worker()
         async with AsyncExitStack() as stack:
@@ -165,6 +167,9 @@ class Hosted(NeedsStart):
         memory = store_of_tests()
         self._is_in_memory = memory is not None
         return memory
+
+    def _leave_memory(self) -> None:
+        self._is_in_memory = False
 
     def _make_worker(self) -> Worker | Guest | ClientOnly:
         if self._worker is not None:
@@ -220,6 +225,11 @@ class _Started(NamedTuple):
 
 _started: list[_Started] = []
 """What `start()` has begun in this process.  Streamlit runs its script again at each click."""
+
+
+def has_started() -> bool:
+    """Whether `start()` has given this process a client of real servers."""
+    return bool(_started)
 
 
 def _restart_after_restore(gunicorn: GunicornWorker, worker: Worker) -> None:

@@ -76,10 +76,8 @@ class _DeleteInstance:
 
     def __call__(self, instance: Replicated) -> None:
         deletion = _Deletion(instance)
-        if isinstance(deletion.client, Client):
-            raise TypeError(
-                "a Client cannot make blocking calls. Write `await delete_instance.aio(...)`, or use a SyncClient"
-            )
+        deletion.backend.check_blocking("`await delete_instance.aio(...)`")
+        assert not isinstance(deletion.client, Client), "the backend has refused a Client"
         while deletion.start:
             with deletion:
                 if pause_s := deletion.note(deletion.client.propose(deletion.command())):
@@ -150,7 +148,7 @@ class _Deletion:
     def __init__(self, instance: Replicated) -> None:
         _refuse_in_method("delete_instance")
         current_guard()
-        backend = _backend_of(instance, "delete_instance")
+        self.backend = backend = _backend_of(instance, "delete_instance")
         self.client = backend.client
         first, self._end = prefix_span(key_bytes(backend.prefix))
         counters, self.start = prefix_span(key_bytes(backend.prefix + KEY_COUNTERS))

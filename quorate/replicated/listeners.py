@@ -66,8 +66,7 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
         return self
 
     def __next__(self) -> tuple[str, V]:
-        if isinstance(self._topic.backend.client, Client):
-            raise TypeError("a Client cannot make blocking calls. Write `async for`, or use a SyncClient")
+        self._topic.backend.check_blocking("`async for`")
         return run_at_once(self._next(blocks=True))
 
     async def __anext__(self) -> tuple[str, V]:

@@ -30,7 +30,6 @@ from msgspec import DecodeError, Struct, json
 from msgspec.structs import replace
 
 from quorate.bookmarks import doubt_bookmarks
-from quorate.client import Client
 from quorate.errors import Compacted, Conflict, Duplicate, StoreFull
 from quorate.replicated.backends import Backend, ClusterBackend
 from quorate.replicated.calls.costs import RequestCount, count_requests
@@ -115,10 +114,7 @@ class _ChangeRows:
         progress: Callable[[int, int], object] | None = None,
     ) -> int:
         walk = _Walk(instance, table, change, name, (start, stop, prefix), progress)
-        if isinstance(walk.backend.client, Client):
-            raise TypeError(
-                "a Client cannot make blocking calls. Write `await change_rows.aio(...)`, or use a SyncClient"
-            )
+        walk.backend.check_blocking("`await change_rows.aio(...)`")
         while not walk.is_done:
             sleep(walk.pause_s)
             with walk.step() as call:

@@ -68,7 +68,7 @@ def test_it_replaces_the_distribution_called_quorate(removes_first, wheel, tmp_p
     ("page", "modules"),
     [
         ("docs/tutorial/install.md", "zmq"),
-        ("docs/tutorial/guide.md", "fastapi, uvicorn, pytest"),
+        ("docs/tutorial/guide.md", "fastapi.testclient, uvicorn, pytest"),
         ("docs/how-to/deploy-servers.md", "hpack"),
     ],
 )

@@ -279,7 +279,7 @@ def test_a_program_that_only_looks_like_tests_gets_no_store_in_memory(
     """It would lose all its data at its end, and nothing would say so."""
     (tmp_path / "worker.py").write_text(
         f"import django.conf, {imports}\n"
-        "from quorate.hosting.django_tests import store_of_tests\n"
+        "from quorate.hosting.isolation import store_of_tests\n"
         "assert store_of_tests() is None\n"
     )
     variables = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}

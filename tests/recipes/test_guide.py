@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import signal
 from contextlib import ExitStack, contextmanager
 
@@ -11,7 +12,7 @@ from websockets.sync.client import connect
 from tests.ports import free_ports
 from tests.recipes.recipe import Shell
 from tests.support.command import ROOT
-from tests.support.pages import changed, programs, section
+from tests.support.pages import blocks, changed, programs, section
 from tests.support.waiting import DEADLINE_S, wait_until
 from tests.support.web import request
 
@@ -88,6 +89,23 @@ class Replicas(Reader):
         variables = " ".join(line.removeprefix("export ") for line in exports)
         self._starts = [f"env {variables} {line}" for line in (one, two, three)]
 
+    def deploy(self):
+        """From now on, start the replicas with the Dockerfile of the deploy page, and with new disks.
+
+        Only its addresses, its key and its bucket are replaced. The application is asked at 127.0.0.2, because a web
+        server that listens only on 127.0.0.1 does not answer there.
+        """
+        dockerfile = blocks("docs/how-to/deploy-application.md")[0].text
+        variables = " ".join(re.findall(r"^ENV (.+)", dockerfile, re.MULTILINE))
+        command = shlex.join(json.loads(dockerfile.partition("\nCMD ")[2]))
+        peers = " ".join(f"127.0.0.1:{port}" for port in self.ports)
+        variables += f" QUORATE_PEER='{peers}' QUORATE_KEY=cluster.key QUORATE_BACKUP_TO=backups"
+        self._starts = [
+            f"env {variables} QUORATE_BIND=127.0.0.1:{port} QUORATE_DATA_DIR=d{port} UVICORN_PORT={port + 2} {command}"
+            for port in self.ports
+        ]
+        self.webs = [f"127.0.0.2:{port + 2}" for port in self.ports]
+
     @contextmanager
     def all_running(self):
         """All three are ready within the block, and are stopped after it."""
@@ -137,15 +155,39 @@ def test_the_replicas_recover_from_a_disaster(tmp_path):
         assert replicas.book_at(1, "A7", "ann") == booking
 
 
+def test_the_application_is_tested_replicated_and_deployed(tmp_path):
+    """The same files take the whole path. The deployed replicas restore the backup of the tutorial's replicas."""
+    replicas = Replicas(tmp_path / "laptop")
+    ((test, _),) = replicas.lines("Test the routes")
+    for _ in range(2):
+        assert "3 passed" in replicas.said(f"CI= QUORATE_BIND={replicas.bind} {test}")
+    assert not (tmp_path / "laptop/quorate-data").exists()
+
+    with replicas.all_running():
+        booking = replicas.book_at(0, "A7", "bob")
+        assert request(replicas.webs[1], "GET", "/count") == (200, "1")
+
+    replicas.deploy()
+
+    with replicas.all_running():
+        assert replicas.book_at(1, "A7", "bob") == booking
+        replicas.book_at(2, "A8", "eve")
+        assert request(replicas.webs[0], "GET", "/count") == (200, "2")
+        wait_until("its mail", lambda: "Dear eve" in replicas.log)
+    assert "Traceback" not in replicas.log
+
+
 def test_the_example_shows_a_booking_on_open_pages(tmp_path):
     """It also mails it, and refuses a rival, an unknown seat and an address that would add a header."""
     reader = Reader(tmp_path / "laptop")
-    ((serve, _),) = reader.lines("The whole example")
+    (unset, _), (serve, _) = reader.lines("The whole example")
+    exports = [line for line, _ in reader.lines("Run three replicas") if line.startswith("export ")]
+    terminal = "; ".join([*exports, unset, f"QUORATE_BIND={reader.bind} exec {serve} --app-dir {ROOT}"])
 
     def book(seat, email):
         return request(reader.http, "PUT", f"/shows/1/seats/{seat}", {"email": email})[0]
 
-    with reader.running(f"env QUORATE_BIND={reader.bind} {serve} --app-dir {ROOT}"):
+    with reader.running(shlex.join(["sh", "-c", terminal])):
         reader.wait_said(f"curl {reader.http}/totals", '{"booked":0,"unsent":0}')
         assert "<title>Book a seat" in request(reader.http, "GET", "/")[1]
         with connect(f"ws://{reader.http}/shows/1/taken", proxy=None) as page:

@@ -16,10 +16,12 @@ import pytest
 
 from tests.support.command import ROOT
 from tests.support.hosting import STOPPED, Host
+from tests.support.pages import commands
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.recipes
 
+FASTAPI = "docs/how-to/fastapi.md"
 STARTED = "Application startup complete"
 
 
@@ -63,10 +65,11 @@ def check_end(host: Host, main: subprocess.Popen[bytes]) -> None:
 
 def test_four_uvicorn_workers_share_a_server_until_ctrl_c(host: Host) -> None:
     """The signal goes to the whole process group."""
-    line = f"-m uvicorn fast:app --workers 4 --timeout-worker-healthcheck 60 --port {host.port}"
+    line = f"-m {commands(FASTAPI)[0]} --timeout-worker-healthcheck 60 --port {host.port}"
     with host.running(*line.split()) as main:
         wait_until("all workers serve", lambda: host.log.count(STARTED) == 4)
         assert [visit(host) for _ in range(8)] == [*range(1, 9)]
+        assert ask(host, "GET", "/count") == (200, b'{"visits":8}'), "a plain def route works too"
         os.killpg(main.pid, signal.SIGINT)
         check_end(host, main)
         assert "received a signal" not in host.log
@@ -86,6 +89,44 @@ def test_gunicorn_recycles_workers_and_the_server_stays(host: Host, options: str
         check_end(host, main)
 
 
+def edit(host: Host, file: str) -> bool:
+    """Touch a file, unless the reloader has noticed that already."""
+    if re.search("reloading", host.log, re.IGNORECASE):
+        return True
+    if (host.folder / file).stat().st_mtime < time.time() - 1:  # A reloader waits for edits to end.
+        (host.folder / file).touch()
+    return False
+
+
+ENDLESS_STREAM = """
+import asyncio
+from fastapi.responses import StreamingResponse
+
+@app.get("/events")
+async def events():
+    async def stream():
+        yield "data: hello"
+        await asyncio.Event().wait()
+
+    return StreamingResponse(stream())
+"""
+
+
+def test_uvicorn_reloads_while_a_stream_is_open(host: Host) -> None:
+    """The page's command for development limits the wait for the stream."""
+    with (host.folder / "fast.py").open("a") as program:
+        program.write(ENDLESS_STREAM)
+    with host.running("-m", *commands(FASTAPI)[1].split(), "--port", str(host.port)):
+        assert visit(host) == 1
+        with closing(HTTPConnection("127.0.0.1", host.port, timeout=60)) as connection:
+            connection.request("GET", "/events")
+            stream = connection.getresponse()
+            assert stream.read(5) == b"data:"
+            wait_until("the reloader sees the edit", lambda: edit(host, "fast.py"))
+            wait_until("a new worker serves", lambda: host.log.count(STARTED) > 1)
+        assert visit(host) == 2
+
+
 @pytest.mark.parametrize(
     ("line", "file", "started"),
     [("uvicorn fast:app --reload --port", "fast.py", STARTED), ("django runserver", "urls.py", "Quit the server")],
@@ -93,17 +134,9 @@ def test_gunicorn_recycles_workers_and_the_server_stays(host: Host, options: str
 )
 def test_the_server_outlasts_a_reload_but_not_a_kill(host: Host, line: str, file: str, started: str) -> None:
     """No worker runs for a while."""
-
-    def edit() -> bool:
-        if re.search("reloading", host.log, re.IGNORECASE):
-            return True
-        if (host.folder / file).stat().st_mtime < time.time() - 1:  # A reloader waits for edits to end.
-            (host.folder / file).touch()
-        return False
-
     with host.running("-m", *line.split(), str(host.port)):
         assert visit(host) == 1
-        wait_until("the reloader sees the edit", edit)
+        wait_until("the reloader sees the edit", lambda: edit(host, file))
         wait_until("a new worker serves", lambda: host.log.count(started) > 1)
         assert visit(host) == 2
     assert host.log.count("serving at") == host.log.count(STOPPED) == 1

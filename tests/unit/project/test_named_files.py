@@ -17,6 +17,8 @@ FOLDER = re.compile(f"({'|'.join(PACKAGES)})/(.+/)?__init__.py")
 
 # What the pages write for any file of a kind (tests/membership/cases.md says so).
 PLACEHOLDERS = {"tests/unit/actors/reconciler/test_x.py", "tests/unit/actors/gossip/test_x.py"}
+# The docstrings of the fixtures tell users what to write into this file of their own.
+USERS_FILE = "conftest.py"
 
 DESIGN = {ROOT / f"docs/internals/{page}.md" for page in ("design", "calls", "server-work", "automatic-actions")}
 PAGES = (*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md")), *sorted((ROOT / "tests").rglob("*.md")))
@@ -39,7 +41,7 @@ def test_a_file_that_a_remark_names_is_there() -> None:
         for path in suspects
         for remark in remarks(path)
         for file in FILE.findall(remark)
-        if not is_there(file, path)
+        if not is_there(file, path) and file != USERS_FILE
     ]
 
     assert unknown == []

@@ -54,6 +54,7 @@ MANY_ROWS = "unit/quorate/replicated/test_many_rows.py::test_the_manuals_shop_ra
 FROM_SQL = "unit/quorate/replicated/test_coming_from_sql.py::test_the_examples_do_what_the_page_says"
 SHOWN_SQL = "recipes/test_move_a_table_in.py::test_postgres_gives_the_answers_of_coming_from_sql"
 IN_MEMORY = "unit/quorate/test_memory.py::test_the_manuals_tests_pass_without_sockets_or_files"
+WHOLE_PATH = GUIDE + "test_the_application_is_tested_replicated_and_deployed"
 ONE_HOST = GUIDE + "test_one_host_books_sends_mail_and_restarts_with_version_2"
 GUNICORN = HOSTED + "test_gunicorn_recycles_workers_and_the_server_stays"
 
@@ -141,6 +142,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Test your application": [IN_MEMORY],
         "Move the clock": [IN_MEMORY],
         "Wait for consumers": [IN_MEMORY],
+        "Test routes": ["recipes/test_pytest_plugin.py::test_conftest_may_import_the_application_below_the_line"] * 2,
         "Real servers": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
     },
     "docs/reference/backups.md": {
@@ -154,7 +156,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Set up staging": [SHIPPING],
         "Copy production's data": [SHIPPING],
         # make replicas runs the Dockerfile's lines.
-        "Deploy an application": [DOCKERFILE],
+        "Deploy an application": [WHOLE_PATH],
     },
     "docs/how-to/workers.md": {"Run a worker, a task or a console": [SHIPPING] * 2, "A task or a console": [SHIPPING]},
     "docs/how-to/many-rows.md": {
@@ -185,6 +187,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Write the state as a class": [ONE_HOST],
         "Test it without a server": [GUIDE + "test_the_class_is_tested_in_memory"] * 2,
         "Serve it": [ONE_HOST] * 2,
+        "Test the routes": [WHOLE_PATH] * 3,
         "Run three replicas": [GUIDE + "test_two_of_three_replicas_go_on"] * 3,
         "Recover from a disaster": [GUIDE + "test_the_replicas_recover_from_a_disaster"],
         "The whole example": [GUIDE + "test_the_example_shows_a_booking_on_open_pages"],
@@ -245,7 +248,10 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Flask with a cluster elsewhere": [RECIPES + "test_workers_count_every_visit"] * 2,
     },
     "docs/how-to/fastapi.md": {
-        "Serve with FastAPI": [HOSTED + "test_four_uvicorn_workers_share_a_server_until_ctrl_c"],
+        "Serve with FastAPI": [
+            HOSTED + "test_four_uvicorn_workers_share_a_server_until_ctrl_c",
+            HOSTED + "test_uvicorn_reloads_while_a_stream_is_open",
+        ],
     },
     "docs/how-to/three-replicas.md": {
         "Broadcasts": ["page/test_chat.py::test_the_chat_misses_nothing_when_its_replica_is_killed"],

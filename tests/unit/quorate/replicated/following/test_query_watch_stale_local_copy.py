@@ -72,7 +72,7 @@ async def test_closing_a_client_ends_its_watches_and_copies(quorate_servers: Ser
         waiting = asyncio.ensure_future(anext(answers))
         await bank.count.stale_aio()
         for blocking in (bank.count.stale, lambda: list(bank.count.watch())):
-            with pytest.raises(TypeError, match="a Client cannot make blocking calls"):
+            with pytest.raises(TypeError, match=r"a Client cannot make blocking calls.* a plain `with`"):
                 blocking()
 
     for call in (waiting, bank.count.stale_aio()):

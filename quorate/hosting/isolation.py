@@ -1,7 +1,8 @@
-"""Keeps Django's tests off the development data: under them, `hosted` gives clients of one store in memory.
+"""Keeps an application's tests off the development data: under them, `hosted` gives clients of one store in memory.
 
 Django replaces its databases without being asked, and its users expect that.  A setting would be easy to forget, and
 `start()` may run while Django loads its applications, before any test runner exists.  So the run is recognized here.
+Any other application asks for the store by importing `quorate.pytest_plugin`.
 
 Neither runner has a hook that a library can use without being configured.  pytest names its present test in a
 variable, and Django's runner calls `unittest.TestCase.run` for each test.  Under both, Django's classes call
@@ -22,14 +23,14 @@ from quorate.memory_store import MemoryStore, Savepoint
 
 
 def store_of_tests() -> MemoryStore | None:
-    """The store of this process if it runs Django's tests, else None."""
+    """The store of this process if it runs Django's tests or has asked for isolation, else None."""
     if _is_test_command():
         return _store_under_unittest()
-    if _is_pytest_django():
-        return _store_under_pytest()
+    if ("quorate.pytest_plugin" in sys.modules or _has_pytest_django()) and _is_pytest():
+        return store_under_pytest()
     # A script may call the runner by itself. That has set up its environment before it imports the tests.
     if hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data"):
-        return _store_under_pytest() if "PYTEST_VERSION" in os.environ else _store_under_unittest()
+        return store_under_pytest() if "PYTEST_VERSION" in os.environ else _store_under_unittest()
     return None
 
 
@@ -42,12 +43,15 @@ def _is_test_command() -> bool:
     return is_manager or _is_called_by("django.core.management") or "django.test.runner" in sys.modules
 
 
-def _is_pytest_django() -> bool:
-    """Whether pytest runs a Django project's tests.  The plugin is no proof: it loads wherever it is installed."""
+def _has_pytest_django() -> bool:
+    """Whether pytest-django has a project.  The plugin alone is no proof: it loads wherever it is installed."""
     conf = sys.modules.get("django.conf")
-    if "pytest_django.plugin" not in sys.modules or conf is None or not _has_settings(conf):
-        return False
-    # Any import of a test's helpers loads the plugin too. Before 8.2, pytest sets no variable outside of a test.
+    return "pytest_django.plugin" in sys.modules and conf is not None and _has_settings(conf)
+
+
+def _is_pytest() -> bool:
+    """Whether pytest is running.  A loaded plugin is no proof, because any program may import a test's helpers."""
+    # Before 8.2, pytest sets no variable outside of a test.
     return "PYTEST_VERSION" in os.environ or "PYTEST_CURRENT_TEST" in os.environ or _is_called_by("_pytest")
 
 
@@ -91,7 +95,8 @@ def _store_under_unittest() -> MemoryStore:
 
 
 @cache
-def _store_under_pytest() -> MemoryStore:
+def store_under_pytest() -> MemoryStore:
+    """The one store of this run of pytest."""
     return _PytestStore()
 
 

@@ -8,10 +8,9 @@ each command that measures: between `<!-- made by make growth -->` and `<!-- end
 
 from __future__ import annotations
 
-import re
 import statistics
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TypeVar
 
@@ -20,7 +19,7 @@ import msgspec
 from bench.harness.machine import Machine
 from bench.reports.calls import CallsResult
 from bench.reports.calls import table as calls_table
-from bench.reports.compare import ETCD, QUORATE, Result, median_row, speed_tables
+from bench.reports.compare import Result, speed_tables
 from bench.reports.etcd_api import EtcdApiResult
 from bench.reports.etcd_api import tables as etcd_api_tables
 from bench.reports.failover import FailoverResult
@@ -35,7 +34,7 @@ T = TypeVar("T")
 
 PAGE = "internals/performance.md"
 CONDITIONS = "make figures"
-HEADLINES = "python -m bench.pages"
+HEADLINES = "make bench-headlines"
 COMPARED = "benchmarks.json"
 ETCD_API = "etcd-api.json"
 REPLICATED = "replicated.json"
@@ -51,13 +50,7 @@ EXPORTS = "exports.json"
 BUCKET = "bucket.json"
 STALLS = "stalls.json"
 WAITS = "waits.json"
-HEADLINE_CALLS: Sequence[tuple[str, float]] = (
-    ("a booking", 2),
-    ("a Flask application on all three hosts, 8 visitors, 90 % reads", 2),
-    ("a Flask application on a follower's host, 8 visitors, 90 % reads, with bookmarks", 2),
-    ("64 bookings in flight", 0),
-)
-"""The loads that the README shows beside PostgreSQL, as title and ms between hosts. The worst of all is added."""
+HEADLINE_RESULT = "headlines.json"
 
 
 class _AnyResult(msgspec.Struct):
@@ -126,52 +119,14 @@ def read(path: Path, kind: type[T]) -> T:
 
 
 def headlines(folder: Path) -> str:
-    """The README's figures: an application's calls, if they were measured, and then the store's."""
-    results = [read(folder / file, CallsResult) for file in (CALLS, WORK, MILLION) if (folder / file).exists()]
-    calls = [_beside_postgres(results)] if results else []
-    shown = (folder / file for file in (CALLS, WORK, MILLION, COMPARED, ETCD_API, FAILOVERS))
-    builds = dict.fromkeys(_build(read(path, _AnyResult).machine) for path in shown if path.exists())
-    notes = (
-        "A ratio is the median of the rounds' own ratios, so it can differ from the ratio of the two median rates.\n"
-        "Below a ratio of 1, Quorate is slower. Each table includes Quorate's worst load.\n"
-        f"Measured with {', and with '.join(builds)}."
-    )
-    return "\n\n".join([*calls, _beside_etcd(folder), notes])
-
-
-def _beside_postgres(results: list[CallsResult]) -> str:
-    measured = [row for result in results for row in result.comparisons if row.baseline.startswith("PostgreSQL")]
-    worst = min(measured, key=lambda row: statistics.median(row.ratios), default=None)
-    rows = []
-    for row in (row for row in measured if row is worst or (row.load, row.delay_ms) in HEADLINE_CALLS):
-        ours, theirs = ([run.rate for run in runs] for runs in (row.runs, row.baseline_runs))
-        ratio = statistics.median(row.ratios)
-        rates = (f"{statistics.median(side):,.0f}/s" for side in (ours, theirs))
-        source = row.baseline.partition("'s ")[2] or "primary"
-        rows.append((row.load, f"{row.delay_ms:g} ms", *rates, source, f"{ratio:.2f}"))
-    postgres = f"PostgreSQL {results[0].postgres}"
-    heads = "an application's calls, median", "between hosts", "Quorate", postgres, "PostgreSQL reads from", "ratio"
-    return markdown(heads, rows)
-
-
-def _beside_etcd(folder: Path) -> str:
-    native, api = read(folder / COMPARED, Result), read(folder / ETCD_API, EtcdApiResult)
-    failovers = read(folder / FAILOVERS, FailoverResult)
-    rates = {
-        (load, way): [median_row(system, runs[system]).rate for system in (QUORATE, ETCD)]
-        for way, loads in (("`Client`", native.runs), ("gRPC", api.runs["gRPC"]))
-        for load, runs in loads.items()
-        if runs.get(QUORATE) and runs.get(ETCD)
-    }
-    worst = min(rates, key=lambda row: rates[row][0] / rates[row][1])
+    """The README's figures, which are all from one run."""
+    result = read(folder / HEADLINE_RESULT, CallsResult)
     rows = [
-        (re.sub(r"-(\d+)$", r", \1 in flight", load), way, *(f"{rate:,.0f}/s" for rate in rates[load, way]))
-        for load, way in dict.fromkeys([("put-512", "`Client`"), worst])
+        (row.load, *(f"{statistics.median(run.rate for run in runs):,.0f}" for runs in (row.runs, row.baseline_runs)))
+        for row in result.comparisons
     ]
-    silent = (f"{statistics.median(failovers.seconds['kill'][system]):.2f} s" for system in (QUORATE, ETCD))
-    rows.append(("no writes after the leader is killed", "`Client`", *silent))
-    heads = "the store, median", "Quorate asked by", "Quorate", f"etcd {native.etcd}"
-    return markdown(heads, rows)
+    table = markdown(("Calls a second, when", "Quorate", f"PostgreSQL {result.postgres}"), rows)
+    return f"{table}\n\n`make bench-headlines` measured these medians with {_build(result.machine)}."
 
 
 def _build(machine: Machine) -> str:

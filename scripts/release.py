@@ -23,8 +23,7 @@ from scripts.checks import missing_stages
 
 VERSION = "transport/version.py"
 CHANGELOG = "CHANGELOG.md"
-LEVELS = "docs/reference/levels.md"
-UPGRADES = "docs/how-to/upgrades.md"
+UPGRADES = "docs/operations/upgrades.md"
 BUILT = ("dist", "build/site")
 PROJECT_TESTS = "tests/unit/project"
 DATA_TESTS = [f"tests/cluster/test_old_{name}.py" for name in ("data", "market", "post", "forum")]
@@ -47,7 +46,7 @@ def release(root: Path) -> str:
         heading = f"## {version}\n\n"
         edit(tree, CHANGELOG, f"{heading}In development.", f"{heading}Released on {datetime.now(UTC):%Y-%m-%d}.")
         # A commit cannot contain its own id, and a clone may have no tags. So `begin` fills the id in.
-        edit(tree, LEVELS, "| in development |", "| this release |")
+        edit(tree, UPGRADES, "| in development |", "| this release |")
         run(tree, "scripts.reference")
         run(tree, "tests.releases.make", f"tests/releases/{version}.tar.xz")
         made = commit(tree, f"Release {version}", "Later releases are tested against this commit and its data.")
@@ -80,7 +79,7 @@ def begin(root: Path, version: str) -> None:
         heading = "## Upgrade from "
         edit(tree, UPGRADES, heading, f"{heading}{last}\n\nThe steps above are enough.\n\n{heading}")
         released = git(tree, "log", "-1", "--format=%H", "--diff-filter=A", f"tests/releases/{last}.tar.xz")
-        edit(tree, LEVELS, "| this release |", f"| `{released[:8]}` |")
+        edit(tree, UPGRADES, "| this release |", f"| `{released[:8]}` |")
         add_column(tree, version)
         run(tree, "scripts.reference")
         made = commit(tree, f"Begin {version}", f"The tests of upgrades now run {last} as the previous release.")
@@ -90,10 +89,10 @@ def begin(root: Path, version: str) -> None:
 
 def add_column(tree: Path, version: str) -> None:
     """Add a version to the table of releases. It has the level and the formats of the last one."""
-    table = next(part for part in (tree / LEVELS).read_text("utf-8").split("\n\n") if part.startswith("| Release |"))
+    table = next(part for part in (tree / UPGRADES).read_text("utf-8").split("\n\n") if part.startswith("| Release |"))
     head, rule, commits, level, *formats = table.splitlines()
     rows = [f"{head} {version} |", f"{rule}---|", f"{commits} in development |", f"{level} {level.split()[-2]} |"]
-    edit(tree, LEVELS, table, "\n".join(rows + [f"{row} the same |" for row in formats]))
+    edit(tree, UPGRADES, table, "\n".join(rows + [f"{row} the same |" for row in formats]))
 
 
 def numbers(version: str) -> list[int]:

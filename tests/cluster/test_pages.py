@@ -40,7 +40,7 @@ def test_the_commands_for_operators(cluster: Cluster, tmp_path: Path) -> None:
         terminal.type(*replace)
         assert second.wait_exit() == 0
         terminal.type(*commands("docs/reference/backups.md", "Back up and restore"))
-        type_checks(terminal, *commands("docs/how-to/upgrades.md", "Upgrade a cluster"))
+        type_checks(terminal, *commands("docs/operations/upgrades.md", "Upgrade a cluster"))
         terminal.type(*commands("docs/how-to/limit-a-client.md", "Key files for clients"))
         assert first.get("shop/cart") == b"1"
         terminal.type(*commands("docs/how-to/cluster-key.md", "Rotate the cluster key"))

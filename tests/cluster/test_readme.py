@@ -14,7 +14,7 @@ import pytest
 from tests.ports import PortBlock, free_ports
 from tests.support.command import ROOT
 from tests.support.console import Terminal
-from tests.support.pages import blocks
+from tests.support.pages import blocks, programs
 from tests.support.shell import Shell
 from tests.unit.project.running import said
 
@@ -52,7 +52,7 @@ def shell(tmp_path: Path) -> Iterator[Terminals]:
 
 def test_the_replicated_class(tmp_path: Path) -> None:
     """The first program prints what its comment says, and its next run finds the seat booked."""
-    program = f"import os; os.environ['QUORATE_BIND'] = '127.0.0.1:{free_ports(2)}'\n" + blocks("README.md")[0].text
+    program = f"import os; os.environ['QUORATE_BIND'] = '127.0.0.1:{free_ports(2)}'\n" + programs("README.md")[0]
 
     assert said(program, tmp_path) == "True False\n"
     assert said(program.replace('"ann"', '"eve"'), tmp_path) == "False False\n"
@@ -60,7 +60,7 @@ def test_the_replicated_class(tmp_path: Path) -> None:
 
 def test_the_application_passes_its_test_and_refuses_a_duplicate(tmp_path: Path) -> None:
     """The program is whole, and its comment is true."""
-    (program,) = blocks("docs/reference/overview.md", "What an application gets")
+    (program,) = blocks("docs/start/overview.md", "How Quorate works, and when to choose it")
     more = """
 test_a_new_user_gets_a_mail_and_an_hour()
 site = Site.in_memory()
@@ -75,7 +75,7 @@ except Exception as error:
 
 
 def test_the_class_that_came_from_pysyncobj_prints_what_its_comment_says(tmp_path: Path) -> None:
-    (program,) = blocks("docs/how-to/from-pysyncobj.md")
+    (program,) = blocks("docs/start/overview.md", "Coming from PySyncObj")
 
     assert said(program.text, tmp_path) == "3\n"
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.command import environment, run
 from tests.support.hosting import HOLD, Host
-from tests.support.pages import blocks
+from tests.support.pages import programs
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.cluster
@@ -152,7 +152,7 @@ def test_a_hosted_replica_that_joins_is_not_called_empty(cluster, tmp_path):
 def test_the_program_of_the_readme_logs_one_line_before_its_result(tmp_path):
     host = Host(tmp_path / "host")
     host.variables |= {"QUORATE_HTTP": f"127.0.0.1:{host.port}", "PYTHONUNBUFFERED": "1"}
-    with host.running("-c", blocks("README.md", "Quorate")[0].text) as process:
+    with host.running("-c", programs("README.md")[0]) as process:
         assert process.wait(DEADLINE_S) == 0
     before = host.log.partition("True False")[0].splitlines()
     # On a busy machine, the election may end only after the server has opened its ports.

@@ -67,6 +67,7 @@ def test_it_replaces_the_distribution_called_quorate(removes_first, wheel, tmp_p
 @pytest.mark.parametrize(
     ("page", "modules"),
     [
+        ("README.md", "zmq"),
         ("docs/tutorial/install.md", "zmq"),
         ("docs/tutorial/guide.md", "fastapi.testclient, uvicorn, pytest"),
         ("docs/how-to/deploy-servers.md", "hpack"),
@@ -75,7 +76,7 @@ def test_it_replaces_the_distribution_called_quorate(removes_first, wheel, tmp_p
 def test_the_install_line_of_a_page_brings_the_modules_it_needs(page, modules, source, tmp_path):
     """It runs in a checkout, without sudo, and with an environment of the test's in place of /opt/quorate."""
     home = tmp_path / "env"
-    line = pages.commands(page)[0].replace("sudo ", "").replace("/opt/quorate", str(home))
+    line = pages.commands(page)[0].replace("sudo ", "").replace("/opt/quorate", str(home)).replace("../try", str(home))
     if "-m venv" not in line:
         line = f"python3 -m venv {home} && . {home}/bin/activate && {line}"
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"

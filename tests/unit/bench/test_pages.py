@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 from pathlib import Path
+from statistics import median
 
 import pytest
 from msgspec.structs import replace
 
-from bench import calls, pages, work
+from bench import calls, million, pages
+from bench.headlines import WORST
 from bench.pages import (
     CALLS,
     FAILOVERS,
@@ -64,61 +65,32 @@ def test_the_machine_is_described_once_unless_a_result_is_of_another(tmp_path: P
     assert "\n- `make failover`: Quorate 0.0.1 on" in pages.conditions(tmp_path)
 
 
-def test_every_headline_call_is_measured_beside_postgresql() -> None:
-    """A renamed load would drop out of the README in silence."""
-    measured = {(row.title, row.delay_ms) for row in calls.ROWS.values() if row.baseline_title == calls.POSTGRES}
-    measured |= {(row.title, 0) for row in work.ROWS.values() if row.baseline_title == calls.POSTGRES}
-
-    assert set(pages.HEADLINE_CALLS) <= measured
-
-
-def test_the_headlines_begin_with_the_calls_that_are_measured(tmp_path: Path) -> None:
-    """A loss is shown like a win, and either result may be missing."""
-    folder = shutil.copytree(
-        KEPT, tmp_path / "results", ignore=shutil.ignore_patterns(CALLS, pages.WORK, pages.MILLION)
-    )
-    machine, store = read(KEPT / pages.COMPARED, Result).machine, headlines(folder)
-    many = calls.ROWS["booking-64"].title
-
-    def measure(file: str, load: str, delay_ms: float, ours: float, theirs: float) -> None:
-        row = Comparison(load, delay_ms, calls.POSTGRES, [Run(ours)], [Run(theirs)], [])
-        keep(CallsResult(machine, "15.1", "today", 1, [row]), folder / file)
-
-    assert "PostgreSQL" not in store
-    measure(pages.WORK, many, 0, 3_000, 2_000)
-    won = f"| {many} | 0 ms | 3,000/s | 2,000/s | primary | 1.50 |"
-    assert f"---|\n{won}\n\n" in headlines(folder).removesuffix(store)
-    measure(CALLS, "a booking", 2, 100, 400)
-    assert f"---|\n| a booking | 2 ms | 100/s | 400/s | primary | 0.25 |\n{won}\n\n" in headlines(folder)
-    assert headlines(folder).endswith(store)
-
-
-@pytest.mark.parametrize("worst", ["order50-2ms", "query", "booking"])
-def test_the_headlines_have_the_worst_row_once(worst: str, tmp_path: Path) -> None:
+def test_the_readme_shows_the_worst_load_of_all_that_were_measured_beside_postgresql() -> None:
     """A choice of rows must not hide the greatest loss."""
-    folder = shutil.copytree(KEPT, tmp_path / "results")
-    rows = [
-        Comparison(row.title, row.delay_ms, row.baseline_title, [Run(1 if name == worst else 90)], [Run(100)], [])
-        for name, row in calls.ROWS.items()
-    ]
-    keep(replace(read(KEPT / CALLS, CallsResult), comparisons=rows), folder / CALLS)
+    results = [read(KEPT / file, CallsResult) for file in (CALLS, pages.WORK, pages.MILLION)]
+    measured = [row for result in results for row in result.comparisons if row.baseline.startswith("PostgreSQL")]
+    worst = min(measured, key=lambda row: median(row.ratios))
+    (source,) = (
+        row
+        for row in (*calls.ROWS.values(), *million.ROWS.values())
+        if isinstance(row, calls.Row) and (row.title, row.delay_ms) == (worst.load, worst.delay_ms)
+    )
 
-    assert headlines(folder).count("| 1/s | 100/s | primary | 0.01 |") == 1
-
-
-@pytest.mark.parametrize("load", ["put-512", "get-64"])
-def test_the_headlines_have_the_worst_load_beside_etcd_once(load: str, tmp_path: Path) -> None:
-    folder = shutil.copytree(KEPT, tmp_path / "results")
-    result = json.loads((folder / pages.COMPARED).read_text("utf-8"))
-    for run in result["runs"][load]["Quorate"]:
-        run["sample"]["rate"] = 7
-    (folder / pages.COMPARED).write_text(json.dumps(result), "utf-8")
-
-    assert headlines(folder).count("in flight | `Client` | 7/s |") == 1
+    assert source._replace(title=WORST.title) == WORST
+    assert WORST.title in headlines(KEPT)
 
 
-def test_a_new_result_changes_the_page_and_the_readme(tmp_path: Path) -> None:
-    """What `make failover` measures is in its table and in the headline, and nothing else changes."""
+def test_the_headlines_are_the_medians_of_one_result_and_name_its_machine_once(tmp_path: Path) -> None:
+    machine = read(KEPT / pages.COMPARED, Result).machine
+    row = Comparison("a load", 2, calls.POSTGRES, [Run(90), Run(100), Run(900)], [Run(4_000)] * 3, [])
+    keep(CallsResult(machine, "15.1", "today", 3, [row]), tmp_path / pages.HEADLINE_RESULT)
+
+    assert "| a load | 100 | 4,000 |" in headlines(tmp_path)
+    assert headlines(tmp_path).count(f"Quorate {machine.quorate} on Python {machine.python}: {machine.processor}") == 1
+
+
+def test_a_new_result_changes_the_page(tmp_path: Path) -> None:
+    """What `make failover` measures is in its table, and nothing else changes."""
     shutil.copytree(DOCS, tmp_path / "docs")
     shutil.copy(ROOT / "README.md", tmp_path)
     before = (tmp_path / "docs" / PAGE).read_text("utf-8")
@@ -130,21 +102,7 @@ def test_a_new_result_changes_the_page_and_the_readme(tmp_path: Path) -> None:
 
     after = (tmp_path / "docs" / PAGE).read_text("utf-8")
     assert "| SIGKILL of the leader | 7.25 (7.25-7.25) |" in after
-    assert "| `Client` | 7.25 s |" in (tmp_path / "README.md").read_text("utf-8")
     assert with_figures(after, "make failover", FIGURES["make failover"]) == before
-
-
-def test_the_headlines_name_the_release_and_the_build_of_python(tmp_path: Path) -> None:
-    """A row of another release says so."""
-    shutil.copytree(KEPT, tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns(pages.WORK, pages.MILLION))
-    failovers = read(KEPT / FAILOVERS, FailoverResult)
-    machine = replace(failovers.machine, quorate="9.0.0", python="3.13.0 without profile-guided optimisation")
-    booking = Comparison("a booking", 2, "PostgreSQL", [Run(100)], [Run(200)], [])
-    keep(CallsResult(machine, "15", "today", 1, [booking]), tmp_path / CALLS)
-    keep(replace(failovers, machine=machine), tmp_path / FAILOVERS)
-
-    assert f"Measured with Quorate 9.0.0 on Python {machine.python}: {machine.processor}" in headlines(tmp_path)
-    assert ", and with Quorate " in headlines(tmp_path)
 
 
 def test_a_result_elsewhere_changes_no_page(tmp_path: Path) -> None:

@@ -145,8 +145,7 @@ def test_the_readme_leads_to_every_page() -> None:
 
 def test_old_releases_and_levels_stay_on_their_pages() -> None:
     """All others describe today's product.  A generated figure may name the release that it is of."""
-    theirs = {CHANGELOG, ROOT / "docs/how-to/upgrades.md", ROOT / "docs/reference/levels.md"}
-    theirs.add(ROOT / "docs/reference/old-releases.md")
+    theirs = {CHANGELOG, ROOT / "docs/operations/upgrades.md"}
     releases = "|".join(map(re.escape, VERSIONS.values()))
     figures = re.compile(r"<!-- made by (.+?) -->.*?<!-- end of \1 -->", re.DOTALL)
     named = {

@@ -62,24 +62,18 @@ GUNICORN = HOSTED + "test_gunicorn_recycles_workers_and_the_server_stays"
 CLAIMS: dict[str, dict[str, list[str]]] = {
     "README.md": {
         # CI runs make test.
-        "Quorate": [
-            "cluster/test_readme.py::test_the_replicated_class",
-            f"{COMMANDS}test_the_demo",
-        ],
+        "Quorate": [INSTALL, "cluster/test_readme.py::test_the_replicated_class", f"{COMMANDS}test_the_demo"],
         "Where it has run": ["cluster/test_readme.py::test_the_commands_that_show_the_evidence"],
-        "One command line for every replica": [DOCKERFILE],
         "Three servers": [README] * 3,
         "Inside a server": [README],
     },
-    "docs/reference/overview.md": {
-        "What an application gets": [
+    "docs/start/overview.md": {
+        "How Quorate works, and when to choose it": [
             "cluster/test_readme.py::test_the_application_passes_its_test_and_refuses_a_duplicate"
         ],
-    },
-    "docs/how-to/from-pysyncobj.md": {
-        "Move from PySyncObj": [
+        "Coming from PySyncObj": [
             "cluster/test_readme.py::test_the_class_that_came_from_pysyncobj_prints_what_its_comment_says"
-        ]
+        ],
     },
     "CONTRIBUTING.md": {
         "Set up and run a quick test": ["cluster/test_contributing.py::test_the_quick_test"],
@@ -342,7 +336,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Replicated classes": [REPLICATED],
         "Savepoints": ["unit/quorate/replicated/test_savepoints.py::test_the_example_in_the_manual"],
     },
-    "docs/how-to/upgrades.md": {"Upgrade a cluster": [OPERATORS]},
+    "docs/operations/upgrades.md": {"Upgrade a cluster": [OPERATORS]},
 }
 
 

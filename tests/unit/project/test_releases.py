@@ -12,8 +12,7 @@ from tests.support.releases import VERSIONS
 from tests.unit.project.sources import ROOT
 from transport.version import __version__
 
-UPGRADES = ROOT / "docs/how-to/upgrades.md"
-OLD_RELEASES = ROOT / "docs/reference/old-releases.md"
+UPGRADES = ROOT / "docs/operations/upgrades.md"
 
 
 def test_the_changelog_has_every_release_and_the_latest_first() -> None:
@@ -28,12 +27,12 @@ def test_the_changelog_has_every_release_and_the_latest_first() -> None:
 @pytest.mark.parametrize("version", VERSIONS.values())
 def test_an_earlier_release_has_its_steps(version: str) -> None:
     """They lead to this release."""
-    assert section(OLD_RELEASES if re.match(r"0\.[1-4]\.", version) else UPGRADES, f"Upgrade from {version}")
+    assert section(UPGRADES, f"Upgrade from {version}")
 
 
 def test_the_table_of_releases_has_each_with_its_commit() -> None:
     """The tests of upgrades take each release's level from there."""
-    lines = PAGES[ROOT / "docs/reference/levels.md"].splitlines()
+    lines = section(UPGRADES, "Formats").splitlines()
     versions, commits, levels, *_ = (line.strip("| ").split(" | ")[1:] for line in lines if line.startswith("| "))
     # Later releases go by their versions, and a shallow clone cannot look up their commits.
     expected = [r"`[0-9a-f]{8}`" if one == version else f"`{one}`" for one, version in VERSIONS.items()]

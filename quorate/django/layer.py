@@ -18,7 +18,7 @@ from channels.exceptions import ChannelFull, MessageTooLarge
 from channels.layers import BaseChannelLayer
 
 from quorate import ClientError, Replicated, Table, TooLarge, Topic, command, hosted, query
-from quorate.django.mailboxes import Mailboxes, Operation
+from quorate.django.mailboxes import KEEP_MIN_S, Mailboxes, Operation
 from quorate.django.messages import decode, encode
 from quorate.replicated.tables.containers import DURATION_MAX_S
 from quorate.replicated.topics import publish_for
@@ -28,14 +28,11 @@ _log = logger("quorate.django")
 
 _ECHO_WAIT_S: Final = 5
 """How long a call waits for its operation to come back. The operation is committed, so the call succeeds either way."""
-_KEEP_MIN_S: Final = 15
-"""The store keeps an operation at least this long, because a process that misses one closes all its websockets.
-Two elections in a row take up to 10 s in the profile `wan`."""
 _FLUSH_ROWS: Final = 1000
 
 
 class _Channels(Replicated, name="django-channels"):
-    operations: Topic[Operation] = Topic(keep_s=_KEEP_MIN_S)
+    operations: Topic[Operation] = Topic(keep_s=KEEP_MIN_S)
     waiting: Table[tuple[str, int], bytes]
     """The numbered messages of each named channel. The items of a Queue would not expire."""
     members: Table[tuple[str, str], int]
@@ -49,7 +46,7 @@ class _Channels(Replicated, name="django-channels"):
         channel, group, is_named = operation.channel, operation.group, operation.is_named
         receivers = {}
         if not is_named:
-            publish_for(self.operations, operation, min(max(expiry_s, _KEEP_MIN_S), DURATION_MAX_S))
+            publish_for(self.operations, operation, min(max(expiry_s, KEEP_MIN_S), DURATION_MAX_S))
         match operation.kind:
             case "send" if is_named:
                 receivers = {channel: capacity}
@@ -194,7 +191,13 @@ class ChannelLayer(BaseChannelLayer):
         """Return when this process's mailboxes have the operation too, so that a sender cannot outrun them."""
         applied = self._mailboxes.expect(operation) if self._mailboxes and not operation.is_named else None
         capacity, operation.sent_at = self.get_capacity(operation.channel), time()
-        full = await self._store.apply.aio(operation, capacity, self.expiry, self.group_expiry, skips_named=skips_named)
+        try:
+            full = await self._store.apply.aio(
+                operation, capacity, self.expiry, self.group_expiry, skips_named=skips_named
+            )
+        finally:
+            if self._mailboxes:  # The caller may be a consumer whose messages have waited meanwhile.
+                self._mailboxes.note_delay(operation)
         if applied and not applied.done():
             await asyncio.wait([asyncio.wrap_future(applied)], timeout=_ECHO_WAIT_S)
         return full

@@ -110,7 +110,7 @@ class TaskBackend(BaseTaskBackend):
     enqueue_on_commit: If True, a task that you enqueue inside an SQL transaction is stored when the transaction
         commits. The default is False.
     keep_s: For how many seconds the result of a finished task is kept. The default is a day.
-    attempts: How often a task is started if its workers die. The default is 5.
+    attempts: How often a task is started if its workers die or an outage makes it fail. The default is 5.
     time_limit_s: A task that runs for longer fails with `TimeoutError`. A coroutine is cancelled. A plain function runs
         on, but five seconds later its calls to replicated objects begin to raise `LeaseLost`.
     """
@@ -120,7 +120,8 @@ class TaskBackend(BaseTaskBackend):
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
         self._library = calling_library()
-        self.task_class = self._library.base.Task
+        if self.task_class is BaseTaskBackend.task_class:  # A subclass may have its own.
+            self.task_class = self._library.base.Task
         self._worker_options = dict(self.options)
         self._enqueues_on_commit = self._worker_options.pop("enqueue_on_commit", False)
         self._keep_s = self._worker_options.pop("keep_s", 86400)
@@ -137,6 +138,7 @@ class TaskBackend(BaseTaskBackend):
         return consume(self._queue(queue_name).due, self._run, attempts=UNLIMITED, **self._worker_options)
 
     def validate_task(self, task: Any) -> None:
+        """Raise the error of the task's own library if this backend cannot run the task, as with a priority."""
         (library_of(task) or self._library).backends.base.BaseTaskBackend.validate_task(self, task)
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
@@ -211,6 +213,8 @@ class TaskBackend(BaseTaskBackend):
         except BaseException as error:
             if is_exiting() and any(map(is_from_exit, causes_of(error))):
                 raise  # Another worker runs the task again. A stop that has taken the item away also refuses `_finish`.
+            if any(map(is_transient, causes_of(error))) and len(row.worker_ids) < self._attempts:
+                raise  # The outage has kept the task from doing its work, so the task runs again.
             self._finish(row, error)  # Django's receiver logs the exception that is being handled.
             return
         try:
@@ -226,16 +230,32 @@ class TaskBackend(BaseTaskBackend):
             return task.call(*args, **result.kwargs)
         # Another thread records the failure, because the function may never return.
         error = TimeoutError(f"the task ran for longer than time_limit_s={self._limit_s:g}")
-        timer = Timer(self._limit_s, copy_context().run, (self._finish, deepcopy(row), error))
+        timer = Timer(self._limit_s, copy_context().run, (self._finish_at_limit, deepcopy(row), error))
         timer.daemon = True
         timer.start()
         try:
             if iscoroutinefunction(task.func):
                 return async_to_sync(asyncio.wait_for)(task.acall(*args, **result.kwargs), self._limit_s)
             return task.call(*args, **result.kwargs)
+        except TimeoutError:
+            timer.cancel()
+            timer.join()
+            if error.__cause__:
+                raise error from error.__cause__
+            raise
         finally:
             timer.cancel()
             timer.join()
+
+    def _finish_at_limit(self, row: _Row, error: TimeoutError) -> None:
+        """Record nothing during an outage, because the task may only be waiting for the cluster."""
+        try:
+            with outside_time_limit():
+                self._queue(_queue_name_in(row.id)).find(row.id)
+        except ClientError as outage:
+            error.__cause__ = outage
+        else:
+            self._finish(row, error)
 
     def _finish(self, row: _Row, error: BaseException | None = None) -> None:
         finished_at = now()

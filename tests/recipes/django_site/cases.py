@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from itertools import product
 from threading import Event
-from unittest.mock import Mock, patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -22,7 +22,7 @@ from django.utils.timezone import now
 from msgspec import msgpack
 from web import tasks
 
-from quorate import Compacted, NoLeader, OutcomeUnknown, StoreFull, hosted
+from quorate import Compacted, NoLeader, OutcomeUnknown, StoreFull, hosted, listen
 from quorate.django.layer import ChannelLayer
 from quorate.django.messages import encode
 from quorate.django.tasks import TaskBackend, _client, _Tasks
@@ -163,7 +163,7 @@ class Layer(SimpleTestCase):
             await broadcast(layer, range(20))
         await broadcast(layer, range(20, 30))
         assert len(layer._mailboxes._boxes[stuck].messages) == 3
-        with later(61):
+        with later(50), patch("quorate.django.mailboxes._DECODED_BYTES", 0):
             assert await numbers_in(layer, quick, 30) == [*range(30)]
         client.advance(61)
         await broadcast(layer, [30])
@@ -228,6 +228,47 @@ class Layer(SimpleTestCase):
             with sent_ago(10):
                 await broadcast(layer, [5])
         assert len(logs.output) == 2
+
+    async def test_a_sender_of_the_previous_release_is_on_time(self):
+        layer = ChannelLayer(capacity=1)
+        await member_of(layer)
+        with patch("quorate.django.layer.time", lambda: 0), self.assertLogs("quorate.django"):
+            await broadcast(layer, range(2))
+
+    async def test_a_consumer_that_never_catches_up_fails_instead_of_getting_old_messages(self):
+        for capacity in 1, 10:
+            layer = ChannelLayer(capacity=capacity, expiry=1)
+            channel = await member_of(layer)
+            with sent_ago(10):
+                await broadcast(layer, range(5))
+            with later(10):
+                assert await numbers_in(layer, channel, 2) == [0, 1]
+            with later(16), patch("quorate.django.mailboxes.time", lambda: time.time() + 16):
+                for _ in range(2):
+                    with pytest.raises(Compacted, match="has not caught up"):
+                        await layer.receive(channel)
+
+    async def test_messages_do_not_expire_while_their_consumer_waits_for_the_cluster(self):
+        for error in None, NoLeader("away"):
+            layer = ChannelLayer(expiry=2)
+            channel = await member_of(layer)
+            await broadcast(layer, range(2))
+            with later(10), sent_ago(10), patch.object(layer, "_store") as store, suppress(NoLeader):
+                store.apply.aio = AsyncMock(return_value=[], side_effect=error)
+                await layer.send("named", {})
+            with later(10):
+                assert await numbers_in(layer, channel, 2) == [0, 1]
+
+    async def test_the_backlogs_of_a_process_share_what_they_read(self):
+        layer = ChannelLayer(capacity=1)
+        channels = [await member_of(layer) for _ in range(10)]
+        with sent_ago(10):
+            await broadcast(layer, range(2))
+            await broadcast(layer, range(20), "elsewhere")
+            await broadcast(layer, [2])
+        with patch("quorate.django.mailboxes.listen", wraps=listen) as listens:
+            assert await asyncio.gather(*(numbers_in(layer, one, 3) for one in channels)) == [[0, 1, 2]] * 10
+        assert listens.call_count <= 2
 
     async def test_the_store_keeps_a_message_for_the_expiry_but_through_an_election(self):
         for expiry, kept_s in (1, 15), (30, 30), (90, 90):
@@ -309,6 +350,19 @@ def lose_item_once():
 
 
 released = Event()
+
+
+@tasks.task(takes_context=True)
+def meet_outages(context, count):
+    if context.attempt <= count:
+        raise RuntimeError("could not pay") from NoLeader("away")
+
+
+@tasks.task(takes_context=True)
+async def hang_once(context):
+    if context.attempt == 1:
+        released.set()
+        await asyncio.Event().wait()
 
 
 @tasks.task
@@ -442,6 +496,36 @@ class Tasks(SimpleTestCase):
         result.refresh()
         assert (result.status, result.attempts) == ("SUCCESSFUL", 1)
         finished.assert_called_once_with(result.id)
+
+    def test_a_task_that_an_outage_has_made_fail_runs_again_while_it_has_attempts(self):
+        with self.assertLogs("quorate.consume"):
+            assert (status_after(600, result := meet_outages.enqueue(1)), result.attempts) == ("SUCCESSFUL", 2)
+            assert (status_after(600, result := meet_outages.enqueue(9)), result.attempts) == ("FAILED", 5)
+        assert "could not pay" in result.errors[0].traceback
+
+    def test_a_task_that_reaches_its_time_limit_in_an_outage_runs_again(self):
+        result, queue = hang_once.enqueue(), _Tasks.on(client, "default.default")
+
+        def find(task_id):
+            if released.is_set():
+                released.clear()
+                raise NoLeader("away")
+            return queue.find(task_id)
+
+        with (
+            patch.object(TaskBackend, "_queue", return_value=Mock(due=queue.due, find=find, save=queue.save)),
+            self.assertLogs("quorate.consume"),
+            TaskBackend("default", {"OPTIONS": {"time_limit_s": 0.5}}).worker(),
+        ):
+            client.drain(60)
+        result.refresh()
+        assert (result.status, result.attempts) == ("SUCCESSFUL", 2)
+
+    def test_a_subclass_keeps_its_task_class(self):
+        class Backend(TaskBackend):
+            task_class = type("Own", (type(repeat),), {})
+
+        assert Backend("default", {}).task_class is Backend.task_class
 
     def test_an_id_has_at_most_64_characters(self):
         names = ["q" * 39, "q" * 99 + "a", "q" * 99 + "b"]

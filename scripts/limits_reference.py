@@ -506,7 +506,7 @@ INTERNAL_SECTIONS: Final = {
         Limit(
             "time for which a slow batch of calls delays the next batch",
             _time,
-            "quorate.replicated.calls.batchers LEASE_MAX_S",
+            "quorate.replicated.calls.batchers PERMIT_MAX_S",
             "both batches run at the same time",
         ),
         Limit(

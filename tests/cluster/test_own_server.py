@@ -110,7 +110,7 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 @pytest.fixture
 def patient(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """A busy machine does not pass for a silent server, a lost leader or a batch that hangs."""
-    monkeypatch.setattr(batchers, "LEASE_MAX_S", 20)
+    monkeypatch.setattr(batchers, "PERMIT_MAX_S", 20)
     monkeypatch.setattr(own_server, "PATIENCE_S", 20)
     monkeypatch.setattr(quorum_reads, "PATIENCE_S", 20)
 

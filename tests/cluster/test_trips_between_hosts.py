@@ -154,7 +154,7 @@ def steps(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> Steps:
     """Make the cluster's messages cross in steps, and make clients wait for them."""
     for module in (own_server, quorum_reads, stale_reads):
         monkeypatch.setattr(module, "PATIENCE_S", 20)
-    monkeypatch.setattr(batchers, "LEASE_MAX_S", 20)
+    monkeypatch.setattr(batchers, "PERMIT_MAX_S", 20)
     monkeypatch.setattr(CommitTimes, "tries_follower", lambda _: True)  # Tasks choose their way by the clock.
     cluster.program = STEPPED_LINKS
     return Steps(cluster.folder)

@@ -7,13 +7,13 @@ With a local socket, a thread's call is *direct*: it waits for no other call, an
 only while sharing pays, because they are many or change the same rows.
 
 An exception can still skip any line here. So a batcher has no lock, and nobody relies on being woken. The right to
-drive is a lease, which the next call takes over once it has run out, and waiting calls are reviewed by the clock. Two
-batches at once are safe: each has a cache of its own, and the store validates both.
+drive is a *permit*, which the next call takes over once it has run out, and waiting calls are reviewed by the clock.
+Two batches at once are safe: each has a cache of its own, and the store validates both.
 
-A batch that sleeps for a contested row gives the lease up, and takes it back when it ends (see sleepers.py).
+A batch that sleeps for a contested row gives the permit up, and takes it back when it ends (see sleepers.py).
 
-Only the first thread in line looks at the lease at every tick. The others sleep until their review is due: a crowd that
-polls would keep the GIL from the driver.
+Only the first thread in line looks at the permit at every tick. The others sleep until their review is due: a crowd
+that polls would keep the GIL from the driver.
 """
 
 from __future__ import annotations
@@ -46,10 +46,10 @@ from transport.system.threads import is_main_thread
 from transport.util.interrupts import is_from_signal
 
 BATCH_CALLS_MAX: Final = 256
-LEASE_MAX_S: Final = 1.0
+PERMIT_MAX_S: Final = 1.0
 """How long a batch holds up the next one: this long, or a quarter of the timeout if that is less."""
 SLEEPERS_MAX: Final = 8
-"""Further batches keep the lease while they sleep, because each sleeper takes up one of the store's reservations."""
+"""Further batches keep the permit while they sleep, because each sleeper takes up one of the store's reservations."""
 LONG_CALLS_MAX: Final = 16
 """The long calls of an event loop that get a thread at once."""
 DIRECT_CALLS_MAX: Final = 8
@@ -61,21 +61,21 @@ _SLEEP_MAX_S: Final = 10.0
 
 
 class _Batcher(ABC):
-    """The waiting calls, and the cache. To have the cache is to have the lease."""
+    """The waiting calls, and the cache. To have the cache is to have the permit."""
 
     def __init__(self, scope: str, timeout_s: float) -> None:
         self.clock = Clock()
-        self._scope, self._lease_s = scope, min(timeout_s / 4, LEASE_MAX_S)
+        self._scope, self._permit_s = scope, min(timeout_s / 4, PERMIT_MAX_S)
         self._waiting: deque[MethodCall] = deque()
         self._cache = Cache(scope)
         self._free = [self._cache]
         """The cache while nobody drives. One `pop` both tests for it and takes it."""
-        self._lease_end = 0.0
+        self._permit_end = 0.0
         self._sleepers: dict[Cache, Sleeper] = {}
 
     @abstractmethod
     def _start_driver(self, client: Any) -> None:
-        """Have the waiting calls run, if the lease is free."""
+        """Have the waiting calls run, if the permit is free."""
 
     def _batch(self, client: AnyClient, link: Link, cache: Cache, calls: list[MethodCall]) -> Batch:
         return Batch(link, cache, calls, self._sleepers, partial(self._step_aside, client, cache))
@@ -85,22 +85,22 @@ class _Batcher(ABC):
         if (sleeper := self._sleepers.get(cache)) is None:
             if len(self._sleepers) >= SLEEPERS_MAX:
                 return
-            sleeper = self._sleepers[cache] = Sleeper(self._waiting, self.clock.now() + self._lease_s)
+            sleeper = self._sleepers[cache] = Sleeper(self._waiting, self.clock.now() + self._permit_s)
         sleeper.wait_for(rows)
         # The others need a new cache, because a commit in the sleeper's name would end its reservation.
         self._give_back(cache, is_whole=False)
         self._start_driver(client)
 
     def _step_back_in(self, cache: Cache) -> None:
-        """If the batch with this cache has slept, take the lease back, so that the parked calls can use its turn."""
+        """If the batch with this cache has slept, take the permit back, so that the parked calls can use its turn."""
         if sleeper := self._sleepers.get(cache):
-            self._lease_end = self.clock.now() + self._lease_s
+            self._permit_end = self.clock.now() + self._permit_s
             self._cache, self._free = cache, []
             sleeper.wait_for([])
             self._sleepers.pop(cache, None)
 
     def _expire_sleepers(self, thread: int | None = None) -> None:
-        """Release the calls that have been parked for a whole lease, or behind a batch of this thread."""
+        """Release the calls that have been parked for as long as a permit lasts, or behind a batch of this thread."""
         for cache, sleeper in self._sleepers.copy().items():
             if sleeper.until <= self.clock.now() or sleeper.thread == thread:
                 sleeper.wait_for([])
@@ -109,14 +109,14 @@ class _Batcher(ABC):
     def _take(self) -> Cache | None:
         now = self.clock.now()
         if self._free:
-            self._lease_end = now + self._lease_s
+            self._permit_end = now + self._permit_s
             try:
                 return self._free.pop()
             except IndexError:
                 return None
-        if now < self._lease_end:
+        if now < self._permit_end:
             return None
-        self._lease_end = now + self._lease_s
+        self._permit_end = now + self._permit_s
         cache = self._cache = Cache(self._scope)
         return cache
 
@@ -127,9 +127,9 @@ class _Batcher(ABC):
             self._free = [cache]
 
     def _next_batch(self, cache: Cache, calls: list[MethodCall]) -> bool:
-        """Renew the lease, and move the next calls into `calls`; False if this driver is done."""
+        """Renew the permit, and move the next calls into `calls`; False if this driver is done."""
         if self._cache is cache:
-            self._lease_end = self.clock.now() + self._lease_s
+            self._permit_end = self.clock.now() + self._permit_s
             with suppress(IndexError):  # In one step, so that each call is always in one of the two.
                 calls.extend(islice(iter(self._waiting.popleft, None), BATCH_CALLS_MAX))
         return bool(calls)
@@ -217,7 +217,7 @@ class ThreadBatcher(_Batcher):
     def _share(self, client: SyncClient, call: MethodCall) -> None:
         caller = threading.get_ident()
         if self._lone_caller == caller:
-            self._lease_end = 0.0  # A signal's handler cannot wait for the call that it has interrupted.
+            self._permit_end = 0.0  # A signal's handler cannot wait for the call that it has interrupted.
         if self._sleepers:
             self._expire_sleepers(caller)
         if (cache := self._take()) is None:

@@ -81,56 +81,87 @@ class SavedState(NamedTuple):
 
 
 class Rows:
-    """What one run has read and changed, in all instances.  `query` is the name of the query that is running, if any.
+    """What one run has read and changed, in all instances.
+
+    The transaction knows only keys and bytes, while the method works on objects. This class keeps one object for each
+    row in between. An assignment only notes the new object, and nothing reports a change in place. So `finish` encodes
+    the objects at the end of the run, and writes those that differ from what was read.
+
+    A rollback therefore has three parts. The transaction drops its later writes, the copies in saved_rows.py undo the
+    changes in place, and each key gets back the object that it had when the savepoint began.
 
     scope: the prefix of the instance that was called.  A field takes its own from the `self` that it belongs to.
+    query: the name of the query that is running, if any.
     """
 
+    # Most runs never set these fields, so they begin as attributes of the class, which cost a run nothing.
+
+    # `Method` sets this field.
     classes: dict[str, set[type]] | None = None
     """The classes through which the run has reached each instance, once it has called through a handle."""
+
+    # indexes.py sets these fields. This class then adds the keys to `reassigned`.
     indexes: Mapping[tuple[str, ValueCodec], dict[tuple[str, ...], RunIndex]] = MappingProxyType({})
     """The indexes of each table that the run has used, by their attributes."""
     reassigned: list[str] | None = None
     """The keys whose objects were replaced or deleted, from the time at which an index has asked for them."""
-    has_missed_rows = False
-    """Whether the run has read a row that an index misses. Its lookups then check the value of each row."""
+
+    # `Reruns` sets these fields, if the call uses data that was made outside it.
     on_assign: Callable[[str, Any], None] | None = None
     """Gets each key and value that the run stores, if the value may have been made outside the call."""
     must_run_again = False
     """Whether the run is discarded, because `Reruns` has to check by another run that no change was doubled."""
-    changes = 0
-    """How often the run has written, not counting changes in place."""
+
+    # nested_calls.py sets these fields, when one method calls another.
     half_done: frozenset[tuple[str, str]] = frozenset()
     """The names of a method and of a command that it has called, if the command has changed something and raised."""
     with_own_arguments: frozenset[tuple[str, str]] = frozenset()
     """The same pairs of names, if the failed command has changed only an argument that is no part of the state."""
     watched_bytes: dict[int, int] | None = None
-    """How many bytes nested_calls.py has encoded to watch each object, by the object's id."""
-    _loops: dict[tuple[CodeType, int, str], Loop] | None = None
+    """How many bytes have been encoded to watch each object, by the object's id."""
+
+    # Only this class sets these fields.
+    changes = 0
+    """How often the run has written, not counting changes in place."""
+    has_missed_rows = False
+    """Whether the run has read a row that an index misses. Its lookups then check the value of each row."""
     _repaired_bytes = 0
+    """The size of the rows that the run would save only because an index misses them."""
+    _loops: dict[tuple[CodeType, int, str], Loop] | None = None
+    """The places in the code that have read a range, so that prefetching can predict their next bounds."""
 
     def __init__(
         self, transaction: Transaction, scope: str, query: str | None, habits: Habits, arguments: tuple[Any, ...]
     ) -> None:
-        self._scope = scope
+        # The run. `Method` changes `query` while a nested query runs, and clears `is_open` when the run ends.
+        self._transaction = transaction
         self.query = query
         self.is_open = True
-        self.on_read: Callable[[Any], None] | None = None
-        """Gets each value that is handed to a method whose changes are watched (nested_calls.py)."""
-        self.refusal: TypeError | None = None
-        """Why the run must write nothing, even if its method catches the error."""
         self.is_command = query is None
         transaction.is_query = query is not None
-        self._transaction = transaction
+
+        # nested_calls.py sets these fields too.
+        self.on_read: Callable[[Any], None] | None = None
+        """Gets each value that is handed to a method whose changes are watched."""
+        self.refusal: TypeError | None = None
+        """Why the run must write nothing, even if its method catches the error."""
+
+        # The decoded rows.
         self._rows: dict[str, DecodedRow] = {}
+        """In the order of their first use, so that a rollback can drop the newer rows from the end."""
         self._assigned: dict[str, DecodedRow] = {}
+        """The assigned rows that the transaction's ranges do not include yet (see `flushed`)."""
         self._unread: set[str] = set()
+        """The keys that were assigned without being read. Their stored rows may have unknown fields to keep."""
         self._unknown = UnknownFields(lists_all=habits.has_met_unknown_fields)
-        self._habits, self._arguments = habits, arguments
+        self._savepoints: Savepoints | None = None
+        """From the first savepoint on, it must hear of each row before the method gets, replaces or deletes the row."""
+
+        # What prefetching needs in order to predict the next reads.
+        self._scope, self._habits, self._arguments = scope, habits, arguments
         self._scanned: dict[str, tuple[KeyCodec | None, ValueCodec]] = {}
         """How to decode the rows of each table or queue that the run has looped over, by its prefix."""
         self._prefetch: Prefetch | None = None
-        self._savepoints: Savepoints | None = None
 
     def reader(self) -> Transaction:
         """The transaction, to read from."""

@@ -65,7 +65,17 @@ class Savepoints:
         """The keys to check at each later savepoint. A run with a single savepoint would gain nothing from a check."""
 
     def begin(self, kept_by_indexes: Callable[[str], Iterable[Any]]) -> SavedRows:
-        """Open a savepoint, and copy the rows that the method may hold."""
+        """Open a savepoint, and copy the rows that the method may hold.
+
+        A row counts as held from the moment when the method gets it, until a check finds that the method has let it go.
+        Every savepoint copies all held rows, but checks only the rows that are due. A late check costs needless copies,
+        and can never make a rollback miss a row.
+
+        A row's age is the number of savepoints that have begun since the method got it. Most rows belong to one pass of
+        a loop, so the first check comes at the age of 1. If the row is still held, the next check waits for 7 times its
+        age, which puts the checks at the ages of 1, 8, 64 and so on. So a row that is held through 1,000 savepoints is
+        checked only four times, and a row is copied for at most 8 times as long as the method has held it.
+        """
         self._begun += 1
         rows, due = self._rows, self._checks.pop(self._begun, [])
         # A check costs far more than a copy. If the method holds a sample of many rows, it probably has them in a list.
@@ -74,7 +84,6 @@ class Savepoints:
         )
         for key in due:
             if key in rows and (holds_all or self._is_held(key, kept_by_indexes)):
-                # The checks become rarer for as long as the method holds the row.
                 self._checks[self._begun + 7 * (self._begun - self._held[key])].append(key)
             else:
                 del self._held[key]

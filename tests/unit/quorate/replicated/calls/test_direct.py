@@ -37,7 +37,7 @@ def client():
     """A client for which a busy machine does not pass for a silent server."""
     with pytest.MonkeyPatch.context() as patch, Servers() as servers:
         patch.setattr(own_server, "PATIENCE_S", TIMEOUT_S)
-        patch.setattr(batchers, "LEASE_MAX_S", TIMEOUT_S)
+        patch.setattr(batchers, "PERMIT_MAX_S", TIMEOUT_S)
         with SyncClient(servers.addresses[0], timeout_s=TIMEOUT_S) as client:
             wait_until("it has a local socket", lambda: has_local_socket(client))
             yield client

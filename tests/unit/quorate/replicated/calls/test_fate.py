@@ -232,7 +232,7 @@ def test_a_call_leaves_a_batch_in_which_a_method_hangs(address: str, monkeypatch
 
     with SyncClient(address, timeout_s=30) as client, ThreadPoolExecutor(3) as pool:
         batcher = runner_of(client)._batchers.of_commands(ThreadBatcher, "", None)
-        batcher._lease_s = 600
+        batcher._permit_s = 600
         try:
             pool.submit(run, client, steps(lambda _: has_begun.set(), lambda _: may_start.wait()))
             has_begun.wait()
@@ -339,7 +339,7 @@ def test_a_call_goes_on_at_once_if_no_thread_can_start(address: str, monkeypatch
     has_begun, may_end = threading.Event(), threading.Event()
     with SyncClient(address, timeout_s=30) as client, ThreadPoolExecutor(2) as pool:
         batcher = runner_of(client)._batchers.of_commands(ThreadBatcher, "", None)
-        batcher._lease_s = 600
+        batcher._permit_s = 600
         try:
             pool.submit(run, client, steps(lambda _: has_begun.set(), lambda _: may_end.wait()))
             has_begun.wait()
@@ -361,7 +361,7 @@ def test_a_call_goes_on_at_once_if_no_thread_can_start(address: str, monkeypatch
 def test_a_crowd_sleeps_through_an_election_and_shares_its_commits(
     waited_s: int, address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One thread watches the lease. After half their time the calls stay together, since alone they would conflict."""
+    """One thread watches the permit. After half their time the calls stay together, since alone they would conflict."""
     key, now, threads = uuid4().hex, [1e12], 50
     has_leader, reviewed, commits = threading.Event(), list[calls.MethodCall](), list[bytes]()
     propose, review = links.Link.propose, calls.MethodCall.review
@@ -382,7 +382,7 @@ def test_a_crowd_sleeps_through_an_election_and_shares_its_commits(
     monkeypatch.setattr(batchers, "_SLEEP_MAX_S", 0.1 if waited_s else 600)
     with SyncClient(address, timeout_s=600) as client, ThreadPoolExecutor(threads) as pool:
         batcher = runner_of(client)._batchers.of_commands(ThreadBatcher, "", None)
-        batcher._lease_s = 600
+        batcher._permit_s = 600
         try:
             answers = pool.map(run, [client] * threads, [lambda tx: tx.add(key, 1)] * threads)
             while len(batcher._waiting) < threads - 1:
@@ -402,7 +402,7 @@ def test_a_crowd_sleeps_through_an_election_and_shares_its_commits(
 def test_the_next_in_line_takes_over_from_each_batch_that_hangs(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """It has gone to sleep for half its time, since it was not the first when it came."""
     monkeypatch.setattr(batchers, "BATCH_CALLS_MAX", 1)
-    monkeypatch.setattr(batchers, "LEASE_MAX_S", 0.1)
+    monkeypatch.setattr(batchers, "PERMIT_MAX_S", 0.1)
     monkeypatch.setattr(batchers, "_SLEEP_MAX_S", 600)
     all_run = threading.Barrier(4, timeout=30)
     with SyncClient(address, timeout_s=100) as client, ThreadPoolExecutor(4) as pool:

@@ -148,7 +148,7 @@ def check_blocking_calls(address):
         ThreadPoolExecutor(6) as pool,
     ):
         propose = BlockingLink.propose
-        patch.setattr(batchers, "LEASE_MAX_S", 30)
+        patch.setattr(batchers, "PERMIT_MAX_S", 30)
         patch.setattr(batchers, "has_local_socket", lambda _: False)
         patch.setattr(batchers, "blocking_link", BlockingLink)
         patch.setattr(BlockingLink, "propose", turn_back)

@@ -27,7 +27,7 @@ def test_a_rise_in_the_client_or_in_the_servers_fails() -> None:
 
 
 def test_words_choose_among_the_loads() -> None:
-    assert [load.method for load in parse(["delete", "--work", "page"])[1]] == ["page", "delete"]
+    assert [load.method for load in parse(["delete", "--work", "page"])[1]] == ["page", "marked_page", "delete"]
     assert {load.port for load in parse(["gRPC"])[1]} == {"grpc"}
 
 

@@ -20,7 +20,7 @@ import msgspec
 from bench.harness.machine import Machine
 from bench.reports.calls import CallsResult
 from bench.reports.calls import table as calls_table
-from bench.reports.compare import ETCD, QUORATE, Result, median_row, speed_tables
+from bench.reports.compare import ETCD, QUORATE, Result, median_row, speed_table
 from bench.reports.etcd_api import EtcdApiResult
 from bench.reports.etcd_api import tables as etcd_api_tables
 from bench.reports.failover import FailoverResult
@@ -158,7 +158,7 @@ def _beside_etcd(folder: Path) -> str:
     native, api = read(folder / COMPARED, Result), read(folder / ETCD_API, EtcdApiResult)
     failovers = read(folder / FAILOVERS, FailoverResult)
     rates = {
-        (load, way): [median_row(system, runs[system]).rate for system in (QUORATE, ETCD)]
+        (load, way): [median_row(runs[system]).rate for system in (QUORATE, ETCD)]
         for way, loads in (("`Client`", native.runs), ("gRPC", api.runs["gRPC"]))
         for load, runs in loads.items()
         if runs.get(QUORATE) and runs.get(ETCD)
@@ -183,7 +183,7 @@ def of_loads(result: Result) -> str:
     again = f" Runs that failed and were made again: {'; '.join(result.run_again)}." if result.run_again else ""
     picture = "![Throughput and latency under each load](../results/benchmarks.svg)"
     about = f"etcd {result.etcd}; {result.repeats} rounds of {result.seconds:g} s.{again}"
-    return "\n\n".join([about, speed_tables(result), picture])
+    return "\n\n".join([about, speed_table(result), picture])
 
 
 def of_failovers(result: FailoverResult) -> str:

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from bench.adapters.pysyncobj_desk import serve
-from bench.adapters.pysyncobj_protocol import CONFIGURATIONS
+from bench.adapters.pysyncobj_settings import CONFIGURATIONS
 from bench.adapters.quorate_cluster import SERVERS, QuorateCluster
 from bench.harness.machine import look
 from bench.pages import REPLICATED, publish

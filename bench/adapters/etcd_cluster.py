@@ -77,10 +77,6 @@ class EtcdCluster:
         if number == signal.SIGKILL:
             server.wait_exit()
 
-    def suits(self, load: Load) -> bool:
-        """It has one configuration, for every load."""
-        return True
-
     def run(self, load: Load, seconds: float) -> Sample:
         """Carry a load out on the leader, and hold etcd to what it answered."""
         leader = self.addresses[self.leader()]

@@ -13,7 +13,7 @@ from uuid import uuid4
 
 from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated
 
-from bench.adapters.pysyncobj_protocol import CONFIGURATIONS
+from bench.adapters.pysyncobj_settings import CONFIGURATIONS
 from bench.reports.replicated import Run
 from bench.workloads.bookings import TIMEOUT_S
 

@@ -69,10 +69,6 @@ class QuorateCluster:
         """Signal a server."""
         self._cluster.servers[index].signal(number)
 
-    def suits(self, load: Load) -> bool:
-        """It has one configuration, for every load."""
-        return True
-
     def run(self, load: Load, seconds: float) -> Sample:
         """Carry a load out with Quorate's own client, which is told of the leader and finds it by itself too."""
         leader = self.addresses[self.leader()]

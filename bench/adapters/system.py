@@ -41,9 +41,6 @@ class System(Startable, Protocol):
     def leader(self) -> int:
         """The number of the server that leads, which the client talks to."""
 
-    def suits(self, load: Load) -> bool:
-        """Whether it takes part in a load; another configuration of the same system may be better at it."""
-
     def run(self, load: Load, seconds: float) -> Sample:
         """Carry a load out.  Raises SampleError when the figures would mean nothing."""
 

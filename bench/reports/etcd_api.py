@@ -29,7 +29,7 @@ def tables(result: EtcdApiResult) -> str:
     lines.append("|---|---|---|---|---|---|")
     for api, loads in result.runs.items():
         for name, runs in loads.items():
-            rows = [median_row(system, runs[system]) for system in (QUORATE, ETCD)]
+            rows = [median_row(runs[system]) for system in (QUORATE, ETCD)]
             speeds = " | ".join(f"{row.rate:,.0f}, {row.p50_ms:.2f}, {row.p99_ms:.2f}" for row in rows)
             costs = ", ".join(f"{row.cpu_us[0]:.0f}" for row in rows)
             label = parse_load(name, [*Kind]).label

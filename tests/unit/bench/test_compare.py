@@ -13,7 +13,6 @@ from attrs import define, field
 
 from bench.compare import TRIES, Comparison, Plan
 from bench.harness.sample import Sample
-from bench.reports.compare import LeftOut
 from bench.workloads.loads import Load, parse_load
 from tests.support.process import ProcessError
 
@@ -36,7 +35,7 @@ class Played:
         return [os.getpid()] * 3
 
     def start(self) -> None:
-        """As a real one: a server that comes back without its log among others that have theirs ends again."""
+        """After one server has ended, all servers must be stopped before they start again."""
         assert self.state != "ended"
         self.state = "running"
 
@@ -47,10 +46,6 @@ class Played:
     def leader(self) -> int:
         """The first one, always."""
         return 0
-
-    def suits(self, load: Load) -> bool:
-        """Every one of them."""
-        return bool(load)
 
     def run(self, load: Load, seconds: float) -> Sample:
         """Figures out of the air, or the end of a server."""
@@ -82,28 +77,10 @@ def compare(folder: Path, **broken: str) -> tuple[Comparison, list[Played]]:
     return Comparison(Plan([LARGE, SMALL], factories, repeats=3, seconds=1.0, idle_s=0.0), folder), made
 
 
-def test_raw_pysyncobj_is_left_out_where_its_servers_end_every_time(tmp_path: Path) -> None:
-    """Of that load alone, all its repeats, and everything else is measured as if it were not there."""
-    comparison, made = compare(tmp_path, PySyncObjFast="12", PySyncObjSlow="", Quorate="")
-    comparison.run()
-
-    measured = {load: {name: len(runs) for name, runs in found.items()} for load, found in comparison.runs.items()}
-    assert measured == {
-        LARGE.name: {"PySyncObjSlow": 3, "Quorate": 3},
-        SMALL.name: {"PySyncObjFast": 3, "PySyncObjSlow": 3, "Quorate": 3},
-    }
-    left_out = LeftOut(TRIES, "IndexError: list index out of range")
-    assert comparison.left_out == {LARGE.name: {"PySyncObjFast": left_out}}
-    assert comparison.run_again == []
-    fast = [system.tried for system in made if system.name == "PySyncObjFast"]
-    assert fast == [[LARGE.name, SMALL.name], [LARGE.name] * TRIES + [SMALL.name], [SMALL.name]]
-    assert {system.state for system in made} == {"stopped"}
-
-
 @pytest.mark.parametrize("name", ["Quorate", "etcd"])
 def test_a_failure_of_quorate_or_etcd_ends_the_comparison(tmp_path: Path, name: str) -> None:
     """Rather than make a result without what it is about."""
-    comparison, made = compare(tmp_path, PySyncObj="", **{name: "0"})
+    comparison, made = compare(tmp_path, **{name: "0"})
     with pytest.raises(ProcessError, match="IndexError"):
         comparison.run()
     assert made[-1].tried == [LARGE.name] * TRIES

@@ -56,7 +56,7 @@ STAGES = (
     Stage("buckets"),
     Stage("replicas", ("SIZE=short", "STAGES=five zero"), "all stages but five and zero", ("SIZE=short", "STAGES=")),
     Stage("operating", ("SIZE=short",), "all but memory limits, TLS and Prometheus"),
-    Stage("package", ("SIZE=short",), "other installers, Pythons and versions"),
+    Stage("package", ("SIZE=short",), "all but pip and the internals of each Python"),
 )
 
 

@@ -1,6 +1,6 @@
 """Quorate works on each Python that it names, with the lowest allowed dependencies, and with RHEL 8's SQLite.
 
-Each environment runs a cluster of the wheel, and the tests that depend most on what differs in it.
+Each environment runs a cluster of the wheel, or the tests that depend most on what differs in it, or both.
 `make package ALSO=tests/unit` adds others.
 """
 
@@ -23,6 +23,23 @@ REPLICATED = [
     f"tests/unit/quorate/replicated/{name}.py"
     for name in ("test_classes", "test_annotations", "encoding/test_values", "test_versions")
 ]
+OTHER_PYTHONS = [version for version in PYTHONS if version != "{}.{}".format(*sys.version_info)]
+# The tests of the code that uses frames, bytecode, reference counts or private names of the standard library.
+INTERNALS = [
+    "tests/unit/quorate/replicated/test_saved_rows.py",
+    "tests/unit/quorate/replicated/test_savepoints.py",
+    "tests/unit/quorate/replicated/test_reruns.py",
+    "tests/unit/quorate/replicated/test_functions.py",
+    "tests/unit/quorate/replicated/test_counts_and_loops.py",
+    "tests/unit/quorate/replicated/transactions",
+    "tests/unit/quorate/replicated/calls/test_costs.py",
+    "tests/unit/quorate/replicated/calls/test_direct.py",
+    "tests/unit/quorate/replicated/calls/test_fate.py",
+    "tests/unit/quorate/test_unstarted.py",
+    "tests/unit/quorate/replicated/workers/test_handlers.py",
+    "tests/unit/actors/runtime/test_stalls.py",
+    "tests/unit/transport/system",
+]
 IMPORT_ALL = """
 import importlib, pkgutil, quorate
 for module in pkgutil.walk_packages(quorate.__path__, "quorate."):
@@ -31,12 +48,17 @@ for module in pkgutil.walk_packages(quorate.__path__, "quorate."):
 """
 
 
+def passes(python, folder, *tests, **variables):
+    """These tests of the checkout pass."""
+    options = ("-q", "-m", "not long", "--tb=short", "-p", "no:cacheprovider", "--basetemp", folder / "tests")
+    run(python, "-m", "pytest", *options, *tests, cwd=ROOT, **variables)
+
+
 def works(python, folder, *tests, **variables):
     """Every module of the wheel loads, its cluster outlives a server, and these tests of the checkout pass."""
     run(python, "-c", IMPORT_ALL, cwd=folder, **variables)
     serve(python.with_name("quorate"), folder, 3, **variables)
-    options = ("-q", "-m", "not long", "--tb=short", "-p", "no:cacheprovider", "--basetemp", folder / "tests")
-    run(python, "-m", "pytest", *options, *tests, *os.environ.get("QUORATE_ALSO", "").split(), cwd=ROOT, **variables)
+    passes(python, folder, *tests, *os.environ.get("QUORATE_ALSO", "").split(), **variables)
 
 
 @pytest.mark.parametrize("version", PYTHONS)
@@ -45,6 +67,14 @@ def test_a_python_with_the_newest_dependencies(version, wheel, tmp_path):
     python = install(tmp_path, f"{wheel}[grpc,otel,s3]", *TOOLS, python=find_python(version, tmp_path))
     assert run(python, "--version", cwd=tmp_path).startswith(f"Python {version}.")
     works(python, tmp_path, "tests/cluster/test_sync_client.py", *REPLICATED)
+
+
+@pytest.mark.parametrize("version", OTHER_PYTHONS)
+def test_the_internals_of_a_python(version, wheel, tmp_path):
+    """Any Python may change these, and so break a rollback. `make test` and `make slow` cover their own Python."""
+    python = install(tmp_path, f"{wheel}[otel]", *TOOLS, python=find_python(version, tmp_path))
+    assert run(python, "--version", cwd=tmp_path).startswith(f"Python {version}.")
+    passes(python, tmp_path, *INTERNALS)
 
 
 def test_django_6_with_the_backport_of_its_tasks(wheel, tmp_path):

@@ -1,10 +1,11 @@
-"""The Makefile's help, its choice by name, and the run of all benchmarks."""
+"""The Makefile's help, its choice by name, the run of all benchmarks, and who runs its long suites."""
 
 import os
 import re
 import subprocess
 
 import pytest
+import yaml
 
 from bench.pages import RESULTS
 from tests.unit.project.sources import ROOT
@@ -47,3 +48,28 @@ def test_every_published_figure_is_measured_although_one_benchmark_fails():
     assert set(re.findall("make .+", done.stdout)) == RESULTS.keys()
     assert done.returncode
     assert "to repeat them: make bench-work\n" in done.stderr
+
+
+def scheduled_targets():
+    """The targets of make that the workflows with a schedule run."""
+    for file in (ROOT / ".github/workflows").glob("*.yml"):
+        workflow = yaml.safe_load(file.read_text("utf-8"))
+        if "schedule" in workflow[True]:  # YAML reads the key `on` as true.
+            for job in workflow["jobs"].values():
+                assert job["with"]["target"] == "${{ matrix.target }}"
+                yield from job["strategy"]["matrix"]["target"]
+
+
+def targets_of_a_release():
+    """The targets of make that the steps of a release ask for, in a sentence that gives the reason."""
+    steps = (ROOT / "CONTRIBUTING.md").read_text("utf-8").partition("\n## Make a release\n")[2].partition("\n## ")[0]
+    for request in re.findall(r"Run (`make [^.]+), because ", " ".join(steps.split())):
+        yield from re.findall(r"`make ([\w-]+)`", request)
+
+
+def test_each_long_suite_runs_on_a_schedule_or_before_a_release():
+    """A suite that nobody runs decays unseen. Add it to a workflow, say in CONTRIBUTING.md why not, or delete it."""
+    printed = make("--eval=suites: ; @echo $(LONG_SUITES); echo $(CI_SUITES)", "suites").stdout
+    long, of_ci = (set(line.split()) for line in printed.splitlines())
+
+    assert {*scheduled_targets(), *targets_of_a_release()} - of_ci - {"--all"} == long

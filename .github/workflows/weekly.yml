@@ -1,0 +1,20 @@
+# The long suites that nightly.yml leaves out. CONTRIBUTING.md names the few that need a machine of their own.
+name: Weekly suites
+
+on:
+  schedule:
+    - cron: "43 9 * * 6"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  suite:
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [live, chaos, platform, jobs, neighbours, scale, gossip-scale, soak, fuzz, beat, patroni]
+    uses: ./.github/workflows/linux.yml
+    with:
+      target: ${{ matrix.target }}

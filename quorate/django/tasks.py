@@ -121,7 +121,7 @@ class TaskBackend(BaseTaskBackend):
         super().__init__(alias, params)
         self._library = calling_library()
         if self.task_class is BaseTaskBackend.task_class:  # A subclass may have its own.
-            self.task_class = self._library.base.Task
+            self.task_class: type[Any] = self._library.base.Task
         self._worker_options = dict(self.options)
         self._enqueues_on_commit = self._worker_options.pop("enqueue_on_commit", False)
         self._keep_s = self._worker_options.pop("keep_s", 86400)

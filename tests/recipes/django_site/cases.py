@@ -266,9 +266,9 @@ class Layer(SimpleTestCase):
             await broadcast(layer, range(2))
             await broadcast(layer, range(20), "elsewhere")
             await broadcast(layer, [2])
-        with patch("quorate.django.mailboxes.listen", wraps=listen) as listens:
+        with patch.object(listen, "_next", autospec=True, side_effect=listen._next) as reads:
             assert await asyncio.gather(*(numbers_in(layer, one, 3) for one in channels)) == [[0, 1, 2]] * 10
-        assert listens.call_count <= 2
+        assert 22 <= reads.call_count < 2 * 22
 
     async def test_the_store_keeps_a_message_for_the_expiry_but_through_an_election(self):
         for expiry, kept_s in (1, 15), (30, 30), (90, 90):

@@ -11,10 +11,10 @@ its mutable objects. A reference that we do not know about therefore costs time,
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from gc import get_referents
 from operator import attrgetter
-from sys import getrefcount
+from sys import getrefcount, version_info
 from typing import TYPE_CHECKING, Any, Final
 from weakref import getweakrefcount
 
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 _DISPLACED_MAX: Final = 8
 """How many of a row's earlier values are examined. A loop may assign the same row thousands of times."""
 _SAMPLE_ROWS: Final = 8
+_MAY_HIDE_DICTS: Final = version_info[:2] == (3, 13)
+"""In Python 3.13.0, `get_referents` does not report that a record refers to its own `__dict__`."""
 
 
 class SavedRows:
@@ -127,6 +129,8 @@ class Savepoints:
         parts, holders = self._parts_and_holders(key)
         known = Counter(map(id, get_referents(*parts, *holders)))
         known.update(map(id, kept_by_indexes(key)))
+        if _MAY_HIDE_DICTS:
+            known.update(map(id, _hidden_dicts(parts)))
         counters = [known, self._unknown.references(), *(saved.references() for saved in self.open)]
         # No variable here may refer to a part. A new object shows how many references the counting itself adds.
         parts.append(object())
@@ -149,3 +153,11 @@ class Savepoints:
             value, link = link
             values.append(value)
         return Contents(values).parts(), [*{id(holder): holder for holder in holders}.values()]
+
+
+def _hidden_dicts(parts: list[Any]) -> Iterator[dict[str, Any]]:
+    """The `__dict__` of each part for which `get_referents` leaves it out."""
+    for part in parts:
+        own = getattr(part, "__dict__", None)
+        if own is not None and id(own) not in map(id, get_referents(part)):
+            yield own

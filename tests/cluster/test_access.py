@@ -1,4 +1,4 @@
-"""The table of commands in docs/reference/access.md, tried on a server with a key."""
+"""The table of commands in docs/operations/security.md, tried on a server with a key."""
 
 from __future__ import annotations
 

@@ -158,7 +158,7 @@ def test_a_key_closes_by_default_unless_a_setting_opens(line, outcome):
 def test_the_link_of_the_page_reads_until_its_command_ends(cluster, terminal):
     """It writes nothing, nobody gets in without it, and it opens neither the server nor the next command."""
     server = closed_server(cluster)
-    (line,) = commands("docs/how-to/monitoring.md", "The status page")
+    (line,) = commands("docs/operations/monitoring.md", "The status page")
     with page_link(terminal, line) as link:
         address, token = link.groups()
         assert "till" in wait_until("the keys", lambda: _if_ok(fetch(address, "/v1/kv", token)))

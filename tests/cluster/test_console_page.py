@@ -1,4 +1,4 @@
-"""A reader follows the pages about a local cluster: its console, a killed actor, a killed server."""
+"""A reader follows the page about a local cluster: its console, a killed actor, a killed server."""
 
 from __future__ import annotations
 
@@ -17,15 +17,13 @@ from tests.support.shell import Shell
 
 pytestmark = pytest.mark.cluster
 
-REFERENCE = "docs/reference/actors.md"
+PAGE = "docs/operations/console.md"
 PROMPT = "server-0 >>>"
 
 
-def steps(shell: Shell, page: str) -> Iterator[tuple[str, str, str]]:
+def steps(shell: Shell) -> Iterator[tuple[str, str, str]]:
     """Each prompt of the page, the line typed there, and a pattern for the first three words of each line it shows."""
-    start, *rest = blocks(page)
-    # The reference's lines need a server with a console.
-    for block in (start, *(blocks(REFERENCE) if "--monitor" in start.text else ()), *rest):
+    for block in blocks(PAGE):
         for prompt, line, shown in re.findall(
             rf"^(\$|{PROMPT}) (.+)\n((?:(?!\$|{PROMPT}).*\n)*)", block.text, re.MULTILINE
         ):
@@ -34,16 +32,15 @@ def steps(shell: Shell, page: str) -> Iterator[tuple[str, str, str]]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", ["docs/how-to/console.md", "docs/how-to/local-cluster.md"])
-def test_the_page_from_top_to_bottom(page: str, tmp_path: Path) -> None:
-    """Every line succeeds and shows what the page shows.  The console has every command of the reference."""
-    table = (ROOT / REFERENCE).read_text("utf-8").partition("| In the console |")[2]
+def test_the_page_from_top_to_bottom(tmp_path: Path) -> None:
+    """Every line succeeds and shows what the page shows.  The console has every command of the table."""
+    table = (ROOT / PAGE).read_text("utf-8").partition("| In the console |")[2]
     listed = re.findall(r"`([\w-]+)", " ".join(re.findall(r"^\| (.+?) \|", table, re.MULTILINE)))
     with ExitStack() as stack:
         first = stack.enter_context(closing(PortBlock())).first
         shell = Shell(tmp_path, {f"127.0.0.1:{7946 + step}": f"127.0.0.1:{first + step}" for step in (0, 10, 20)})
         stack.callback(shell.run, "quorate cluster down")
-        for prompt, line, shown in steps(shell, page):
+        for prompt, line, shown in steps(shell):
             if line == "quorate console":
                 console = stack.enter_context(closing(Terminal(shell, line)))
                 console.until("help", "".join(rf"(?=.*\n +{name} )" for name in listed))

@@ -29,7 +29,7 @@ def files_in(folder):
 def test_a_server_and_commands_share_a_text_that_nothing_shows(cluster, tmp_path):
     """A handler's commands work without it."""
     terminal = Terminal(tmp_path / "terminal", cluster)
-    export, start, put = commands("docs/how-to/cluster-key.md", "The key in a variable")
+    export, start, put = commands("docs/operations/security.md", "The key in a variable")
     terminal.type(export)
     (terminal.folder / "handler").write_text("env >inherited; quorate kv put handled yes")
     with terminal.serving(f"{start} --log-level debug --event-handler 'user=sh handler'"):

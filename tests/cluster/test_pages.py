@@ -26,22 +26,22 @@ def type_checks(terminal: Terminal, *lines: str) -> None:
 def test_the_commands_for_operators(cluster: Cluster, tmp_path: Path) -> None:
     """Each ends well, with what those before it have left."""
     terminal = Terminal(tmp_path, cluster)
-    terminal.type(*commands("docs/how-to/cluster-key.md", "Make a cluster key"))
+    terminal.type(*commands("docs/operations/security.md", "Make a cluster key"))
     cluster.key = tmp_path / "cluster.key"
     first, second, _ = cluster.form().servers
-    start, *replace = commands("docs/how-to/replace-a-server.md", "Add, replace or remove a server")
+    start, *replace = commands("docs/operations/clusters.md", "Add, replace or remove a server")
 
     type_checks(
         terminal,
-        *commands("docs/how-to/monitoring.md", "Monitor a cluster"),
-        *commands("docs/how-to/recovery.md#Find the repair"),
+        *commands("docs/operations/monitoring.md", "Monitor a cluster"),
+        *commands("docs/operations/recovery.md#Find the repair"),
     )
     with terminal.serving(start):
         terminal.type(*replace)
         assert second.wait_exit() == 0
-        terminal.type(*commands("docs/reference/backups.md", "Back up and restore"))
+        terminal.type(*commands("docs/operations/backups.md", "Back up and restore"))
         type_checks(terminal, *commands("docs/operations/upgrades.md", "Upgrade a cluster"))
-        terminal.type(*commands("docs/how-to/limit-a-client.md", "Key files for clients"))
+        terminal.type(*commands("docs/operations/security.md", "Key files for clients"))
         assert first.get("shop/cart") == b"1"
-        terminal.type(*commands("docs/how-to/cluster-key.md", "Rotate the cluster key"))
+        terminal.type(*commands("docs/operations/security.md", "Rotate the cluster key"))
         assert terminal.type("quorate kv get shop/cart --key new.key") == "1"

@@ -315,9 +315,9 @@ def test_the_commands_of_the_pages_save_a_survivor(cluster: Cluster, tmp_path: P
     survivor.put("seat", "ann")
     lose(lost)
     wait_until("it would recover", lambda: "--yes to confirm" in survivor.cli("recover").err)
-    backup, recovery = commands("docs/how-to/recovery.md", "Recover a running server")
+    backup, recovery = commands("docs/operations/recovery.md", "Recover a running server")
 
-    terminal.type(*commands("docs/reference/backups.md", "Back up without a quorum"), backup)
+    terminal.type(*commands("docs/operations/backups.md", "Back up without a quorum"), backup)
     terminal.type(recovery, answer="y")
 
     assert survivor.get("seat") == b"ann"

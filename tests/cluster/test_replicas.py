@@ -109,7 +109,7 @@ def test_a_replacement_outvotes_nobody_and_an_operator_decides(cluster: Cluster,
     (doubted,) = (tmp_path / "backups").glob("*-doubt.backup")
     assert "the backup is in doubt" in made.err
 
-    assert commands("docs/how-to/recovery.md", "Choose a store when replicas differ") == [
+    assert commands("docs/operations/recovery.md", "Choose a store when replicas differ") == [
         "quorate replicas diff",
         "quorate replicas keep s1",
     ]

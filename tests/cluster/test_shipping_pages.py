@@ -11,8 +11,8 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
-def lines(page):
-    return [line.replace("s3://acme/", "") for line in commands(f"docs/how-to/{page}")]
+def lines(page, heading=None):
+    return [line.replace("s3://acme/", "") for line in commands(f"docs/{page}", heading)]
 
 
 def test_a_booking_outlasts_its_disk_and_reaches_a_worker_and_staging(cluster, tmp_path):
@@ -20,15 +20,16 @@ def test_a_booking_outlasts_its_disk_and_reaches_a_worker_and_staging(cluster, t
     sources = one_with("docs/tutorial/guide.md", "class Desk("), *programs("docs/how-to/workers.md")
     for name, source in zip(("desk.py", "worker.py", "task.py"), sources, strict=True):
         (tmp_path / name).write_text(source)
-    make_key, start, check = lines("back-up.md")
-    client_only, work = lines("workers.md")
-    *settings, export, import_ = lines("deploy-application.md#Set up staging")
+    make_key, start = lines("operations/backups.md", "Back up")
+    (check,) = lines("operations/backups.md#Check the backups")
+    client_only, work = lines("how-to/workers.md")
+    *settings, export, import_ = lines("how-to/deploy-application.md#Set up staging")
     production.type("mkdir shop staging", "QUORATE_DATA_DIR=disk QUORATE_CLUSTER_NAME=production", make_key)
     staging.type("QUORATE_DATA_DIR=other QUORATE_BIND=10.0.0.2:7946 QUORATE_ADDRESS=10.0.0.2:7946", *settings)
 
     with production.serving(start):
         worker.type(client_only, "python -m task")
-        production.type(*lines("deploy-application.md#Deploy a release, and roll it back"))
+        production.type(*lines("how-to/deploy-application.md#Deploy a release, and roll it back"))
     shutil.rmtree(tmp_path / "disk")
     assert "can restore" in production.type(check)
 
@@ -39,5 +40,6 @@ def test_a_booking_outlasts_its_disk_and_reaches_a_worker_and_staging(cluster, t
     assert "outbox/" not in copied
 
     with production.serving(start), worker.running(work):
-        assert "no writes are lost" in production.type(*lines("recovery.md#Recover after losing all disks"))
+        recovered = production.type(*lines("operations/recovery.md#Recover after losing all disks"))
+        assert "no writes are lost" in recovered
         wait_until("the worker has done the job", lambda: "seat='A7'" in worker.log)

@@ -1,4 +1,4 @@
-"""The advice of docs/reference/clusters.md on ports and addresses, on three hosts with firewalls (Debian: nftables)."""
+"""The advice of docs/operations/clusters.md on ports and addresses, on hosts with firewalls (Debian: nftables)."""
 
 from __future__ import annotations
 

@@ -27,8 +27,8 @@ def terminal(cluster, tmp_path):
 
 
 def make_certificates(terminal):
-    """Paste the lines of docs/how-to/tls.md."""
-    terminal.type(blocks("docs/how-to/tls.md", "Turn on TLS")[0].text.replace("10.0.0.", "127.0.0."))
+    """Paste the lines of docs/operations/security.md."""
+    terminal.type(blocks("docs/operations/security.md", "Turn on TLS")[0].text.replace("10.0.0.", "127.0.0."))
 
 
 def test_a_server_for_kubernetes_is_backed_up_and_restored(terminal):
@@ -45,7 +45,7 @@ def test_a_server_for_kubernetes_is_backed_up_and_restored(terminal):
 
 def test_a_server_with_tls(terminal):
     """It answers curl with the page's certificates."""
-    start, curl = commands("docs/how-to/tls.md", "Turn on TLS")
+    start, curl = commands("docs/operations/security.md", "Turn on TLS")
     make_certificates(terminal)
     with terminal.serving(start):
         wait_until("the server is healthy", lambda: json.loads(terminal.succeeds(curl))["healthy"])
@@ -54,7 +54,7 @@ def test_a_server_with_tls(terminal):
 def test_a_backup_by_etcdctl_is_restored(terminal, cluster):
     """A later write is undone."""
     (server,) = form(cluster, count=1).servers
-    save, check, restore = commands("docs/reference/backups.md", "Back up with etcdctl")
+    save, check, restore = commands("docs/operations/backups.md", "Back up with etcdctl")
     server.put("stock", "3")
     terminal.type(save)
     server.put("stock", "0")

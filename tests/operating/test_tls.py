@@ -1,4 +1,4 @@
-"""TLS with the certificates that docs/how-to/tls.md makes, and with curl, etcdctl and OpenSSL as clients."""
+"""TLS with the certificates that docs/operations/security.md makes, and with curl, etcdctl and OpenSSL as clients."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ import subprocess
 
 import pytest
 
-from tests.support.command import PROGRAM, ROOT, environment, run
+from tests.support.command import PROGRAM, environment, run
+from tests.support.pages import text_of
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.operating
 
-PAGE = (ROOT / "docs/how-to/tls.md").read_text("utf-8")
+PAGE = text_of("docs/operations/security.md#Turn on TLS")
 CLIENT = "--cacert ca.crt --cert client.crt --key client.key"
 ETCDCTL = f"etcdctl {CLIENT} --dial-timeout 60s --command-timeout 60s"
 

@@ -1,4 +1,4 @@
-"""A browser, nginx with its defaults as docs/how-to/tls.md has it, and servers on loopback behind it."""
+"""A browser, nginx with its defaults as docs/operations/security.md has it, and servers on loopback behind it."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def nginx(tmp_path: Path) -> Iterator[Serve]:
     running: list[subprocess.Popen[bytes]] = []
 
     def serve(server: Server, port: int, line: str = "") -> None:
-        (site,) = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/how-to/tls.md").read_text(), re.DOTALL)
+        (site,) = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/operations/security.md").read_text(), re.DOTALL)
         for before, after in (
             ("listen 80;", f"listen 127.0.0.1:{port};"),
             ("http://127.0.0.1:7947;", f"http://{server.http}; {line}"),

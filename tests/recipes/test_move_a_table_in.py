@@ -1,16 +1,18 @@
-"""The programs of docs/how-to/sql.md and the SQL of "Coming from SQL", with a PostgreSQL of their own."""
+"""The programs of docs/operations/export.md and the SQL of "Coming from SQL", with a PostgreSQL of their own."""
 
+import shutil
 import subprocess
 
 import pytest
 
 from bench.needs import postgres_programs
+from tests.support.command import ROOT
 from tests.support.pages import blocks, commands, programs
 from tests.support.terminal import Terminal
 
 pytestmark = pytest.mark.recipes
 
-PAGE = "docs/how-to/sql.md#Move a table in from PostgreSQL or CSV"
+PAGE = "docs/operations/export.md#Move a table in from PostgreSQL or CSV"
 SHOP = "replicated/shop/default/"
 TABLE = """
 CREATE TABLE products (id bigserial, sku text, price numeric, added timestamptz, note text);
@@ -44,8 +46,10 @@ def server(cluster):
 def terminal(cluster, server, tmp_path):
     terminal = Terminal(tmp_path / "home", cluster)
     terminal.variables |= {"QUORATE_CLIENT_ONLY": "true", "QUORATE_PEER": server.address}
-    for program in programs(PAGE):
-        (terminal.folder / program.split()[1]).write_text(program, "utf-8")
+    (shop,) = programs(PAGE)
+    (terminal.folder / "shop.py").write_text(shop, "utf-8")
+    for loader in (ROOT / "examples/loaders").glob("*.py"):
+        shutil.copy(loader, terminal.folder)
     return terminal
 
 

@@ -52,7 +52,7 @@ def test_three_hosts_found_one_cluster(cluster, tmp_path):
 
 def test_a_token_opens_http(terminal):
     """The placeholder itself is refused."""
-    generate, start, curl = commands("docs/how-to/limit-a-client.md", "Tokens for HTTP")
+    generate, start, curl = commands("docs/operations/security.md", "Tokens for HTTP")
     token = terminal.type(generate).strip()
     with terminal.serving(start):
         terminal.type("quorate kv put shop/cart 1")
@@ -63,7 +63,7 @@ def test_a_token_opens_http(terminal):
 
 def test_a_server_answers_to_the_name_of_its_proxy(terminal):
     """It refuses other names."""
-    (start,) = commands("docs/how-to/tls.md", "Serve HTTP through a proxy")
+    (start,) = commands("docs/operations/security.md", "Serve HTTP through a proxy")
     status = "curl -o /dev/null -w '%{{http_code}}' -H 'Host: {}' http://127.0.0.1:7947/v1/status"
     with terminal.serving(start):
         assert terminal.succeeds(status.format("kv.example.org")) == "200"
@@ -123,8 +123,8 @@ def test_commands_under_a_lock_and_keys_with_a_lease(terminal, cluster):
 
 def test_a_recovery_is_undone_and_made_again_with_two_survivors(cluster, tmp_path):
     """One of them has a new address."""
-    alone, together = commands("docs/how-to/recovery.md", "Recover a stopped server")
-    (undo,) = commands("docs/how-to/recovery.md", "Undo a recovery")
+    alone, together = commands("docs/operations/recovery.md", "Recover a stopped server")
+    (undo,) = commands("docs/operations/recovery.md", "Undo a recovery")
     lost, one, two = (cluster.add() for _ in range(3))
     terminals = [Terminal(tmp_path / server.name, cluster) for server in (one, two)]
     for server, terminal in zip((one, two), terminals, strict=True):

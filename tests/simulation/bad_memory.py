@@ -127,7 +127,7 @@ class BadMemory:
 
         def is_repaired() -> bool:
             leader = self._leader()
-            # In a dispute it gets no snapshot, so it cannot lead. docs/reference/recovery.md says what to do.
+            # In a dispute it gets no snapshot, so it cannot lead. docs/operations/recovery.md says what to do.
             self._is_given_up |= (
                 good.server.core.state.journal.last_index < leader.server.core.state.journal.anchor_index
             )

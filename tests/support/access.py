@@ -1,4 +1,4 @@
-"""The tables of docs/reference/access.md, which tests try line by line."""
+"""The tables of docs/operations/security.md, which tests try line by line."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.unit.project.sources import ROOT
 
 def rows(heading: str) -> Iterator[tuple[str, str, str]]:
     """Each command or request in the table below a heading, with each caller and what stands there."""
-    _, _, section = (ROOT / "docs/reference/access.md").read_text().partition(f"# {heading}\n")
+    _, _, section = (ROOT / "docs/operations/security.md").read_text().partition(f"# {heading}\n")
     table = [line for line in section.partition("\n#")[0].splitlines() if line.startswith("|")]
     head, _, *lines = (line.split(" | ") for line in table)
     callers = [cell.strip("`| ") for cell in head[1:]]

@@ -32,7 +32,7 @@ class Block:
 
 
 def text_of(page: str) -> str:
-    """The text of a page such as "docs/how-to/recovery.md", or of a section such as "…/recovery.md#Undo a mistake"."""
+    """The text of a page such as "docs/operations/recovery.md", or of a section: "…/recovery.md#Undo a mistake"."""
     file, _, title = page.partition("#")
     text = (ROOT / file).read_text("utf-8")
     if not title:

@@ -201,7 +201,7 @@ def test_the_program_with_a_server_inside_finds_its_state_again(tmp_path: Path) 
 
 def test_the_table_of_actors_has_each_one_that_a_server_starts() -> None:
     started = re.findall(r'ChildSpec\("(\w+)"', (ROOT / "actors/server/wiring.py").read_text("utf-8"))
-    listed = re.findall(r"^\| `\w+` \| `(\w+)` \|", PAGES[ROOT / "docs/reference/actors.md"], re.MULTILINE)
+    listed = re.findall(r"^\| `\w+` \| `(\w+)` \|", PAGES[ROOT / "docs/operations/console.md"], re.MULTILINE)
 
     assert started
     assert sorted(listed) == sorted(started)

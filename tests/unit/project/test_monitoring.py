@@ -34,7 +34,7 @@ def test_alerts_and_panels_use_metrics_that_exist():
 
 def test_the_repairs_are_listed_by_words_that_the_product_says():
     """A reader searches that page for the text of a message or the name of an alert."""
-    page = text_of("docs/how-to/recovery.md#Find the repair")
+    page = text_of("docs/operations/recovery.md#Find the repair")
     packages = ("actors", "commands", "quorate", "storage", "transport")
     code = "".join(path.read_text("utf-8") for package in packages for path in (ROOT / package).rglob("*.py"))
     alerts = re.findall(r"alert: (\w+)", (FILES / "alerts.yml").read_text())

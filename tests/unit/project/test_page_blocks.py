@@ -80,18 +80,53 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Add an operation": ["cluster/test_contributing.py::test_adding_an_operation"] * 7,
         "Change replicated classes": ["cluster/test_contributing.py::test_changing_replicated_classes"] * 3,
     },
-    "docs/how-to/cluster-key.md": {
+    "docs/operations/clusters.md": {
+        "Add, replace or remove a server": [OPERATORS],
+    },
+    "docs/operations/backups.md": {
+        "Back up": [SHIPPING],
+        "Check the backups": [SHIPPING],
+        "Erase a person": [EXPORTS],
+        "Back up and restore": [OPERATORS],
+        "Back up without a quorum": [SURVIVOR],
+        "Back up with etcdctl": [TOOLS + "test_a_backup_by_etcdctl_is_restored"],
+    },
+    "docs/operations/recovery.md": {
+        "Choose a store when replicas differ": [
+            "cluster/test_replicas.py::test_a_replacement_outvotes_nobody_and_an_operator_decides"
+        ],
+        "Restore the store to an earlier time": [
+            "cluster/test_restore_at.py::test_a_mistake_is_taken_back_and_so_is_that_restore"
+        ],
+        "Recover after losing all disks": [SHIPPING],
+        "Undo a mistake": [EXPORTS],
+        "Bring parents back first": [EXPORTS],
+        "Take back wrong values": [EXPORTS],
+        "Find the repair": [OPERATORS],
+        "Automatic recovery": [NotRun("it needs three hosts and a bucket; test_docs.py parses it")],
+        "Recover a running server": [SURVIVOR],
+        "Recover a stopped server": [RECOVERY] * 2,
+        "Undo a recovery": [RECOVERY],
+    },
+    "docs/operations/export.md": {
+        "Query with SQL, or leave Quorate": [EXPORTS],
+        "Leave Quorate": [EXPORTS],
+        "Move a table in from PostgreSQL or CSV": [FROM_CSV],
+        "From PostgreSQL": [FROM_POSTGRES],
+        "From CSV": [FROM_CSV],
+    },
+    "docs/operations/monitoring.md": {
+        "Monitor a cluster": [OPERATORS],
+        "The status page": ["cluster/test_closed.py::test_the_link_of_the_page_reads_until_its_command_ends"],
+    },
+    "docs/operations/security.md": {
         "Make a cluster key": [OPERATORS],
         "The key in a variable": [
             "cluster/test_key_text.py::test_a_server_and_commands_share_a_text_that_nothing_shows"
         ],
         "Rotate the cluster key": [OPERATORS] * 2,
-    },
-    "docs/how-to/limit-a-client.md": {
         "Key files for clients": [OPERATORS],
         "Tokens for HTTP": [COMMANDS + "test_a_token_opens_http"],
-    },
-    "docs/how-to/tls.md": {
         "Turn on TLS": [TOOLS + "test_a_server_with_tls"] * 2,
         "Serve HTTP through a proxy": [
             "page/test_proxy.py::test_a_site_behind_nginx_hears_of_changes_and_writes",
@@ -107,30 +142,8 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             NotRun("It needs a Kubernetes cluster. make kubernetes runs both commands in a namespace of its own."),
         ],
     },
-    "docs/how-to/replace-a-server.md": {"Add, replace or remove a server": [OPERATORS]},
-    "docs/how-to/recovery.md": {
-        "Choose a store when replicas differ": [
-            "cluster/test_replicas.py::test_a_replacement_outvotes_nobody_and_an_operator_decides"
-        ],
-        "Restore the store to an earlier time": [
-            "cluster/test_restore_at.py::test_a_mistake_is_taken_back_and_so_is_that_restore"
-        ],
-        "Recover after losing all disks": [SHIPPING],
-        "Undo a mistake": [EXPORTS],
-        "Bring parents back first": [EXPORTS],
-        "Take back wrong values": [EXPORTS],
-        "Find the repair": [OPERATORS],
-        "Recover automatically": [NotRun("it needs three hosts and a bucket; test_docs.py parses it")],
-        "Recover a running server": [SURVIVOR],
-        "Recover a stopped server": [RECOVERY] * 2,
-        "Undo a recovery": [RECOVERY],
-    },
     "docs/reference/state-machines.md": {
         "Large states": ["unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"]
-    },
-    "docs/how-to/monitoring.md": {
-        "Monitor a cluster": [OPERATORS],
-        "The status page": ["cluster/test_closed.py::test_the_link_of_the_page_reads_until_its_command_ends"],
     },
     "docs/how-to/application-tests.md": {
         "Test your application": [IN_MEMORY],
@@ -139,12 +152,6 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Test routes": ["recipes/test_pytest_plugin.py::test_conftest_may_import_the_application_below_the_line"] * 2,
         "Real servers": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
     },
-    "docs/reference/backups.md": {
-        "Back up and restore": [OPERATORS],
-        "Back up without a quorum": [SURVIVOR],
-        "Back up with etcdctl": [TOOLS + "test_a_backup_by_etcdctl_is_restored"],
-    },
-    "docs/how-to/back-up.md": {"Back up": [SHIPPING], "Check the backups": [SHIPPING]},
     "docs/how-to/deploy-application.md": {
         "Deploy a release, and roll it back": [SHIPPING],
         "Set up staging": [SHIPPING],
@@ -158,14 +165,6 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Ask or repair from Python": [INDEXES],
         "Change many rows": [MANY_ROWS],
         "Purge, move or rewrite": [MANY_ROWS],
-    },
-    "docs/how-to/erasing.md": {"Erase a person": [EXPORTS]},
-    "docs/how-to/sql.md": {
-        "Query with SQL, or leave Quorate": [EXPORTS],
-        "Leave Quorate": [EXPORTS],
-        "Move a table in from PostgreSQL or CSV": [FROM_CSV],
-        "From PostgreSQL": [FROM_POSTGRES] * 2,
-        "From CSV": [FROM_CSV] * 2,
     },
     "docs/how-to/etcd.md": {
         "Serve etcd's API": [COMMANDS + "test_a_key_from_etcds_api_is_read_by_a_command"],
@@ -341,9 +340,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
 
 
 WHOLE_PAGES = {
-    "docs/how-to/console.md": "cluster/test_console_page.py::test_the_page_from_top_to_bottom",
-    "docs/how-to/local-cluster.md": "cluster/test_console_page.py::test_the_page_from_top_to_bottom",
-    "docs/reference/actors.md": "cluster/test_console_page.py::test_the_page_from_top_to_bottom",
+    "docs/operations/console.md": "cluster/test_console_page.py::test_the_page_from_top_to_bottom",
     "docs/reference/python.md": "cluster/test_python_reference.py::test_every_example_runs",
 }
 """Pages whose test finds and runs a new block by itself."""

@@ -111,7 +111,7 @@ async def test_a_token_allows_only_its_role_and_prefixes(
 
 
 async def test_every_request_asks_for_what_the_table_says(secured: Http) -> None:
-    """That of docs/reference/access.md, which has every route."""
+    """That of docs/operations/security.md, which has every route."""
     tokens = {"no token": "", "read": READER, "write": ALL, "shop/": SHOP}
     routes, wrong = set(), []
     for request, caller, cell in rows("What a token allows"):

@@ -30,7 +30,7 @@ from tests.support.pages import one_with, programs
 
 SIZE: Final = 20
 FOLLOWED: Final = 1_500
-_PAGE: Final = "docs/how-to/coming-from-sql.md"
+_PAGE: Final = "docs/applications/coming-from-sql.md"
 _ROUNDS: Final = 5
 _ROUND_S: Final = 0.3
 """Of the client's processor time. The kernel reports the server's in steps of 10 ms."""

@@ -92,7 +92,7 @@ for _ in range(2):
 def test_the_manuals_command_adds_up_all_processes_and_servers(cluster):
     """The programs fork with calls that they have not reported, and exit without closing their clients."""
     first, second, third = cluster.form(3).servers
-    [line] = commands("docs/how-to/fast-methods.md", "Find the slow methods")
+    [line] = commands("docs/applications/speed.md", "Find the slow methods")
     arguments = shlex.split(line)[1:]
     assert "No calls have been reported" in third.cli(*arguments).out
     for server in (first, second):
@@ -106,7 +106,7 @@ def test_the_manuals_command_adds_up_all_processes_and_servers(cluster):
     figures(third, "Desk.book", 6)
     second.kill()
     head, row, note = third.cli(*arguments).out.splitlines()
-    assert head.split() in map(str.split, (ROOT / "docs/how-to/fast-methods.md").read_text().splitlines())
+    assert head.split() in map(str.split, (ROOT / "docs/applications/speed.md").read_text().splitlines())
     assert row.split()[:2] == ["bookings", "Desk.book"]
     assert note == "s1 is not included, because it did not answer."
     assert third.cli(*arguments, "--format", "json").json["missing"] == [{"name": "s1", "why": "did not answer"}]

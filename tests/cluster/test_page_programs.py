@@ -65,9 +65,9 @@ async def test_the_programs_about_replicated_classes_see_bookings_and_poll(serve
     desk, watch, stale, poller = (
         blocks(f"docs/{name}.md", heading)[0].text
         for name, heading in (
-            ("reference/replicated", "Replicated classes"),
-            ("how-to/watching", "Watching a query"),
-            ("how-to/watching", "Stale answers"),
+            ("applications/classes", "Replicated classes"),
+            ("applications/live-updates", "Watching a query"),
+            ("applications/live-updates", "Stale answers"),
             ("how-to/singleton", "Run work on one replica"),
         )
     )

@@ -1,4 +1,4 @@
-"""The chat of docs/how-to/three-replicas.md, on three replicas behind nginx."""
+"""The chat of docs/applications/live-updates.md, on three replicas behind nginx."""
 
 import shutil
 import socket
@@ -44,7 +44,7 @@ def proxy(folder, replicas):
 
 @pytest.mark.parametrize("has_502", [False, True], ids=["Last-Event-ID", "502"])
 def test_the_chat_misses_nothing_when_its_replica_is_killed(chromium, tmp_path, has_502):
-    (tmp_path / "chat.py").write_text(one_with("docs/how-to/three-replicas.md", "EventSource"))
+    (tmp_path / "chat.py").write_text(one_with("docs/applications/live-updates.md", "EventSource"))
     said = []
 
     def say(count):

@@ -1,4 +1,4 @@
-"""Django's connections around a job are treated as around a request (docs/reference/queues.md)."""
+"""Django's connections around a job are treated as around a request (docs/applications/jobs.md)."""
 
 import subprocess
 import sys

@@ -66,7 +66,7 @@ def test_a_table_moves_in_from_postgres_also_twice(server, terminal, database_ur
 
 
 def test_postgres_gives_the_answers_of_coming_from_sql(database_url):
-    script = "".join(one.text for one in blocks("docs/how-to/coming-from-sql.md") if one.language == "sql")
+    script = "".join(one.text for one in blocks("docs/applications/coming-from-sql.md") if one.language == "sql")
     psql = [postgres_programs() / "psql", "-XAtq", "--set=ON_ERROR_STOP=1", database_url]
     script += "SELECT count(*), sum(cents) FROM items;"
     said = subprocess.run(psql, input=script, env={}, capture_output=True, text=True, check=True).stdout

@@ -18,6 +18,7 @@ def page(monkeypatch):
     with MemoryClient() as client:
         monkeypatch.setattr("quorate.hosted", lambda: SimpleNamespace(start=lambda: client))
         monkeypatch.setitem(sys.modules, "chat", module := ModuleType("chat"))
+        exec(one_with("docs/applications/live-updates.md", "EventSource"), vars(module))
         exec("".join(programs("docs/how-to/three-replicas.md")), vars(module))
         yield module
 

@@ -86,7 +86,7 @@ def test_the_manuals_commands_correct_row_7(play, client):
     shop.put(7, Item(price=5))
     outputs = [
         play.text(*shlex.split(line)[1:])
-        for line in commands("docs/how-to/many-rows.md#Look at one row, and correct it")
+        for line in commands("docs/applications/change-a-class.md#Look at one row, and correct it")
     ]
     assert (outputs[0], shop.all()) == ('{"price":"5"}', {7: Item(price="19.90")})
 

@@ -160,12 +160,6 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Deploy an application": [WHOLE_PATH],
     },
     "docs/how-to/workers.md": {"Run a worker, a task or a console": [SHIPPING] * 2, "A task or a console": [SHIPPING]},
-    "docs/how-to/many-rows.md": {
-        "Look at one row, and correct it": ["unit/commands/test_kv_rows.py::test_the_manuals_commands_correct_row_7"],
-        "Ask or repair from Python": [INDEXES],
-        "Change many rows": [MANY_ROWS],
-        "Purge, move or rewrite": [MANY_ROWS],
-    },
     "docs/how-to/etcd.md": {
         "Serve etcd's API": [COMMANDS + "test_a_key_from_etcds_api_is_read_by_a_command"],
         "Move from etcd, and back": [TOOLS + "test_a_move_follows_until_ctrl_c"],
@@ -193,11 +187,6 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Running a server with your application": [
             "recipes/test_run.py::test_gunicorn_scales_and_reloads_with_one_closed_server"
         ],
-    },
-    "docs/how-to/expiry.md": {
-        "Let rows expire": [EXPIRY + "test_the_manuals_login_lasts_an_hour_from_its_renewal"],
-        "A rate limit": [EXPIRY + "test_the_manuals_rate_limit_begins_anew_after_its_minute"],
-        "An idempotency key": [EXPIRY + "test_the_manuals_idempotency_key_pays_once_a_day"],
     },
     "docs/how-to/etcd-for-kubernetes.md": {
         "Setting it up": [
@@ -274,21 +263,11 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         ],
         "Check a state machine": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
     },
-    "docs/how-to/instances.md": {
-        "Calls across instances": ["unit/quorate/replicated/test_instances.py::test_the_manuals_room_moves_a_message"],
-    },
-    "docs/how-to/watching.md": {
-        "Watching a query": [REPLICATED],
-        "Stale answers": [REPLICATED],
-    },
-    "docs/how-to/coming-from-sql.md": {
-        heading: [SHOWN_SQL, FROM_SQL]
-        for heading in (
-            *("Tables", "A foreign key", "A join", "Numbered pages", "Sums and counts", "Search"),
-            *("A cascading delete", "Seed data", "Retry failed jobs", "A feed", "Sort by a field of another table"),
-        )
-    },
-    "docs/how-to/change-a-class.md": {
+    "docs/applications/change-a-class.md": {
+        "Look at one row, and correct it": ["unit/commands/test_kv_rows.py::test_the_manuals_commands_correct_row_7"],
+        "Ask or repair from Python": [INDEXES],
+        "Change many rows": [MANY_ROWS],
+        "Purge, move or rewrite": [MANY_ROWS],
         "Change a class": [VERSIONS],
         "Rename a table": [VERSIONS],
         "Rename a field of a row": [VERSIONS],
@@ -296,11 +275,31 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Add an enum's member and roll back": [VERSIONS] * 2,
         "End a field": [VERSIONS],
     },
-    "docs/reference/config.md": {"Configuration": [COMMANDS + "test_the_example_of_a_configuration_file"]},
-    "docs/reference/http.md": {"`POST /v1/txn`": [COMMANDS + "test_the_example_of_a_transaction"]},
-    "docs/how-to/indexes.md": {"Find rows by an attribute": [INDEXES]},
-    "docs/reference/indexes.md": {"Duplicates from other writers": [INDEXES]},
-    "docs/how-to/fast-methods.md": {
+    "docs/applications/classes.md": {
+        "Let rows expire": [EXPIRY + "test_the_manuals_login_lasts_an_hour_from_its_renewal"],
+        "A rate limit": [EXPIRY + "test_the_manuals_rate_limit_begins_anew_after_its_minute"],
+        "An idempotency key": [EXPIRY + "test_the_manuals_idempotency_key_pays_once_a_day"],
+        "Instances": ["unit/quorate/replicated/test_instances.py::test_the_manuals_room_moves_a_message"],
+        "Replicated classes": [REPLICATED],
+        "Savepoints": ["unit/quorate/replicated/test_savepoints.py::test_the_example_in_the_manual"],
+    },
+    "docs/applications/live-updates.md": {
+        "Watching a query": [REPLICATED],
+        "Stale answers": [REPLICATED],
+        "Topics": ["page/test_chat.py::test_the_chat_misses_nothing_when_its_replica_is_killed"],
+    },
+    "docs/applications/coming-from-sql.md": {
+        heading: [SHOWN_SQL, FROM_SQL]
+        for heading in (
+            *("Tables", "A foreign key", "A join", "Numbered pages", "Sums and counts", "Search"),
+            *("A cascading delete", "Seed data", "Retry failed jobs", "A feed", "Sort by a field of another table"),
+        )
+    },
+    "docs/applications/indexes.md": {
+        "Indexes": [INDEXES],
+        "Duplicates from other writers": [INDEXES],
+    },
+    "docs/applications/speed.md": {
         "Make a method fast": [FAST],
         "Combine the queries of a web request": [FAST],
         "Find the slow methods": [
@@ -308,10 +307,8 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         ],
         "Count requests in a test": [FAST],
     },
-    "docs/how-to/queues.md": {
-        "Run background jobs": [
-            "unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_job_service_retries"
-        ],
+    "docs/applications/jobs.md": {
+        "Background jobs": ["unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_job_service_retries"],
         "Run urgent jobs first": [
             "unit/quorate/replicated/workers/test_keyed_jobs.py::test_the_manuals_urgent_mail_passes_a_backlog"
         ],
@@ -325,16 +322,12 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             "unit/quorate/replicated/workers/test_replaced_jobs.py::test_the_manuals_debounced_job_has_a_latest_time"
         ],
         "Run a job every day": [SCHEDULES, SCHEDULES],
-    },
-    "docs/reference/queues.md": {
-        "Unreadable items": [
+        "Read a queue in a method": [
             "unit/quorate/replicated/test_queues.py::test_the_manuals_command_drops_only_an_unreadable_item"
         ],
     },
-    "docs/reference/replicated.md": {
-        "Replicated classes": [REPLICATED],
-        "Savepoints": ["unit/quorate/replicated/test_savepoints.py::test_the_example_in_the_manual"],
-    },
+    "docs/reference/config.md": {"Configuration": [COMMANDS + "test_the_example_of_a_configuration_file"]},
+    "docs/reference/http.md": {"`POST /v1/txn`": [COMMANDS + "test_the_example_of_a_transaction"]},
     "docs/operations/upgrades.md": {"Upgrade a cluster": [OPERATORS]},
 }
 

@@ -13,7 +13,7 @@ from tests.support.pages import programs
 @pytest.fixture
 def page():
     names = {"__name__": __name__}
-    exec(compile("".join(programs("docs/how-to/coming-from-sql.md")), "page", "exec", dont_inherit=True), names)
+    exec(compile("".join(programs("docs/applications/coming-from-sql.md")), "page", "exec", dont_inherit=True), names)
     return names
 
 

@@ -195,7 +195,9 @@ def test_a_stale_count_does_not_lose_an_expired_row_twice(before: bytes) -> None
 def of_manual(heading: str, name: str, client: MemoryClient) -> Any:
     page: dict[str, Any] = {"__name__": __name__}
     exec(
-        "\n".join(blocks("docs/how-to/expiry.md", one)[0].text for one in dict.fromkeys(["Let rows expire", heading])),
+        "\n".join(
+            blocks("docs/applications/classes.md", one)[0].text for one in dict.fromkeys(["Let rows expire", heading])
+        ),
         page,
     )
     return page[name].on(client)

@@ -647,12 +647,15 @@ def test_watches_and_stale_answers_use_indexes_on_a_cluster() -> None:
 def test_the_manuals_site_works() -> None:
     """Its blocks are one program."""
     page: dict[str, Any] = {"__name__": __name__}
-    exec(compile("\n".join(programs("docs/how-to/indexes.md")), "indexes.md", "exec", dont_inherit=True), page)
+    exec(compile(programs("docs/applications/indexes.md")[0], "indexes.md", "exec", dont_inherit=True), page)
     site = page["site"] = page["Site"].in_memory()
 
     assert [site.sign_up(number, email, "red") for number, email in enumerate("aba")] == [True, True, False]
     assert (site.id_of("b"), site.id_of("c"), site.newest("red")) == (1, None, ["b", "a"])
-    for other in "docs/reference/indexes.md", "docs/how-to/many-rows.md#Ask or repair from Python":
+    for other in (
+        "docs/applications/indexes.md#Rare cases",
+        "docs/applications/change-a-class.md#Ask or repair from Python",
+    ):
         exec("".join(programs(other)), page)
     assert (page["shared_emails"], site.newest("red"), site.newest("green")) == ([], [], ["b", "a"])
 

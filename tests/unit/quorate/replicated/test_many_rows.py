@@ -97,7 +97,10 @@ def interrupt(done, total):
 def test_the_manuals_shop_raises_prices_purges_and_moves(capsys):
     page = {"__name__": __name__}
     exec(
-        compile("".join(programs("docs/how-to/many-rows.md#Change many rows")), "page", "exec", dont_inherit=True), page
+        compile(
+            "".join(programs("docs/applications/change-a-class.md#Change many rows")), "page", "exec", dont_inherit=True
+        ),
+        page,
     )
     assert capsys.readouterr().out.endswith("\n2000 2000\n")
     cents = query(lambda shop: [[item.cents for item in table.values()] for table in (shop.archive, shop.items)])

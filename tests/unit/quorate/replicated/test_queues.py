@@ -143,7 +143,7 @@ def test_a_log_names_an_unreadable_item_by_its_place_and_quotes_no_data(opened: 
 
 def test_the_manuals_command_drops_only_an_unreadable_item() -> None:
     page: dict[str, Any] = {"__name__": __name__, "Replicated": Replicated, "Queue": Queue, "command": command}
-    exec(blocks("docs/reference/queues.md", "Unreadable items")[0].text, page)
+    exec(blocks("docs/applications/jobs.md", "Read a queue in a method")[0].text, page)
     jobs = page["Jobs"].in_memory()
     store, prefix = jobs._quorate_backend.source.store, "replicated/jobs/default/waiting/"
     store.apply(kv.put_many({prefix + "a": b'"text"', prefix + "b": b"1"}))

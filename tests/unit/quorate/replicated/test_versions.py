@@ -1,14 +1,15 @@
-"""The classes of docs/how-to/change-a-class.md on a real server: two versions, several instances, several clients."""
+"""The classes of docs/applications/change-a-class.md on a real server, with several versions and clients."""
 
 import ast
 from dataclasses import dataclass, field
+from itertools import takewhile
 from uuid import UUID, uuid4
 
 import pytest
 
 from quorate import Replicated, SyncClient, Table, command, query
 from quorate.testing import Servers
-from tests.support.pages import programs
+from tests.support.pages import blocks
 from tests.unit.quorate.replicated.releases import release
 
 
@@ -42,8 +43,10 @@ class TicketDesk(Replicated, name="desk"):
 def page_releases():
     """The program after each block of the page, which replaces the definitions of the same names.  Each is checked."""
     parts = {}
-    for block in programs("docs/how-to/change-a-class.md"):
-        parts |= {getattr(node, "name", node): ast.unparse(node) for node in ast.parse(block).body}
+    for block in takewhile(
+        lambda one: one.heading != "Change many rows", blocks("docs/applications/change-a-class.md")
+    ):
+        parts |= {getattr(node, "name", node): ast.unparse(node) for node in ast.parse(block.text).body}
         module = release({"Site(Replicated": "Site(Base"}, source="\n".join(parts.values()))
         module.test_shape()
         yield module

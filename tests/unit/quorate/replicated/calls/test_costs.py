@@ -150,9 +150,7 @@ async def test_a_block_counts_its_own_calls_and_those_of_its_tasks() -> None:
 def test_the_manuals_shop_takes_the_requests_that_it_says() -> None:
     """Its test passes, and its query of a range takes one fetch."""
     page: dict[str, Any] = {"__name__": __name__}
-    exec(
-        compile("\n".join(programs("docs/how-to/fast-methods.md")), "fast-methods.md", "exec", dont_inherit=True), page
-    )
+    exec(compile("\n".join(programs("docs/applications/speed.md")), "speed.md", "exec", dont_inherit=True), page)
     page["test_an_order_takes_two_requests"]()
     shop = page["Shop"].in_memory()
     shop.set_prices({"tea": 1})

@@ -479,7 +479,7 @@ def test_a_failing_item_comes_after_growing_pauses_and_is_then_dead_lettered(mem
 
 async def test_the_manuals_job_service_retries(memory: MemoryClient) -> None:
     page: dict[str, Any] = {"__name__": __name__}
-    exec(blocks("docs/how-to/queues.md")[0].text, page)
+    exec(blocks("docs/applications/jobs.md")[0].text, page)
     jobs, page["download"] = page["Jobs"].on(memory), AsyncMock(side_effect=[*[OSError("down")] * 3, "text"])
 
     async with page["worker"](jobs):
@@ -495,13 +495,13 @@ async def test_the_manuals_job_service_retries(memory: MemoryClient) -> None:
 
 def test_the_manuals_job_service_runs_as_a_program(quorate_servers, monkeypatch, capsys) -> None:
     monkeypatch.setattr("quorate.hosted", partial(Client, *quorate_servers.addresses, timeout_s=30))
-    exec(blocks("docs/how-to/queues.md")[0].text, {"__name__": "__main__"})
+    exec(blocks("docs/applications/jobs.md")[0].text, {"__name__": "__main__"})
     assert capsys.readouterr().out == "the text of https://example.com\n"
 
 
 def test_the_manuals_timer_frees_unpaid_seats(memory: MemoryClient) -> None:
     page: dict[str, Any] = {"__name__": __name__}
-    exec(blocks("docs/how-to/queues.md#Run a job later, or every day")[0].text, page)
+    exec(blocks("docs/applications/jobs.md#Run a job later")[0].text, page)
     holds, consumer = page["Holds"].on(memory), page["start"](memory)
     assert [holds.hold("A1"), holds.hold("A2")] == [True, True]
     holds.pay("A1")

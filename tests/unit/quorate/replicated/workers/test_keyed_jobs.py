@@ -333,7 +333,7 @@ def test_a_command_that_raises_retry_changes_nothing(client, pages):
 
 def test_the_manuals_urgent_mail_passes_a_backlog(client):
     page, is_sent = {"__name__": __name__}, threading.Event()
-    exec(blocks("docs/how-to/queues.md#Run urgent jobs first")[0].text, page)
+    exec(blocks("docs/applications/jobs.md#Run urgent jobs first")[0].text, page)
     for mail in ["news"] * 20 + ["password"]:
         page["Mails"].on(client).submit(mail, mail == "password")
     page["start"](client, lambda mail: is_sent.set() if mail == "password" else is_sent.wait(DEADLINE_S))

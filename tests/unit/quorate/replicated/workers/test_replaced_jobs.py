@@ -25,7 +25,7 @@ def pages(client):
 
 def recipe(heading):
     page = {"__name__": __name__}
-    exec(blocks(f"docs/how-to/queues.md#{heading}")[0].text, page)
+    exec(blocks("docs/applications/jobs.md", heading)[0].text, page)
     return page
 
 

@@ -64,7 +64,7 @@ def timetable(kind=str, item="sales", **options):
 
 def test_the_manuals_nightly_report():
     page = {"__name__": __name__}
-    for block in blocks("docs/how-to/queues.md#Run a job later, or every day")[1:]:
+    for block in blocks("docs/applications/jobs.md#Run a job every day"):
         exec(block.text, page)
     page["test_a_month_of_reports"]()
 

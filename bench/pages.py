@@ -1,4 +1,4 @@
-"""Where measured figures are published: docs/internals/performance.md, and the README's headline figures.
+"""Where measured figures are published: docs/internals/performance.md, the stalls in bench/README.md, and the README.
 
     python -m bench.pages [docs/results]
 
@@ -33,6 +33,7 @@ from bench.reports.serf import tables as serf_tables
 T = TypeVar("T")
 
 PAGE = "internals/performance.md"
+STALLS_PAGE = "../bench/README.md"
 CONDITIONS = "make figures"
 HEADLINES = "make bench-headlines"
 COMPARED = "benchmarks.json"
@@ -65,14 +66,18 @@ def publish(result: msgspec.Struct, folder: Path | None, file: str) -> None:
 
 
 def write(folder: Path) -> None:
-    """Put what a folder's results say into the page beside the folder, and into the README above it."""
-    page, readme = folder.parent / PAGE, folder.parent.parent / "README.md"
-    if page.exists():
-        text = page.read_text("utf-8")
+    """Put what a folder's results say into the pages beside the folder, and into the README above it."""
+    docs, readme = folder.parent, folder.parent.parent / "README.md"
+    if (docs / PAGE).exists():
         for command, figures in figures_of(folder).items():
-            text = with_figures(text, command, figures)
-        page.write_text(text, "utf-8")
+            page = docs / page_of(command)
+            page.write_text(with_figures(page.read_text("utf-8"), command, figures), "utf-8")
         readme.write_text(with_figures(readme.read_text("utf-8"), HEADLINES, headlines(folder)), "utf-8")
+
+
+def page_of(command: str) -> str:
+    """The page that shows a command's figures, relative to docs/."""
+    return STALLS_PAGE if command in ("make bench-turns", "make bench-waits") else PAGE
 
 
 def figures_of(folder: Path) -> dict[str, str]:

@@ -619,7 +619,7 @@ INTERNAL_SECTIONS: Final = {
         ),
     ),
 }
-"""Limits that only delay or reroute work. They are on the page about buffers."""
+"""Limits that only delay or reroute work. They come last on the page."""
 
 LIMITS: Final = [limit for limits in (*SECTIONS.values(), *INTERNAL_SECTIONS.values()) for limit in limits]
 
@@ -635,7 +635,7 @@ def value_of(limit: Limit) -> float:
 
 def limits_reference() -> str:
     """docs/reference/limits.md."""
-    return "\n".join([HEAD, _tables(SECTIONS), _memory()]) + "\n"
+    return "\n".join([HEAD, _tables(SECTIONS), _memory(), _buffers()]) + "\n"
 
 
 def _tables(sections: Mapping[str, Sequence[Limit]]) -> str:
@@ -705,7 +705,7 @@ Over HTTP and etcd's API, each token counts as one client, or each IP address if
 own port, all connections with the same limited key file count as one client, and so do key files with the same role and
 prefixes. Any other connection to that port is a client of its own.
 
-All [buffers](../internals/buffers.md) together can take {_size(sum(size for _, size, _ in rows))}, but only if clients
+All [buffers](#buffers) together can take {_size(sum(size for _, size, _ in rows))}, but only if clients
 exhaust every buffer at the same time. The store [needs memory too](../how-to/sizing.md#memory). The manifest for
 Kubernetes requests this sum, plus the memory for a million small keys.
 
@@ -728,15 +728,12 @@ and logs a line such as `dropped the client token:viewer at 10.0.0.7`. While mem
 For these reasons, give a program that you do not trust a token for HTTP or etcd's API, and not a key file."""
 
 
-def buffers_reference() -> str:
-    """docs/internals/buffers.md."""
+def _buffers() -> str:
     table = "\n".join(f"| {what} | {_size(size)} | {share} |" for what, size, share in memory_rows())
-    return f"""\
-# A server's buffers
+    return f"""
+## Buffers
 
-<!-- made by make reference -->
-
-These buffers hold requests and answers. [Limits](../reference/limits.md#memory) says who counts as one client.
+These buffers hold requests and answers. Few programs meet their limits, or those of flow control below.
 
 | what | all clients | one client |
 |---|---|---|
@@ -762,5 +759,4 @@ two checks.
 A server allows an eighth more than its limits on commands in progress, watches and calls. Only clients that hold at
 most a sixteenth of the limit may use this reserve, so one client cannot shut the others out. For example, a client that
 has used up the limit on watches is turned away, while a client with a few watches can still open more.
-{_tables(INTERNAL_SECTIONS)}
-"""
+{_tables(INTERNAL_SECTIONS)}"""

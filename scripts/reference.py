@@ -24,7 +24,7 @@ from quorate.settings.environment import environment
 from scripts.dashboard import dashboard
 from scripts.etcd_reference import etcd_reference
 from scripts.http_reference import http_reference
-from scripts.limits_reference import buffers_reference, limits_reference
+from scripts.limits_reference import limits_reference
 from scripts.python_reference import python_reference
 
 DOCS: Final = Path(__file__).resolve().parent.parent / "docs/reference"
@@ -309,7 +309,6 @@ def main() -> None:
     (DOCS / "etcd.md").write_text(etcd_reference(), "utf-8")
     (DOCS / "python.md").write_text(python_reference(), "utf-8")
     (DOCS / "limits.md").write_text(limits_reference(), "utf-8")
-    (DOCS.parent / "internals/buffers.md").write_text(buffers_reference(), "utf-8")
     (DOCS / "metrics.md").write_text(metrics_reference(), "utf-8")
     (DOCS.parents[1] / "deploy/monitoring/dashboard.json").write_text(dashboard(), "utf-8")
 

@@ -4,7 +4,7 @@
 
 CGROUP is the folder of an empty cgroup with a memory limit, which the servers join.  The rows are orders with two
 indexes, or so many random bytes.  Without that argument the limit must be 1 GiB, and the figures of all KINDS go into
-docs/how-to/sizing.md.
+docs/operations/sizing.md.
 """
 
 import argparse
@@ -23,7 +23,7 @@ from tests.support.cluster import Cluster
 from tests.support.command import ROOT
 from tests.support.waiting import wait_until
 
-PAGE = ROOT / "docs/how-to/sizing.md"
+PAGE = ROOT / "docs/operations/sizing.md"
 HEADS = "Data", "Rows for 1 GiB", "Peak while filling", "Peak of a return from backups"
 KINDS = {
     "orders": "orders of 235 bytes of JSON, with two indexes",

@@ -130,8 +130,9 @@ class ControlPlane:
 
 
 def _options_of_the_page(store: Store) -> list[str]:
-    """An apiserver's options in docs/how-to/etcd-for-kubernetes.md, with this store's addresses and files."""
-    _, *options, _ = blocks("docs/how-to/etcd-for-kubernetes.md", "Setting it up")[1].text.replace("\\\n", "").split()
+    """An apiserver's options in docs/operations/etcd.md, with this store's addresses and files."""
+    _, apiserver = blocks("docs/operations/etcd.md", "Replace the etcd of Kubernetes")
+    _, *options, _ = apiserver.text.replace("\\\n", "").split()
     ours = {f"https://10.0.0.{number}:2379": url for number, url in enumerate(store.urls, 1)}
     ours |= {"ca.crt": str(store.ca), "client.crt": str(store.cert), "client.key": str(store.key)}
     pairs = (option.split("=") for option in options)

@@ -33,7 +33,7 @@ def make_certificates(terminal):
 
 def test_a_server_for_kubernetes_is_backed_up_and_restored(terminal):
     """Kubernetes itself runs in `make kubernetes`."""
-    start, save, restore = commands("docs/how-to/etcd-for-kubernetes.md")
+    start, save, restore = commands("docs/operations/etcd.md#Replace the etcd of Kubernetes")
     make_certificates(terminal)
     with terminal.serving(start):
         terminal.type("quorate kv put stock 3")
@@ -66,7 +66,7 @@ def test_a_backup_by_etcdctl_is_restored(terminal, cluster):
 
 def test_a_move_follows_until_ctrl_c(terminal, cluster, tmp_path):
     """A write during the move arrives."""
-    (move,) = commands("docs/how-to/etcd.md#Move from etcd, and back")
+    (move,) = commands("docs/operations/etcd.md#Move from etcd, and back")
     server, _ = form(cluster, count=2).servers
     with real_etcd(tmp_path / "etcd") as etcd, terminal.running(re.sub(r"etcd\d:2379", etcd, move)) as process:
         wait_until("the copy has caught up", lambda: "in step" in terminal.log)

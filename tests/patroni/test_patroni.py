@@ -1,4 +1,4 @@
-"""The released Patroni keeps PostgreSQL available with Quorate as its store (docs/how-to/patroni.md)."""
+"""The released Patroni keeps PostgreSQL available with Quorate as its store (docs/operations/etcd.md)."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def start_store(cluster: Cluster) -> dict[str, str]:
     """Start three servers as the docs say. Returns Patroni's section `etcd3`."""
     password = token(cluster, "patroni", "--prefix", "/service/")
     form(cluster, "--http-tokens", str(cluster.folder / "tokens.toml"))
-    _, config = blocks("docs/how-to/patroni.md", "Setting it up")
+    _, config = blocks("docs/operations/etcd.md", "Run Patroni")
     return yaml.safe_load(Terminal(cluster.folder, cluster).local(config.text).replace("TOKEN", password))["etcd3"]
 
 

@@ -72,7 +72,7 @@ def test_a_server_answers_to_the_name_of_its_proxy(terminal):
 
 def test_a_key_from_etcds_api_is_read_by_a_command(terminal):
     """Both APIs have one store."""
-    start, put, get = commands("docs/how-to/etcd.md", "Serve etcd's API")
+    start, put, get = commands("docs/operations/etcd.md", "Serve etcd's API")
     with terminal.serving(start):
         terminal.succeeds(put)
 
@@ -81,7 +81,7 @@ def test_a_key_from_etcds_api_is_read_by_a_command(terminal):
 
 def test_the_servers_for_patroni_take_its_token_as_a_password(terminal):
     """Patroni itself runs in `make patroni`."""
-    generate, start = commands("docs/how-to/patroni.md")
+    generate, start = commands("docs/operations/etcd.md", "Run Patroni")
     login = json.dumps({"name": "patroni", "password": terminal.type(generate).strip()})
     with terminal.serving(start):
         assert "token" in json.loads(terminal.succeeds(f"curl 127.0.0.1:2379/v3/auth/authenticate -d '{login}'"))

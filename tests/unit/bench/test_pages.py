@@ -37,14 +37,14 @@ FIGURES = figures_of(KEPT)
 @pytest.mark.parametrize("command", FIGURES)
 def test_the_page_shows_what_the_kept_result_says(command: str) -> None:
     """It has a place for each command's figures, and no figure is by hand or of another run."""
-    text = (DOCS / PAGE).read_text("utf-8")
+    text = (DOCS / pages.page_of(command)).read_text("utf-8")
     assert with_figures(text, command, FIGURES[command]) == text
 
 
 @pytest.mark.parametrize("command", RESULTS)
 def test_the_page_has_a_place_for_every_command(command: str) -> None:
     """A long run must not end with a result that has nowhere to go."""
-    assert "new" in with_figures((DOCS / PAGE).read_text("utf-8"), command, "new")
+    assert "new" in with_figures((DOCS / pages.page_of(command)).read_text("utf-8"), command, "new")
 
 
 def test_the_readme_quotes_the_page() -> None:
@@ -93,6 +93,8 @@ def test_a_new_result_changes_the_page(tmp_path: Path) -> None:
     """What `make failover` measures is in its table, and nothing else changes."""
     shutil.copytree(DOCS, tmp_path / "docs")
     shutil.copy(ROOT / "README.md", tmp_path)
+    (tmp_path / "bench").mkdir()
+    shutil.copy(ROOT / "bench/README.md", tmp_path / "bench")
     before = (tmp_path / "docs" / PAGE).read_text("utf-8")
     result = read(KEPT / FAILOVERS, FailoverResult)
     result.seconds["kill"]["Quorate"][:] = [7.25] * result.runs

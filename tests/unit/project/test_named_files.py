@@ -20,7 +20,7 @@ PLACEHOLDERS = {"tests/unit/actors/reconciler/test_x.py", "tests/unit/actors/gos
 # The docstrings of the fixtures tell users what to write into this file of their own.
 USERS_FILE = "conftest.py"
 
-DESIGN = {ROOT / f"docs/internals/{page}.md" for page in ("design", "calls", "server-work", "automatic-actions")}
+DESIGN = {ROOT / f"docs/internals/{page}.md" for page in ("design", "calls")}
 PAGES = (*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md")), *sorted((ROOT / "tests").rglob("*.md")))
 
 

@@ -160,9 +160,18 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Deploy an application": [WHOLE_PATH],
     },
     "docs/how-to/workers.md": {"Run a worker, a task or a console": [SHIPPING] * 2, "A task or a console": [SHIPPING]},
-    "docs/how-to/etcd.md": {
+    "docs/operations/etcd.md": {
         "Serve etcd's API": [COMMANDS + "test_a_key_from_etcds_api_is_read_by_a_command"],
         "Move from etcd, and back": [TOOLS + "test_a_move_follows_until_ctrl_c"],
+        "Run Patroni": [
+            COMMANDS + "test_the_servers_for_patroni_take_its_token_as_a_password",
+            "patroni/test_patroni.py::test_kills_leave_one_primary_and_every_row",
+        ],
+        "Replace the etcd of Kubernetes": [
+            KUBERNETES,
+            "kubernetes/test_kubernetes.py::test_the_control_plane_loses_nothing",
+        ],
+        "Back up and restore Kubernetes": [KUBERNETES],
     },
     "docs/how-to/events.md": {
         "Send and watch events": [EVENTS],
@@ -188,13 +197,6 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             "recipes/test_run.py::test_gunicorn_scales_and_reloads_with_one_closed_server"
         ],
     },
-    "docs/how-to/etcd-for-kubernetes.md": {
-        "Setting it up": [
-            KUBERNETES,
-            "kubernetes/test_kubernetes.py::test_the_control_plane_loses_nothing",
-        ],
-        "Backup and restore": [KUBERNETES],
-    },
     "docs/how-to/locks.md": {
         "Take a lock or elect a leader": [PROGRAMS + "test_the_lock_gives_a_token_and_the_lease_ends_with_the_program"],
         "Run a command under a lock": [LOCKS],
@@ -212,12 +214,6 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/reference/locks.md": {
         "Locks with a limited key file": [LOCKS],
         "Leases": [PROGRAMS + "test_the_lock_gives_a_token_and_the_lease_ends_with_the_program", LOCKS],
-    },
-    "docs/how-to/patroni.md": {
-        "Setting it up": [
-            COMMANDS + "test_the_servers_for_patroni_take_its_token_as_a_password",
-            "patroni/test_patroni.py::test_kills_leave_one_primary_and_every_row",
-        ]
     },
     "docs/internals/performance.md": {"Measure a change": [TOOLS + "test_a_change_is_compared_with_the_last_commit"]},
     "docs/how-to/programs.md": {

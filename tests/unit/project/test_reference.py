@@ -15,7 +15,7 @@ from commands.status import status
 from quorate.settings.config_file import CLIENT_TABLE, defaults
 from scripts.etcd_reference import etcd_reference
 from scripts.http_reference import http_reference
-from scripts.limits_reference import LIMITS, buffers_reference, limits_reference
+from scripts.limits_reference import LIMITS, limits_reference
 from scripts.python_reference import OTHER_HOMES, SECTIONS, python_reference
 from scripts.reference import CONFIG_HEAD, cli_reference, config_reference
 from tests.unit.project.sources import ROOT
@@ -30,7 +30,6 @@ from tests.unit.project.sources import ROOT
         ("http", http_reference),
         ("python", python_reference),
         ("limits", limits_reference),
-        ("../internals/buffers", buffers_reference),
         ("metrics", metrics_reference),
     ],
 )

@@ -105,7 +105,7 @@ def test_a_reader_is_dropped_only_when_it_stops_reading():
 
 def test_the_manifest_requests_the_sum_of_the_limits():
     """With what the manual plans for a million keys, rounded up by less than 256 MiB."""
-    sizing = (Path(__file__).parents[5] / "docs/how-to/sizing.md").read_text()
+    sizing = (Path(__file__).parents[5] / "docs/operations/sizing.md").read_text()
     (store_gib,) = re.findall(r"Plan ([\d.]+) GiB for a million keys", sizing)
     manifest = (Path(__file__).parents[5] / "deploy/kubernetes/quorate.yaml").read_text()
     (requested,) = re.findall(r"requests: \{cpu: \w+, memory: (\d+)Mi\}", manifest)

@@ -11,7 +11,7 @@ import pytest
 from quorate import Client, SyncClient
 from tests.ports import free_ports
 from tests.support.cluster import Cluster
-from tests.support.pages import blocks, changed, one_with, programs
+from tests.support.pages import blocks, changed, one_with
 from tests.support.server import Server
 from tests.support.waiting import DEADLINE_S
 from tests.unit.project.running import said
@@ -31,7 +31,7 @@ def server(cluster: Cluster) -> Server:
 @pytest.mark.slow
 def test_the_script_works_although_one_server_is_missing(server: Server, tmp_path: Path) -> None:
     """It knows several servers, of which one is not there."""
-    program = one_with("docs/how-to/programs.md", "client.lock")
+    program = one_with("docs/applications/store.md", "client.lock")
     program = changed(program, {"7946": str(server.port), "7956": str(free_ports(1))})
 
     assert said(program, tmp_path).startswith("hello\ntoken ")
@@ -41,7 +41,7 @@ def test_the_script_works_although_one_server_is_missing(server: Server, tmp_pat
 @pytest.mark.slow
 def test_the_transaction_commits_and_the_watch_sees_its_change(server: Server, tmp_path: Path) -> None:
     """Both changes are made, and the watch is told of its own."""
-    program = one_with("docs/how-to/programs.md", "kv.txn").replace("7946", str(server.port))
+    program = one_with("docs/applications/store.md", "kv.txn").replace("7946", str(server.port))
 
     assert said(program, tmp_path) == "True\n[('stock/apples', b'2')]\n"
     assert server.get("sales/1") == b"apple"
@@ -50,7 +50,7 @@ def test_the_transaction_commits_and_the_watch_sees_its_change(server: Server, t
 @pytest.mark.slow
 def test_the_lock_gives_a_token_and_the_lease_ends_with_the_program(server: Server, tmp_path: Path) -> None:
     """What is written under a lock names its token; a lease is gone with the program."""
-    both = programs("docs/how-to/locks.md") + programs("docs/reference/locks.md")
+    both = (one_with("docs/applications/locks.md", call) for call in ("client.lock(", "client.lease("))
     lock, lease = (program.replace("7946", str(server.port)) for program in both)
 
     assert said(lock, tmp_path) == "token 1 written\n"
@@ -68,7 +68,7 @@ async def test_the_programs_about_replicated_classes_see_bookings_and_poll(serve
             ("applications/classes", "Replicated classes"),
             ("applications/live-updates", "Watching a query"),
             ("applications/live-updates", "Stale answers"),
-            ("how-to/singleton", "Run work on one replica"),
+            ("applications/locks", "Singletons"),
         )
     )
     exec(f"{desk}\n{poller}\nasync def watch():\n{indent(watch, '    ')}", page)

@@ -17,19 +17,22 @@ def lines(page, heading=None):
 
 def test_a_booking_outlasts_its_disk_and_reaches_a_worker_and_staging(cluster, tmp_path):
     production, worker, staging = (Terminal(tmp_path, cluster) for _ in range(3))
-    sources = one_with("docs/tutorial/guide.md", "class Desk("), *programs("docs/how-to/workers.md")
+    sources = (
+        one_with("docs/start/tutorial.md", "class Desk("),
+        *programs("docs/operations/deploy.md#Workers and tasks"),
+    )
     for name, source in zip(("desk.py", "worker.py", "task.py"), sources, strict=True):
         (tmp_path / name).write_text(source)
     make_key, start = lines("operations/backups.md", "Back up")
     (check,) = lines("operations/backups.md#Check the backups")
-    client_only, work = lines("how-to/workers.md")
-    *settings, export, import_ = lines("how-to/deploy-application.md#Set up staging")
+    client_only, work = lines("operations/deploy.md#Workers and tasks")
+    *settings, export, import_ = lines("operations/deploy.md#Set up staging")
     production.type("mkdir shop staging", "QUORATE_DATA_DIR=disk QUORATE_CLUSTER_NAME=production", make_key)
     staging.type("QUORATE_DATA_DIR=other QUORATE_BIND=10.0.0.2:7946 QUORATE_ADDRESS=10.0.0.2:7946", *settings)
 
     with production.serving(start):
         worker.type(client_only, "python -m task")
-        production.type(*lines("how-to/deploy-application.md#Deploy a release, and roll it back"))
+        production.type(*lines("operations/deploy.md#Deploy a release, and roll it back"))
     shutil.rmtree(tmp_path / "disk")
     assert "can restore" in production.type(check)
 

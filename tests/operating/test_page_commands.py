@@ -78,18 +78,18 @@ def test_a_move_follows_until_ctrl_c(terminal, cluster, tmp_path):
 
 
 def timer_units(folder):
-    """Write the units of docs/how-to/singleton.md and their job into the folder; returns the service's text."""
+    """Write the units of docs/applications/locks.md and their job into the folder; returns the service's text."""
     (folder / "quorate").symlink_to(BIN / "quorate")
     (folder / "report").write_text("#!/bin/sh\necho ran >>runs\n")
     (folder / "report").chmod(0o755)
-    for unit in blocks("docs/how-to/singleton.md", "A systemd timer, or cron"):
+    for unit in blocks("docs/applications/locks.md", "A systemd timer, or cron"):
         (folder / Path(unit.text.split()[1]).name).write_text(unit.text.replace("/usr/local/bin", str(folder)))
     return (folder / "report.service").read_text()
 
 
 def backup_unit(folder):
-    """Write the backup's unit and the drop-in of docs/how-to/deploy-servers.md into the folder; returns both."""
-    (drop_in,) = blocks("docs/how-to/deploy-servers.md", "Back up on a schedule")
+    """Write the backup's unit and the drop-in of docs/operations/deploy.md into the folder; returns both."""
+    (drop_in,) = blocks("docs/operations/deploy.md", "Back up on a schedule")
     unit = (ROOT / "deploy/systemd/quorate-backup.service").read_text().replace("/opt/quorate/bin", str(BIN))
     override = drop_in.text.replace("/mnt/backups", str(folder / "backups"))
     (folder / "quorate-backup.service").write_text(unit)

@@ -68,15 +68,15 @@ def test_it_replaces_the_distribution_called_quorate(removes_first, wheel, tmp_p
     ("page", "modules"),
     [
         ("README.md", "zmq"),
-        ("docs/tutorial/install.md", "zmq"),
-        ("docs/tutorial/guide.md", "fastapi.testclient, uvicorn, pytest"),
-        ("docs/how-to/deploy-servers.md", "hpack"),
+        ("docs/start/tutorial.md", "fastapi.testclient, uvicorn, pytest"),
+        ("docs/operations/deploy.md", "hpack"),
     ],
 )
 def test_the_install_line_of_a_page_brings_the_modules_it_needs(page, modules, source, tmp_path):
     """It runs in a checkout, without sudo, and with an environment of the test's in place of /opt/quorate."""
     home = tmp_path / "env"
-    line = pages.commands(page)[0].replace("sudo ", "").replace("/opt/quorate", str(home)).replace("../try", str(home))
+    line = next(line for line in pages.commands(page) if "pip install" in line)
+    line = line.replace("sudo ", "").replace("/opt/quorate", str(home)).replace("../try", str(home))
     if "-m venv" not in line:
         line = f"python3 -m venv {home} && . {home}/bin/activate && {line}"
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"

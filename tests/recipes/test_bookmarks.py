@@ -135,7 +135,7 @@ def run(request, tmp_path_factory):
 
 @pytest.mark.parametrize("framework", APPLICATIONS)
 def test_one_line_keeps_reads_on_their_host(run, framework):
-    imports, *lines = blocks("docs/how-to/bookmarks.md", "Keep reads on their host")[0].text.splitlines()
+    imports, *lines = blocks("docs/applications/bookmarks.md", "Keep reads on their host")[0].text.splitlines()
     (line,) = (line for line in lines if line.endswith(f"# {framework}"))
     run(BOARD, VIEWS, APPLICATIONS[framework], imports, line, ASGI_BROWSER if "ASGI" in line else WSGI_BROWSER, VISITS)
 

@@ -24,7 +24,7 @@ DATABASES = "DATABASES = {name: {'ENGINE': 'django.db.backends.sqlite3'} for nam
 @pytest.fixture
 def site(tmp_path):
     shutil.copytree(ROOT / "tests/recipes/django_site", tmp_path, dirs_exist_ok=True)
-    settings = [one_with("docs/how-to/django.md", name) for name in ("CHANNEL_LAYERS", "TASKS")]
+    settings = [one_with("docs/applications/django.md", name) for name in ("CHANNEL_LAYERS", "TASKS")]
     (tmp_path / "settings.py").write_text("".join([SETTINGS, *settings]))
     return tmp_path
 

@@ -117,7 +117,7 @@ def run_tests(tmp_path: Path, line: str, **more: str) -> subprocess.CompletedPro
 )
 def test_each_test_starts_empty_and_no_server_starts(tmp_path: Path, line: str, start_method: str) -> None:
     """A server would make its data directory."""
-    pages = "".join((ROOT / f"docs/how-to/{name}.md").read_text() for name in ("application-tests", "django"))
+    pages = "".join((ROOT / f"docs/applications/{name}.md").read_text() for name in ("testing", "django"))
     page = dict(re.findall(r"```python\n# (\S+)\n(.*?)```", pages, re.DOTALL))
     for name, text in (FILES | {name: page[name] for name in ("shop.py", "state.py", "tests.py")}).items():
         (tmp_path / name).write_text(text)

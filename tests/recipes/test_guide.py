@@ -1,4 +1,4 @@
-"""The programs and command lines of docs/tutorial/guide.md work as the page has them, and so does its example."""
+"""The programs and command lines of docs/start/tutorial.md work as the page has them, and so does its example."""
 
 import json
 import re
@@ -17,7 +17,7 @@ from tests.support.waiting import DEADLINE_S, wait_until
 from tests.support.web import request
 
 pytestmark = pytest.mark.recipes
-GUIDE = "docs/tutorial/guide.md"
+GUIDE = "docs/start/tutorial.md"
 
 
 class Reader(Shell):
@@ -95,7 +95,7 @@ class Replicas(Reader):
         Only its addresses, its key and its bucket are replaced. The application is asked at 127.0.0.2, because a web
         server that listens only on 127.0.0.1 does not answer there.
         """
-        dockerfile = blocks("docs/how-to/deploy-application.md")[0].text
+        dockerfile = blocks("docs/operations/deploy.md")[0].text
         variables = " ".join(re.findall(r"^ENV (.+)", dockerfile, re.MULTILINE))
         command = shlex.join(json.loads(dockerfile.partition("\nCMD ")[2]))
         peers = " ".join(f"127.0.0.1:{port}" for port in self.ports)

@@ -21,7 +21,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.recipes
 
-FASTAPI = "docs/how-to/fastapi.md"
+FASTAPI = "docs/applications/web-frameworks.md"
 STARTED = "Application startup complete"
 
 
@@ -29,7 +29,7 @@ STARTED = "Application startup complete"
 def host(tmp_path: Path) -> Host:
     """A host with the programs of the page, and the rest of a Django project."""
     host = Host(tmp_path / "host")
-    page = "".join((ROOT / f"docs/how-to/{name}.md").read_text() for name in ("fastapi", "flask", "django"))
+    page = "".join((ROOT / f"docs/applications/{name}.md").read_text() for name in ("web-frameworks", "django"))
     for name, program in re.findall(r"```python\n# (\S+)\n(.*?)```", page, re.DOTALL):
         (host.folder / name).write_text(program)
     (host.folder / "settings.py").write_text("DEBUG = True\nSECRET_KEY = 'test'\nROOT_URLCONF = 'urls'\n")

@@ -31,9 +31,9 @@ def test_ten_thousand_keys_are_written_once_while_leaders_are_killed(cluster: Cl
     port = free_ports(1)
     ports = {'7956")': f'{two.port}", timeout_s=60)', "7946": str(one.port)}
     flask = Recipe(
-        "Flask with a cluster elsewhere", tmp_path / "flask", {**ports, "8000": str(port)}, "docs/how-to/programs.md"
+        "Flask with a cluster elsewhere", tmp_path / "flask", {**ports, "8000": str(port)}, "docs/applications/store.md"
     )
-    celery = Recipe("Call Quorate from Celery", tmp_path / "celery", ports, "docs/how-to/celery.md")
+    celery = Recipe("Celery", tmp_path / "celery", ports, "docs/applications/web-frameworks.md")
     (serve, _), visit = flask.lines
     (prepare, _), (work, _), _ = celery.lines
     celery.said(prepare)

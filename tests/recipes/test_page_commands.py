@@ -35,7 +35,7 @@ def test_the_demo(terminal, cluster):
 
 def test_three_hosts_found_one_cluster(cluster, tmp_path):
     """Each runs the same line with its own address."""
-    (start,) = commands("docs/how-to/deploy-servers.md", "Start servers on several hosts")
+    (start,) = commands("docs/operations/deploy.md", "Servers without an application")
     hosts = [Terminal(tmp_path / name, cluster) for name in "abc"]
     hosts[0].type("quorate keys generate cluster.key", "cp cluster.key ../b", "cp cluster.key ../c")
     with ExitStack() as stack:
@@ -89,7 +89,7 @@ def test_the_servers_for_patroni_take_its_token_as_a_password(terminal):
 
 def test_handlers_get_an_event_and_answer_a_query(terminal):
     """A watch sees the event too."""
-    send, watch, query, start = commands("docs/how-to/events.md")
+    send, watch, query, start = commands("docs/applications/store.md#Events and queries")
     write_script(terminal.folder / "deploy.sh", "cat >>deployed")
     with terminal.serving(start), terminal.running(watch):
         terminal.type("quorate tags set role=db")
@@ -107,16 +107,16 @@ def test_commands_under_a_lock_and_keys_with_a_lease(terminal, cluster):
     (server,) = cluster.form(1).servers
     write_script(terminal.folder / "report.sh", "echo $QUORATE_LOCK_TOKEN")
     write_script(terminal.folder / "serve.sh", "quorate kv get $QUORATE_LOCK_KEY")
-    lock, elect = commands("docs/how-to/locks.md", "Run a command under a lock")
+    lock, elect = commands("docs/applications/locks.md", "Run a command under a lock")
 
     assert int(terminal.type(lock)) < int(terminal.type(lock))
     assert terminal.type(elect) == terminal.type('printf %s "$HOSTNAME"')
 
-    terminal.type(*commands("docs/reference/locks.md", "Locks with a limited key file"))
+    terminal.type(*commands("docs/applications/locks.md", "Locks with a limited key file"))
     terminal.type("quorate lock shop-report --key shop.key -- true")
     terminal.type("quorate lock report --key shop.key -- true", code=1)
 
-    assert "revision" in json.loads(terminal.type(*commands("docs/reference/locks.md", "Leases")))
+    assert "revision" in json.loads(terminal.type(*commands("docs/applications/locks.md", "Leases")))
     terminal.type('quorate lease revoke "$lease"')
     assert server.get("workers/host-7") is None
 
@@ -183,8 +183,8 @@ def test_the_example_of_a_transaction(terminal, cluster):
 def test_three_hosts_with_the_variables_for_hosted(cluster, tmp_path):
     """The page's Flask program is ready on each, and all write to one store."""
     (program,), (variables,) = (
-        blocks("docs/how-to/flask.md", "Serve with Flask"),
-        blocks("docs/reference/hosted.md", "Settings"),
+        blocks("docs/applications/web-frameworks.md", "Flask"),
+        blocks("docs/applications/web-frameworks.md", "Settings"),
     )
     hosts = [Terminal(tmp_path / name, cluster) for name in "abc"]
     hosts[0].type(f"quorate keys generate {tmp_path}/key")
@@ -205,9 +205,9 @@ def test_three_hosts_with_the_variables_for_hosted(cluster, tmp_path):
 def test_the_fixture_and_the_check_of_a_state_machine(terminal):
     """The page's files, and a test of the reader's own that uses the fixture."""
     for heading in ("Write a state machine", "Check a state machine"):
-        program = blocks("docs/how-to/state-machines.md", heading)[0].text
+        program = blocks("docs/applications/store.md", heading)[0].text
         (terminal.folder / program.split()[1]).write_text(program)
-    (terminal.folder / "conftest.py").write_text(blocks("docs/how-to/application-tests.md", "Real servers")[0].text)
+    (terminal.folder / "conftest.py").write_text(blocks("docs/applications/testing.md", "Real servers")[0].text)
     own = "def test_kv(kv):\n    kv.put('a', 'b')\n    assert kv.get('a').value == b'b'\n"
     (terminal.folder / "test_own.py").write_text(own)
 

@@ -10,7 +10,7 @@ from tests.support.command import environment
 from tests.support.pages import one_with
 
 pytestmark = pytest.mark.recipes
-PAGE = "docs/how-to/application-tests.md"
+PAGE = "docs/applications/testing.md"
 LINE = one_with(PAGE, "import quorate_memory")
 
 APPLICATIONS = """
@@ -101,7 +101,7 @@ def run(folder, files, *arguments):
 def visits():
     """The manual's Flask application and its test."""
     return {
-        "plain.py": one_with("docs/how-to/flask.md", "class Site("),
+        "plain.py": one_with("docs/applications/web-frameworks.md#Flask", "class Site("),
         "test_routes.py": one_with(PAGE, "def test_a_visit"),
     }
 

@@ -46,7 +46,7 @@ def test_a_price_survives_the_program_that_took_it(tmp_path: Path) -> None:
         }
         recipes.append(
             Recipe(
-                "FastAPI with a server in its event loop", tmp_path / str(number), changes, "docs/how-to/programs.md"
+                "FastAPI with a server in its event loop", tmp_path / str(number), changes, "docs/applications/store.md"
             )
         )
 
@@ -62,7 +62,9 @@ def test_a_price_survives_the_program_that_took_it(tmp_path: Path) -> None:
 def test_workers_share_the_prices_of_a_cluster(server: Server, tmp_path: Path) -> None:
     """Two uvicorn workers with a client each, of whose two servers one is not there."""
     ports = {"7946": str(server.port), "7956": str(free_ports(1)), "8000": str(free_ports(1))}
-    recipe = Recipe("FastAPI with a server in its event loop", tmp_path / "fastapi", ports, "docs/how-to/programs.md")
+    recipe = Recipe(
+        "FastAPI with a server in its event loop", tmp_path / "fastapi", ports, "docs/applications/store.md"
+    )
     (part,) = recipe.parts
     recipe.put_in(part)
     (serve, _), put, get = recipe.lines
@@ -79,7 +81,7 @@ def test_workers_count_every_visit(server: Server, tmp_path: Path, concurrency: 
     """Four gunicorn workers with threads or greenlets, whose client was made before the fork: no count is lost."""
     changes = {"7946": str(server.port), "7956": str(free_ports(1)), "8000": str(free_ports(1))}
     changes["--threads 8"] = concurrency
-    recipe = Recipe("Flask with a cluster elsewhere", tmp_path / "flask", changes, "docs/how-to/programs.md")
+    recipe = Recipe("Flask with a cluster elsewhere", tmp_path / "flask", changes, "docs/applications/store.md")
     (serve, _), (visit, _) = recipe.lines
 
     with recipe.running(serve), ThreadPoolExecutor(8) as callers:
@@ -92,10 +94,10 @@ def test_workers_count_every_visit(server: Server, tmp_path: Path, concurrency: 
 def test_an_order_is_shipped_by_one_task(server: Server, tmp_path: Path) -> None:
     """Two tasks for one order, while the server is down: both are tried again when it is back, and one ships it."""
     recipe = Recipe(
-        "Call Quorate from Celery",
+        "Celery",
         tmp_path / "celery",
         {"7946": str(server.port), "7956": str(free_ports(1))},
-        "docs/how-to/celery.md",
+        "docs/applications/web-frameworks.md",
     )
     (prepare, _), (work, _), (order, _) = recipe.lines
     recipe.said(prepare)

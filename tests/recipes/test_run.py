@@ -24,7 +24,7 @@ pytestmark = pytest.mark.recipes
 def host(tmp_path: Path) -> Host:
     """A host with the programs of the page."""
     host = Host(tmp_path / "host")
-    page = "".join((ROOT / f"docs/how-to/{name}.md").read_text() for name in ("fastapi", "flask", "django"))
+    page = "".join((ROOT / f"docs/applications/{name}.md").read_text() for name in ("web-frameworks", "django"))
     for name, program in re.findall(r"```python\n# (\S+)\n(.*?)```", page, re.DOTALL):
         (host.folder / name).write_text(program)
     folder = str(host.folder)
@@ -53,7 +53,7 @@ def _check_log(host: Host) -> None:
 @pytest.mark.parametrize("options", [[], pytest.param(["--preload"], marks=pytest.mark.long)], ids=["sole", "preload"])
 def test_gunicorn_scales_and_reloads_with_one_closed_server(host: Host, options: list[str]) -> None:
     """The key closes HTTP, and the workers need no set-up for it."""
-    (line,) = re.findall(r"```sh\n(.*?)```", (ROOT / "docs/reference/run.md").read_text(), re.DOTALL)
+    (line,) = re.findall(r"```sh\n(.*?)```", (ROOT / "docs/operations/deploy.md").read_text(), re.DOTALL)
     key, http = host.folder / "key", free_ports(1)
     assert typed("keys", "generate", str(key)).code == 0
     host.variables |= {"QUORATE_KEY": key.name, "QUORATE_HTTP": f"127.0.0.1:{http}"}

@@ -1,4 +1,4 @@
-"""The schedulers of docs/how-to/singleton.md, each with the software that it is for: one of them leads."""
+"""The schedulers of docs/applications/locks.md, each with the software that it is for: one of them leads."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.recipes.recipe import Recipe
 from tests.support.cluster import Cluster
 from tests.support.waiting import DEADLINE_S, wait_until
 
-PAGE = "docs/how-to/singleton.md"
+PAGE = "docs/applications/locks.md"
 TTL_S = 3
 EVERY_S = 1
 """The schedule of the example."""
@@ -119,7 +119,7 @@ def test_a_paused_scheduler_does_not_go_on(cluster: Cluster, tmp_path: Path, mac
         'print("report",': 'print(f"by {os.getsid(0)}:",',
         "scheduler.shutdown()": 'scheduler.shutdown(); print(f"{os.getsid(0)} has shut down")',
     }
-    recipe = Recipe("Work with threads of its own", tmp_path / "reports", changes, "docs/how-to/singleton.md")
+    recipe = Recipe("Work with threads of its own", tmp_path / "reports", changes, "docs/applications/locks.md")
     ((line, _),) = recipe.lines
 
     def runners() -> list[str]:

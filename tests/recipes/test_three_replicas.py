@@ -1,4 +1,4 @@
-"""The recipes of docs/how-to/three-replicas.md. tests/page/test_chat.py tries the chat in a browser."""
+"""The recipes of docs/applications/web-frameworks.md. tests/page/test_chat.py tries the chat in a browser."""
 
 import sys
 from types import ModuleType, SimpleNamespace
@@ -19,7 +19,7 @@ def page(monkeypatch):
         monkeypatch.setattr("quorate.hosted", lambda: SimpleNamespace(start=lambda: client))
         monkeypatch.setitem(sys.modules, "chat", module := ModuleType("chat"))
         exec(one_with("docs/applications/live-updates.md", "EventSource"), vars(module))
-        exec("".join(programs("docs/how-to/three-replicas.md")), vars(module))
+        exec("".join(programs("docs/applications/web-frameworks.md#From one process to three replicas")), vars(module))
         yield module
 
 
@@ -45,7 +45,7 @@ async def test_a_stream_resumes_or_asks_for_a_reload(page):
 @pytest.mark.slow
 def test_a_flask_stream_ends_although_its_topic_is_quiet(page):
     app = Flask(__name__)
-    exec(one_with("docs/how-to/flask.md", "Last-Event-ID"), {"app": app, "room": page.room})
+    exec(one_with("docs/applications/web-frameworks.md", "Last-Event-ID"), {"app": app, "room": page.room})
     _, before = page.room.state()
     page.room.say("hello")
     _, after = page.room.state()

@@ -189,8 +189,8 @@ def test_the_names_that_pages_import_from_quorate_are_there(tmp_path: Path) -> N
 @pytest.mark.slow
 def test_the_program_with_a_server_inside_finds_its_state_again(tmp_path: Path) -> None:
     """It is whole, and it finds its state again."""
-    program = one_with("docs/how-to/state-machines.md", "visitors-data")
-    large = one_with("docs/reference/state-machines.md", "@frozen_view")
+    program = one_with("docs/applications/store.md", "visitors-data")
+    large = one_with("docs/applications/store.md", "@frozen_view")
     program = program.replace("7976", str(free_ports(1)))
 
     assert said(program, tmp_path) == "b'you are number 1'\nb'ann'\n"

@@ -133,33 +133,13 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             COMMANDS + "test_a_server_answers_to_the_name_of_its_proxy",
         ],
     },
-    "docs/how-to/deploy-servers.md": {
-        "Start servers on several hosts": [COMMANDS + "test_three_hosts_found_one_cluster"],
-        "systemd": [f"{INSTALL} operating/test_systemd.py::test_three_hosts"],
-        "Back up on a schedule": [TOOLS + "test_the_drop_in_moves_backups_to_another_folder"],
-        "Containers": [
-            NotRun("It needs Docker's engine. make deployments runs the same services in namespaces."),
-            NotRun("It needs a Kubernetes cluster. make kubernetes runs both commands in a namespace of its own."),
-        ],
-    },
-    "docs/reference/state-machines.md": {
-        "Large states": ["unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"]
-    },
-    "docs/how-to/application-tests.md": {
+    "docs/applications/testing.md": {
         "Test your application": [IN_MEMORY],
         "Move the clock": [IN_MEMORY],
         "Wait for consumers": [IN_MEMORY],
         "Test routes": ["recipes/test_pytest_plugin.py::test_conftest_may_import_the_application_below_the_line"] * 2,
         "Real servers": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
     },
-    "docs/how-to/deploy-application.md": {
-        "Deploy a release, and roll it back": [SHIPPING],
-        "Set up staging": [SHIPPING],
-        "Copy production's data": [SHIPPING],
-        # make replicas runs the Dockerfile's lines.
-        "Deploy an application": [WHOLE_PATH],
-    },
-    "docs/how-to/workers.md": {"Run a worker, a task or a console": [SHIPPING] * 2, "A task or a console": [SHIPPING]},
     "docs/operations/etcd.md": {
         "Serve etcd's API": [COMMANDS + "test_a_key_from_etcds_api_is_read_by_a_command"],
         "Move from etcd, and back": [TOOLS + "test_a_move_follows_until_ctrl_c"],
@@ -173,13 +153,8 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         ],
         "Back up and restore Kubernetes": [KUBERNETES],
     },
-    "docs/how-to/events.md": {
-        "Send and watch events": [EVENTS],
-        "Send a query": [EVENTS],
-        "Run a command on an event": [EVENTS],
-    },
-    "docs/tutorial/guide.md": {
-        "From a class to three replicas": [INSTALL],
+    "docs/start/tutorial.md": {
+        "Install": [INSTALL],
         "Write the state as a class": [ONE_HOST],
         "Test it without a server": [GUIDE + "test_the_class_is_tested_in_memory"] * 2,
         "Serve it": [ONE_HOST] * 2,
@@ -188,35 +163,34 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Recover from a disaster": [GUIDE + "test_the_replicas_recover_from_a_disaster"],
         "The whole example": [GUIDE + "test_the_example_shows_a_booking_on_open_pages"],
     },
-    "docs/tutorial/install.md": {"Installing": [INSTALL]},
-    "docs/reference/hosted.md": {
-        "Settings": [COMMANDS + "test_three_hosts_with_the_variables_for_hosted"],
-    },
-    "docs/reference/run.md": {
-        "Running a server with your application": [
-            "recipes/test_run.py::test_gunicorn_scales_and_reloads_with_one_closed_server"
+    "docs/internals/performance.md": {"Measure a change": [TOOLS + "test_a_change_is_compared_with_the_last_commit"]},
+    "docs/applications/web-frameworks.md": {
+        "FastAPI": [
+            HOSTED + "test_four_uvicorn_workers_share_a_server_until_ctrl_c",
+            HOSTED + "test_uvicorn_reloads_while_a_stream_is_open",
         ],
+        "Flask": [GUNICORN],
+        "Stream a topic": ["recipes/test_three_replicas.py::test_a_flask_stream_ends_although_its_topic_is_quiet"],
+        "Celery": [RECIPES + "test_an_order_is_shipped_by_one_task"] * 2,
+        "Settings": [COMMANDS + "test_three_hosts_with_the_variables_for_hosted"],
+        "Presence": ["recipes/test_three_replicas.py::test_a_user_is_online_for_a_minute"],
+        "Login sessions": ["recipes/test_three_replicas.py::test_the_store_never_has_a_sessions_token"],
     },
-    "docs/how-to/locks.md": {
-        "Take a lock or elect a leader": [PROGRAMS + "test_the_lock_gives_a_token_and_the_lease_ends_with_the_program"],
+    "docs/applications/locks.md": {
+        "Locks and singletons": [PROGRAMS + "test_the_lock_gives_a_token_and_the_lease_ends_with_the_program"],
         "Run a command under a lock": [LOCKS],
-    },
-    "docs/how-to/singleton.md": {
         "Celery beat": ["recipes/test_schedulers.py::test_no_tick_is_lost_or_runs_twice_while_leaders_die"],
         "APScheduler": ["recipes/test_schedulers.py::test_jobs_go_on_at_another_machine"],
         "A systemd timer, or cron": [
             TOOLS + "test_a_timer_on_two_machines_runs_its_job_once",
             TOOLS + "test_systemd_understands_the_units",
         ],
-        "Run work on one replica": [REPLICATED],
+        "Singletons": [REPLICATED],
         "Work with threads of its own": ["recipes/test_schedulers.py::test_a_paused_scheduler_does_not_go_on"] * 2,
-    },
-    "docs/reference/locks.md": {
         "Locks with a limited key file": [LOCKS],
         "Leases": [PROGRAMS + "test_the_lock_gives_a_token_and_the_lease_ends_with_the_program", LOCKS],
     },
-    "docs/internals/performance.md": {"Measure a change": [TOOLS + "test_a_change_is_compared_with_the_last_commit"]},
-    "docs/how-to/programs.md": {
+    "docs/applications/store.md": {
         "A blocking client": [PROGRAMS + "test_the_script_works_although_one_server_is_missing"],
         "Transactions and watches": [PROGRAMS + "test_the_transaction_commits_and_the_watch_sees_its_change"],
         "FastAPI with a server in its event loop": [
@@ -224,40 +198,40 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             RECIPES + "test_workers_share_the_prices_of_a_cluster",
         ],
         "Flask with a cluster elsewhere": [RECIPES + "test_workers_count_every_visit"] * 2,
-    },
-    "docs/how-to/fastapi.md": {
-        "Serve with FastAPI": [
-            HOSTED + "test_four_uvicorn_workers_share_a_server_until_ctrl_c",
-            HOSTED + "test_uvicorn_reloads_while_a_stream_is_open",
-        ],
-    },
-    "docs/how-to/three-replicas.md": {
-        "Broadcasts": ["page/test_chat.py::test_the_chat_misses_nothing_when_its_replica_is_killed"],
-        "Presence": ["recipes/test_three_replicas.py::test_a_user_is_online_for_a_minute"],
-        "Login sessions": ["recipes/test_three_replicas.py::test_the_store_never_has_a_sessions_token"],
-    },
-    "docs/how-to/django.md": {
-        "Channels": ["recipes/test_django_backends.py::test_a_task_reaches_a_websocket_by_settings_alone"],
-        "Tasks": ["recipes/test_django_backends.py::test_a_task_reaches_a_websocket_by_settings_alone"],
-        "Serve with Django": [GUNICORN] * 2,
-        "Test it": ["recipes/test_django_tests.py::test_each_test_starts_empty_and_no_server_starts"],
-    },
-    "docs/how-to/flask.md": {
-        "Serve with Flask": [GUNICORN],
-        "Stream a topic": ["recipes/test_three_replicas.py::test_a_flask_stream_ends_although_its_topic_is_quiet"],
-    },
-    "docs/how-to/bookmarks.md": {
-        "Keep reads on their host": ["recipes/test_bookmarks.py::test_one_line_keeps_reads_on_their_host"],
-        "Without the middleware": ["unit/quorate/test_web.py::test_the_manuals_bookmark_travels_in_a_header"],
-    },
-    "docs/how-to/celery.md": {
-        "Call Quorate from Celery": [RECIPES + "test_an_order_is_shipped_by_one_task"] * 2,
-    },
-    "docs/how-to/state-machines.md": {
         "Write a state machine": [
             "unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"
         ],
         "Check a state machine": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
+        "Large states": ["unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"],
+        "Events and queries": [EVENTS] * 2,
+        "Run a command on an event": [EVENTS],
+    },
+    "docs/operations/deploy.md": {
+        "Deploy a release, and roll it back": [SHIPPING],
+        "Set up staging": [SHIPPING],
+        "Copy production's data": [SHIPPING],
+        # make replicas runs the Dockerfile's lines.
+        "Deploy": [WHOLE_PATH],
+        "Workers and tasks": [SHIPPING] * 2,
+        "A task or a console": [SHIPPING],
+        "`quorate run`": ["recipes/test_run.py::test_gunicorn_scales_and_reloads_with_one_closed_server"],
+        "Servers without an application": [COMMANDS + "test_three_hosts_found_one_cluster"],
+        "systemd": [f"{INSTALL} operating/test_systemd.py::test_three_hosts"],
+        "Back up on a schedule": [TOOLS + "test_the_drop_in_moves_backups_to_another_folder"],
+        "Containers": [
+            NotRun("It needs Docker's engine. make deployments runs the same services in namespaces."),
+            NotRun("It needs a Kubernetes cluster. make kubernetes runs both commands in a namespace of its own."),
+        ],
+    },
+    "docs/applications/django.md": {
+        "Channels": ["recipes/test_django_backends.py::test_a_task_reaches_a_websocket_by_settings_alone"],
+        "Tasks": ["recipes/test_django_backends.py::test_a_task_reaches_a_websocket_by_settings_alone"],
+        "Django": [GUNICORN] * 2,
+        "Test it": ["recipes/test_django_tests.py::test_each_test_starts_empty_and_no_server_starts"],
+    },
+    "docs/applications/bookmarks.md": {
+        "Keep reads on their host": ["recipes/test_bookmarks.py::test_one_line_keeps_reads_on_their_host"],
+        "Without the middleware": ["unit/quorate/test_web.py::test_the_manuals_bookmark_travels_in_a_header"],
     },
     "docs/applications/change-a-class.md": {
         "Look at one row, and correct it": ["unit/commands/test_kv_rows.py::test_the_manuals_commands_correct_row_7"],

@@ -15,14 +15,12 @@ from tests.support.pages import blocks
 from transport.spelling import truth
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/how-to/deploy-application.md"])
-def test_the_page_shows_the_last_lines_of_the_dockerfile(page: str) -> None:
+def test_the_page_shows_the_last_lines_of_the_dockerfile() -> None:
     """They have all of its settings for Quorate. tests/recipes/test_guide.py runs their command."""
-    (shown,) = (block.text for block in blocks(page) if block.language == "dockerfile")
+    (shown,) = (block.text for block in blocks("docs/operations/deploy.md") if block.language == "dockerfile")
     settings = shown.partition("\nCMD ")[0]
 
     assert (RECIPES / "Dockerfile").read_text("utf-8").rpartition("\nCMD ")[0].endswith(settings)
-    assert shown == blocks("docs/how-to/deploy-application.md")[0].text
     assert set(re.findall(r"QUORATE_\w+", shown)) == {name for name in VARIABLES if name.startswith("QUORATE_")}
 
 

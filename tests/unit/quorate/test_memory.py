@@ -288,7 +288,7 @@ test_mail.test_a_mail_is_sent_after_its_delay_and_retried()
 
 def test_the_manuals_tests_pass_without_sockets_or_files(tmp_path: Path) -> None:
     for name, text in re.findall(
-        r"```python\n# (\S+)\n(.*?)```", (ROOT / "docs/how-to/application-tests.md").read_text(), re.DOTALL
+        r"```python\n# (\S+)\n(.*?)```", (ROOT / "docs/applications/testing.md").read_text(), re.DOTALL
     ):
         (tmp_path / name).write_text(text)
     command = [sys.executable, "-B", "-c", WITHOUT_SOCKETS]

@@ -308,5 +308,5 @@ def test_no_order_of_responses_loses_a_write_of_two_clusters_on_one_domain(seed,
 
 def test_the_manuals_bookmark_travels_in_a_header(site):
     names = {"view": lambda request: site.write() or request}
-    exec(blocks("docs/how-to/bookmarks.md", "Without the middleware")[0].text, names)
+    exec(blocks("docs/applications/bookmarks.md", "Without the middleware")[0].text, names)
     assert names["handle"](SimpleNamespace(headers={})).headers == {"X-Seen": f"memory.{revision(site)}"}

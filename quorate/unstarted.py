@@ -3,42 +3,35 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Final, TypeVar
 from warnings import warn
 
 T = TypeVar("T", bound="NeedsStart")
+
+_unstarted: Final[dict[int, str]] = {}
+"""The warning for each object that has not been started, by the object's `id`."""
+
+if hasattr(os, "register_at_fork"):
+    # After a fork, the other process may be the one that starts the object, as in gunicorn's `post_fork`.
+    os.register_at_fork(before=_unstarted.clear)
 
 
 class NeedsStart:
     """An object that does nothing without `with` or `start()`."""
 
-    _unstarted: tuple[str, int, bool] | None = None
-    """The warning, the process that made the object, and whether to warn even when that process exits."""
-
-    def __del__(
-        self,
-        # The module's own names may be gone when the interpreter exits.
-        warn: Callable[..., None] = warn,
-        getpid: Callable[[], int] = os.getpid,
-        is_exiting: Callable[[], bool] = sys.is_finalizing,
-    ) -> None:
-        if self._unstarted:
-            warning, pid, warns_at_exit = self._unstarted
-            if pid == getpid() and (warns_at_exit or not is_exiting()):
-                warn(warning, RuntimeWarning, stacklevel=2)
+    # The module's own names may be gone when the interpreter exits.
+    def __del__(self, unstarted: dict[int, str] = _unstarted, warn: Callable[..., None] = warn) -> None:
+        if warning := unstarted.pop(id(self), ""):
+            warn(warning, RuntimeWarning, stacklevel=2)
 
 
-def expect_start(made: T, name: str, remedy: str, *, warns_at_exit: bool = False) -> T:
-    """Warn if the program drops the object that the function `name` has made, unless `note_start` comes first.
-
-    warns_at_exit: False if a correct program may keep such an object in a global variable, and never need it.
-    """
-    made._unstarted = f"{name}() was never started, so it did nothing. Write {remedy}", os.getpid(), warns_at_exit
+def expect_start(made: T, name: str, remedy: str) -> T:
+    """Warn if the program drops the object that the function `name` has made, unless `note_start` comes first."""
+    _unstarted[id(made)] = f"{name}() was never started, so it did nothing. Write {remedy}"
     return made
 
 
 def note_start(made: NeedsStart) -> None:
     """Drop the warning."""
-    made._unstarted = None
+    _unstarted.pop(id(made), None)

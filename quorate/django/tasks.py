@@ -48,6 +48,7 @@ T = TypeVar("T")
 
 _log = logger("quorate.django.tasks", with_error_texts)
 
+_PROMPT_S: Final = 1.0
 _IMPORT_TRIES: Final = 60
 _IMPORT_PAUSE_S: Final = 10
 _TRACEBACK_CHARS: Final = 20_000
@@ -213,7 +214,8 @@ class TaskBackend(BaseTaskBackend):
         except BaseException as error:
             if is_exiting() and any(map(is_from_exit, causes_of(error))):
                 raise  # Another worker runs the task again. A stop that has taken the item away also refuses `_finish`.
-            if any(map(is_transient, causes_of(error))) and len(row.worker_ids) < self._attempts:
+            may_run_again = any(map(is_transient, causes_of(error))) and len(row.worker_ids) < self._attempts
+            if may_run_again and not self._answers_promptly(row):
                 raise  # The outage has kept the task from doing its work, so the task runs again.
             self._finish(row, error)  # Django's receiver logs the exception that is being handled.
             return
@@ -249,13 +251,24 @@ class TaskBackend(BaseTaskBackend):
 
     def _finish_at_limit(self, row: _Row, error: TimeoutError) -> None:
         """Record nothing during an outage, because the task may only be waiting for the cluster."""
+        if outage := self._outage(row):
+            error.__cause__ = outage
+        else:
+            self._finish(row, error)
+
+    def _answers_promptly(self, row: _Row) -> bool:
+        """A slow answer counts as an outage too, because the request has probably waited for the outage's end."""
+        began = monotonic()
+        return not self._outage(row) and monotonic() - began < _PROMPT_S
+
+    def _outage(self, row: _Row) -> ClientError | None:
+        """Why the cluster does not answer at present, or None if it does."""
         try:
             with outside_time_limit():
                 self._queue(_queue_name_in(row.id)).find(row.id)
         except ClientError as outage:
-            error.__cause__ = outage
-        else:
-            self._finish(row, error)
+            return outage
+        return None
 
     def _finish(self, row: _Row, error: BaseException | None = None) -> None:
         finished_at = now()

@@ -32,7 +32,6 @@ from quorate.settings.destination import is_client_only
 from quorate.settings.environment import PREFIX
 from quorate.settings.server_options import read_settings
 from quorate.sync_client import SyncClient
-from quorate.unstarted import NeedsStart, expect_start, note_start
 from storage.backup.location import anchored
 from transport.client.blocking import give_back
 from transport.client.errors import NoLeader, OutcomeUnknown, Unreachable
@@ -61,7 +60,7 @@ def hosted(config: NodeConfig | str | PathLike[str] | None = None, *, timeout_s:
 
     - Under `quorate run`, it uses the server that `run` has started.
     - In Django's tests, and under pytest if `conftest.py` imports `quorate_memory`, the client uses a store in memory.
-      No test sees what another test has written.
+      Each test begins with fresh data. Call `drain` in a test that adds a job, so that the job ends within that test.
     - With QUORATE_CLIENT_ONLY=true, the client connects to QUORATE_ADDRESS, or to the peers if that is not set.
     """
     if not isinstance(config, NodeConfig | str | PathLike | None):
@@ -69,7 +68,7 @@ def hosted(config: NodeConfig | str | PathLike[str] | None = None, *, timeout_s:
     return Hosted(config, timeout_s)
 
 
-class Hosted(NeedsStart):
+class Hosted:
     """The object that `hosted` returns.
 
     It does not read its settings or start the server until you enter it or call `start`.
@@ -81,7 +80,6 @@ class Hosted(NeedsStart):
         self._worker: Worker | Guest | ClientOnly | None = None
         self._key: HostKey | None = None
         self._is_in_memory = False
-        expect_start(self, "hosted", "`with hosted() as client:` or `client = hosted().start()`")
 
     def start(self) -> SyncClient:
         """Keep the server running until this process exits, and return a client.
@@ -163,7 +161,6 @@ class Hosted(NeedsStart):
             await _run_async(self._outlast_restore(*error))
 
     def _memory(self) -> MemoryStore | None:
-        note_start(self)  # Every way to start begins here.
         memory = store_of_tests()
         self._is_in_memory = memory is not None
         return memory

@@ -27,9 +27,10 @@ from actors.server.systemd import Systemd
 from quorate.hosting.advice import advise, as_variables
 from quorate.hosting.comeback import Comeback
 from quorate.hosting.folder import ACCEPTED, ERROR, FAILED, NEW, RETURNING, Flag, Folder, Locks
+from quorate.settings.environment import PREFIX
 from quorate.settings.log_setup import configure_logs
 from quorate.settings.reloading import reload_settings
-from quorate.settings.server_options import read_settings
+from quorate.settings.server_options import DEFAULTS, read_settings
 from quorate.settings.trace_setup import exported_traces
 from storage.disk.raft_db import FILE_NAME as RAFT_DB
 from transport.address import parse_address
@@ -92,7 +93,11 @@ def _is_for_development(config: NodeConfig) -> bool:
     """Whether the server is alone on loopback, without any setting of production. Its start then logs one line."""
     addresses = filter(None, (config.bind, config.http_address, config.etcd))
     has_more = config.peers or config.key_file or config.backup_to or config.http_hosts or config.etcd_url
-    return not has_more and all(parse_address(address).is_loopback for address in addresses)
+    has_defaults = config.data_dir.name == DEFAULTS.data_dir.name and f"{PREFIX}DATA_DIR" not in os.environ
+    is_heard = config.log_level in ("debug", "info")
+    return (
+        has_defaults and is_heard and not has_more and all(parse_address(address).is_loopback for address in addresses)
+    )
 
 
 def _is_warning(record: logging.LogRecord) -> bool:

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.command import environment, run
 from tests.support.hosting import HOLD, Host
-from tests.support.pages import blocks
+from tests.support.pages import programs
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.cluster
@@ -152,7 +152,7 @@ def test_a_hosted_replica_that_joins_is_not_called_empty(cluster, tmp_path):
 def test_the_program_of_the_readme_logs_one_line_before_its_result(tmp_path):
     host = Host(tmp_path / "host")
     host.variables |= {"QUORATE_HTTP": f"127.0.0.1:{host.port}", "PYTHONUNBUFFERED": "1"}
-    with host.running("-c", blocks("README.md", "Quorate")[0].text) as process:
+    with host.running("-c", programs("README.md")[0]) as process:
         assert process.wait(DEADLINE_S) == 0
     before = host.log.partition("True False")[0].splitlines()
     # On a busy machine, the election may end only after the server has opened its ports.
@@ -189,3 +189,23 @@ def test_a_first_replica_says_once_what_it_waits_for_and_its_workers_say_nothing
     assert host.log.count(f"not starting a cluster yet: {absent}: no answer yet") == 1
     assert not re.search("cannot reach|keeps trying|will try again", host.log)
     assert not alarms(host.log)
+
+
+@pytest.mark.slow
+def test_workers_warn_when_their_server_has_found_no_cluster_for_long(tmp_path):
+    host = Host(tmp_path / "host")
+    host.variables |= {"QUORATE_PEER": f"127.0.0.1:{host.port}"}
+    later = "import quorate.internals; quorate.internals._EXPECTS_CLUSTER_AT = 0"
+    with host.running("-c", later + WAITING_WORKERS) as process:
+        assert process.wait(DEADLINE_S) == 0
+    assert host.log.count("the consumer keeps trying") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("setting", [{"QUORATE_DATA_DIR": "quorate-data"}, {"QUORATE_LOG_LEVEL": "warning"}])
+def test_a_lone_host_with_a_setting_of_production_warns_of_an_empty_store(tmp_path, setting):
+    host = Host(tmp_path / "host")
+    host.variables |= setting
+    with host.running("-c", programs("README.md")[0]) as process:
+        assert process.wait(DEADLINE_S) == 0
+    assert "new, empty store" in str(alarms(host.log))

@@ -47,7 +47,7 @@ class Background(NeedsStart, ABC):
         self._pid = 0
         form = f"{self._NAME}(...)"
         remedy = f"`with {form}:` or `{form}.start()`" if isinstance(client, SyncClient) else f"`async with {form}:`"
-        expect_start(self, self._NAME, remedy, warns_at_exit=True)
+        expect_start(self, self._NAME, remedy)
 
     async def __aenter__(self) -> Self:
         self._begin(asyncio.get_running_loop())

@@ -45,6 +45,7 @@ class ClaimSender:
         """How requests fail; None since the last answer."""
         self.outage_at = -inf
         """When a request last failed as the one before it did."""
+        self._warned_of: type[ClientError] | None = None
         self._can_delay: bool | None = None
 
     async def send(self, claim: Claim, timeout_s: float | None = None) -> Claimed:
@@ -104,11 +105,12 @@ class ClaimSender:
 
     def report(self, error: ClientError) -> None:
         """Log an outage once, and a refusal once."""
-        if awaits_founders(self._client, error):
-            return
         kind = Unreachable if is_transient(error) else type(error)
         if kind is self.last_error:  # One timeout proves nothing: this process may have stood still.
             self.outage_at = monotonic()
-        elif self._client.is_open:
+        if self.last_error is None:
+            self._warned_of = None
+        if kind is not self._warned_of and self._client.is_open and not awaits_founders(self._client, error):
+            self._warned_of = kind
             log.warning("a request from a consumer of %s failed, and the consumer keeps trying: %s", self._queue, error)
         self.last_error = kind

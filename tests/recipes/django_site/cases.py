@@ -498,17 +498,23 @@ class Tasks(SimpleTestCase):
         finished.assert_called_once_with(result.id)
 
     def test_a_task_that_an_outage_has_made_fail_runs_again_while_it_has_attempts(self):
-        with self.assertLogs("quorate.consume"):
+        with patch.object(TaskBackend, "_outage", return_value=NoLeader("away")), self.assertLogs("quorate.consume"):
             assert (status_after(600, result := meet_outages.enqueue(1)), result.attempts) == ("SUCCESSFUL", 2)
             assert (status_after(600, result := meet_outages.enqueue(9)), result.attempts) == ("FAILED", 5)
         assert "could not pay" in result.errors[0].traceback
 
+    def test_a_task_that_cannot_reach_something_else_fails_once_while_its_own_cluster_answers(self):
+        with patch("quorate.django.tasks._PROMPT_S", 60):  # A busy machine is not an outage.
+            assert (status_after(600, result := meet_outages.enqueue(1)), result.attempts) == ("FAILED", 1)
+
     def test_a_task_that_reaches_its_time_limit_in_an_outage_runs_again(self):
         result, queue = hang_once.enqueue(), _Tasks.on(client, "default.default")
+        outages = [False, True]  # The outage lasts for two requests.
 
         def find(task_id):
             if released.is_set():
-                released.clear()
+                if not outages.pop():
+                    released.clear()
                 raise NoLeader("away")
             return queue.find(task_id)
 

@@ -6,7 +6,7 @@ import warnings
 
 import pytest
 
-from quorate import Queue, Replicated, consume, hosted, run_command, savepoint, schedule, singleton
+from quorate import Queue, Replicated, consume, run_command, savepoint, schedule, singleton
 from quorate.memory import AsyncMemoryClient
 from quorate.memory_store import MemoryStore
 from quorate.testing import MemoryClient
@@ -26,10 +26,10 @@ MAKERS = {
 }
 
 
-@pytest.mark.parametrize("name", [*MAKERS, "hosted"])
+@pytest.mark.parametrize("name", MAKERS)
 def test_a_dropped_object_warns_once_at_the_line_that_dropped_it(name):
     with MemoryClient() as client, pytest.warns(RuntimeWarning, match=rf"never started.*`with .*{name}\(") as caught:
-        MAKERS[name](client) if name in MAKERS else hosted()
+        MAKERS[name](client)
     assert [warning.filename for warning in caught] == [__file__]
 
 
@@ -60,12 +60,13 @@ def test_neither_a_started_object_nor_a_refused_one_warns():
 
 
 @pytest.mark.slow
-def test_a_global_consumer_warns_at_the_exit_and_a_global_server_does_not():
-    """A script may import a module for its classes, and so never start that module's server."""
+@pytest.mark.parametrize(("then", "count"), [("", 1), ("os.fork() or os._exit(0)", 0)])
+def test_a_global_consumer_warns_at_the_exit_unless_a_forked_child_may_have_started_it(then, count):
+    """An unused `hosted()` gives no warning, because a test or a script may need only the rest of its module."""
     program = (
-        "from quorate import *\n"
+        "import os\nfrom quorate import *\n"
         "class Post(Replicated, name='post'): outbox: Queue[str]\n"
-        "server, consumer = hosted(), consume(Post.in_memory().outbox, print)"
+        f"server, consumer = hosted(), consume(Post.in_memory().outbox, print)\n{then}"
     )
     done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True)
-    assert done.stderr.count("never started") == done.stderr.count("consume() was never started") == 1
+    assert done.stderr.count("never started") == done.stderr.count("consume() was never started") == count

@@ -189,3 +189,23 @@ def test_a_first_replica_says_once_what_it_waits_for_and_its_workers_say_nothing
     assert host.log.count(f"not starting a cluster yet: {absent}: no answer yet") == 1
     assert not re.search("cannot reach|keeps trying|will try again", host.log)
     assert not alarms(host.log)
+
+
+@pytest.mark.slow
+def test_workers_warn_when_their_server_has_found_no_cluster_for_long(tmp_path):
+    host = Host(tmp_path / "host")
+    host.variables |= {"QUORATE_PEER": f"127.0.0.1:{host.port}"}
+    later = "import quorate.internals; quorate.internals._EXPECTS_CLUSTER_AT = 0"
+    with host.running("-c", later + WAITING_WORKERS) as process:
+        assert process.wait(DEADLINE_S) == 0
+    assert host.log.count("the consumer keeps trying") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("setting", [{"QUORATE_DATA_DIR": "quorate-data"}, {"QUORATE_LOG_LEVEL": "warning"}])
+def test_a_lone_host_with_a_setting_of_production_warns_of_an_empty_store(tmp_path, setting):
+    host = Host(tmp_path / "host")
+    host.variables |= setting
+    with host.running("-c", programs("README.md")[0]) as process:
+        assert process.wait(DEADLINE_S) == 0
+    assert "new, empty store" in str(alarms(host.log))

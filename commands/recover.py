@@ -334,7 +334,7 @@ def _revisions(level: int) -> str:
         )
     return (
         f"and lease ids may repeat at level {level}: stop the cluster's clients, and see "
-        f"{MANUAL}/reference/levels.md#clusters-below-level-3"
+        f"{MANUAL}/operations/upgrades.md#clusters-below-level-3"
     )
 
 

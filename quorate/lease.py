@@ -1,6 +1,6 @@
 """`Lease`, which is renewed for as long as its `async with` lasts.
 
-The servers end a lease by the log's time (docs/reference/locks.md).  The client goes by its own clock, which runs on
+The servers end a lease by the log's time (docs/applications/locks.md).  The client goes by its own clock, which runs on
 while the machine sleeps, and counts from before it sent the renewal: so it gives the lease up before the servers do.
 """
 

@@ -22,7 +22,7 @@ HEAD: Final = """\
 <!-- made by make reference -->
 
 This page lists the methods of etcd's API and how Quorate handles each of them. To turn the API on, see
-[etcd's API](../how-to/etcd.md).
+[etcd's API](../operations/etcd.md).
 
 To call a method with JSON, send a POST request to its path. The path may also begin with `/v3beta` or `/v3alpha`.
 Encode bytes as base64. A streaming method accepts several requests in one body, and responds with one line of the form
@@ -36,9 +36,9 @@ fails, the error tells you whether it may have been applied:
 | `etcdserver: no leader`, `etcdserver: server stopped` | 14 | was not applied, so try another server |
 | `etcdserver: too many requests` | 8 | was not applied, so try again later |
 | `etcdserver: request timed out` | 14 | may have been applied |
-| `context deadline exceeded`, at the call's [deadline](etcd-differences.md#deadlines) | 4 | may have been applied |
+| `context deadline exceeded`, at the call's [deadline](../operations/etcd.md#deadlines) | 4 | may have been applied |
 
-If the server uses [tokens](access.md), send your token in the `Authorization` header. The *needs* column shows which
+If the server uses [tokens](../operations/security.md), send your token in the `Authorization` header. The *needs* column shows which
 rights the token must have.
 
 | path | needs | response |

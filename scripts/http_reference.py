@@ -22,7 +22,7 @@ an OpenAPI document from `GET /v1/openapi.json`.
   comes with one of the [status codes](#status-codes) below.
 - Every path accepts a `timeout` parameter, in seconds. The default is 5, and the maximum is 60.
 - If the server was started with `--http-tokens`, send the header `Authorization: Bearer TOKEN`
-  (see [tokens](../how-to/limit-a-client.md#tokens-for-http)).
+  (see [tokens](../operations/security.md#tokens-for-http)).
 - Responses have `Cache-Control: no-store`. To find out whether a key has changed, send its ETag in `If-None-Match`.
 - If a write has a condition or range that the server does not support, such as `If-Unmodified-Since` or
   `Content-Range`, the server rejects it with 400 rather than ignoring the header."""

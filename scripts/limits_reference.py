@@ -22,7 +22,7 @@ HEAD: Final = """\
 <!-- made by make reference -->
 
 You will probably meet only the limits of the first table, and the memory of your servers
-([sizing](../how-to/sizing.md)). The third column says what happens when you exceed a limit:
+([sizing](../operations/sizing.md)). The third column says what happens when you exceed a limit:
 
 - *refused* means that nothing was done, and that the message names the limit. A program gets `TooLarge`, `BadRequest`
   or `Refused`, a command exits with code 1 or 2, and HTTP answers 400, 409 or 413.
@@ -89,7 +89,7 @@ SECTIONS: Final = {
             "a class raises `TypeError`; if several versions add up to more, lookups in further indexes scan the table",
         ),
         Limit(
-            "items of a row's list that is [indexed by its items](indexes.md#lists)",
+            "items of a row's list that is [indexed by its items](../applications/indexes.md#lists)",
             _count,
             "storage.kv.messages.index_entries ROW_ITEMS_MAX",
             "refused",
@@ -168,7 +168,7 @@ SECTIONS: Final = {
             "newer changes may fill `--history-size`",
         ),
         Limit(
-            "fields of one table that get a column in an [export for SQL](../how-to/sql.md)",
+            "fields of one table that get a column in an [export for SQL](../operations/export.md)",
             _count,
             "commands.exports.database FIELD_COLUMNS_MAX",
             "the other fields are stored as JSON in `_rest`",
@@ -375,7 +375,7 @@ SECTIONS: Final = {
     "Requests to a server": (
         Limit("one request or answer", _size, "transport.limits PAYLOAD_BYTES_MAX", "refused"),
         Limit(
-            "one request with a [key file that has limited rights](access.md#what-a-key-file-allows)",
+            "one request with a [key file that has limited rights](../operations/security.md#what-a-key-file-allows)",
             _size,
             "transport.limits LIMITED_BYTES_MAX",
             "refused; a server tolerates four oversized requests and then one every 5 s, "
@@ -706,7 +706,7 @@ own port, all connections with the same limited key file count as one client, an
 prefixes. Any other connection to that port is a client of its own.
 
 All [buffers](#buffers) together can take {_size(sum(size for _, size, _ in rows))}, but only if clients
-exhaust every buffer at the same time. The store [needs memory too](../how-to/sizing.md#memory). The manifest for
+exhaust every buffer at the same time. The store [needs memory too](../operations/sizing.md#memory). The manifest for
 Kubernetes requests this sum, plus the memory for a million small keys.
 
 A client may read slowly. But if it reads nothing of an answer for {_time(STALL_S)}, the server drops the connection,

@@ -45,7 +45,7 @@ This page lists the commands of `quorate`. Run a command with `--help` to see it
 | 5 | the server or the cluster is unhealthy |
 | 6 | the store is full |
 | 70 | the server stopped on an error that it cannot recover from |
-| 74 | the cluster has stopped without its [final backup](backups.md#the-final-backup) |
+| 74 | the cluster has stopped without its [final backup](../operations/backups.md#the-final-backup) |
 | 122 | the lock is held by someone else |
 | 126, 127 | the application of `run` cannot be executed, or does not exist |
 | 130 | interrupted |
@@ -64,7 +64,7 @@ file. An unknown key in the file is an error.
 
 If an option can be repeated, write it as a list in the file. Tags are written as a table. In an environment variable,
 separate tags with spaces or commas, and put each event handler on its own line. The file may also contain `grace`,
-which only `run` uses. You can set [`QUORATE_CLIENT_ONLY`](run.md#workers-and-tasks) only as a variable.
+which only `run` uses. You can set [`QUORATE_CLIENT_ONLY`](../operations/deploy.md#workers-and-tasks) only as a variable.
 
 ```toml
 data-dir = "/var/lib/quorate"

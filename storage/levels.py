@@ -8,7 +8,7 @@ its entries.
 
 Each rule that depends on the level has a constant below, so you can search for its name to find the code. Never compare
 a level with a bare number. `COMMANDS` in kv/messages/protocol.py lists the commands of each level, and
-docs/reference/levels.md describes the levels for users.
+docs/operations/upgrades.md describes the levels for users.
 
 At a level a command never changes: it gets no field, and none means or answers anything else, not even in
 other words (transport/frozen_texts.py). To bring a new one:
@@ -17,7 +17,7 @@ other words (transport/frozen_texts.py). To bring a new one:
 2. In kv/messages/protocol.py, write the command with a tag of its own and ``forbid_unknown_fields=True``. Put it into
    `Command` and, under the new level, into `COMMANDS`. What it does goes into kv/store.py.
 3. Add it to tests/releases/make_level.py, and run that for the new level. What it keeps holds from the release on.
-4. Add a row to NEW_AT, and one to docs/reference/levels.md.
+4. Add a row to NEW_AT, and one to docs/operations/upgrades.md.
 
 Below its level every server refuses the command, as a release does that has never heard of it. New bytes in a
 snapshot, an envelope or an entry go the same way: read both, and write the new ones from `at_cluster_level` on. The

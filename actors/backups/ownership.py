@@ -97,7 +97,7 @@ ASKING_TICK_S: Final = 0.05
 
 
 class State(StrEnum):
-    """How a cluster stands at its target, as one server knows it.  docs/reference/backups.md has the same table."""
+    """How a cluster stands at its target, as one server knows it.  docs/operations/recovery.md has the same table."""
 
     WAITING = "waiting"
     """The server has no cluster yet."""

@@ -1,4 +1,4 @@
-"""etcd's v3 API on the key-value store (docs/how-to/etcd.md).  The services know no transport.
+"""etcd's v3 API on the key-value store (docs/operations/etcd.md).  The services know no transport.
 
 - methods.py, messages.py, errors.py: the table of methods, and what storage/kv/messages/etcd_protocol.py lacks
 - services.py: a call's way to its handler; sizes.py: the memory that its result may need

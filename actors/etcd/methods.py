@@ -71,7 +71,7 @@ _LEAVE: Final = (
 )
 _MOVE: Final = "each server announces its own address: restart the server with a different --bind or --advertise"
 _PROMOTE: Final = "standbys are promoted automatically, up to --max-voters"
-_RELEASES: Final = f"etcd's versions do not apply to Quorate: see {MANUAL}/how-to/upgrades.md"
+_RELEASES: Final = f"etcd's versions do not apply to Quorate: see {MANUAL}/operations/upgrades.md"
 _SWITCH: Final = "you turn authentication on by starting a server with --http-tokens FILE"
 _USERS: Final = (
     "users and roles come from the tokens in --http-tokens FILE: use `quorate tokens generate`, or edit the file"

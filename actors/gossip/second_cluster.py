@@ -237,7 +237,7 @@ class OtherClusters:
             f"{escaped(source.address)} belongs to cluster {escaped(cluster_id[:ID_CHARS_MAX])} and this server to "
             f"cluster {shared.cluster_id}, and the two clusters share no data. Before you stop either of them, use "
             "`status` to see which has a quorum, and `kv list` to see which has your data "
-            f"({MANUAL}/reference/recovery.md#two-clusters-have-met)"
+            f"({MANUAL}/operations/recovery.md#two-clusters-have-met)"
         )
         servers = self._met.pop(cluster_id, {})
         if said.is_replaced:

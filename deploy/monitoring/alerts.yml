@@ -10,7 +10,7 @@ groups:
           summary: "{{ $labels.instance }} does not answer Prometheus"
           description: >-
             Start the server, or replace it. If it runs, Prometheus' page /targets has the reason.
-            See docs/how-to/replace-a-server.md.
+            See docs/operations/clusters.md.
 
       - alert: QuorateNotScraped
         expr: absent(up{job=~".*quorate.*"})
@@ -36,7 +36,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }} has no majority, and takes no writes"
-          description: Start the stopped voters. If they are lost for good, see docs/how-to/recovery.md.
+          description: Start the stopped voters. If they are lost for good, see docs/operations/recovery.md#recover-from-the-loss-of-a-majority.
 
       - alert: QuorateServerCutOff
         expr: quorate_raft_quorum == 0 and on (job) quorate_raft_quorum == 1
@@ -62,7 +62,7 @@ groups:
           summary: "{{ $labels.job }} would not survive the failure of a voter"
           description: >-
             Add a server. `quorate raft peers` says why a standby has no vote.
-            See docs/how-to/replace-a-server.md.
+            See docs/operations/clusters.md.
 
       - alert: QuorateNoFailureTolerance
         expr: >-
@@ -80,7 +80,7 @@ groups:
           summary: "{{ $labels.job }} has met another cluster with its key"
           description: >-
             The two share no data. `quorate health` names the other one.
-            See docs/reference/recovery.md#two-clusters-have-met.
+            See docs/operations/recovery.md#two-clusters-have-met.
 
       - alert: QuorateDiverged
         expr: quorate_raft_diverged == 1
@@ -89,7 +89,7 @@ groups:
           summary: "{{ $labels.instance }} has writes that its cluster has lost"
           description: >-
             An older copy of a data directory was put back.
-            See docs/reference/recovery.md#an-older-copy-was-put-back.
+            See docs/operations/recovery.md#an-older-copy-was-put-back.
 
       - alert: QuorateReplicasDiffer
         expr: max by (job) (quorate_replicas_differ) == 1
@@ -98,7 +98,7 @@ groups:
           summary: "The replicas of {{ $labels.job }} differ"
           description: >-
             No resync will end it. `quorate replicas diff` shows the keys.
-            See docs/how-to/recovery.md.
+            See docs/operations/recovery.md#choose-a-store-when-replicas-differ.
 
       - alert: QuorateStoreInQuarantine
         expr: quorate_replica_quarantined == 1
@@ -107,7 +107,7 @@ groups:
           summary: "The store of {{ $labels.instance }} differs from the majority's"
           description: >-
             It serves nothing until a leader has resynced it.
-            See docs/reference/recovery.md#quarantine-and-resync.
+            See docs/operations/recovery.md#quarantine-and-resync.
 
       - alert: QuorateStoreDiffered
         expr: quorate_replica_evidence > 0
@@ -116,7 +116,7 @@ groups:
           summary: "{{ $labels.instance }} has kept a store that differed"
           description: >-
             Test the machine's memory, then remove the evidence.
-            See docs/reference/recovery.md#quarantine-and-resync.
+            See docs/operations/recovery.md#quarantine-and-resync.
 
       - alert: QuorateFrequentElections
         expr: max by (job) (changes(quorate_raft_term[15m])) > 5
@@ -140,7 +140,7 @@ groups:
           summary: The disk of {{ $labels.instance }} takes no writes
           description: >-
             Free some space, or find out why the disk hangs. The server goes on by itself.
-            See docs/reference/clusters.md#the-disk-is-full.
+            See docs/operations/clusters.md#the-disk-is-full.
 
       - alert: QuorateDiskSlow
         expr: histogram_quantile(0.99, rate(quorate_storage_commit_seconds_bucket{file="raft.db"}[5m])) > 0.25
@@ -157,7 +157,7 @@ groups:
           summary: "{{ $labels.job }} has a full store, and refuses growth"
           description: >-
             Run `quorate sizes` and delete data, or raise the memory limit or --quota on every server.
-            See docs/reference/clusters.md#set-limits.
+            See docs/operations/clusters.md#set-limits.
 
       - alert: QuorateStoreNearQuota
         expr: max by (job) (quorate_store_bytes / (quorate_store_quota_bytes > 0)) > 0.8
@@ -196,7 +196,7 @@ groups:
           summary: "An item has waited for over 15 minutes in {{ or $labels.queue \"a queue\" }} of {{ or $labels.class $labels.job }}"
           description: >-
             Start consumers, or more of them. The status page shows the fullest queues.
-            See docs/how-to/workers.md.
+            See docs/operations/deploy.md.
 
       - alert: QuorateQueueItemsFailed
         expr: max by (job, class, queue) (quorate_queue_items{state="failed"}) > 0
@@ -206,7 +206,7 @@ groups:
           summary: "Items have been dead-lettered in {{ or $labels.queue \"a queue\" }} of {{ or $labels.class $labels.job }}"
           description: >-
             The status page shows them with their errors. Resend or drop them.
-            See docs/reference/queues.md#failed-items.
+            See docs/applications/jobs.md#when-a-job-fails.
 
       # A server forgets its backups when it restarts, so this looks back. Fit both times to your schedule.
       - alert: QuorateBackupMissing
@@ -217,7 +217,7 @@ groups:
           summary: "{{ $labels.job }} has had no backup for 25 hours"
           description: >-
             Give the servers --backup-to, or read the errors of `quorate backup --every`.
-            See docs/how-to/back-up.md.
+            See docs/operations/backups.md.
 
       - alert: QuorateBackupFailing
         expr: max by (job) (quorate_backup_failing) == 1
@@ -227,7 +227,7 @@ groups:
           summary: "{{ $labels.job }} cannot back up"
           description: >-
             `quorate health` says why. Writes go on, but may be lost with the servers' disks.
-            See docs/reference/backups.md#when-the-target-fails.
+            See docs/operations/backups.md#when-the-target-fails.
 
       # Keep the limit above --ship-every.
       - alert: QuorateWritesNotShipped
@@ -238,7 +238,7 @@ groups:
           summary: "{{ $labels.job }} has not shipped the writes of the last {{ $value | humanizeDuration }}"
           description: >-
             `quorate health` says why. These writes would be lost with the servers' disks.
-            See docs/reference/backups.md#when-the-target-fails.
+            See docs/operations/backups.md#when-the-target-fails.
 
       - alert: QuorateRequestsSlow
         expr: histogram_quantile(0.99, rate(quorate_gateway_request_seconds_bucket[5m])) > 1
@@ -304,7 +304,7 @@ groups:
           summary: The clock of {{ $labels.instance }} differs from the cluster's time
           description: >-
             Synchronize the clocks with NTP, because rows expire at the wrong time if a majority is wrong.
-            See docs/reference/replicated.md#which-time-counts.
+            See docs/applications/classes.md#which-time-counts.
 
       - alert: QuorateCertificateExpiring
         expr: quorate_tls_expiry_timestamp_seconds - time() < 14 * 86400
@@ -321,7 +321,7 @@ groups:
           summary: A certificate, CA or CRL of {{ $labels.instance }} is out of date, or its new files are refused
           description: >-
             The server's log says why.
-            See docs/how-to/tls.md.
+            See docs/operations/security.md#renew-or-revoke-a-certificate.
 
       - alert: QuorateChangesDenied
         expr: increase(quorate_audit_changes_total{outcome="denied"}[15m]) > 0

@@ -139,7 +139,7 @@ spec:
           # The service takes a moment to stop sending guests.
           lifecycle:
             preStop: {sleep: {seconds: 3}}
-          # docs/how-to/sizing.md has the memory for a larger store. A limit on CPU would delay heartbeats.
+          # docs/operations/sizing.md has the memory for a larger store. A limit on CPU would delay heartbeats.
           # A node that runs short of disk first evicts the pods that use more than they request. Request twice the memory.
           resources:
             requests: {cpu: 250m, memory: 1Gi, ephemeral-storage: 2Gi}

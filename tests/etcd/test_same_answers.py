@@ -69,7 +69,7 @@ class Comparison:
         """Compare what this or a random watch tells of the past, and of some changes while it runs."""
         request = request or self._requests.watch()
         if request.get("start_revision") == self._compacted:
-            # As docs/reference/etcd-differences.md says, only etcd has lost this revision's deletes and prev_kv.
+            # As docs/operations/etcd.md says, only etcd has lost this revision's deletes and prev_kv.
             request["start_revision"] += 1
         with closing(self._etcd.watch(request)) as theirs, closing(next(self._servers).watch(request)) as ours:
             created = next(theirs)

@@ -52,13 +52,13 @@ _ADVICE_TO_WAIT: Final = (
 _ADVICE_BESIDE_ANOTHER: Final = (
     "this server has met another cluster, which `health` shows. If that cluster was recovered from this cluster and "
     "has your data, join it with an empty --data-dir; otherwise see "
-    f"{MANUAL}/reference/recovery.md#two-clusters-have-met"
+    f"{MANUAL}/operations/recovery.md#two-clusters-have-met"
 )
 
 SEALED: Final = (
     "the cluster answers only stale reads, because it was sealed for a final backup or for a successor. It will "
     "serve again when a majority of its voters is running and it holds the ownership lease at the backup target "
-    f"({MANUAL}/reference/backups.md)"
+    f"({MANUAL}/operations/backups.md)"
 )
 ASKS_TARGET: Final = (
     "after a start or a loss of contact, the leader must first check the backup target to see whether another "

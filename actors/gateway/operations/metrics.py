@@ -395,7 +395,7 @@ _HEAD: Final = """# Metrics
 <!-- made by make reference -->
 
 Every server exposes these metrics at `GET /metrics`, in Prometheus' text format. See
-[Monitoring](../how-to/monitoring.md) for a scrape configuration, alerts and a dashboard.
+[Monitoring](../operations/monitoring.md) for a scrape configuration, alerts and a dashboard.
 
 A server also reports the standard metrics for its process: `process_cpu_seconds_total`,
 `process_resident_memory_bytes`, `process_open_fds`, `process_max_fds`, `process_virtual_memory_bytes` and

@@ -22,7 +22,7 @@ HINT_FILE: Final = "applying"
 WAY_OUT: Final = (
     "Every server applies that entry, even after a restart. Change the class so that it returns a result for the "
     "command, and restart each server with the new code "
-    f"({MANUAL}/reference/recovery.md#a-command-hangs-or-ends-the-process)"
+    f"({MANUAL}/operations/recovery.md#a-command-hangs-or-ends-the-process)"
 )
 _HINT: Final = b"%20d\n"
 

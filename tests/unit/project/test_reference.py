@@ -73,7 +73,7 @@ TUNING = {"CONTINUATIONS_MAX", "SETTINGS_MAX", "ENDED_KEYS_MAX", "TAKEN_MAX", "S
 TUNING |= {"STEP_VALUE_BYTES_MAX", "BATCH_CALLS_MAX", "DIRECT_CALLS_MAX", "RESERVATIONS_MAX", "RESERVED_RANGES_MAX"}
 """Sizes of steps and batches, on which no user acts."""
 OF_OLD_LEVELS = {"FIRST_SESSIONS_MAX", "OLD_COMMAND_BYTES_MAX", "OLD_VALUE_BYTES_MAX"}
-"""docs/reference/levels.md has these."""
+"""docs/operations/upgrades.md has these."""
 
 
 def test_the_table_of_limits_leaves_none_out() -> None:

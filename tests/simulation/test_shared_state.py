@@ -1,4 +1,7 @@
-"""No actor changes what another one reads, except as the table "What actors share" in the design says."""
+"""No actor changes what another one reads, except as the table "What actors share" in the design says.
+
+The test does not inspect the runtime, the links' sockets, the node's private state, or module globals.
+"""
 
 import re
 

@@ -38,8 +38,8 @@ fails, the error tells you whether it may have been applied:
 | `etcdserver: request timed out` | 14 | may have been applied |
 | `context deadline exceeded`, at the call's [deadline](../operations/etcd.md#deadlines) | 4 | may have been applied |
 
-If the server uses [tokens](../operations/security.md), send your token in the `Authorization` header. The *needs* column shows which
-rights the token must have.
+If the server uses [tokens](../operations/security.md), send your token in the `Authorization` header. The
+*needs* column shows which rights the token must have.
 
 | path | needs | response |
 |---|---|---|

@@ -31,8 +31,8 @@ the middleware from `quorate.web`, and all other names from `quorate`, except th
 These names will keep working in later releases, but anything that you import from another module may change.
 `quorate.__version__` tells you which release you have.
 
-For longer examples, see the guides to [replicated classes](../applications/classes.md), [hosting](../applications/web-frameworks.md) and
-[clients](../applications/store.md)."""
+For longer examples, see the guides to [replicated classes](../applications/classes.md),
+[hosting](../applications/web-frameworks.md) and [clients](../applications/store.md)."""
 SECTIONS: Final = {
     "Replicated classes": (
         "Replicated command query run_query run_command savepoint BoundMethod BoundQuery Table Index Counter "

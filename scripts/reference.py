@@ -64,7 +64,8 @@ file. An unknown key in the file is an error.
 
 If an option can be repeated, write it as a list in the file. Tags are written as a table. In an environment variable,
 separate tags with spaces or commas, and put each event handler on its own line. The file may also contain `grace`,
-which only `run` uses. You can set [`QUORATE_CLIENT_ONLY`](../operations/deploy.md#workers-and-tasks) only as a variable.
+which only `run` uses. You can set [`QUORATE_CLIENT_ONLY`](../operations/deploy.md#workers-and-tasks) only as a
+variable.
 
 ```toml
 data-dir = "/var/lib/quorate"

@@ -1,4 +1,4 @@
-"""Loads a CSV file through `Shop.load`. Copy it next to the shop.py of docs/operations/export.md."""
+"""Loads a CSV file through `Shop.load`. Put it beside the module `shop` of docs/operations/export.md."""
 
 import csv
 import io

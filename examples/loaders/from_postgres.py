@@ -1,4 +1,4 @@
-"""Loads a table of PostgreSQL through `Shop.load`. Copy it next to the shop.py of docs/operations/export.md."""
+"""Loads a table of PostgreSQL through `Shop.load`. Put it beside the module `shop` of docs/operations/export.md."""
 
 import sys
 

@@ -83,8 +83,10 @@ def test_django_6_with_the_backport_of_its_tasks(wheel, tmp_path):
         one for one in PROJECT["dependency-groups"]["recipes"] if one.startswith(("channels", "django", "uvicorn["))
     ]
     python = install(tmp_path, wheel, "django>=6", *needs, *TOOLS, python=find_python("3.12", tmp_path))
-    options = ("-q", "-m", "recipes and not long", "-p", "no:cacheprovider", "--basetemp", tmp_path / "tests")
-    assert "skipped" not in run(python, "-m", "pytest", *options, "tests/recipes/test_django_backends.py", cwd=ROOT)
+    options = ("-v", "-m", "recipes and not long", "-p", "no:cacheprovider", "--basetemp", tmp_path / "tests")
+    said = run(python, "-m", "pytest", *options, "tests/recipes/test_django_backends.py", cwd=ROOT)
+    assert "skipped" not in said
+    assert "work_side_by_side[django.tasks] PASSED" in said
 
 
 def test_the_lowest_dependencies(wheel, tmp_path):

@@ -5,6 +5,7 @@ The text may change between releases; scripts use the answers as JSON, which is 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
@@ -179,7 +180,10 @@ def _releases(servers: Sequence[Row] | None, upgrade: Row | None) -> Iterable[tu
     names: dict[str, list[str]] = {}
     for server in servers:
         names.setdefault(server["version"] or "no answer", []).append(server["name"])
-    yield "releases", "; ".join(f"{release}: {', '.join(names[release])}" for release in sorted(names))
+    in_order = sorted(
+        names, key=lambda release: (release == "no answer", [*map(int, re.findall("[0-9]{1,9}", release))])
+    )
+    yield "releases", "; ".join(f"{release}: {', '.join(names[release])}" for release in in_order)
     if limits := [f"{server['max_level']} on {server['name']}" for server in servers if server.get("max_level")]:
         yield "max level", ", ".join(limits)
     if upgrade:

@@ -179,11 +179,9 @@ def _releases(servers: Sequence[Row] | None, upgrade: Row | None) -> Iterable[tu
         return
     names: dict[str, list[str]] = {}
     for server in servers:
-        names.setdefault(server["version"] or "no answer", []).append(server["name"])
-    in_order = sorted(
-        names, key=lambda release: (release == "no answer", [*map(int, re.findall("[0-9]{1,9}", release))])
-    )
-    yield "releases", "; ".join(f"{release}: {', '.join(names[release])}" for release in in_order)
+        names.setdefault(server["version"] or "", []).append(server["name"])
+    in_order = sorted(names, key=lambda release: (not release, [*map(int, re.findall("[0-9]{1,9}", release))]))
+    yield "releases", "; ".join(f"{release or 'no answer'}: {', '.join(names[release])}" for release in in_order)
     if limits := [f"{server['max_level']} on {server['name']}" for server in servers if server.get("max_level")]:
         yield "max level", ", ".join(limits)
     if upgrade:

@@ -315,6 +315,12 @@ class Bootstrap:
             return
         self._calls_heard.pop(source.address, None)
         if join.is_replaced:
+            # A restarted server calls before it has read the lease. If it restarts again and again, waiting for each
+            # call to expire would hold the founders back for ever. The target still prevents a second cluster.
+            earlier = self._callers.get(source.address)
+            if self._is_gated and earlier and earlier.join.record.id == record.id:
+                del self._callers[source.address]
+                self._consider(now)
             return
         self._calls_heard[source.address] = _HeardJoin(join, now, self._deployment.leads_to(source.address))
         if len(self._calls_heard) > CALLERS_MAX:

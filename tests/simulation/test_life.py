@@ -62,6 +62,16 @@ def test_a_replica_whose_cluster_has_served_during_its_successors_restore_tells_
     assert life.counts["the operator replaces a replica with writes that the successor lacks"]
 
 
+@pytest.mark.slow
+def test_a_replaced_server_that_keeps_restarting_does_not_hold_the_founders_back():
+    first = faults.the_leader_loses_power_after_a_write_and_its_network_returns_late
+    life = LifeRun(888, faults=(first, faults.a_blue_green_deploy_kills_the_old_half), step=29)
+    life.run()
+
+    assert life.counts["the application crashes at its start"]
+    assert not life.counts["the platform replaces a replica that is not ready"]
+
+
 def test_each_fault_meets_each_option_within_2000_seeds():
     runs = [LifeRun(seed) for seed in range(2000)]
     kinds = {

@@ -518,7 +518,8 @@ class Ownership:
         self._set_orphaned("free" if is_free else "")
         if why_not := self._watch.why_not_found(me, found):
             self._report.say(why_not, until=reading.answered_at.monotonic + self.stale_s / 2)
-        return LeaseOwner([found.cluster_id, *found.servers] if found else [], is_free, why_not)
+        replaced = tuple(one for one in found.previous_owners if one != found.served) if found else ()
+        return LeaseOwner([found.cluster_id, *found.servers] if found else [], is_free, why_not, replaced)
 
     def founder_claimed(self, why_not: str, now: Time) -> None:
         """Take the outcome of the claim for a planned cluster."""

@@ -383,7 +383,7 @@ class GossipActor(Actor):
             owner = await self.context.ref("mark").ask(request, timeout_s=FOUND_TIMEOUT_S)
         except AskError:
             owner = messages.LeaseOwner()
-        self._carry_out(self._swim.lease_read(self.context.now(), owner.ids, owner.why_not, is_free=owner.is_free))
+        self._carry_out(self._swim.lease_read(self.context.now(), owner))
         self._arm()
 
     async def _found(self, request: messages.FoundCluster) -> None:

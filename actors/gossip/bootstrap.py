@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 
     from actors.gossip.context import Shared, Source, Wanted
     from actors.gossip.join import Joiner
-    from actors.gossip.messages import Join
+    from actors.gossip.messages import Join, LeaseOwner
     from actors.gossip.peer_names import PeerNames
     from actors.gossip.second_cluster import FounderCalls
 
@@ -139,6 +139,7 @@ class Bootstrap:
         """When a founder with another list of peers was last heard, and the line that says so."""
         self._owner: list[str] | None = None
         """The ids in the target's ownership lease; None until that has been read."""
+        self._replaced: tuple[str, ...] = ()
         self._is_lease_free = False
         self._objection = ""
         """Why the target is not for this server.  It is then never ready, which holds the other founders back too."""
@@ -315,10 +316,10 @@ class Bootstrap:
             return
         self._calls_heard.pop(source.address, None)
         if join.is_replaced:
-            # A restarted server calls before it has read the lease. If it restarts again and again, waiting for each
-            # call to expire would hold the founders back for ever. The target still prevents a second cluster.
+            # A restarted server calls before it has read the lease, so a crash loop could hold the founders back for
+            # ever. A cluster that only yields to a restore may have unshipped writes, so its earlier call still counts.
             earlier = self._callers.get(source.address)
-            if self._is_gated and earlier and earlier.join.record.id == record.id:
+            if earlier and earlier.join.record.id == record.id and join.cluster_id in self._replaced:
                 del self._callers[source.address]
                 self._consider(now)
             return
@@ -327,14 +328,14 @@ class Bootstrap:
             del self._calls_heard[next(iter(self._calls_heard))]
         self._consider(now)
 
-    def on_lease(self, now: float, owner: list[str] | None, why_not: str, *, is_free: bool) -> None:
+    def on_lease(self, now: float, owner: LeaseOwner) -> None:
         """The backup target has said whose it is, or has failed."""
         self._is_reading_lease = False
         self._joiner.begins_at = -inf
-        if owner is not None:
-            self._owner, self._objection = owner, why_not
+        if owner.ids is not None:
+            self._owner, self._objection, self._replaced = owner.ids, owner.why_not, owner.replaced
             # The plan stands when another founder has taken the ownership lease for it.
-            self._is_lease_free = is_free or (self._is_lease_free and self._planned in owner)
+            self._is_lease_free = owner.is_free or (self._is_lease_free and self._planned in owner.ids)
         if self._is_on:
             self._prefer_owner(now)
             self._consider(now)

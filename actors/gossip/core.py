@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     from actors.gossip.config import GossipConfig
     from actors.gossip.context import Beginning, Source
-    from actors.gossip.messages import Effect, QueryStarted, UserEvent
+    from actors.gossip.messages import Effect, LeaseOwner, QueryStarted, UserEvent
 
 # How many members ping one that somebody has accused of being gone: all of a small cluster, some of a large one.
 _GREETERS = 8
@@ -276,12 +276,10 @@ class Swim:
         self._bootstrap.on_gate(now, cluster_id, why_not)
         return self._finish(now)
 
-    def lease_read(
-        self, now: float, owner: list[str] | None, why_not: str = "", *, is_free: bool = False
-    ) -> list[Effect]:
-        """The outcome of a ReadLease: the fields of a LeaseOwner."""
+    def lease_read(self, now: float, owner: LeaseOwner) -> list[Effect]:
+        """The outcome of a ReadLease."""
         now = self._wake(now)
-        self._bootstrap.on_lease(now, owner, why_not, is_free=is_free)
+        self._bootstrap.on_lease(now, owner)
         return self._finish(now)
 
     def observe_lag(self, lag_s: float) -> None:

@@ -691,11 +691,13 @@ class LeaseOwner(Struct, frozen=True):
 
     is_free: the ownership lease is free, and the target lets only one cluster take it.
     why_not: why this server must found no cluster on that target, whatever other founders have seen.
+    replaced: the earlier owners after which another cluster has served.
     """
 
     ids: list[str] | None = None
     is_free: bool = False
     why_not: str = ""
+    replaced: tuple[str, ...] = ()
 
 
 class Send(Effect, frozen=True):

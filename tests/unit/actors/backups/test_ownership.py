@@ -145,5 +145,11 @@ def test_a_cluster_that_has_taken_the_target_back_does_not_yield_again():
     assert after_meeting(cut_off(SUCCESSOR), succession_of(taken_back, "there"), given_up) is State.REPLACED
 
 
+def test_founders_take_a_cluster_for_replaced_only_once_its_successor_has_served():
+    lease = replace(OTHER, restoring=True, served="last", previous_owners={"earlier": 4, "last": None})
+
+    assert started().read_for_founder(ME, Reading(lease, "1", at(0), at(0))).replaced == ("earlier",)
+
+
 def test_founders_claim_no_succession_before_they_have_restored():
     assert succession_of(replace(SUCCESSOR, restoring=True), "there") is None

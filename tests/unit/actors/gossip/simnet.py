@@ -24,6 +24,7 @@ from actors.gossip.messages import (
     Effect,
     EndProcess,
     FoundCluster,
+    LeaseOwner,
     LookUp,
     MayFound,
     MemberChanged,
@@ -238,7 +239,7 @@ class Host:
                 self.tags = tags
             case ReadLease():
                 delay_s, owner = self.net.read_lease(self)
-                self.net.at(self.net.now + delay_s, self._answered, self._run, self.core.lease_read, owner)
+                self.net.at(self.net.now + delay_s, self._answered, self._run, self.core.lease_read, LeaseOwner(owner))
             case LookUp(name):
                 delay_s, addresses = self.net.look_up(self, name)
                 self.net.at(self.net.now + delay_s, self._answered, self._run, self.core.resolved, name, addresses)

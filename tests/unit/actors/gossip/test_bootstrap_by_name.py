@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from actors.gossip.bootstrap import FOUNDERS_MAX, SEEDS_MAX
 from actors.gossip.context import Source
-from actors.gossip.messages import BootstrapStatus, LookUp
+from actors.gossip.messages import BootstrapStatus, Join, LeaseOwner, LookUp
 from tests.simulation.replicas import NAME, Replicas
 from tests.unit.actors.gossip.simnet import Host
 
@@ -105,6 +105,22 @@ def test_founders_say_why_the_backup_target_holds_them_back() -> None:
     assert waits(net, first) == ["cluster 0ld holds the ownership lease"]
     assert "not starting a cluster yet: cluster 0ld holds the ownership lease" in first.notes()
     assert_founded(net)
+
+
+@pytest.mark.parametrize("has_successor_served", [True, False])
+def test_a_call_is_taken_back_only_once_a_successor_has_served(has_successor_served):
+    """Until then the caller's cluster may take the lease back, with writes that the target lacks."""
+    net = Replicas(5)
+    net.is_gated = True
+    founder, caller = launch(net, 2)
+    net.run(3)
+    founder.call(founder.core.lease_read, LeaseOwner(["new"], replaced=("0ld",) if has_successor_served else ()))
+    source, join = Source(caller.id, caller.address), Join(0, "0ld", caller.core.own, net.config.app)
+
+    founder.call(founder.core.handle, source, join)
+    assert "has invited this server" in waits(net, founder)[0]
+    founder.call(founder.core.handle, source, replace(join, is_replaced=True))
+    assert ("has invited this server" in waits(net, founder)[0]) is not has_successor_served
 
 
 def test_a_permission_for_an_earlier_set_founds_nothing() -> None:

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from quorate import Bookmark, OutcomeUnknown, Refused, SyncClient, run_query
-from quorate.bookmarks import BLOCK, MarkedCall, parse
+from quorate.bookmarks import BLOCK, STRAYS, MarkedCall, parse
 from quorate.internals import has_local_socket, has_own_server
 from quorate.replicated.backends import LAST_WRITE
 from quorate.replicated.calls.call import Invocation
@@ -102,7 +102,7 @@ def test_a_thread_uses_a_bookmark_only_if_it_is_given_one(cost, client):
 
 
 @pytest.mark.parametrize("then_reads", [False, True])
-def test_a_visitor_sees_what_the_view_has_written_through_a_thread_pool(cost, client, then_reads):
+def test_a_visitor_sees_what_the_view_has_written_through_a_thread_pool(cost, client, monkeypatch, then_reads):
     def view(_environ, start_response):
         with ThreadPoolExecutor(1) as pool:
             written.append(pool.submit(Context().run, write).result())
@@ -115,6 +115,7 @@ def test_a_visitor_sees_what_the_view_has_written_through_a_thread_pool(cost, cl
         board.write()
         return LAST_WRITE.get()
 
+    monkeypatch.setattr(STRAYS, "are_wanted", False)  # Even the first request of a process covers them.
     board, written, headers = Board.on(client), [], []
     cluster, _ = parse(text := reached(cost, board.one))
     WSGIBookmarks(view)(
@@ -122,6 +123,13 @@ def test_a_visitor_sees_what_the_view_has_written_through_a_thread_pool(cost, cl
     )
 
     assert [value.split(";")[0].split("=")[1].rstrip("~") for _, value in headers] == [f"{cluster}.{written[0]}"] * 2
+
+
+def test_a_process_without_requests_does_not_pay_for_noting_its_writes(client, monkeypatch):
+    monkeypatch.setattr(STRAYS, "are_wanted", False)
+    monkeypatch.setattr(STRAYS, "latest", {})
+    Board.on(client).write()
+    assert not STRAYS.latest
 
 
 def test_the_first_query_after_taking_a_lock_is_linearizable(cost, client):

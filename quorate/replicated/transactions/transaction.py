@@ -886,7 +886,7 @@ def encode_commit(
     commit = _with_claims(commit, pending.claims) if pending.claims or type(ticket) is WideTicket else commit
     commit = _with_index_counts(commit, index_counts) if index_counts else commit
     commit = _with_jobs(commit, pending) if pending.locators and pending.has_keyed_writes() else commit
-    return _within_limits(TopicCommit(**asdict(commit), messages=messages, stamp=pending.stamp) if messages else commit)
+    return _within_limits(_with_messages(commit, messages, pending) if messages else commit)
 
 
 def _take_appended(commit: Commit, pending: Pending) -> list[tuple[str, int, bytes]]:
@@ -912,21 +912,22 @@ def _with_jobs(commit: Commit, pending: Pending) -> KeyedCommit:
     return keyed
 
 
+def _with_messages(commit: Commit, messages: list[tuple[str, int, bytes]], pending: Pending) -> TopicCommit:
+    rows = len(commit.writes) + len(commit.appends) + len(messages) + len({topic for topic, _, _ in messages})
+    if rows > ROWS_WRITTEN_MAX:
+        raise TooLarge(
+            f"a command may write at most {ROWS_WRITTEN_MAX} rows, and each message and each of their topics counts as "
+            f"a row. This command has {rows}, so nothing was written or published. Split the work into several calls"
+        )
+    return TopicCommit(**asdict(commit), messages=messages, stamp=pending.stamp)
+
+
 def _within_limits(commit: Commit) -> bytes:
-    messages = commit.messages if isinstance(commit, TopicCommit) else []
-    if messages:
-        others = len(commit.writes) + len(commit.appends) + len({topic for topic, _, _ in messages})
-        if len(messages) + others > ROWS_WRITTEN_MAX:
-            raise TooLarge(
-                f"a command may write at most {ROWS_WRITTEN_MAX} rows, and each message and each of their topics "
-                f"counts as a row. This command has {len(messages) + others}, so nothing was written or published. "
-                "Split the work into several calls"
-            )
     if (error := commit_error(commit)) and error.code == "too_large":
         raise TooLarge(f"{error.message}. {_IN_BATCHES}")  # The store's own text is frozen.
     refuse(error)
     command = encode(commit)
-    if len(command) > COMMAND_BYTES_MAX and messages:
+    if len(command) > COMMAND_BYTES_MAX and isinstance(commit, TopicCommit):
         raise TooLarge(
             f"the command's messages, keys and new rows take {len(command)} bytes, but the limit is "
             f"{COMMAND_BYTES_MAX}, so nothing was written or published. Split the work into several calls"

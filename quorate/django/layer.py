@@ -189,7 +189,7 @@ class ChannelLayer(BaseChannelLayer):
 
     async def _apply(self, operation: Operation, *, skips_named: bool = False) -> list[str]:
         """Return when this process's mailboxes have the operation too, so that a sender cannot outrun them."""
-        applied = self._mailboxes.expect(operation) if self._mailboxes and not operation.is_named else None
+        applied = self._mailboxes.begin_call(operation) if self._mailboxes else None
         capacity, operation.sent_at = self.get_capacity(operation.channel), time()
         try:
             full = await self._store.apply.aio(
@@ -197,8 +197,8 @@ class ChannelLayer(BaseChannelLayer):
             )
         finally:
             if self._mailboxes:  # The caller may be a consumer whose messages have waited meanwhile.
-                self._mailboxes.note_delay(operation)
-        if applied and not applied.done():
+                self._mailboxes.end_call(operation)
+        if applied and not operation.is_named and not applied.done():
             await asyncio.wait([asyncio.wrap_future(applied)], timeout=_ECHO_WAIT_S)
         return full
 

@@ -14,6 +14,7 @@ import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Iterator
 from concurrent.futures import Future
+from contextvars import ContextVar
 from copy import copy
 from dataclasses import dataclass, field
 from itertools import islice
@@ -44,6 +45,8 @@ _REFILL_OPERATIONS: Final = 256
 _DECODED_BYTES: Final = 16 << 20
 _OPERATION_BYTES: Final = 600
 """About what a decoded operation takes in memory beside its body."""
+_OWN_CHANNEL: Final = ContextVar("quorate_own_channel", default="")
+"""Tells which consumer makes a call. The task does not, because a synchronous consumer makes each call in a new one."""
 
 
 @dataclass
@@ -131,12 +134,19 @@ class _Mailbox:
     state: Literal["current", "late", "too slow"] = "current"
     """Which came first since the consumer last had to wait: an outage, or the loss of a message."""
     late_since: float = 0
+    calls: list[Operation] = field(default_factory=list)
+    """The consumer's own calls that are waiting for the cluster."""
     backlog: _Backlog | None = None
     error: Exception | None = None
 
     @property
     def has_owner(self) -> bool:
         return self.owner is not None and not self.owner.done()
+
+    def check_calls(self) -> None:
+        """A consumer takes no messages during its own call, so a late call is an outage for it even after a loss."""
+        if self.state != "late" and any(call.is_late for call in self.calls):
+            self.state, self.late_since = "late", monotonic()
 
     def fail(self, error: Exception) -> None:
         self.messages.clear()
@@ -168,17 +178,27 @@ class Mailboxes(Thread):
 
     def open(self, channel: str, capacity: int) -> None:
         """Begin to keep the messages of a channel for the current task."""
+        _OWN_CHANNEL.set(channel)
         with self._lock:
             self._boxes[channel] = _Mailbox(capacity, asyncio.current_task(), monotonic())
 
-    def expect(self, operation: Operation) -> Future[None] | None:
+    def begin_call(self, operation: Operation) -> Future[None] | None:
         """Return a future that is done once the operation is applied or the listener fails, or None if it has ended."""
         if not self.is_alive():  # In a forked child, the parent's thread may have held the lock.
             return None
         with self._lock:
+            if box := self._boxes.get(_OWN_CHANNEL.get()):
+                box.calls.append(operation)
             return None if self.error else self._expected.setdefault(operation.id, Future())
 
-    def note_delay(self, operation: Operation) -> None:
+    def end_call(self, operation: Operation) -> None:
+        self._note_delay(operation)
+        if self.is_alive() and (box := self._boxes.get(_OWN_CHANNEL.get())):
+            with self._lock:
+                box.check_calls()
+                box.calls = [call for call in box.calls if call is not operation]
+
+    def _note_delay(self, operation: Operation) -> None:
         """Assume an outage for a while if the operation is late."""
         if operation.is_late:
             self._recovers_until = monotonic() + _RECOVERY_S
@@ -278,7 +298,7 @@ class Mailboxes(Thread):
 
     def _apply(self, position: str, operation: Operation) -> None:
         channel, group = operation.channel, operation.group
-        self.note_delay(operation)
+        self._note_delay(operation)
         match operation.kind:
             case "send" if channel in self._boxes:
                 self._put(channel, position, operation)
@@ -302,8 +322,10 @@ class Mailboxes(Thread):
         if box.error:
             return
         self._check_for_outage(box)
-        if box.state == "late" and not box.backlog and len(box.messages) >= box.capacity:
-            box.backlog = _Backlog(channel, self._position, box.groups.copy())
+        if not box.backlog and len(box.messages) >= box.capacity:
+            box.check_calls()
+            if box.state == "late":
+                box.backlog = _Backlog(channel, self._position, box.groups.copy())
         if box.backlog:
             box.backlog.last_id = position
             return

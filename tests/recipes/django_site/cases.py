@@ -4,7 +4,7 @@ import asyncio
 import json
 import random
 import time
-from contextlib import suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from itertools import product
@@ -12,7 +12,7 @@ from threading import Event
 from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
-from asgiref.sync import async_to_sync
+from asgiref.sync import async_to_sync, sync_to_async
 from channels.exceptions import ChannelFull, MessageTooLarge
 from channels.layers import get_channel_layer
 from django.test import SimpleTestCase, override_settings
@@ -40,6 +40,12 @@ def sent_ago(seconds):
     return patch("quorate.django.layer.time", lambda: time.time() - seconds)
 
 
+@contextmanager
+def clocks_ahead(seconds):
+    with sent_ago(-seconds), patch("quorate.django.mailboxes.time", lambda: time.time() + seconds):
+        yield
+
+
 def rows_of(field):
     return len(client.kv.list(f"replicated/django-channels/default/{field}/").items)
 
@@ -61,6 +67,27 @@ async def numbers_in(layer, channel, count):
 async def wait_in_vain(layer, channel):
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(layer.receive(channel), 0.01)
+
+
+@asynccontextmanager
+async def held_call(layer):
+    """Make a call as a synchronous consumer does, and let it wait for the cluster until the block ends."""
+    has_begun, may_end = asyncio.Event(), asyncio.Event()
+
+    async def apply(*_, **__):
+        has_begun.set()
+        await may_end.wait()
+        return []
+
+    with patch.object(layer, "_store", Mock(apply=Mock(aio=apply))):
+        send = sync_to_async(lambda: async_to_sync(layer.send)("named", {}), thread_sensitive=False)
+        call = asyncio.create_task(send())
+        await has_begun.wait()
+    try:
+        yield
+    finally:
+        may_end.set()
+        await call
 
 
 class Layer(SimpleTestCase):
@@ -218,7 +245,7 @@ class Layer(SimpleTestCase):
 
     async def test_capacity_applies_again_after_a_backlog_and_to_a_consumer_that_was_too_slow_before(self):
         layer = ChannelLayer(capacity=1)
-        channel = await member_of(layer)
+        channel = await asyncio.create_task(member_of(layer))  # The late calls below are not the consumer's own.
         with sent_ago(10):
             await broadcast(layer, range(3))
         assert await numbers_in(layer, channel, 3) == [0, 1, 2]
@@ -227,6 +254,36 @@ class Layer(SimpleTestCase):
             await broadcast(layer, [3, 4])
             with sent_ago(10):
                 await broadcast(layer, [5])
+        assert len(logs.output) == 2
+
+    async def test_a_consumer_skips_nothing_while_its_own_call_is_late_although_the_messages_are_on_time(self):
+        layer = ChannelLayer(capacity=1)
+        channel = await member_of(layer)
+        async with held_call(layer):
+            with clocks_ahead(10), self.assertNoLogs("quorate.django"):
+                await broadcast(layer, range(3))
+        assert await numbers_in(layer, channel, 3) == [0, 1, 2]
+
+    async def test_a_consumer_that_has_lost_a_message_loses_no_more_because_its_own_call_was_late(self):
+        layer = ChannelLayer(capacity=1)
+        channel = await member_of(layer)
+        with self.assertLogs("quorate.django") as logs:
+            await broadcast(layer, range(2))
+            with sent_ago(10):
+                async with held_call(layer):
+                    pass
+            await broadcast(layer, range(2, 5))
+        assert len(logs.output) == 1
+        assert await numbers_in(layer, channel, 4) == [0, 2, 3, 4]
+
+    async def test_a_call_that_is_on_time_or_has_ended_does_not_lift_the_capacity(self):
+        layer = ChannelLayer(capacity=1)
+        await member_of(layer)
+        with self.assertLogs("quorate.django") as logs:
+            async with held_call(layer):
+                await broadcast(layer, range(2))
+            with clocks_ahead(10):
+                await broadcast(layer, [2])
         assert len(logs.output) == 2
 
     async def test_a_sender_of_the_previous_release_is_on_time(self):

@@ -144,8 +144,8 @@ class _Mailbox:
         return self.owner is not None and not self.owner.done()
 
     def check_calls(self) -> None:
-        """A consumer takes no messages during its own call, so a late call is an outage for it even after a loss."""
-        if self.state != "late" and any(call.is_late for call in self.calls):
+        """A consumer takes no messages during its own call, so a late call is an outage for that consumer."""
+        if self.state == "current" and any(call.is_late for call in self.calls):
             self.state, self.late_since = "late", monotonic()
 
     def fail(self, error: Exception) -> None:

@@ -264,7 +264,8 @@ class Layer(SimpleTestCase):
                 await broadcast(layer, range(3))
         assert await numbers_in(layer, channel, 3) == [0, 1, 2]
 
-    async def test_a_consumer_that_has_lost_a_message_loses_no_more_because_its_own_call_was_late(self):
+    async def test_a_consumer_that_was_too_slow_before_its_late_call_keeps_its_capacity(self):
+        """It would never catch up with a backlog, so one pause of its event loop would close its websocket."""
         layer = ChannelLayer(capacity=1)
         channel = await member_of(layer)
         with self.assertLogs("quorate.django") as logs:
@@ -273,8 +274,8 @@ class Layer(SimpleTestCase):
                 async with held_call(layer):
                     pass
             await broadcast(layer, range(2, 5))
-        assert len(logs.output) == 1
-        assert await numbers_in(layer, channel, 4) == [0, 2, 3, 4]
+        assert len(logs.output) == 4
+        assert await numbers_in(layer, channel, 1) == [0]
 
     async def test_a_call_that_is_on_time_or_has_ended_does_not_lift_the_capacity(self):
         layer = ChannelLayer(capacity=1)

@@ -3,9 +3,9 @@
     python -m bench.before [--before COMMIT] [--now COMMIT] [--limit 5] [--work] [--users 10000] [WORD ...]
 
 Each side is a commit or a folder, from 0.5.0 on. It has three servers and a client of its own code, which run under
-valgrind. A count covers all four processes. It is the lowest of several rounds after a warm-up, because a heartbeat or
-gossip adds to some rounds. It leaves out the kernel and all waiting, so it cannot show an added sync or round trip.
-Use side_by_side.py to compare times.
+valgrind. A count covers all four processes. For most loads it is the lowest of several rounds after a warm-up, because
+a heartbeat or gossip adds to some rounds. It leaves out the kernel and all waiting, so it cannot show an added sync or
+round trip. Use side_by_side.py to compare times.
 
 The counts repeat on a busy machine too, because the clock of the processes stands still while any of them works
 (harness/idle_clock.py). The exit code is 1 if a count has risen by more than `--limit` percent.

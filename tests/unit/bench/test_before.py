@@ -2,9 +2,11 @@
 
 import pytest
 
-from bench.adapters.counted_client import Calls
+from bench.adapters.counted_client import FILL_STEP, FIRST_ROWS, Calls
 from bench.adapters.counted_cluster import Count
 from bench.before import judge, parse
+from storage.kv.state.indexes import AT_ONCE_ROWS
+from storage.kv.state.keyspace import LARGE_CHANGE_KEYS
 
 USUAL = [Count(200_000, 800_000)] * 3
 
@@ -39,3 +41,8 @@ def test_a_wrong_command_line_is_refused(arguments: str) -> None:
 
 def test_the_client_has_a_method_for_each_load() -> None:
     assert [load.title for load in parse([])[1] if not (load.port or hasattr(Calls, load.method))] == []
+
+
+def test_the_fill_leaves_no_work_whose_order_depends_on_timing() -> None:
+    assert FIRST_ROWS <= AT_ONCE_ROWS
+    assert FILL_STEP < LARGE_CHANGE_KEYS

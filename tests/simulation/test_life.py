@@ -63,6 +63,22 @@ def test_a_replica_whose_cluster_has_served_during_its_successors_restore_tells_
 
 
 @pytest.mark.slow
+def test_a_replica_that_joins_a_cluster_with_unshipped_writes_tells_the_operator():
+    life = LifeRun(840, faults=(faults.hosts_are_cut_off, faults.a_majority_restarts_slowly), step=27)
+    life.run()
+
+    assert life.counts["the operator replaces a replica with writes that the successor lacks"]
+
+
+@pytest.mark.slow
+def test_founders_that_return_with_an_outdated_list_tell_the_operator():
+    life = LifeRun(1555, faults=(faults.all_stop_and_are_replaced, faults.hosts_lose_power), step=14)
+    life.run()
+
+    assert life.counts["the operator restarts founders with an outdated list"]
+
+
+@pytest.mark.slow
 def test_a_replaced_server_that_keeps_restarting_does_not_hold_the_founders_back():
     first = faults.the_leader_loses_power_after_a_write_and_its_network_returns_late
     life = LifeRun(888, faults=(first, faults.a_blue_green_deploy_kills_the_old_half), step=29)

@@ -224,11 +224,14 @@ class Service:
                     host.listed_until = inf
 
     async def _renew_lists_if_advised(self):
-        founders = [host for host in self.replicas if host.process and not cluster_of(host)]
+        """A host that has returned without a cluster is a founder too, but the platform does not renew its list."""
+        founders = [host for host in self.hosts if host.listed_until == inf and host.process and not cluster_of(host)]
         if outdated := [*filter(self.has_outdated_list, founders)]:
             healths = [await host.process.ask("health") for host in founders if host.process]
             if "whose list is outdated" in str(healths) or "let this server reach it" in str(healths):
                 self.world.count("the operator restarts founders with an outdated list")
+                for host in outdated:
+                    host.config = evolve(host.config, peers=self._list())
                 await self.stop(outdated)
 
     async def _replace_if_advised(self, host, what):
@@ -249,11 +252,18 @@ class Service:
         return is_survivor and (not self.habits.auto_recover or self._has_lost_majority(host))
 
     def _has_served_beside_successor(self, host):
-        """It has joined a cluster that could not ask the bucket.  To empty its disk is a choice between data."""
+        """It has joined a cluster that could not ask the bucket.  To empty its disk is a choice between data.
+
+        That cluster has served after its successor began, or it still has a leader and writes that it never shipped.
+        """
         judge, cluster = self.world.judge, cluster_of(host)
-        is_former = has_data(host) and not judge.may_have_latest_data(cluster)
+        if not has_data(host) or judge.may_have_latest_data(cluster):
+            return False
         began = min(judge.served_from.get(judge.latest, inf), judge.owned_from.get(judge.latest, inf))
-        return is_former and judge.served_at[cluster] > began
+        has_unshipped = any(
+            write.cluster == cluster for key, write in judge.writes.items() if key not in judge.at_target
+        )
+        return judge.served_at[cluster] > began or (has_unshipped and bool(host.process.raft.state.leader))
 
     def _is_survivor(self, host):
         if host.island or not has_data(host) or not self.world.judge.may_have_latest_data(cluster_of(host)):

@@ -12,7 +12,8 @@ response then copies the token into the first cookie. A response deletes the coo
 request has brought, so a visitor usually has only one of them.
 
 Several clusters may share a domain, and so its cookies. A cluster therefore leaves the cookies of another cluster's
-writes alone, unless it sets a new token, which makes the next query of every cluster linearizable.
+writes alone, unless it sets a new token, which makes the next query of every cluster linearizable. It does that as
+soon as there are more than two such cookies, because a cluster that has been replaced never deletes its own.
 
 The application never sees these cookies, because caches such as Django's use the Cookie header as a key.
 """
@@ -23,8 +24,10 @@ import re
 import secrets
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, MutableMapping
+from email.utils import mktime_tz, parsedate_tz
 from functools import lru_cache
 from itertools import chain, islice
+from time import time
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
@@ -36,9 +39,10 @@ if TYPE_CHECKING:
 __all__ = ["ASGIBookmarks", "WSGIBookmarks"]
 
 _COOKIE: Final = re.compile(r"(?:^|[;,]) ?(quorate(?:-doubt|-[0-9]{1,19})?)=([\w.~-]{0,120})[^;,]*", re.ASCII)
-_PUBLIC: Final = re.compile(r"(?:^|,)\s*(?:public|s-maxage=\d+)\s*(?:,|$)", re.IGNORECASE)
+_DIRECTIVE: Final = re.compile(r'([\w-]+)(?:="?([^,"]*))?')
 _SEEN: Final = "quorate"
 _DOUBT: Final = "quorate-doubt"
+_FOREIGN_WRITES_MAX: Final = 2
 _DELETIONS_MAX: Final = 16
 """Proxies refuse a response with long headers, so later responses delete any further cookies."""
 
@@ -68,8 +72,8 @@ class _Visit:
                 latest = mark
         self.position = RequestPosition(*latest, covers_strays=method not in ("GET", "HEAD"))
 
-    def cookies(self, cache_controls: Iterable[str]) -> list[str]:
-        """The values of the Set-Cookie headers for a response with these Cache-Control headers."""
+    def cookies(self, headers: Iterable[tuple[str, str]]) -> list[str]:
+        """The values of the Set-Cookie headers for a response with these headers."""
         position = self.position
         position.cover_strays()
         if not position.was_used:
@@ -79,24 +83,43 @@ class _Visit:
             new[_SEEN] = seen
         cluster, revision = _parse(text)
         replaced = {name: mark for name, mark in self._writes.items() if mark[0] in (cluster, "")}
-        if text and not (position.may_have_written or position.has_strays):
+        has_written = position.may_have_written or position.has_strays
+        needs_doubt = not text or len(self._writes) - len(replaced) > _FOREIGN_WRITES_MAX
+        if not (needs_doubt or has_written):
             true = {name: mark for name, mark in replaced.items() if (cluster, 0) <= mark <= (cluster, revision)}
             kept = max(true, key=true.__getitem__, default="")
-        elif text and not position.has_written_elsewhere and hash(self._header) not in _recent_writers:
+        elif not (needs_doubt or position.has_written_elsewhere or hash(self._header) in _recent_writers):
             _recent_writers.append(hash(self._header))
             # Two clusters may have the same revision, so the name depends on the cluster too.
             new[kept := f"{_SEEN}-{revision ^ crc32(cluster.encode())}"] = text
         else:
             new[kept := _DOUBT], replaced = secrets.token_hex(8), self._writes
         deleted = [f"{name}=; Path=/; Max-Age=0" for name in replaced if name != kept]
-        if (
-            (new or deleted)
-            and not (position.may_have_written or position.has_strays)
-            and any(map(_PUBLIC.search, cache_controls))
-        ):
+        if (new or deleted) and not has_written and _is_for_shared_caches(headers):
             return []  # A shared cache such as nginx does not keep a response that sets a cookie.
         added = [f"{name}={value}; Path=/; HttpOnly; SameSite=Lax" for name, value in new.items()]
         return added + deleted[:_DELETIONS_MAX]
+
+
+def _is_for_shared_caches(headers: Iterable[tuple[str, str]]) -> bool:
+    """Whether a response with these headers asks a proxy or a CDN to keep it."""
+    values: dict[str, str] = {}
+    for name, value in headers:
+        values[name.lower()] = f"{values.get(name.lower(), '')} {value.lower()}".strip()
+    if "x-accel-expires" in values:  # nginx obeys this before any other header.
+        return values["x-accel-expires"] not in ("0", "off")
+    control = values.get("cdn-cache-control") or values.get("surrogate-control") or values.get("cache-control", "")
+    directives: dict[str, str] = dict(_DIRECTIVE.findall(control))
+    if "private" in directives or "no-store" in directives:
+        return False
+    if "public" in directives or "s-maxage" in directives:
+        return True
+    if "no-cache" in directives:
+        return False
+    if "max-age" in directives:
+        return directives["max-age"].strip().lstrip("0").isdigit()
+    expires = parsedate_tz(values.get("expires", ""))
+    return expires is not None and expires[0] <= 9999 and mktime_tz(expires) > time()
 
 
 def _is_covered() -> bool:
@@ -162,8 +185,7 @@ class _Response:
     def send_headers(self) -> None:
         if self.has_started and not self._is_sent:
             self._block.is_open = False
-            controls = (value for name, value in self._headers if name.lower() == "cache-control")
-            cookies = [("Set-Cookie", cookie) for cookie in self._visit.cookies(controls)]
+            cookies = [("Set-Cookie", cookie) for cookie in self._visit.cookies(self._headers)]
             self._write = self._start_response(self._status, [*self._headers, *cookies])
         self._is_sent = True
 
@@ -204,8 +226,8 @@ class ASGIBookmarks:
             if message["type"] == "http.response.start":
                 block.is_open = False
                 headers = [*message.get("headers", ())]
-                controls = (value.decode("latin-1") for name, value in headers if name.lower() == b"cache-control")
-                cookies = [(b"set-cookie", cookie.encode()) for cookie in visit.cookies(controls)]
+                texts = ((name.decode("latin-1"), value.decode("latin-1")) for name, value in headers)
+                cookies = [(b"set-cookie", cookie.encode()) for cookie in visit.cookies(texts)]
                 message = {**message, "headers": headers + cookies}
             await send(message)
 

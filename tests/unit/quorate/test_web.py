@@ -16,6 +16,7 @@ from quorate.web import ASGIBookmarks, WSGIBookmarks
 from tests.support.pages import blocks
 
 HEADERS = [("Content-Type", "text/plain")]
+FUTURE = "Fri, 01 Jan 2100 00:00:00 GMT"
 
 
 class Site(Replicated, name="site"):
@@ -190,7 +191,7 @@ async def test_asgi_joins_cookie_headers_and_ends_the_block_with_the_headers(sit
         await ASGIBookmarks(app)({"type": kind, "headers": headers}, None, send)
     now = revision(site)
     assert [sent[0], sent[2]] == [f"quorate=memory.{now}~", "quorate-7="]
-    assert re.fullmatch(rf"quorate-[0-9]{{1,19}}=memory\.{now}", sent[1]), "0.9.0 reads no other name"
+    assert re.fullmatch(rf"quorate-[0-9]{{1,19}}=memory\.{now}", sent[1])
 
 
 @pytest.mark.parametrize(
@@ -219,24 +220,36 @@ async def test_the_application_sees_only_its_own_cookies(header, others):
 
 
 @pytest.mark.parametrize(
-    ("control", "is_public"),
-    [("public", True), ("max-age=60, Public", True), ("s-maxage=60", True), ("private", False), ("x-public", False)],
+    ("headers", "is_public"),
+    [
+        *(({"Cache-Control": one}, True) for one in ("public", "max-age=0, Public", "s-maxage=60", "max-age=60")),
+        *(({"cache-control": one}, False) for one in ("private, max-age=60", "x-public", "max-age=0", "max-age=-1")),
+        *(({"Cache-Control": f"max-age=60, {one}"}, False) for one in ("no-cache", "no-store")),
+        *(({"Expires": one}, False) for one in ("0", "-1", "Thu, 01 Jan 2015 00:00:00 GMT", "1 Jan 99999 00:00 GMT")),
+        ({"Expires": FUTURE}, True),
+        ({"Expires": FUTURE, "Cache-Control": "max-age=0"}, False),
+        ({"Cache-Control": "private", "cache-control": "max-age=60"}, False),
+        ({"Cache-Control": "no-store", "CDN-Cache-Control": "max-age=60"}, True),
+        ({"X-Accel-Expires": "60"}, True),
+        ({"X-Accel-Expires": "0", "Cache-Control": "max-age=60"}, False),
+    ],
 )
-async def test_a_public_response_sets_cookies_only_if_it_has_written(site, control, is_public):
+async def test_a_response_for_shared_caches_sets_cookies_only_if_it_has_written(site, headers, is_public):
     def miss():
         with pytest.raises(LookupError):
             site.fail()
 
     async def asgi(_scope, _receive, send):
         await site.read.aio()
-        await send({"type": "http.response.start", "headers": [(b"Cache-Control", control.encode())]})
+        encoded = [(name.encode(), value.encode()) for name, value in headers.items()]
+        await send({"type": "http.response.start", "headers": encoded})
 
     async def send(message):
         sent.extend(name for name, _ in message["headers"])
 
     for view in site.read, miss:
-        assert bool(Browser().send(view, ("cache-control", control))) != is_public
-    assert Browser().send(site.write, ("Cache-Control", control))
+        assert bool(Browser().send(view, *headers.items())) != is_public
+    assert Browser().send(site.write, *headers.items())
     sent = []
     await ASGIBookmarks(asgi)({"type": "http", "headers": []}, None, send)
     assert (b"set-cookie" in sent) != is_public
@@ -281,15 +294,32 @@ def call_on(cluster, revision, *, writes):
     return view
 
 
+def test_the_cookies_of_replaced_clusters_do_not_pile_up():
+    browser = Browser()
+    for life in range(20):
+        for writes in True, False, False:
+            browser.visit(view := call_on(f"life{life}", 5, writes=writes))
+            assert len(browser.cookies) <= 5
+        assert view.floor == 5
+
+
+def test_reads_remove_a_pile_of_cookies():
+    browser = Browser(**{f"quorate-{life}": f"life{life}.5" for life in range(100)})
+    for _ in range(7):
+        browser.visit(call_on("last", 5, writes=False))
+    assert browser.cookies.keys() == {"quorate", "quorate-doubt"}
+
+
+@pytest.mark.parametrize("clusters", ["ab", "abcde"])
 @pytest.mark.parametrize("seed", range(40))
-def test_no_order_of_responses_loses_a_write_of_two_clusters_on_one_domain(seed, monkeypatch):
-    """Both clusters pass through the same revisions, and some writes come from a thread pool."""
+def test_no_order_of_responses_loses_a_write_of_several_clusters_on_one_domain(seed, clusters, monkeypatch):
+    """The clusters pass through the same revisions, and some writes come from a thread pool."""
     monkeypatch.setattr(STRAYS, "latest", {})
     random, browser, under_way = Random(seed), Browser(), []
-    latest, acknowledged = {"a": 1, "b": 1}, {"a": 0, "b": 0}
+    latest, acknowledged = dict.fromkeys(clusters, 1), dict.fromkeys(clusters, 0)
     for _ in range(200):
         web._recent_writers.clear()
-        cluster = random.choice("ab")
+        cluster = random.choice(clusters)
         if under_way and random.random() < 0.55:
             headers, cluster, written = under_way.pop(random.randrange(len(under_way)))
             browser.receive(headers)
@@ -301,7 +331,7 @@ def test_no_order_of_responses_loses_a_write_of_two_clusters_on_one_domain(seed,
             latest[cluster] += 1
             write = call_on(cluster, latest[cluster], writes=True)
             in_pool = partial(STRAYS.note, cluster, latest[cluster])
-            then_other = call_on(other := "ab".replace(cluster, ""), latest[other], writes=False)
+            then_other = call_on(other := clusters.replace(cluster, "")[0], latest[other], writes=False)
             views = [write] if kind < 0.9 else [in_pool] if kind < 0.95 else [write, then_other]
             under_way.append((browser.send(lambda: [view() for view in views]), cluster, latest[cluster]))  # noqa: B023
 

@@ -10,7 +10,6 @@ import asyncio
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import cached_property
 from threading import Lock
-from time import time
 from typing import Any, Final
 from uuid import uuid4
 
@@ -96,12 +95,12 @@ class ChannelLayer(BaseChannelLayer):
     """The layer for Channels, `quorate.django.layer.ChannelLayer`. Its arguments are the keys of `CONFIG`.
 
     prefix: Layers with different prefixes share nothing.
-    expiry: For how many seconds a message waits to be received. The store keeps every message for a group or a consumer
-        this long, and at least for 15 seconds.
+    expiry: For how many seconds the store keeps a message. A message for a group or a consumer stays for at least 15
+        seconds. A consumer fails if it needs a message that has left the store.
     group_expiry: For how many seconds a named channel stays in a group. A consumer stays until it ends, or until it has
         not called `receive` for this long.
-    capacity: How many messages may wait in a channel. Beyond that, `send` to a named channel raises `ChannelFull`. Any
-        other message is dropped with a warning, unless an outage has caused the backlog.
+    capacity: How many messages may wait in a channel. Beyond that, `send` to a named channel raises `ChannelFull`, and
+        `group_send` leaves that channel out with a warning. A consumer's further messages wait in the store.
     channel_capacity: Other capacities for the channels whose names match these patterns.
     """
 
@@ -189,15 +188,9 @@ class ChannelLayer(BaseChannelLayer):
 
     async def _apply(self, operation: Operation, *, skips_named: bool = False) -> list[str]:
         """Return when this process's mailboxes have the operation too, so that a sender cannot outrun them."""
-        applied = self._mailboxes.begin_call(operation) if self._mailboxes else None
-        capacity, operation.sent_at = self.get_capacity(operation.channel), time()
-        try:
-            full = await self._store.apply.aio(
-                operation, capacity, self.expiry, self.group_expiry, skips_named=skips_named
-            )
-        finally:
-            if self._mailboxes:  # The caller may be a consumer whose messages have waited meanwhile.
-                self._mailboxes.end_call(operation)
+        applied = self._mailboxes.expect(operation) if self._mailboxes else None
+        capacity = self.get_capacity(operation.channel)
+        full = await self._store.apply.aio(operation, capacity, self.expiry, self.group_expiry, skips_named=skips_named)
         if applied and not operation.is_named and not applied.done():
             await asyncio.wait([asyncio.wrap_future(applied)], timeout=_ECHO_WAIT_S)
         return full

@@ -1,7 +1,7 @@
 """The stored form of a message of Channels.
 
-A message is plain msgpack if that fits into the store, and every release can read that form. But msgpack takes nine
-bytes for a float, where JSON may take three. So a larger message has its floats as text, and is compressed.
+A message is plain msgpack if that fits into the store. But msgpack takes nine bytes for a float, where JSON may take
+three. So a larger message has its floats as text, and is compressed.
 """
 
 from __future__ import annotations
@@ -10,8 +10,9 @@ import zlib
 from typing import Any, Final
 
 from channels.exceptions import MessageTooLarge
-from msgspec import DecodeError, msgpack
+from msgspec import msgpack
 
+from quorate.django.values import plain_message
 from storage.kv.messages.protocol import VALUE_BYTES_MAX
 
 _STORED_BYTES_MAX: Final = VALUE_BYTES_MAX * 3 // 4 - 512
@@ -23,14 +24,10 @@ _COMPRESSED: Final = b"\xc1"
 
 
 def encode(message: dict[str, Any]) -> bytes:
-    """Raise an error here for a message that `decode` could not read, because it would close every receiver."""
-    body = msgpack.encode(message, enc_hook=_plain)
-    try:
-        received = msgpack.decode(body)
-    except DecodeError as error:
-        raise TypeError(f"no receiver could read this message: {error}. Use text for the keys of its dicts") from None
+    """Raise TypeError for a message that would not arrive as it is."""
+    body = msgpack.encode(plain_message(message))
     if _STORED_BYTES_MAX < len(body) <= _PLAIN_BYTES_MAX:
-        body = _COMPRESSED + zlib.compress(msgpack.encode(_with_floats_as_text(received)))
+        body = _COMPRESSED + zlib.compress(msgpack.encode(_with_floats_as_text(msgpack.decode(body))))
     if len(body) > _STORED_BYTES_MAX:
         raise MessageTooLarge("the message was not sent, because it is larger than 1 MiB. Send it in several parts")
     return body
@@ -49,15 +46,3 @@ def _with_floats_as_text(value: object) -> object:
     if isinstance(value, list):
         return [_with_floats_as_text(item) for item in value]
     return msgpack.Ext(0, repr(value).encode()) if isinstance(value, float) else value
-
-
-def _plain(value: object) -> object:
-    """Convert a subclass that msgspec does not encode by itself, such as a rendered template or NumPy's float64."""
-    if isinstance(value, str):
-        return str.__str__(value)
-    if isinstance(value, bytes):
-        return bytes(value)
-    for kind in int, float:
-        if isinstance(value, kind):
-            return kind(value)
-    raise TypeError(f"a message cannot contain a {type(value).__name__}. Convert it to text, bytes or a dict")

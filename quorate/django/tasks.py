@@ -28,6 +28,7 @@ from django.utils.timezone import now
 from quorate import Queue, Replicated, Retry, StoreFull, SyncClient, Table, TooLarge, command, consume, hosted, query
 from quorate.django.task_libraries import calling_library, library_of
 from quorate.django.transactions import call_after_commit
+from quorate.django.values import plain_json
 from quorate.internals import method_counts_of
 from quorate.replicated.calls.statistics import names_of
 from quorate.replicated.workers.failures import UNLIMITED, is_from_exit
@@ -39,10 +40,8 @@ from transport.telemetry.logs import logger, with_error_texts
 
 if django.VERSION < (6,):
     from django_tasks.backends.base import BaseTaskBackend
-    from django_tasks.utils import normalize_json
 else:
     from django.tasks.backends.base import BaseTaskBackend
-    from django.utils.json import normalize_json
 
 T = TypeVar("T")
 
@@ -145,7 +144,7 @@ class TaskBackend(BaseTaskBackend):
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         self.validate_task(task)
         _import_task(task.module_path)  # Otherwise only the worker would notice that it cannot find the task.
-        arguments = json.dumps(normalize_json([args, kwargs]))
+        arguments = json.dumps(plain_json([args, kwargs], "the arguments of a task"))
         row = _Row(f"{token_hex(12)}-{task.queue_name}", task.module_path, arguments, task.run_after, now())
         if self._enqueues_on_commit and call_after_commit(partial(self._add_after_commit, row)):
             return self._result(row)
@@ -210,7 +209,7 @@ class TaskBackend(BaseTaskBackend):
         with outside_time_limit():
             _through_outage(partial(queue.save, row))  # A lost response must not use up an attempt.
         try:
-            row.value_json = json.dumps(normalize_json(self._call(task, row)))
+            row.value_json = json.dumps(plain_json(self._call(task, row), "the return value of a task"))
         except BaseException as error:
             if is_exiting() and any(map(is_from_exit, causes_of(error))):
                 raise  # Another worker runs the task again. A stop that has taken the item away also refuses `_finish`.

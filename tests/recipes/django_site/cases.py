@@ -4,46 +4,51 @@ import asyncio
 import json
 import random
 import time
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass
-from datetime import timedelta
+from datetime import date, datetime, timedelta, timezone
+from decimal import Decimal
+from enum import Enum
 from itertools import product
 from threading import Event
-from unittest.mock import AsyncMock, Mock, patch
+from unittest.mock import Mock, patch
+from uuid import uuid4
 
 import pytest
-from asgiref.sync import async_to_sync, sync_to_async
+from asgiref.sync import async_to_sync
 from channels.exceptions import ChannelFull, MessageTooLarge
 from channels.layers import get_channel_layer
+from django.db.models import TextChoices
+from django.http import QueryDict
 from django.test import SimpleTestCase, override_settings
 from django.utils.module_loading import import_string
 from django.utils.safestring import mark_safe
 from django.utils.timezone import now
-from msgspec import msgpack
 from web import tasks
 
 from quorate import Compacted, NoLeader, OutcomeUnknown, StoreFull, hosted, listen
 from quorate.django.layer import ChannelLayer
-from quorate.django.messages import encode
 from quorate.django.tasks import TaskBackend, _client, _Tasks
 from quorate.internals import method_counts_of
 from quorate.replicated.calls.fence import FENCE
 
 client = hosted().start()
+Size = TextChoices("Size", "SMALL")
+
+
+@dataclass
+class Point:
+    x: int
+
+
+CHANGING = [
+    *(Decimal("1.50"), uuid4(), Enum("Colour", "RED").RED, Point(1), {1}, range(2), QueryDict("a=1&a=2")),
+    *(date(2020, 1, 2), datetime(2020, 1, 2), datetime(2020, 1, 2, tzinfo=timezone(timedelta(hours=2))), timedelta(1)),
+]
 
 
 def later(seconds):
     return patch("quorate.django.mailboxes.monotonic", lambda: time.monotonic() + seconds)
-
-
-def sent_ago(seconds):
-    return patch("quorate.django.layer.time", lambda: time.time() - seconds)
-
-
-@contextmanager
-def clocks_ahead(seconds):
-    with sent_ago(-seconds), patch("quorate.django.mailboxes.time", lambda: time.time() + seconds):
-        yield
 
 
 def rows_of(field):
@@ -64,36 +69,7 @@ async def numbers_in(layer, channel, count):
     return [(await asyncio.wait_for(layer.receive(channel), 30))["n"] for _ in range(count)]
 
 
-async def wait_in_vain(layer, channel):
-    with pytest.raises(TimeoutError):
-        await asyncio.wait_for(layer.receive(channel), 0.01)
-
-
-@asynccontextmanager
-async def held_call(layer):
-    """Make a call as a synchronous consumer does, and let it wait for the cluster until the block ends."""
-    has_begun, may_end = asyncio.Event(), asyncio.Event()
-
-    async def apply(*_, **__):
-        has_begun.set()
-        await may_end.wait()
-        return []
-
-    with patch.object(layer, "_store", Mock(apply=Mock(aio=apply))):
-        send = sync_to_async(lambda: async_to_sync(layer.send)("named", {}), thread_sensitive=False)
-        call = asyncio.create_task(send())
-        await has_begun.wait()
-    try:
-        yield
-    finally:
-        may_end.set()
-        await call
-
-
 class Layer(SimpleTestCase):
-    def setUp(self):
-        self.enterContext(patch("quorate.django.mailboxes._LATE_S", 5))  # A busy machine is not an outage.
-
     def test_each_call_may_have_its_own_loop_and_each_test_an_empty_store(self):
         layer, message = get_channel_layer(), {"bytes": b"\xff", "html": mark_safe("<b>")}
         for _ in range(5):
@@ -150,18 +126,30 @@ class Layer(SimpleTestCase):
         await layer.send("named", {"n": 2})
         assert await layer.receive("named") == {"n": 2}
 
-    async def test_a_consumers_channel_is_bounded(self):
+    async def test_a_busy_consumer_gets_a_whole_burst(self):
         layer = ChannelLayer(capacity=2)
-        channel = await layer.new_channel()
-        with self.assertLogs("quorate.django") as logs:
-            for number in range(3):
-                await layer.send(channel, {"n": number})
-            assert len(logs.output) == 1
-            assert await layer.receive(channel) == {"n": 0}
-            with later(61):
-                await layer.send(channel, {"n": 3})
-                assert await layer.receive(channel) == {"n": 3}
-        assert [line.split("`")[1] for line in logs.output] == ["capacity", "expiry"]
+        channel = await member_of(layer)
+        for first in 0, 10:
+            await broadcast(layer, range(first, first + 10))
+            assert await numbers_in(layer, channel, 10) == [*range(first, first + 10)]
+
+    async def test_a_message_that_has_waited_in_memory_is_not_skipped(self):
+        layer = ChannelLayer(expiry=1)
+        channel = await member_of(layer)
+        await broadcast(layer, [0])
+        client.advance(61)
+        with later(61):
+            await broadcast(layer, [1])
+            assert await numbers_in(layer, channel, 2) == [0, 1]
+
+    async def test_large_messages_wait_in_the_store(self):
+        layer = ChannelLayer()
+        channel = await member_of(layer)
+        for number in range(20):
+            await layer.group_send("room", {"n": number, "data": bytes(1 << 20)})
+        for number in range(20):
+            assert len(layer._mailboxes._boxes[channel].messages._bodies) <= 8
+            assert await numbers_in(layer, channel, 1) == [number]
 
     async def test_an_ended_consumer_is_forgotten_but_a_busy_consumer_is_not(self):
         layer = ChannelLayer()
@@ -186,10 +174,8 @@ class Layer(SimpleTestCase):
     async def test_a_backlog_stays_in_the_store_and_a_stuck_consumer_delays_nobody(self):
         layer = ChannelLayer(capacity=3)
         quick, stuck = await member_of(layer), await member_of(layer)
-        with sent_ago(10):
-            await broadcast(layer, range(20))
-        await broadcast(layer, range(20, 30))
-        assert len(layer._mailboxes._boxes[stuck].messages) == 3
+        await broadcast(layer, range(30))
+        assert len(layer._mailboxes._boxes[stuck].messages._bodies) == 3
         with later(50), patch("quorate.django.mailboxes._DECODED_BYTES", 0):
             assert await numbers_in(layer, quick, 30) == [*range(30)]
         client.advance(61)
@@ -197,23 +183,22 @@ class Layer(SimpleTestCase):
         assert await numbers_in(layer, quick, 1) == [30]
         assert await numbers_in(layer, stuck, 3) == [0, 1, 2]
         for _ in range(2):
-            with pytest.raises(Compacted):
+            with pytest.raises(Compacted, match="has fallen so far behind"):
                 await layer.receive(stuck)
 
     async def test_a_backlog_follows_the_changes_of_groups_and_a_flush(self):
         layer = ChannelLayer(capacity=1)
         channel, other = await member_of(layer), await member_of(layer)
-        with sent_ago(10):
-            await broadcast(layer, [0, 1])
-            await broadcast(layer, [-1], "hall")
-            await layer.group_add("hall", channel)
-            await layer.group_discard("room", other)
-            await broadcast(layer, [2])
-            await layer.group_discard("room", channel)
-            await broadcast(layer, [-2])
-            await layer.send(other, {"n": -3})
-            await layer.send(channel, {"n": 3})
-            await broadcast(layer, [4], "hall")
+        await broadcast(layer, [0, 1])
+        await broadcast(layer, [-1], "hall")
+        await layer.group_add("hall", channel)
+        await layer.group_discard("room", other)
+        await broadcast(layer, [2])
+        await layer.group_discard("room", channel)
+        await broadcast(layer, [-2])
+        await layer.send(other, {"n": -3})
+        await layer.send(channel, {"n": 3})
+        await broadcast(layer, [4], "hall")
         assert await numbers_in(layer, channel, 5) == [*range(5)]
         await layer.flush()
         await layer.send(other, {"n": 5})
@@ -222,8 +207,7 @@ class Layer(SimpleTestCase):
     async def test_a_backlog_outlasts_cancellations_and_serves_several_receivers(self):
         layer = ChannelLayer(capacity=1)
         channel = await member_of(layer)
-        with sent_ago(10):
-            await broadcast(layer, range(20))
+        await broadcast(layer, range(20))
         for turns in range(10):
             receiving = asyncio.create_task(layer.receive(channel))
             for _ in range(turns):
@@ -234,96 +218,12 @@ class Layer(SimpleTestCase):
         got = await asyncio.gather(*(numbers_in(layer, channel, 1) for _ in range(10)))
         assert sorted(got) == [[number] for number in range(10, 20)]
 
-    async def test_the_burst_of_a_sender_that_catches_up_is_not_dropped(self):
-        layer = ChannelLayer(capacity=1)
-        channel = await member_of(layer)
-        with sent_ago(10):
-            await broadcast(layer, [0], "elsewhere")
-        await wait_in_vain(layer, channel)
-        await broadcast(layer, range(3))
-        assert await numbers_in(layer, channel, 3) == [0, 1, 2]
-
-    async def test_capacity_applies_again_after_a_backlog_and_to_a_consumer_that_was_too_slow_before(self):
-        layer = ChannelLayer(capacity=1)
-        channel = await asyncio.create_task(member_of(layer))  # The late calls below are not the consumer's own.
-        with sent_ago(10):
-            await broadcast(layer, range(3))
-        assert await numbers_in(layer, channel, 3) == [0, 1, 2]
-        await wait_in_vain(layer, channel)
-        with later(16), self.assertLogs("quorate.django") as logs:
-            await broadcast(layer, [3, 4])
-            with sent_ago(10):
-                await broadcast(layer, [5])
-        assert len(logs.output) == 2
-
-    async def test_a_consumer_skips_nothing_while_its_own_call_is_late_although_the_messages_are_on_time(self):
-        layer = ChannelLayer(capacity=1)
-        channel = await member_of(layer)
-        async with held_call(layer):
-            with clocks_ahead(10), self.assertNoLogs("quorate.django"):
-                await broadcast(layer, range(3))
-        assert await numbers_in(layer, channel, 3) == [0, 1, 2]
-
-    async def test_a_consumer_that_was_too_slow_before_its_late_call_keeps_its_capacity(self):
-        """It would never catch up with a backlog, so one pause of its event loop would close its websocket."""
-        layer = ChannelLayer(capacity=1)
-        channel = await member_of(layer)
-        with self.assertLogs("quorate.django") as logs:
-            await broadcast(layer, range(2))
-            with sent_ago(10):
-                async with held_call(layer):
-                    pass
-            await broadcast(layer, range(2, 5))
-        assert len(logs.output) == 4
-        assert await numbers_in(layer, channel, 1) == [0]
-
-    async def test_a_call_that_is_on_time_or_has_ended_does_not_lift_the_capacity(self):
-        layer = ChannelLayer(capacity=1)
-        await member_of(layer)
-        with self.assertLogs("quorate.django") as logs:
-            async with held_call(layer):
-                await broadcast(layer, range(2))
-            with clocks_ahead(10):
-                await broadcast(layer, [2])
-        assert len(logs.output) == 2
-
-    async def test_a_sender_of_the_previous_release_is_on_time(self):
-        layer = ChannelLayer(capacity=1)
-        await member_of(layer)
-        with patch("quorate.django.layer.time", lambda: 0), self.assertLogs("quorate.django"):
-            await broadcast(layer, range(2))
-
-    async def test_a_consumer_that_never_catches_up_fails_instead_of_getting_old_messages(self):
-        for capacity in 1, 10:
-            layer = ChannelLayer(capacity=capacity, expiry=1)
-            channel = await member_of(layer)
-            with sent_ago(10):
-                await broadcast(layer, range(5))
-            with later(10):
-                assert await numbers_in(layer, channel, 2) == [0, 1]
-            with later(16), patch("quorate.django.mailboxes.time", lambda: time.time() + 16):
-                for _ in range(2):
-                    with pytest.raises(Compacted, match="has not caught up"):
-                        await layer.receive(channel)
-
-    async def test_messages_do_not_expire_while_their_consumer_waits_for_the_cluster(self):
-        for error in None, NoLeader("away"):
-            layer = ChannelLayer(expiry=2)
-            channel = await member_of(layer)
-            await broadcast(layer, range(2))
-            with later(10), sent_ago(10), patch.object(layer, "_store") as store, suppress(NoLeader):
-                store.apply.aio = AsyncMock(return_value=[], side_effect=error)
-                await layer.send("named", {})
-            with later(10):
-                assert await numbers_in(layer, channel, 2) == [0, 1]
-
     async def test_the_backlogs_of_a_process_share_what_they_read(self):
         layer = ChannelLayer(capacity=1)
         channels = [await member_of(layer) for _ in range(10)]
-        with sent_ago(10):
-            await broadcast(layer, range(2))
-            await broadcast(layer, range(20), "elsewhere")
-            await broadcast(layer, [2])
+        await broadcast(layer, range(2))
+        await broadcast(layer, range(20), "elsewhere")
+        await broadcast(layer, [2])
         with patch.object(listen, "_next", autospec=True, side_effect=listen._next) as reads:
             assert await asyncio.gather(*(numbers_in(layer, one, 3) for one in channels)) == [[0, 1, 2]] * 10
         assert 22 <= reads.call_count < 2 * 22
@@ -352,19 +252,18 @@ class Layer(SimpleTestCase):
         with pytest.raises(layer.MessageTooLarge):
             await layer.group_send("room", {"data": rng.randbytes(1_200_000)})
 
-    def test_the_previous_release_reads_the_messages_that_it_could_send(self):
-        message = {"text": "x" * (1 << 20), "floats": [0.5] * 10_000}
-        assert msgpack.decode(encode(message)) == message
+    async def test_a_message_arrives_as_it_was_sent(self):
+        layer, message = ChannelLayer(), {38: [None, True, 1.5], (1, "a"): now(), "size": Size.SMALL}
+        for channel in await layer.new_channel(), "named":
+            await layer.send(channel, message | {"pair": (1, 2)})
+            assert await layer.receive(channel) == message | {"pair": [1, 2]}
 
-    async def test_an_unreadable_message_is_refused_at_the_sender(self):
-        @dataclass(frozen=True)
-        class Point:
-            x: int
-
+    async def test_a_message_that_would_change_is_refused_at_the_sender(self):
         layer = ChannelLayer()
-        for send in layer.send, layer.group_send:
-            with pytest.raises(TypeError, match="no receiver could read"):
-                await send("named", {"at": {Point(1): 2}})
+        for send, value in product((layer.send, layer.group_send), [*CHANGING, {uuid4(): 1}]):
+            with pytest.raises(TypeError, match="a message cannot contain a value of type"):
+                await send("named", {"deep": [value]})
+        assert rows_of("waiting") == rows_of("operations") == 0
 
     async def test_the_layer_has_what_the_specification_lists(self):
         layer, name = ChannelLayer(), "n" * 100
@@ -387,6 +286,11 @@ class Layer(SimpleTestCase):
 @tasks.task
 async def repeat(text, times):
     return text * times
+
+
+@tasks.task
+def count_sizes():
+    return {38: 1}
 
 
 @tasks.task
@@ -452,6 +356,22 @@ class Tasks(SimpleTestCase):
         for task_id in result.id, "", "-" * 9999, "-\ud800":
             with pytest.raises(tasks.exceptions.TaskResultDoesNotExist):
                 repeat.get_result(task_id)
+
+    def test_an_argument_arrives_as_it_was_sent(self):
+        result = repeat.enqueue([{"38": (1, 2.5, None, True), Size.SMALL: 1 << 70}], 1)
+        assert status_after(0, result) == "SUCCESSFUL"
+        assert result.return_value == [{"38": [1, 2.5, None, True], "SMALL": 1 << 70}]
+
+    def test_an_argument_that_would_change_is_refused_at_the_sender(self):
+        for value in *CHANGING, b"text", now(), *({key: 1} for key in (38, 2.5, None, True, b"a", (1, 2))):
+            with pytest.raises(TypeError, match="the arguments of a task cannot contain"):
+                repeat.enqueue("a", times={"deep": [value]})
+        assert client.kv.list("replicated/django-tasks/default.default/").items == []
+
+    def test_a_return_value_that_would_change_fails_the_task(self):
+        with self.assertLogs("quorate.django"):
+            assert status_after(0, result := count_sizes.enqueue()) == "FAILED"
+        assert "the return value of a task cannot contain a dict with the key 38" in result.errors[0].traceback
 
     def test_an_exception_or_a_huge_result_fails_the_task_once(self):
         for times, error in (None, "TypeError"), (20 << 20, "TooLarge"):

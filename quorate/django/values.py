@@ -1,0 +1,57 @@
+"""Refuses a message or a task's value that would not arrive as it was sent.
+
+What arrives is equal to what was sent, except that a tuple becomes a list. A subclass, such as a rendered template or a
+member of `TextChoices`, arrives as an equal value of its base class.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import UTC, datetime
+from typing import Final
+
+_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
+
+
+def plain_message(message: object) -> object:
+    """Return a message of Channels in built-in types, or raise TypeError. msgpack has more types than JSON."""
+    return _plain(message, "a message", is_json=False)
+
+
+def plain_json(value: object, label: str) -> object:
+    """Return a value in JSON's types, or raise a TypeError that calls it `label`."""
+    return _plain(value, label, is_json=True)
+
+
+def _plain(value: object, label: str, *, is_json: bool) -> object:
+    if type(value) in _SCALARS:
+        return value
+    match value:
+        case str():
+            return str.__str__(value)
+        case int():
+            return int(value)
+        case float():
+            return float(value)
+        case list() | tuple():  # A tuple may be a key.
+            items = [_plain(item, label, is_json=is_json) for item in value]
+            return items if isinstance(value, list) else tuple(items)
+        case Mapping() if type(value) is dict or value == dict(value.items()):  # A QueryDict hides some of its values.
+            return {_key(key, label, is_json): _plain(item, label, is_json=is_json) for key, item in value.items()}
+        case bytes() | bytearray() | memoryview() if not is_json:
+            return bytes(value)
+        case datetime() if not is_json and type(value) is datetime and value.tzinfo is UTC:
+            return value
+    raise TypeError(
+        f"{label} cannot contain a value of type {type(value).__name__}, because it would not arrive as one. Convert "
+        "it to a str, a number, a list or a dict"
+    )
+
+
+def _key(key: object, label: str, is_json: bool) -> object:
+    if is_json and not isinstance(key, str):
+        raise TypeError(
+            f"{label} cannot contain a dict with the key {key!r:.80}, because JSON would turn that key into a str. Use "
+            "a str as the key, or a list of pairs instead of the dict"
+        )
+    return _plain(key, label, is_json=is_json)

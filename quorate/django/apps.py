@@ -1,6 +1,7 @@
-"""With "quorate.django" in INSTALLED_APPS, a web process starts the workers for its tasks at its first request.
+"""The two forms of the app. Both install the outbox, and "quorate.django" also runs tasks in each web process.
 
-Any earlier moment would also start them in management commands, in tests, and in a parent that only forks workers.
+The workers start at the first request. Any earlier moment would also start them in management commands, in tests, and
+in a parent that only forks workers.
 """
 
 from __future__ import annotations
@@ -24,10 +25,16 @@ if TYPE_CHECKING:
     from quorate import consume
 
 
-class Workers(AppConfig):
-    """Starts one worker for each queue of each of Quorate's backends in TASKS."""
+class OutboxOnly(AppConfig):
+    """Installs the outbox for a project whose tasks run in separate processes."""
 
-    name, label = "quorate.django", "quorate"
+    name, label, default = "quorate.django", "quorate", False
+
+
+class Workers(OutboxOnly):
+    """Also starts one worker for each queue of each of Quorate's backends in TASKS."""
+
+    default = True
 
     def ready(self) -> None:
         self._lock, self._unstarted = Lock(), []

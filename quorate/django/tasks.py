@@ -10,24 +10,32 @@ import traceback
 from collections.abc import Callable
 from contextvars import copy_context
 from copy import deepcopy
-from dataclasses import dataclass, field
-from datetime import datetime
 from functools import cache, partial
 from inspect import iscoroutinefunction
-from math import inf
-from secrets import token_hex
 from threading import Timer
-from time import monotonic, sleep, time
-from typing import Any, Final, TypeVar
+from time import monotonic
+from typing import Any, Final, Self, TypeVar
 
 import django
 from asgiref.sync import async_to_sync
+from django.core import checks
 from django.utils.module_loading import import_string
 from django.utils.timezone import now
+from tenacity import Retrying, retry_if_exception, retry_if_exception_type, wait_fixed
 
-from quorate import Queue, Replicated, Retry, StoreFull, SyncClient, Table, TooLarge, command, consume, hosted, query
+from quorate import Retry, StoreFull, TooLarge, consume
+from quorate.django.outbox import (
+    INSTALL_ADVICE,
+    Outbox,
+    Sweeper,
+    configured_databases,
+    is_from_outbox,
+    is_installed,
+    new_token,
+)
 from quorate.django.task_libraries import calling_library, library_of
-from quorate.django.transactions import call_after_commit
+from quorate.django.task_store import TRACEBACK_CHARS, Row, Tasks, queue_name_in, shared_client, tasks_of
+from quorate.django.transactions import open_transaction
 from quorate.django.values import plain_json
 from quorate.internals import method_counts_of
 from quorate.replicated.calls.statistics import names_of
@@ -50,56 +58,44 @@ _log = logger("quorate.django.tasks", with_error_texts)
 _PROMPT_S: Final = 1.0
 _IMPORT_TRIES: Final = 60
 _IMPORT_PAUSE_S: Final = 10
-_TRACEBACK_CHARS: Final = 20_000
+_FULL_PAUSE_S: Final = 1
 _ID_CHARS: Final = 64
 """Django promises that the id of a result is no longer than this."""
-_AFTER_COMMIT_S: Final = 20
-"""After a commit, a request waits for so long for the cluster. By default, gunicorn kills a request after 30 s."""
 _RECORD_S: Final = 5
 """A task keeps its item for so long after its time limit, because only the item's holder can record the failure."""
 
 
-@dataclass
-class _Row:
-    id: str
-    path: str
-    arguments_json: str
-    run_after: datetime | None
-    enqueued_at: datetime
-    status: str = "READY"
-    started_at: datetime | None = None
-    last_attempted_at: datetime | None = None
-    finished_at: datetime | None = None
-    worker_ids: list[str] = field(default_factory=list)
-    failed_imports: int = 0
-    errors: list[dict[str, str]] = field(default_factory=list)
-    value_json: str = "null"
+class _Worker(consume):
+    """A consumer that also sweeps the outbox."""
 
+    new_sweeper: Callable[[], Sweeper]
+    _sweeper: Sweeper | None = None
 
-class _Tasks(Replicated, name="django-tasks"):
-    """One queue of one backend."""
+    def start(self) -> Self:
+        super().start()
+        self._start_sweeper()
+        return self
 
-    rows: Table[str, _Row]
-    due: Queue[str]
+    def stop(self) -> None:
+        self._stop_sweeper()
+        super().stop()
 
-    @command
-    def add(self, row: _Row) -> None:
-        if row.id in self.rows:  # The response to an earlier try was lost.
-            return
-        self.rows[row.id] = row
-        self.due.append(row.id, delay_s=row.run_after.timestamp() - time() if row.run_after else 0)
+    async def __aenter__(self) -> Self:
+        await super().__aenter__()
+        self._start_sweeper()
+        return self
 
-    @command
-    def save(self, row: _Row, keep_s: float | None = None) -> bool:
-        """Return False if the task already has another outcome, as when it returns after its time limit."""
-        if row.id not in self.rows or self.rows[row.id].finished_at:
-            return self.rows.get(row.id) == row
-        self.rows.set(row.id, row, ttl_s=keep_s)
-        return True
+    async def __aexit__(self, *_: object) -> None:
+        self._stop_sweeper()
+        await super().__aexit__()
 
-    @query
-    def find(self, task_id: str) -> _Row | None:
-        return self.rows.get(task_id)
+    def _start_sweeper(self) -> None:
+        self._sweeper = self.new_sweeper()
+        self._sweeper.start()
+
+    def _stop_sweeper(self) -> None:
+        if self._sweeper:
+            self._sweeper.stop()
 
 
 class TaskBackend(BaseTaskBackend):
@@ -107,8 +103,6 @@ class TaskBackend(BaseTaskBackend):
 
     Its `OPTIONS` are the arguments of `consume`, such as `concurrency`, and these:
 
-    enqueue_on_commit: If True, a task that you enqueue inside an SQL transaction is stored when the transaction
-        commits. The default is False.
     keep_s: For how many seconds the result of a finished task is kept. The default is a day.
     attempts: How often a task is started if its workers die or an outage makes it fail. The default is 5.
     time_limit_s: A task that runs for longer fails with `TimeoutError`. A coroutine is cancelled. A plain function runs
@@ -123,7 +117,9 @@ class TaskBackend(BaseTaskBackend):
         if self.task_class is BaseTaskBackend.task_class:  # A subclass may have its own.
             self.task_class: type[Any] = self._library.base.Task
         self._worker_options = dict(self.options)
-        self._enqueues_on_commit = self._worker_options.pop("enqueue_on_commit", False)
+        self._outbox = Outbox(alias)
+        if self._worker_options.pop("enqueue_on_commit", None) is not None:
+            _warn_of_removed_option(alias)
         self._keep_s = self._worker_options.pop("keep_s", 86400)
         self._attempts = self._worker_options.pop("attempts", 5)
         if not (0 < self._keep_s <= 10 * 365 * 86400 and self._attempts >= 1):
@@ -134,21 +130,36 @@ class TaskBackend(BaseTaskBackend):
 
     def worker(self, queue_name: str = "default") -> consume:
         """Return a consumer that runs the tasks of a queue. Use it in a `with` block, or call its `start`."""
+        for warning in self.check():
+            _log.warning("%s. %s", warning.msg, warning.hint)
         # `_run` counts the attempts itself, because the result of a dead-lettered task would say RUNNING for ever.
-        return consume(self._queue(queue_name).due, self._run, attempts=UNLIMITED, **self._worker_options)
+        worker = _Worker(self._queue(queue_name).due, self._run, attempts=UNLIMITED, **self._worker_options)
+        worker.new_sweeper = partial(Sweeper, self._outbox, queue_name)
+        return worker
 
     def validate_task(self, task: Any) -> None:
         """Raise the error of the task's own library if this backend cannot run the task, as with a priority."""
         (library_of(task) or self._library).backends.base.BaseTaskBackend.validate_task(self, task)
 
+    def check(self, **_: object) -> list[Any]:
+        """Return only warnings, because an error would block `migrate`."""
+        if is_installed() or not configured_databases():
+            return []
+        text = f"TASKS[{self.alias!r}] cannot enqueue a task inside a transaction, because its outbox is not installed"
+        return [checks.Warning(text, hint=INSTALL_ADVICE, id="quorate.W001")]
+
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         self.validate_task(task)
         _import_task(task.module_path)  # Otherwise only the worker would notice that it cannot find the task.
         arguments = json.dumps(plain_json([args, kwargs], "the arguments of a task"))
-        row = _Row(f"{token_hex(12)}-{task.queue_name}", task.module_path, arguments, task.run_after, now())
-        if self._enqueues_on_commit and call_after_commit(partial(self._add_after_commit, row)):
-            return self._result(row)
-        self._queue(task.queue_name).add(row)
+        connection = open_transaction()
+        task_id = f"{new_token(is_for_outbox=connection is not None)}-{task.queue_name}"
+        row = Row(task_id, task.module_path, arguments, task.run_after, now())
+        row.check()
+        if connection is None:
+            self._queue(task.queue_name).add(row)
+        else:
+            self._outbox.put(connection, row)
         return self._announce("task_enqueued", row)
 
     def get_result(self, result_id: str) -> Any:
@@ -160,31 +171,26 @@ class TaskBackend(BaseTaskBackend):
             raise self._library.exceptions.TaskResultDoesNotExist(result_id)
         return self._result(row)
 
-    def _add_after_commit(self, row: _Row) -> None:
-        """Wait out a short outage, because an exception can no longer roll the transaction back."""
-        try:
-            _through_outage(partial(self._queue(_queue_name_in(row.id)).add, row), _AFTER_COMMIT_S)
-        except Exception as error:
-            error.add_note(f"The SQL transaction has committed, but its task {row.path} may not have been enqueued.")
-            raise
-        self._announce("task_enqueued", row)
-
-    def _result_id(self, row: _Row) -> str:
+    def _result_id(self, row: Row) -> str:
         """Cut a long name of a queue short, if `_find` can complete it from QUEUES. Workers need the whole name."""
-        return row.id[:_ID_CHARS] if _queue_name_in(row.id) in self.queues else row.id
+        return row.id[:_ID_CHARS] if queue_name_in(row.id) in self.queues else row.id
 
-    def _find(self, result_id: str) -> _Row | None:
+    def _find(self, result_id: str) -> Row | None:
         whole_ids = (f"{result_id.partition('-')[0]}-{name}" for name in self.queues)
         for task_id in {result_id, *(one for one in whole_ids if one[:_ID_CHARS] == result_id)}:
-            if row := self._queue(_queue_name_in(task_id)).find(task_id):
+            queue = self._queue(queue_name_in(task_id))
+            if row := queue.find(task_id):
+                return row
+            # The task may leave the outbox between the two looks.
+            if is_from_outbox(task_id) and (row := self._outbox.find(task_id) or queue.find(task_id)):
                 return row
         return None
 
-    def _queue(self, name: str) -> _Tasks:
-        return _Tasks.on(_client(), f"{self.alias}.{name}")
+    def _queue(self, name: str) -> Tasks:
+        return tasks_of(self.alias, name)
 
     def _run(self, task_id: str) -> None:
-        queue = self._queue(_queue_name_in(task_id))
+        queue = self._queue(queue_name_in(task_id))
         row = queue.find(task_id)
         if row is None or row.finished_at:
             return
@@ -223,7 +229,7 @@ class TaskBackend(BaseTaskBackend):
         except TooLarge as error:
             self._finish(row, error)
 
-    def _call(self, task: Any, row: _Row) -> Any:
+    def _call(self, task: Any, row: Row) -> Any:
         result = self._announce("task_started", row)
         context = [library_of(task).TaskContext(task_result=result)] if task.takes_context else []
         args = [*context, *result.args]
@@ -248,61 +254,66 @@ class TaskBackend(BaseTaskBackend):
             timer.cancel()
             timer.join()
 
-    def _finish_at_limit(self, row: _Row, error: TimeoutError) -> None:
+    def _finish_at_limit(self, row: Row, error: TimeoutError) -> None:
         """Record nothing during an outage, because the task may only be waiting for the cluster."""
         if outage := self._outage(row):
             error.__cause__ = outage
         else:
             self._finish(row, error)
 
-    def _answers_promptly(self, row: _Row) -> bool:
+    def _answers_promptly(self, row: Row) -> bool:
         """A slow answer counts as an outage too, because the request has probably waited for the outage's end."""
         began = monotonic()
         return not self._outage(row) and monotonic() - began < _PROMPT_S
 
-    def _outage(self, row: _Row) -> ClientError | None:
+    def _outage(self, row: Row) -> ClientError | None:
         """Why the cluster does not answer at present, or None if it does."""
         try:
             with outside_time_limit():
-                self._queue(_queue_name_in(row.id)).find(row.id)
+                self._queue(queue_name_in(row.id)).find(row.id)
         except ClientError as outage:
             return outage
         return None
 
-    def _finish(self, row: _Row, error: BaseException | None = None) -> None:
+    def _finish(self, row: Row, error: BaseException | None = None) -> None:
         finished_at = now()
         row.status, row.finished_at = "SUCCESSFUL", finished_at
         if error is not None:
             row.status, row.value_json = "FAILED", "null"
             text = "".join(traceback.format_exception(error)).encode(errors="backslashreplace").decode()
             path = f"{type(error).__module__}.{type(error).__qualname__}"
-            row.errors.append({"exception_class_path": path, "traceback": text[-_TRACEBACK_CHARS:]})
+            row.errors.append({"exception_class_path": path, "traceback": text[-TRACEBACK_CHARS:]})
         if self._save_outcome(row):
             # A failed task is not dead-lettered, so the alerts can see it only as a failed call.
             names, trouble = names_of("django-tasks", row.path), (int(error is not None), 0, "")
             took_s = max(0, (finished_at - (row.last_attempted_at or finished_at)).total_seconds())
-            method_counts_of(_client()).count(names, took_s, rows_read=0, rows_written=0, fetches=0, trouble=trouble)
+            method_counts_of(shared_client()).count(
+                names, took_s, rows_read=0, rows_written=0, fetches=0, trouble=trouble
+            )
             if error is not None:  # Django logs this too, but by default its log is printed only with DEBUG.
                 _log.warning("the task %s with the id %s has failed", row.path, self._result_id(row), exc_info=error)
             self._announce("task_finished", row)
 
-    def _save_outcome(self, row: _Row) -> bool:
+    def _save_outcome(self, row: Row) -> bool:
         """Wait out an outage or a full store, because giving up would run a finished task again."""
+        save: Callable[[], bool] = partial(self._queue(queue_name_in(row.id)).save, row, self._keep_s)
+        retrying = Retrying(
+            retry=retry_if_exception_type(StoreFull),
+            wait=wait_fixed(_FULL_PAUSE_S),
+            before_sleep=lambda _: _log.warning(
+                "the result of the task %s is waiting, because the store is full", row.id
+            ),
+        )
         with outside_time_limit():
-            while True:
-                try:
-                    return _through_outage(partial(self._queue(_queue_name_in(row.id)).save, row, self._keep_s))
-                except StoreFull:
-                    _log.warning("the result of the task %s is waiting, because the store is full", row.id)
-                    sleep(1)
+            return retrying(lambda: _through_outage(save))
 
-    def _announce(self, signal_name: str, row: _Row) -> Any:
+    def _announce(self, signal_name: str, row: Row) -> Any:
         result = self._result(row)
         getattr(library_of(result.task).signals, signal_name).send_robust(type(self), task_result=result)
         return result
 
-    def _result(self, row: _Row) -> Any:
-        place = {"backend": self.alias, "queue_name": _queue_name_in(row.id)}
+    def _result(self, row: Row) -> Any:
+        place = {"backend": self.alias, "queue_name": queue_name_in(row.id)}
         try:
             task = _import_task(row.path)
         except ImportError:
@@ -327,26 +338,19 @@ class TaskBackend(BaseTaskBackend):
         return result
 
 
-@cache
-def _client() -> SyncClient:
-    """Django makes a backend for every thread, and also for commands that never use the store."""
-    return hosted().start()
-
-
-def _through_outage(call: Callable[[], T], timeout_s: float = inf) -> T:
+def _through_outage(call: Callable[[], T]) -> T:
     """Repeat a call until the cluster answers. In a task, the loss of the item ends the wait with `LeaseLost`."""
-    end = monotonic() + timeout_s
-    while True:
-        try:
-            return call()
-        except ClientError as error:
-            if not is_transient(error) or monotonic() >= end:
-                raise
-        sleep(0.1)
+    return Retrying(retry=retry_if_exception(is_transient), wait=wait_fixed(0.1))(call)
 
 
-def _queue_name_in(task_id: str) -> str:
-    return task_id.partition("-")[2]
+@cache
+def _warn_of_removed_option(alias: str) -> None:
+    """Warn only once, although Django makes a backend for every thread."""
+    _log.warning(
+        "remove enqueue_on_commit from the OPTIONS of TASKS[%r]. It has no effect, because a task always belongs to "
+        "its SQL transaction",
+        alias,
+    )
 
 
 def _import_task(path: str) -> Any:

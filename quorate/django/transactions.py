@@ -1,28 +1,40 @@
-"""Waits for the SQL transactions of the calling thread."""
+"""Finds the SQL transaction that a new task belongs to."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
-from django.db import connections
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.transaction import TransactionManagementError
 
 
-def call_after_commit(function: Callable[[], object]) -> bool:
-    """Call a function once all open transactions have committed. Return False, and do nothing, if none is open."""
-    waiting = [connection for connection in connections.all(initialized_only=True) if _will_commit(connection)]
+def open_transaction() -> Any:
+    """The connection with the calling thread's transaction, or None outside a transaction. This sends no SQL."""
+    used = {connection.alias: connection for connection in connections.all(initialized_only=True)}
+    if not connections.settings[DEFAULT_DB_ALIAS]["AUTOCOMMIT"]:
+        used[DEFAULT_DB_ALIAS] = connections[DEFAULT_DB_ALIAS]
+    opened = [alias for alias, connection in used.items() if _is_open(connection)]
+    if DEFAULT_DB_ALIAS in opened:
+        return used[DEFAULT_DB_ALIAS]
+    if len(opened) > 1:
+        raise TransactionManagementError(
+            f"the task was not enqueued, because the databases {sorted(opened)} all have an open transaction, and a "
+            "task can belong to only one. Enqueue it while only one of them is open, or inside a transaction of "
+            "'default'"
+        )
+    return used[opened[0]] if opened else None
 
-    def count_commit() -> None:
-        waiting.pop()
-        if not waiting:
-            function()
 
-    for connection in waiting:
-        connection.on_commit(count_commit)
-    return bool(waiting)
+def runs_commit_hooks(connection: Any) -> bool:
+    """Whether Django will call `on_commit`'s functions at the commit. With autocommit off, it does not."""
+    return bool(connection.in_atomic_block and connection.commit_on_exit)
 
 
-def _will_commit(connection: Any) -> bool:
-    """Django commits neither the transaction of a `TestCase`, nor a transaction that began with autocommit off."""
-    is_in_test = any(block._from_testcase for block in connection.atomic_blocks)
-    return connection.in_atomic_block and connection.commit_on_exit and not is_in_test
+def _is_open(connection: Any) -> bool:
+    if connection.in_atomic_block:
+        # A TestCase never commits, so its tasks would never run.
+        return not any(block._from_testcase for block in connection.atomic_blocks)
+    if connection.connection is None:
+        # With autocommit off, the task may be the transaction's first write. But nobody commits an unused database.
+        return connection.alias == DEFAULT_DB_ALIAS and not connection.settings_dict["AUTOCOMMIT"]
+    return not connection.autocommit

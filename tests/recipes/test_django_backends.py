@@ -19,7 +19,7 @@ from tests.support.waiting import DEADLINE_S, wait_until
 pytestmark = pytest.mark.recipes
 
 SETTINGS = "SECRET_KEY = 'test'\nALLOWED_HOSTS = ['127.0.0.1']\nROOT_URLCONF = 'web'\nINSTALLED_APPS = []\n"
-DATABASES = "DATABASES = {name: {'ENGINE': 'django.db.backends.sqlite3'} for name in ('default', 'other')}\n"
+DATABASES = "DATABASES = {name: {'ENGINE': 'django.db.backends.sqlite3'} for name in ('default', 'other', 'third')}\n"
 
 
 @pytest.fixture
@@ -70,10 +70,10 @@ def test_a_task_that_pythons_exit_breaks_is_left_to_another_worker(site):
             python(site, "exiting.py", step, QUORATE_CLIENT_ONLY="true", QUORATE_ADDRESS=servers.addresses[0])
 
 
-@pytest.mark.parametrize(("module", "name"), [("layer", "_Channels"), ("tasks", "_Tasks")])
+@pytest.mark.parametrize(("module", "name"), [("layer", "_Channels"), ("task_store", "Tasks")])
 def test_a_backend_reads_the_rows_of_earlier_releases(site, module, name):
     imports = f"from quorate.django.{module} import {name}; from quorate.testing import check_shape"
-    shape = ROOT / f"tests/releases/django-{module}.shape.json"
+    shape = ROOT / f"tests/releases/django-{'layer' if module == 'layer' else 'tasks'}.shape.json"
     python(site, "-c", f"{imports}; import os; os.environ['CI'] = 'true'; check_shape({name}, {str(shape)!r})")
 
 

@@ -28,7 +28,8 @@ from web import tasks
 
 from quorate import Compacted, NoLeader, OutcomeUnknown, StoreFull, hosted, listen
 from quorate.django.layer import ChannelLayer
-from quorate.django.tasks import TaskBackend, _client, _Tasks
+from quorate.django.task_store import shared_client, tasks_of
+from quorate.django.tasks import TaskBackend
 from quorate.internals import method_counts_of
 from quorate.replicated.calls.fence import FENCE
 
@@ -381,7 +382,7 @@ class Tasks(SimpleTestCase):
             assert (result.attempts, result.errors[0].exception_class.__name__) == (1, error)
 
     def test_a_task_counts_as_a_call_so_that_an_alert_sees_its_failures(self):
-        counts = method_counts_of(_client())
+        counts = method_counts_of(shared_client())
         counts.take()
         with self.assertLogs("quorate.django"):
             for times in 1, 2, None:
@@ -402,16 +403,18 @@ class Tasks(SimpleTestCase):
             assert (result.status, result.attempts, result.errors[0].exception_class) == ("FAILED", 1, TimeoutError)
 
     def test_a_finished_task_waits_for_room_instead_of_running_again(self):
-        result, queue = repeat.enqueue("a", 1), _Tasks.on(client, "default.default")
+        result, queue = repeat.enqueue("a", 1), tasks_of("default", "default")
 
         def save(row, *keep_s):
-            if row.finished_at and not pause.called:
-                raise StoreFull("full")
+            if row.finished_at and refusals:
+                raise refusals.pop()
             return queue.save(row, *keep_s)
 
+        refusals = [StoreFull("full"), StoreFull("full")]
         full = Mock(due=queue.due, find=queue.find, save=save)
-        with patch.object(TaskBackend, "_queue", return_value=full), patch("quorate.django.tasks.sleep") as pause:
-            assert (status_after(60, result), result.attempts, pause.call_count) == ("SUCCESSFUL", 1, 1)
+        self.enterContext(patch("quorate.django.tasks._FULL_PAUSE_S", 0))
+        with patch.object(TaskBackend, "_queue", return_value=full), self.assertLogs("quorate.django"):
+            assert (status_after(60, result), result.attempts, refusals) == ("SUCCESSFUL", 1, [])
 
     def test_a_missing_function_has_ten_minutes_to_be_deployed(self):
         for seconds, status in (30, "SUCCESSFUL"), (600, "FAILED"):
@@ -451,7 +454,7 @@ class Tasks(SimpleTestCase):
         assert (result.attempts, result.errors) == (2, [])
 
     def test_a_task_runs_once_through_an_outage_that_outlasts_its_time_limit(self):
-        result, queue, finished = repeat.enqueue("a", 1), _Tasks.on(client, "default.default"), Mock()
+        result, queue, finished = repeat.enqueue("a", 1), tasks_of("default", "default"), Mock()
         errors = iter([NoLeader, OutcomeUnknown, None] * 2)  # The start and the outcome each meet an outage.
 
         def save(*args):
@@ -486,7 +489,7 @@ class Tasks(SimpleTestCase):
             assert (status_after(600, result := meet_outages.enqueue(1)), result.attempts) == ("FAILED", 1)
 
     def test_a_task_that_reaches_its_time_limit_in_an_outage_runs_again(self):
-        result, queue = hang_once.enqueue(), _Tasks.on(client, "default.default")
+        result, queue = hang_once.enqueue(), tasks_of("default", "default")
         outages = [False, True]  # The outage lasts for two requests.
 
         def find(task_id):

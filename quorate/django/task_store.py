@@ -1,0 +1,123 @@
+"""Django's tasks as they are kept in the store."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import cache
+from time import time
+from typing import Final
+
+from msgspec import json
+
+from quorate import Queue, Replicated, SyncClient, Table, TooLarge, command, hosted, query
+from quorate.replicated.queues import delay_ms_of
+from storage.kv.messages.protocol import VALUE_BYTES_MAX
+
+TRACEBACK_CHARS: Final = 20_000
+_ARGUMENTS_BYTES_MAX: Final = VALUE_BYTES_MAX - 6 * TRACEBACK_CHARS - 8192
+"""The row needs room for its other fields, and for a traceback in which JSON escapes every character."""
+_RECEIPT_S: Final = 600
+"""A receipt outlasts its SQL row by this time, because another process may have read that row just before its end."""
+
+
+@dataclass
+class Row:
+    """A task and its result."""
+
+    id: str
+    path: str
+    arguments_json: str
+    run_after: datetime | None
+    enqueued_at: datetime
+    status: str = "READY"
+    started_at: datetime | None = None
+    last_attempted_at: datetime | None = None
+    finished_at: datetime | None = None
+    worker_ids: list[str] = field(default_factory=list)
+    failed_imports: int = 0
+    errors: list[dict[str, str]] = field(default_factory=list)
+    value_json: str = "null"
+
+    @property
+    def delay_s(self) -> float:
+        return max(0, self.run_after.timestamp() - time()) if self.run_after else 0
+
+    def check(self) -> None:
+        """Refuse a task that the store would refuse, because after an SQL commit that would be too late."""
+        delay_ms_of(self.delay_s, "the time until run_after")
+        if (size := len(json.encode(self.arguments_json))) > _ARGUMENTS_BYTES_MAX:
+            raise TooLarge(
+                f"the task was not enqueued, because its arguments take {size:,} bytes, and the limit is "
+                f"{_ARGUMENTS_BYTES_MAX:,}. Save the data elsewhere, and pass its id"
+            )
+
+
+class Tasks(Replicated, name="django-tasks"):
+    """One queue of one backend."""
+
+    rows: Table[str, Row]
+    due: Queue[str]
+    receipts: Table[str, bool]
+    """The ids of the tasks that came from an outbox. `rows` cannot tell, because a result may expire at once."""
+    unsettled: Table[tuple[str, str], bool]
+    """The databases and ids of the receipts that do not expire yet, because the outbox may still have their tasks."""
+
+    @command
+    def add(self, row: Row) -> None:
+        self.rows[row.id] = row
+        self.due.append(row.id, delay_s=row.delay_s)
+
+    @command
+    def receive(self, database: str, rows: list[Row]) -> None:
+        """Add those tasks of an outbox that have not been handed over before."""
+        known = self.receipts.get_many(row.id for row in rows)
+        for row in rows:
+            if row.id not in known:
+                self.receipts[row.id] = self.unsettled[database, row.id] = True
+                self.add(row)
+
+    @command
+    def settle(self, database: str, task_ids: list[str]) -> None:
+        """Let the receipts expire for tasks that have left the outbox."""
+        for key in self.unsettled.get_many((database, task_id) for task_id in task_ids):
+            del self.unsettled[key]
+            self.receipts.set(key[1], True, ttl_s=_RECEIPT_S)
+
+    @command
+    def save(self, row: Row, keep_s: float | None = None) -> bool:
+        """Return False if the task already has another outcome, as when it returns after its time limit."""
+        if row.id not in self.rows or self.rows[row.id].finished_at:
+            return self.rows.get(row.id) == row
+        self.rows.set(row.id, row, ttl_s=keep_s)
+        return True
+
+    @query
+    def find(self, task_id: str) -> Row | None:
+        return self.rows.get(task_id)
+
+    @query
+    def unsettled_ids(self, database: str, after: str, limit: int) -> list[str]:
+        keys = self.unsettled.range(prefix=(database,), after=(database, after) if after else None, limit=limit)
+        return [task_id for (_, task_id), _ in keys]
+
+
+@cache
+def shared_client() -> SyncClient:
+    """Django makes a backend for every thread, and also for commands that never use the store."""
+    return hosted().start()
+
+
+def tasks_of(backend: str, queue_name: str) -> Tasks:
+    """A queue of the backend with this alias."""
+    return Tasks.on(shared_client(), f"{backend}.{queue_name}")
+
+
+def token_in(task_id: str) -> str:
+    """The random part of a task's id."""
+    return task_id.partition("-")[0]
+
+
+def queue_name_in(task_id: str) -> str:
+    """The name of the queue, which follows the token."""
+    return task_id.partition("-")[2]

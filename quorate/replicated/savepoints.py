@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from quorate.replicated.transactions.transaction import Restart
 from quorate.unstarted import NeedsStart, expect_start, note_start
@@ -32,25 +32,26 @@ def savepoint(state: Replicated, /) -> AbstractContextManager[None, None]:
         Stock.on(client).take(["tea"])  # False
 
     The exception is passed on, and your command can catch it and continue. Savepoints can be nested, and they cover
-    other instances too. What the block has read still counts for conflicts.
+    other instances too. What the block has read still counts for conflicts. A call of another command needs no
+    savepoint, because it is undone by itself.
     """
     rows: Rows | None = getattr(state, "_quorate_rows", None)
     if rows is None:
         raise TypeError(
             "savepoint needs the `self` of a running method. Write `with savepoint(self):` inside a @command"
         )
-    return _Savepoint(rows) if rows.is_command else nullcontext()
+    return _WrittenSavepoint(rows) if rows.is_command else nullcontext()
 
 
-class _Savepoint(NeedsStart):
-    def __init__(self, rows: Rows) -> None:
-        self._rows = rows
+class Savepoint:
+    """Undoes its block if that raises. arguments: as for `Rows.save`."""
+
+    def __init__(self, rows: Rows, arguments: tuple[Any, ...] | None = None) -> None:
+        self._rows, self._arguments = rows, arguments
         self._saved: list[SavedState] = []
-        expect_start(self, "savepoint", "`with savepoint(self):`")
 
     def __enter__(self) -> None:
-        note_start(self)
-        self._saved.append(self._rows.save())
+        self._saved.append(self._rows.save(self._arguments))
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         saved = self._saved.pop()
@@ -58,3 +59,15 @@ class _Savepoint(NeedsStart):
         # After a Restart the whole run is discarded. GeneratorExit only means that a loop has ended early.
         if kind not in (None, Restart, GeneratorExit) and self._rows.is_open:
             self._rows.roll_back(saved)
+
+
+class _WrittenSavepoint(Savepoint, NeedsStart):
+    """One that the program has written, and so may have forgotten to enter."""
+
+    def __init__(self, rows: Rows) -> None:
+        super().__init__(rows)
+        expect_start(self, "savepoint", "`with savepoint(self):`")
+
+    def __enter__(self) -> None:
+        note_start(self)
+        super().__enter__()

@@ -154,6 +154,7 @@ def test_an_empty_store_gets_all_back_but_locks(server, client, shop, file):
         set_emails(shop, {9: "ann"})
 
 
+@pytest.mark.usefixtures("unchecked")
 def test_one_table_is_undone_while_a_call_and_a_watch_run(server, shop, file):
     shop.change(lambda it: it.notes.update(a="old"))
     counts(server, "export", file)

@@ -22,11 +22,13 @@ _OF_PYDANTIC: Final = ("__pydantic_extra__", "__pydantic_fields_set__")
 
 
 class Contents:
-    """The contents of these values at any depth, as of now."""
+    """The contents of these values as of now, and unless `is_deep` is false, those of their parts at any depth."""
 
-    __slots__ = ("_attributes", "_collections", "_slots", "_tuples")
+    __slots__ = ("_attributes", "_collections", "_slots", "_tuples", "kinds")
 
-    def __init__(self, values: list[Any]) -> None:
+    def __init__(self, values: list[Any], *, is_deep: bool = True) -> None:
+        self.kinds: set[type] = set()
+        """The classes of the values and of their parts."""
         self._collections: list[tuple[list[Any], list[Any]]] = []
         """Collections, and a shallow copy of each."""
         self._attributes: list[tuple[list[Any], list[Any]]] = []
@@ -39,13 +41,15 @@ class Contents:
         while columns:
             column = columns.pop()
             kinds = {*map(type, column)}
+            self.kinds |= kinds
             for kind in kinds - SCALARS:
                 group = column if len(kinds) == 1 else [*compress(column, map(is_, map(type, column), repeat(kind)))]
                 ids = [*map(id, group)]
                 if not seen.isdisjoint(ids):  # A value may contain itself.
                     group = [one for one in group if id(one) not in seen]
                 seen.update(ids)
-                columns += self._save(kind, group) if group else ()
+                parts = self._save(kind, group) if group else ()
+                columns += parts if is_deep else ()
 
     def _save(self, kind: Any, group: list[Any]) -> Iterable[list[Any]]:
         """Save objects of one class, and return their parts."""
@@ -96,23 +100,29 @@ class Contents:
             holders += records, values
         return get_referents(*{id(holder): holder for holder in holders}.values())
 
-    def restore(self) -> None:
-        """Put the contents back. An unchanged collection is left alone, because the method may be looping over it."""
+    def restore(self) -> list[Any]:
+        """Put the contents back, and return the parts that had changed.
+
+        An unchanged collection is left alone, because the method may be looping over it.
+        """
+        changed = []
         for records, copies in self._attributes:
-            for record, copy in zip(records, copies, strict=True):
-                _refill(vars(record), copy)  # Pydantic's `validate_assignment` may have given it a new `__dict__`.
+            # Pydantic's `validate_assignment` may have given a record a new `__dict__`.
+            changed += [own for own, copy in zip(map(vars, records), copies, strict=True) if _refill(own, copy)]
         for collections, copies in self._collections:
-            for collection, copy in zip(collections, copies, strict=True):
-                _refill(collection, copy)
+            changed += [one for one, copy in zip(collections, copies, strict=True) if _refill(one, copy)]
         for slot, records, values in self._slots:
             for record, value in compress(zip(records, values, strict=True), map(is_not, _read(slot, records), values)):
+                changed.append(record)
                 if value is _UNSET:
                     slot.__delete__(record)
                 else:
                     slot.__set__(record, value)
+        return changed
 
 
-def _refill(collection: Any, copy: Any) -> None:
+def _refill(collection: Any, copy: Any) -> bool:
+    """Returns whether the collection had changed."""
     has_same_members = len(collection) == len(copy) and all(map(is_, collection, copy))
     if not has_same_members:
         collection.clear()
@@ -121,8 +131,10 @@ def _refill(collection: Any, copy: Any) -> None:
         if not has_same_members or any(map(is_not, collection.values(), copy.values())):
             for key, value in copy.items():
                 collection[key] = value
+            return True
     elif not has_same_members:
         (collection.update if isinstance(collection, set) else collection.extend)(copy)
+    return not has_same_members
 
 
 def _read(slot: Any, records: list[Any]) -> list[Any]:

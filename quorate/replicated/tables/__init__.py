@@ -4,7 +4,7 @@
 - new_keys.py: the keys that `Table.add` gives
 - indexes.py: `Index`, and the checks of unique ones
 - list_ranges.py: gives a row with a list one place in a range
-- nested_calls.py: watches what a method changes when a command has called it
+- nested_queries.py: watches that a query changes nothing when a command has called it
 - rows.py: the decoded rows of one run
 - saved_rows.py: which rows a savepoint copies
 """

@@ -6,21 +6,29 @@ loop with a savepoint for each row takes linear time.
 
 Reference counts tell the two cases apart. A row counts as held unless we can account for every reference to each of
 its mutable objects. A reference that we do not know about therefore costs time, but cannot make a rollback miss a row.
+
+The savepoint of a nested command can reach its caller's rows only through its arguments. So if the caller holds many
+rows, it copies those arguments instead, and a loop over a list of rows takes linear time too.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
+from datetime import date, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache
 from gc import get_referents
 from operator import attrgetter
 from sys import getrefcount, version_info
 from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID
 from weakref import getweakrefcount
 
 from quorate.replicated.encoding.contents import Contents
 from quorate.replicated.encoding.unknown_fields import UnknownFields
-from quorate.replicated.encoding.values import SCALARS
+from quorate.replicated.encoding.values import COLLECTIONS, SCALARS, field_names
 
 if TYPE_CHECKING:
     from quorate.replicated.tables.rows import DecodedRow
@@ -28,6 +36,7 @@ if TYPE_CHECKING:
 _DISPLACED_MAX: Final = 8
 """How many of a row's earlier values are examined. A loop may assign the same row thousands of times."""
 _SAMPLE_ROWS: Final = 8
+_VALUES: Final = (str, int, float, bytes, date, time, timedelta, Decimal, UUID, Enum)
 _MAY_HIDE_DICTS: Final = version_info[:2] == (3, 13)
 """In Python 3.13.0, `get_referents` does not report that a record refers to its own `__dict__`."""
 
@@ -35,7 +44,9 @@ _MAY_HIDE_DICTS: Final = version_info[:2] == (3, 13)
 class SavedRows:
     """The rows that one savepoint's block can have changed, as they were when the block began."""
 
-    def __init__(self, held: dict[str, DecodedRow]) -> None:
+    def __init__(self, held: dict[str, DecodedRow], arguments: Contents | None = None) -> None:
+        self.arguments = arguments
+        """Those of a nested command, if they are copied in place of the rows that its caller holds."""
         self.before: dict[str, DecodedRow | None] = {**held}
         """None stands for a row that the run did not have."""
         self.loaded: dict[str, tuple[DecodedRow, bool]] = {}
@@ -43,11 +54,13 @@ class SavedRows:
         self.marks: dict[str, tuple[bool, bool]] = {}
         """Whether a key was in `Rows._assigned`, and whether it was in `Rows._unread`."""
         self.contents = [Contents([*map(attrgetter("value"), held.values())])]
-        self._references = Counter[int]()
+        self._references: Counter[int] | None = None
         self._counted = 0
 
     def references(self) -> Counter[int]:
         """How often `contents` refers to each object, by the object's id."""
+        if self._references is None:
+            self._references = Counter(map(id, self.arguments.referents() if self.arguments else ()))
         for contents in self.contents[self._counted :]:
             self._references.update(map(id, contents.referents()))
         self._counted = len(self.contents)
@@ -65,9 +78,37 @@ class Savepoints:
         """The keys of the rows that the method may hold, and how many savepoints had begun when it got each row."""
         self._checks = defaultdict(list, {2: [*rows]})
         """The keys to check at each later savepoint. A run with a single savepoint would gain nothing from a check."""
+        self._owners: dict[int, str] = {}
+        """The key of the row in which each object was last found, by the object's id."""
 
-    def begin(self, kept_by_indexes: Callable[[str], Iterable[Any]]) -> SavedRows:
-        """Open a savepoint, and copy the rows that the method may hold.
+    def begin(self, kept_by_indexes: Callable[[str], Iterable[Any]], arguments: tuple[Any, ...] | None) -> SavedRows:
+        """Open a savepoint, and copy what its block can change without asking. arguments: as for `Rows.save`."""
+        if arguments is not None and SCALARS.issuperset(map(type, arguments)):
+            saved = SavedRows({})
+        else:
+            self._check_held(kept_by_indexes)
+            saved = self._with_arguments(arguments) or self._with_held_rows()
+        self.open.append(saved)
+        return saved
+
+    def _with_arguments(self, arguments: tuple[Any, ...] | None) -> SavedRows | None:
+        """None if the held rows are quicker to copy, or if an argument such as a callback may lead to any of them."""
+        if arguments is None:
+            return None
+        size = sum(len(one) if isinstance(one, COLLECTIONS) else 1 for one in arguments)
+        if len(self._held) <= size:
+            return None
+        contents = Contents([*arguments])
+        return SavedRows({}, contents) if all(map(_is_data, contents.kinds - SCALARS)) else None
+
+    def _with_held_rows(self) -> SavedRows:
+        rows = self._rows
+        return SavedRows(
+            rows if len(self._held) >= len(rows) else {key: rows[key] for key in self._held if key in rows}
+        )
+
+    def _check_held(self, kept_by_indexes: Callable[[str], Iterable[Any]]) -> None:
+        """Forget the rows that the method has let go.
 
         A row counts as held from the moment when the method gets it, until a check finds that the method has let it go.
         Every savepoint copies all held rows, but checks only the rows that are due. A late check costs needless copies,
@@ -89,9 +130,6 @@ class Savepoints:
                 self._checks[self._begun + 7 * (self._begun - self._held[key])].append(key)
             else:
                 del self._held[key]
-        held = rows if len(self._held) >= len(rows) else {key: rows[key] for key in self._held if key in rows}
-        self.open.append(SavedRows(held))
-        return self.open[-1]
 
     def before_use(self, key: str) -> None:
         """Save a row before the method gets, replaces or deletes it."""
@@ -110,12 +148,31 @@ class Savepoints:
             saved.loaded[key] = row, is_own
             saved.contents.append(Contents([row.value]))
 
-    def restore_contents(self, saved: SavedRows) -> None:
-        """Undo a block's changes in place."""
-        for key in saved.before.keys() - self._held.keys():
+    def restore_contents(self, saved: SavedRows) -> list[tuple[Any, Contents]]:
+        """Undo a block's changes in place. Returns the changed parts of its arguments, each with what it had left."""
+        for key in [key for key in saved.before if key not in self._held]:
             self.before_use(key)  # The row may get back a part that the method holds.
+        parts = saved.arguments.parts() if saved.arguments else []
+        left = {id(part): (part, Contents([part], is_deep=False)) for part in parts}
         for contents in reversed(saved.contents):
             contents.restore()
+        return [left[id(part)] for part in saved.arguments.restore() if id(part) in left] if saved.arguments else []
+
+    def redo_outside_rows(self, undone: list[tuple[Any, Contents]]) -> None:
+        """Give back their changes to the arguments that belong to no row, such as a list of the caller's errors."""
+        if not all(self._is_in_known_row(part) for part, _ in undone):
+            rows = self._rows
+            held = [key for key in self._held if key in rows]
+            in_rows = {*map(id, Contents([rows[key].value for key in held]).parts())}
+            if any(id(part) in in_rows for part, _ in undone):  # The next failures need not search all rows.
+                self._owners = {id(part): key for key in held for part in Contents([rows[key].value]).parts()}
+            for part, left in undone:
+                if id(part) not in in_rows:
+                    left.restore()
+
+    def _is_in_known_row(self, part: Any) -> bool:
+        row = self._rows.get(self._owners.get(id(part), ""))
+        return row is not None and id(part) in map(id, Contents([row.value]).parts())
 
     def _hold(self, key: str) -> None:
         if key not in self._held:
@@ -153,6 +210,12 @@ class Savepoints:
             value, link = link
             values.append(value)
         return Contents(values).parts(), [*{id(holder): holder for holder in holders}.values()]
+
+
+@lru_cache(maxsize=1_024)
+def _is_data(kind: Any) -> bool:
+    """Whether `Contents` finds everything that an object of this class leads to."""
+    return issubclass(kind, COLLECTIONS + _VALUES) or field_names(kind) is not None
 
 
 def _hidden_dicts(parts: list[Any]) -> Iterator[dict[str, Any]]:

@@ -150,15 +150,15 @@ def test_a_row_that_two_routes_reach_is_one_object(a: Room) -> None:
     assert a.change(like_twice) == a.ask(lambda room: room.messages[1].likes) == 2
 
 
-def test_a_caught_exception_leaves_the_earlier_changes(a: Room) -> None:
-    """As in plain Python, and as with a method of `self`."""
+def test_a_command_of_another_instance_that_raises_is_undone(a: Room) -> None:
+    """As with a method of `self`."""
 
     def try_to_post(b: Room) -> None:
         with pytest.raises(ValueError, match="taken"):
             Room.on(b, "a").post(1, Message("late"))
 
     Room.on(a, "b").change(try_to_post)
-    assert a.ask(lambda room: (room.posts.value, room.texts())) == (2, ["hello"])
+    assert a.ask(lambda room: (room.posts.value, room.texts())) == (1, ["hello"])
 
 
 def test_unknown_fields_follow_a_record_to_another_instance(a: Room) -> None:

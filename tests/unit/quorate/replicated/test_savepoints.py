@@ -1,8 +1,7 @@
-"""Savepoints undo a block, and a caught failure without a savepoint draws a warning."""
+"""Savepoints undo a block, and a nested command that raises is undone by itself."""
 
 import asyncio
 import collections
-from collections.abc import Iterable
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, make_dataclass
@@ -15,9 +14,9 @@ import msgspec
 import pydantic
 import pytest
 
-from quorate import Counter, Duplicate, Queue, Replicated, Table, command, query, savepoint
+from quorate import Counter, Duplicate, Queue, Replicated, Table, command, query, run_command, savepoint
 from quorate.replicated.encoding.contents import Contents
-from quorate.replicated.tables import nested_calls
+from quorate.replicated.tables.rows import Rows
 from tests.serializability.simulated import FlakyClient, LoggedStore
 from tests.support.pages import one_with
 
@@ -49,6 +48,27 @@ class Site(Replicated, name="site"):
         function(self, *arguments)
         raise UndoError
 
+    @command
+    def tag(self, tags, errors=None, fails=True):
+        tags.append(1)
+        self.sold.add()
+        if errors is not None:
+            errors.append("no")
+        if fails:
+            raise UndoError
+
+    @command
+    def store(self, user, fails):
+        self.users[user.email] = user
+        if fails:
+            raise UndoError
+
+    @command
+    def upgrade(self, user, fails):
+        (self.users[user] if isinstance(user, int) else user).plan += 1
+        if fails:
+            raise UndoError
+
     @query
     def user(self, key):
         return self.users[key]
@@ -62,8 +82,7 @@ def undone(state):
 
 
 @pytest.fixture
-def site(monkeypatch):
-    monkeypatch.setattr(nested_calls, "_warned", set())
+def site():
     site = Site.in_memory()
     site.run(lambda it: it.users.update({key: User(key) for key in range(3)}))
     return site
@@ -289,16 +308,14 @@ def test_a_savepoint_needs_a_running_method(site):
             savepoint(wrong)
 
 
-# --- the warning ---
+# --- nested commands ---
 
 
-def catching(function):
-    def outer(it):
-        it.users[0].plan += 1
-        with suppress(UndoError, Duplicate, KeyError):
-            it.fail_after(function, it.users[1].tags)
+def state_of(site):
+    def read(it):
+        return dict(it.users), dict(it.cents), it.notes, it.sold.value, [*it.jobs]
 
-    return outer
+    return site.run(read), Site.on(site, "other").run(read)
 
 
 @pytest.mark.parametrize(
@@ -313,53 +330,86 @@ def catching(function):
         lambda it, _: Site.on(it, "other").fail_after(lambda other: other.notes.append(1)),
     ],
 )
-def test_a_caught_failure_after_a_change_warns_once(site, caplog, change):
-    site.run(catching(change))
-    site.run(catching(change))
-    (warning,) = caplog.messages
-    assert warning.startswith("Site.run has caught an exception from Site.fail_after")
-    assert "savepoint" in warning
-
-
-def test_a_model_is_watched_without_using_up_its_iterator(site, caplog):
-    kind = pydantic.create_model("Order", cents=(Iterable[int], ...), total=(int, 0))
-
+def test_a_command_that_raises_is_undone_but_not_its_caller(site, caplog, change):
     def outer(it):
-        it.notes.append(order := kind(cents=[1, 2]))
+        it.users[0].plan += 1
         with suppress(UndoError):
-            it.fail_after(lambda _, order: setattr(order, "total", sum(order.cents)), order)
-        return it.notes.pop().total
+            it.fail_after(change, it.users[1].tags)
 
-    assert site.run(outer) == 3
-    assert len(caplog.messages) == 1
+    expected = state_of(site)
+    expected[0][0][0].plan += 1
+    site.run(outer)
+    assert (state_of(site), caplog.messages) == (expected, [])
 
 
-def test_many_failed_calls_do_not_repeat_slow_comparisons(site, caplog, monkeypatch):
-    for name in ("_parts", "_fingerprint"):
-        monkeypatch.setattr(nested_calls, name, Mock(wraps=getattr(nested_calls, name)))
-
+@pytest.mark.parametrize("held", [1, 3])
+def test_an_argument_is_restored_only_if_it_is_a_part_of_a_row(site, held):
     def outer(it):
-        it.notes = [0] * 2_000
-        for _ in range(100):
+        users, errors = [it.users[key] for key in range(held)], []
+        for _ in range(2):
             with suppress(UndoError):
-                it.fail_after(lambda it, errors: errors.append(len(it.notes)), [])
+                it.tag(users[0].tags, errors)
+        it.tag(users[0].tags, fails=False)
+        return errors
+
+    assert site.run(outer) == ["no", "no"]
+    assert (site.user(0).tags, site.run(lambda it: it.sold.value)) == ([1], 1)
+
+
+@pytest.mark.parametrize("call", [Site.fail_after, run_command, Site.run])
+def test_a_row_that_a_callback_reaches_is_restored(site, call):
+    def outer(it):
+        users = [*it.users.values()]
+
+        def fail(_):
+            users[2].plan = 7
+            raise UndoError
+
+        with suppress(UndoError):
+            call(it, fail)
 
     site.run(outer)
-    assert nested_calls._parts.call_count == 2  # In memory, each command runs twice.
-    assert nested_calls._fingerprint.call_count < 60
-    assert caplog.messages == []
+    assert site.user(2).plan == 0
 
 
-def test_there_is_no_warning_if_no_half_is_kept(site, caplog):
-    def with_savepoint(it, *_):
-        with undone(it):
-            it.fail_after(lambda it: (it.users[0].tags.append(1), it.sold.add()))
+def test_a_failure_that_no_try_catches_refuses_the_command(site):
+    def stop(it):
+        it.sold.add()
+        raise StopIteration
 
-    site.run(with_savepoint)
-    site.run(catching(with_savepoint))
-    site.run(catching(lambda it, _: it.users[0]))
-    site.run(catching(lambda it, _: it.users.add(User(0))))
-    site.run(catching(lambda it, _: it.jobs.resend("unknown")))
-    with pytest.raises(UndoError):
-        site.fail_after(catching(lambda it, _: it.sold.add()))
-    assert caplog.messages == []
+    with pytest.raises(TypeError, match=r"Site\.run has raised an exception that a built-in"):
+        site.run(lambda it: [*map(it.run, [stop])])
+    assert site.run(lambda it: it.sold.value) == 0
+
+
+def test_a_call_that_nobody_catches_takes_no_savepoint(site, monkeypatch):
+    def outer(it):
+        with suppress(KeyError):
+            it.cents[0]
+        it.upgrade(0, False)
+
+    monkeypatch.setattr(Rows, "save", Mock(side_effect=AssertionError))
+    site.run(outer)
+    site.run(lambda it: [it.upgrade(key, False) for key in it.users])
+    assert site.user(0).plan == 2
+
+
+@pytest.mark.parametrize("way", ["key", "row", "new row"])
+def test_a_loop_of_commands_over_held_rows_takes_linear_time(site, monkeypatch, way):
+    def outer(it, count):
+        users = [User(key) for key in range(count)]
+        it.users.update({} if way == "new row" else dict(enumerate(users)))
+        for key, user in enumerate(users):
+            with suppress(UndoError):
+                (it.store if way == "new row" else it.upgrade)(key if way == "key" else user, key % 2)
+        return len(it.users) if way == "new row" else sum(user.plan for user in users)
+
+    def copied(count):
+        save.reset_mock()
+        assert run_command(Site.on(site, str(count)), outer, count) == count // 2
+        return sum(len(call.args[2]) for call in save.call_args_list)
+
+    real = Contents._save
+    monkeypatch.setattr(Contents, "_save", lambda *given: (save(*given), real(*given))[1])
+    save = Mock()
+    assert copied(200) < 5 * copied(50)

@@ -1,0 +1,74 @@
+"""Watches that a query changes nothing in place when a command has called it.
+
+The command may have changed the same objects, so the stored rows cannot show that. Only the objects that the query is
+handed are compared, because a command may call a query for each row of a large table.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any
+
+from quorate.replicated.encoding.alignment import is_dump_of, parse
+from quorate.replicated.encoding.values import SCALARS, nested, to_json
+from quorate.replicated.tables.rows import ABSENT, Rows
+
+
+class NestedQuery:
+    """The block in which the query runs. A change in place makes the whole command fail."""
+
+    def __init__(self, rows: Rows, arguments: Iterable[Any]) -> None:
+        self._rows = rows
+        self._before: dict[int, tuple[Any, bytes | None]] = {}
+        """Each object with its JSON when the query got it, by `id`."""
+        for argument in arguments:
+            if type(argument) not in SCALARS:
+                # Any part of an argument may be a part of a row.
+                for part in _parts(argument):
+                    self._note(part)
+
+    def __enter__(self) -> None:
+        self._rows.on_read = self._note
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        rows = self._rows
+        rows.on_read = None
+        changed = {
+            at
+            for at, (value, before) in self._before.items()
+            if (now := _json_of(value)) != before
+            and not (now and before and is_dump_of(value, parse(before), parse(now)))
+        }
+        if changed and (label := self._field_with(changed)):
+            rows.refusal = rows.query_error(label)
+            if kind is None:
+                raise rows.refusal
+
+    def _note(self, value: Any) -> None:
+        if type(value) not in SCALARS and value is not ABSENT and id(value) not in self._before:
+            self._before[id(value)] = value, _json_of(value)
+
+    def _field_with(self, changed: set[int]) -> str | None:
+        """The label of a field that contains an object with one of these ids."""
+        for label, value in self._rows.held():
+            if id(value) in changed or not changed.isdisjoint(map(id, _parts(value))):
+                return label
+        return None
+
+
+def _parts(value: Any) -> list[Any]:
+    """The records and collections in a value, which may contain itself."""
+    parts: dict[int, Any] = {}
+    with suppress(RecursionError):
+        for part in nested(value):
+            parts[id(part)] = part
+    return list(parts.values())
+
+
+def _json_of(value: Any) -> bytes | None:
+    """A value's JSON, or None if it has none: an argument need not be data, and a row may still be incomplete."""
+    try:
+        return to_json(value)
+    except Exception:
+        return None

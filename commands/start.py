@@ -92,9 +92,9 @@ def start(**options: Any) -> None:
     level in the --config file. Under systemd, SIGHUP also reloads them instead of stopping the server.
     """
     config = config_of(**options)
-    doubts = environment_warnings(config)
+    warnings = environment_warnings(config)
     configure_logs(config.log_level, config.log_format)
-    for line in doubts:
+    for line in warnings:
         _log.warning("%s", line)
     context = click.get_current_context()
     context.with_resource(exported_traces())

@@ -98,7 +98,7 @@ as not set. Inside an event handler or a tag, quotes, commas and `#` are kept.
 | a server's address | `db:7946`, `tcp://db:7946`, `db` | `7946`; a peer without a port, if `--bind` has another port |
 | peers, HTTP hosts | `a b`, `a,b`, `a;b`, `["a", "b"]` | |
 | duration | `90`, `500ms`, `10 s`, `5min`, `1hr`, `1h30m`, `3d`, `1w` | `1M`, which may be a month |
-| size | `4096`, `500MB`, `2 GiB` | `1,500MB` |
+| size | `4096B`, `500MB`, `2 GiB` | `1,500MB` |
 | switch | `true`, `yes`, `on`, `1` and their opposites, in any case | |
 | choice | `info`, `INFO` | |
 | path | `~/shop`, `"shop #2"` | `shop #2` in a variable, unless it exists: `#2` may be a comment |
@@ -107,24 +107,21 @@ There is one exception, so that you never lose sight of existing data. If a fold
 data under an odd name, such as a name that ends in a space, Quorate uses the name exactly as you typed it. Move the
 data before you correct the setting. `NodeConfig` does not clean up its values at all, except for `backup_to`.
 
-### Values that get a warning
+### Values that need a unit
 
-A duration without a unit counts seconds, and a size without a unit counts bytes. If you probably meant something
-else, Quorate still accepts the value, but warns and says how it has read the value. A server logs the warning when it
-starts, and other commands print it on stderr. To confirm a value, write it with a clear unit, such as `30s` or `6min`.
-The value 0 never gets a warning.
+A duration without a unit counts seconds, and a size without a unit counts bytes. For the following options, a small
+number is refused unless it has a unit, because `--backup-retain 30` hardly means 30 seconds. Write `30d`, or `30s` if
+you do mean that. The value 0 needs no unit.
 
-| Value | Where | What you may have meant |
-|---|---|---|
-| a number below 3600 | `--backup-retain`, also in a `NodeConfig` | days |
-| `6m`, which is six minutes | `--backup-retain` | months; write `180d` |
-| a number below 300 | `--dead-server-timeout`, `--compact-after` | hours, as etcd counts its retention |
-| a number below 60 | `--backup-every`, `backup --every`, `--history-age` | hours or minutes |
-| a multiple of 500, except for whole hours | `--timeout`, `--stop-timeout`, `--grace`, `--for` | milliseconds |
-| a multiple of 500, except for whole hours | `--ttl`, `--wait`, `lease grant` | milliseconds |
-| a multiple of 50, except for whole hours | `--ship-every` | milliseconds |
-| a number below 1048576 | `--quota` | MiB or GiB |
-| three digits after a point, as in `1.500MB`, which is 1.5 MB | each of these options, and `--history-size` | 1500 MB |
+| Option | Least number without a unit |
+|---|---|
+| `--backup-retain` | 3600 |
+| `--dead-server-timeout`, `--compact-after` | 300 |
+| `--backup-every`, `backup --every`, `--history-age` | 60 |
+| `--quota`, `--history-size` | 1048576 |
+
+These options also refuse three digits after a point, because `1.500MB` is 1500 MB in much of the world.
+`--backup-retain` refuses `6m`, which could be minutes or months, so write `6min` or `180d`.
 
 ## Misplaced and misspelt settings
 

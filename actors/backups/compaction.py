@@ -21,7 +21,7 @@ from attrs import evolve
 from actors.backups.lease import NAME as LEASE_NAME
 from actors.backups.lease import LeaseRefusedError, OwnershipLease, decode
 from actors.backups.restorable import why_no_plan
-from actors.config import BACKUP_KEEP_DEFAULT, BACKUP_RETAIN_DEFAULT_S, NodeConfig
+from actors.config import BACKUP_RETAIN_DEFAULT_S, NodeConfig
 from actors.runtime.actor import AskError
 from storage.backup.catalog import Backup, backups_in, recent_entries, surplus
 from storage.backup.chain import tail_number
@@ -77,9 +77,7 @@ class Leader(Protocol):
 
 def policy_of(config: NodeConfig) -> Policy:
     """What a server with these settings retains."""
-    retain_s = config.backup_retain
-    if retain_s is None:
-        retain_s = BACKUP_RETAIN_DEFAULT_S if config.backup_keep == BACKUP_KEEP_DEFAULT else 0.0
+    retain_s = BACKUP_RETAIN_DEFAULT_S if config.backup_retain is None else config.backup_retain
     return Policy(config.backup_keep, retain_s, config.backup_every)
 
 

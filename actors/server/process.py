@@ -75,6 +75,16 @@ def banner(config: NodeConfig, identity: Identity, remembered: Collection[str] =
     return "\n".join(lines)
 
 
+def _with_unit(name: str, value: object) -> str:
+    """A setting as its option accepts it, since a small duration or size needs a unit there."""
+    if name in ("quota", "history_size"):
+        return f"{value}B"
+    if name in ("dead_server_timeout", "compact_after", "history_age", "backup_every", "backup_retain"):
+        # With four places, a fraction cannot be taken for thousands.
+        return f"{value:.4f}s".replace(".0000", "").replace("infs", "inf")
+    return str(value)
+
+
 def _shared_options(config: NodeConfig) -> Iterator[str]:
     """Options that have to be the same on all servers of a cluster, where they are not the default."""
     defaults = NodeConfig(data_dir=config.data_dir)
@@ -83,7 +93,7 @@ def _shared_options(config: NodeConfig) -> Iterator[str]:
     for name in ("app", "profile", "max_voters", "min_voters", "dead_server_timeout", *of_store, *of_backups):
         value = getattr(config, name)
         if value != getattr(defaults, name):
-            yield f" --{name.replace('_', '-')} {quote(str(value))}"
+            yield f" --{name.replace('_', '-')} {quote(_with_unit(name, value))}"
     if config.leave_on_stop:
         yield " --leave-on-stop"
     if config.auto_recover:

@@ -5,7 +5,6 @@
 - environment.py: the class of options that are settings, and their environment variables
 - destination.py: where a client connects if its program gives no address
 - option_types.py: texts, words, tags, times and paths, as people write them
-- doubts.py: warnings about values that are accepted but may be misread, such as a duration without a unit
 - reloading.py: what a running server takes from settings that it reads again
 - log_setup.py, trace_setup.py: the logging and tracing of a server's process
 """

@@ -83,7 +83,7 @@ async def test_a_bucket_out_of_reach_never_counts_as_empty(place, monkeypatch, f
 
 def test_servers_and_commands_share_a_bucket(cluster, place):
     """`restore` takes the latest backup, or a named one."""
-    server = cluster.add("--backup-to", place, "--backup-every", "1")
+    server = cluster.add("--backup-to", place, "--backup-every", "1s")
     server.start()
     backed_up(server)
     server.put("seat", "Ann")
@@ -114,7 +114,7 @@ def test_servers_and_commands_share_a_bucket(cluster, place):
 
 def test_a_hanging_bucket_is_shown_and_holds_neither_writes_nor_the_stop(cluster, place, s3):
     """The S3 server is paused."""
-    server = cluster.add("--backup-to", place, "--backup-every", "1", "--stop-timeout", "2")
+    server = cluster.add("--backup-to", place, "--backup-every", "1s", "--stop-timeout", "2")
     server.start()
     backed_up(server)
     os.kill(s3.pid, signal.SIGSTOP)

@@ -48,7 +48,7 @@ def remove(server: Server, name: str) -> Outcome:
 @pytest.mark.long
 def test_a_standby_takes_the_vote_of_a_lost_voter_under_load(cluster: Cluster, seed: int) -> None:
     """F9, F2: three of four vote; a killed one is replaced within seconds, cleaned up later, and back as a newcomer."""
-    servers = formed(cluster, 4, "--max-voters", "3", "--dead-server-timeout", "6")
+    servers = formed(cluster, 4, "--max-voters", "3", "--dead-server-timeout", "6s")
     leader = cluster.leader()
     wait_until("three vote", lambda: sorted(roles(leader).values()) == ["follower", "follower", "leader", "standby"])
     standby = next(server for server in servers if roles(leader)[server.name] == "standby")
@@ -74,7 +74,7 @@ def test_a_standby_takes_the_vote_of_a_lost_voter_under_load(cluster: Cluster, s
 @pytest.mark.slow
 def test_a_dead_voter_of_three_stays(cluster: Cluster) -> None:
     """F6: fewer than --min-voters must not vote, and it is said; an operator may take it out all the same."""
-    servers = formed(cluster, 3, "--dead-server-timeout", "1")
+    servers = formed(cluster, 3, "--dead-server-timeout", "1s")
     cluster.agree()
     gone, *others = servers
     gone.kill()

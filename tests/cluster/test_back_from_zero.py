@@ -42,7 +42,7 @@ def founders(cluster: Cluster, target: Path, count: int, *options: str, first: i
     """Started servers with the same settings."""
     ports = [cluster.port(first + index) for index in range(count)]
     together = ["--bootstrap-expect", str(count), *(word for port in ports for word in ("--peer", f"127.0.0.1:{port}"))]
-    options = ("--backup-to", str(target), "--backup-every", "1", *options, *(together if count > 1 else ()))
+    options = ("--backup-to", str(target), "--backup-every", "1s", *options, *(together if count > 1 else ()))
     servers = [Server(cluster.folder, f"s{port}", port, *options, key=cluster.key) for port in ports]
     cluster.servers += servers
     for server in servers:

@@ -24,7 +24,7 @@ def folder(tmp_path):
 def start(cluster, folder, *options, count=1):
     """Servers that back up every second; returns the leader."""
     for _ in range(count):
-        cluster.add("--backup-to", str(folder), "--backup-every", "1", *options).start()
+        cluster.add("--backup-to", str(folder), "--backup-every", "1s", *options).start()
     cluster.agree()
     leader = cluster.leader()
     backed_up(leader)
@@ -57,7 +57,7 @@ def write(folder, number, revision, cluster_id="aaaaaaaa", **marks):
 @pytest.mark.slow
 def test_changes_are_backed_up_and_pruned_and_locks_are_no_change(cluster, folder):
     """A key with a lease is a change.  Files of others stay."""
-    server = start(cluster, folder, "--backup-keep", "2")
+    server = start(cluster, folder, "--backup-keep", "2", "--backup-retain", "0")
     (folder / "notes.backup").write_text("mine")
     with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
         client.kv.put("seat", "Ann")

@@ -107,7 +107,7 @@ async def test_encryption_begins_with_the_last_server_of_a_rolling_restart(world
 @pytest.mark.slow
 @story
 async def test_the_warning_ends_when_the_plain_files_are_pruned(world):
-    await world.found(1, backup_keep=1)
+    await world.found(1, backup_keep=1, backup_retain=0)
     await asyncio.sleep(2)
     await restart(world, world.leader, backup_key=new_key(world, "key"))
     assert "still has unencrypted files" in await warnings(world)
@@ -141,7 +141,7 @@ async def test_a_leader_without_the_key_only_renews_the_lease(world):
     before = data_of(world)
     del world.bucket.objects[NAME]
 
-    await restart(world, world.leader, backup_key=None, backup_keep=1, backup_every=1)
+    await restart(world, world.leader, backup_key=None, backup_keep=1, backup_retain=0, backup_every=1)
     lease = world.bucket.objects[NAME]
     await asyncio.sleep(10)
     assert data_of(world) == before
@@ -177,7 +177,7 @@ async def test_a_key_that_is_merely_swapped_asks_for_the_old_one_and_prunes_noth
     await world.found(1, backup_key=new_key(world, "old"))
     await asyncio.sleep(2)
     before = data_of(world)
-    await restart(world, world.leader, backup_key=new_key(world, "new"), backup_keep=1)
+    await restart(world, world.leader, backup_key=new_key(world, "new"), backup_keep=1, backup_retain=0)
     assert "--old-backup-key" in await warnings(world)
     assert data_of(world) == before
 

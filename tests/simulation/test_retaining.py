@@ -57,7 +57,7 @@ async def test_a_lost_segment_brings_a_base_long_before_the_daily_one(world):
 async def test_refused_deletes_warn_and_fail_no_backup(world):
     delete = Target.delete
     world.patch(Target, "delete", lambda target, *names: refuse() if names else delete(target))
-    await world.found(1, backup_every=10, backup_keep=1)
+    await world.found(1, backup_every=10, backup_keep=1, backup_retain=0)
     for number in range(25):
         await world.write(f"k{number}")
         await asyncio.sleep(1)

@@ -238,8 +238,9 @@ async def test_the_warning_ends_when_a_damaged_part_is_put_back():
 
 
 @pytest.mark.parametrize(
-    ("options", "days"), [("", 7), ("--backup-keep 24", 0), ("--backup-keep 3 --backup-retain 2d", 2)]
+    ("options", "days"),
+    [("", 7), ("--backup-keep 25", 7), ("--backup-retain 0", 0), ("--backup-keep 3 --backup-retain 2d", 2)],
 )
-def test_a_count_without_a_time_retains_by_count(options, days):
+def test_the_number_of_backups_does_not_change_how_long_changes_are_retained(options, days):
     assert policy_of(config_of(**SERVER.make_context("start", options.split()).params)).retain_s == days * DAY_S
-    assert policy_of(NodeConfig("data", backup_keep=3)).retain_s == 0
+    assert policy_of(NodeConfig("data", backup_keep=3)).retain_s == 7 * DAY_S

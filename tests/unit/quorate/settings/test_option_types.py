@@ -241,7 +241,15 @@ def test_the_option_version_prints_the_version(play: Play) -> None:
 
 def test_sizes_are_read_with_decimal_and_binary_units() -> None:
     """As people and other programs write them."""
-    sizes = {"2GiB": 2 << 30, "2Gi": 2 << 30, "2g": 2 << 30, "2gb": 2 * 10**9, "1.5 MB": 1_500_000, "7": 7, 7: 7}
+    sizes = {
+        "2GiB": 2 << 30,
+        "2Gi": 2 << 30,
+        "2g": 2 << 30,
+        "2gb": 2 * 10**9,
+        "1.5 MB": 1_500_000,
+        "7B": 7,
+        7 << 20: 7 << 20,
+    }
     assert {text: Size()(text) for text in sizes} == sizes
     for text in ("", "-1", "2 apples", "1,5G", "inf", "9" * 400):
         with pytest.raises(click.BadParameter, match="is not a size"):

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 import pytest
 
 from quorate.hosting.api import has_started
-from quorate.hosting.isolation import store_under_pytest
+from quorate.hosting.isolation import join_pytest, store_under_pytest
 from quorate.memory import MemoryClient, client_of
 
 if has_started():
@@ -21,6 +21,7 @@ if has_started():
         "hosted().start() has already connected to a real server, so the tests would change its data. Write "
         "`from quorate.pytest_plugin import quorate_memory` in conftest.py, above the import of your application"
     )
+join_pytest()
 
 
 @pytest.fixture

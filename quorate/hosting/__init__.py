@@ -9,6 +9,7 @@ workers have gone.  Both learn this from file locks, which the kernel frees howe
 - client_only.py: with QUORATE_CLIENT_ONLY a process uses the servers of other hosts instead
 - host_key.py: the client follows its server through a rotation of the key
 - isolation.py: under an application's tests a process uses a store in memory instead
+- pytest_hooks.py: tells that store when a test of pytest begins
 - server.py: the server's process
 - comeback.py: whether the server of a failed application stays, since its cluster is coming back from its backup
 - folder.py: the locks and notes that they share in the data directory

@@ -4,9 +4,9 @@ Django replaces its databases without being asked, and its users expect that.  A
 `start()` may run while Django loads its applications, before any test runner exists.  So the run is recognized here.
 Any other application asks for the store by importing `quorate.pytest_plugin`.
 
-Neither runner has a hook that a library can use without being configured.  pytest names its present test in a
-variable, and Django's runner calls `unittest.TestCase.run` for each test.  Under both, Django's classes call
-`unittest.TestCase.setUpClass` before `setUpTestData`.
+Neither runner can be told of this module beforehand.  So it adds hooks to the running pytest, and wraps
+`unittest.TestCase.run`, which Django's runner calls for each test.  Under both, Django's classes call
+`unittest.TestCase.setUpClass` before `setUpTestData`.  pytest's variables are of no use, because a test may clear them.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ import os
 import sys
 from functools import cache, wraps
 from inspect import currentframe
-from threading import get_ident
 from traceback import walk_stack
 from typing import Any
 
@@ -26,12 +25,20 @@ def store_of_tests() -> MemoryStore | None:
     """The store of this process if it runs Django's tests or has asked for isolation, else None."""
     if _is_test_command():
         return _store_under_unittest()
-    if ("quorate.pytest_plugin" in sys.modules or _has_pytest_django()) and _is_pytest():
+    # A script may call Django's runner by itself. That has set up its environment before it imports the tests.
+    has_runner = hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+    if (has_runner or "quorate.pytest_plugin" in sys.modules or _has_pytest_django()) and join_pytest():
         return store_under_pytest()
-    # A script may call the runner by itself. That has set up its environment before it imports the tests.
-    if hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data"):
-        return store_under_pytest() if "PYTEST_VERSION" in os.environ else _store_under_unittest()
-    return None
+    return _store_under_unittest() if has_runner else None
+
+
+def join_pytest() -> bool:
+    """Add the hooks to the running pytest, or return False if there is none."""
+    if "pytest" not in sys.modules:
+        return False
+    from quorate.hosting.pytest_hooks import HOOKS
+
+    return HOOKS.join()
 
 
 def _is_test_command() -> bool:
@@ -47,12 +54,6 @@ def _has_pytest_django() -> bool:
     """Whether pytest-django has a project.  The plugin alone is no proof: it loads wherever it is installed."""
     conf = sys.modules.get("django.conf")
     return "pytest_django.plugin" in sys.modules and conf is not None and _has_settings(conf)
-
-
-def _is_pytest() -> bool:
-    """Whether pytest is running.  A loaded plugin is no proof, because any program may import a test's helpers."""
-    # Before 8.2, pytest sets no variable outside of a test.
-    return "PYTEST_VERSION" in os.environ or "PYTEST_CURRENT_TEST" in os.environ or _is_called_by("_pytest")
 
 
 def _is_called_by(package: str) -> bool:
@@ -97,7 +98,10 @@ def _store_under_unittest() -> MemoryStore:
 @cache
 def store_under_pytest() -> MemoryStore:
     """The one store of this run of pytest."""
-    return _PytestStore()
+    from quorate.hosting.pytest_hooks import HOOKS
+
+    HOOKS.store = _PytestStore()
+    return HOOKS.store
 
 
 class _TestStore(MemoryStore):
@@ -109,7 +113,6 @@ class _TestStore(MemoryStore):
         super().__init__()
         self.is_class_in_set_up = False
         self._class_data: Savepoint | None = None
-        self._runner_thread = 0
         set_up = vars(TestCase)["setUpClass"].__func__
 
         def set_up_on_empty_store(case: type[TestCase]) -> None:
@@ -133,7 +136,7 @@ class _TestStore(MemoryStore):
         if case := _class_in_set_up():
             with self.access():
                 self.clear()
-                self.is_class_in_set_up, self._runner_thread = True, get_ident()
+                self.is_class_in_set_up = True
             case.addClassCleanup(self._end_class)
 
     def _end_class(self) -> None:
@@ -142,18 +145,10 @@ class _TestStore(MemoryStore):
 
 
 class _PytestStore(_TestStore):
-    """Begins each test at its first use of the store."""
-
-    _test = ""
-
     def _catch_up(self, ahead_ms: int) -> None:
-        # It is unset between tests.
-        test, _, phase = os.environ.get("PYTEST_CURRENT_TEST", "").rpartition(" ")
-        is_new = test != self._test
-        if self.is_class_in_set_up:
-            # pytest sets up a class as a fixture of its first test, before the test's own fixtures.
-            is_new |= phase != "(setup)" or (get_ident() == self._runner_thread and not _class_in_set_up())
-        if test and is_new:
-            self._test = test
+        from quorate.hosting.pytest_hooks import HOOKS
+
+        # A process may call `pytest.main` again. That imports nothing anew, so the store must join that run itself.
+        if not HOOKS.is_running and HOOKS.join():
             self.begin_test()
         super()._catch_up(ahead_ms)

@@ -233,8 +233,9 @@ def test_db_keeps_the_writes_of_earlier_fixtures(db):
         ("django test", "yes", r"Ran 8 tests.*FAILED \(errors=1\)"),
         ("django test", "no", r"Ran 8 tests.*FAILED \(errors=1\)"),
         ("pytest", "yes", "= 9 passed, 1 error"),
+        ("pytest --reruns=1", "yes", "= 9 passed, 1 error, 1 rerun"),
     ],
-    ids=["django", "without transactions", "pytest"],
+    ids=["django", "without transactions", "pytest", "with reruns"],
 )
 def test_the_data_of_set_up_test_data_lasts_for_its_class(
     tmp_path: Path, line: str, transactions: str, outcome: str

@@ -163,3 +163,47 @@ def test_a_program_that_imports_conftest_keeps_its_real_server(tmp_path, visits)
     run(tmp_path, visits | {"conftest.py": LINE}, "-c", "import conftest, plain; plain.site.visit()")
 
     assert (tmp_path / "quorate-data/raft.db").exists()
+
+
+CLEARED = """
+import os
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
+
+import pytest
+from quorate import hosted
+from quorate.testing import MemoryClient
+
+@pytest.mark.parametrize("again", range(2))
+@mock.patch.dict(os.environ, {"QUORATE_BIND": os.environ["QUORATE_BIND"], "QUORATE_HTTP": "off"}, clear=True)
+def test_in_a_thread(again):
+    client = ThreadPoolExecutor().submit(hosted().start).result()
+    assert isinstance(client, MemoryClient) and client.kv.cas("key", None, "value")
+"""
+FLAKY = """
+from quorate import hosted
+
+client, tries = hosted().start(), []
+
+def test_flaky():
+    tries.append(client.kv.cas("key", None, "value"))
+    assert len(tries) % 3 == 0 and all(tries)
+"""
+ISOLATIONS = pytest.mark.parametrize(
+    "files",
+    [{"conftest.py": LINE}, {"pytest.ini": "[pytest]\nDJANGO_SETTINGS_MODULE = settings", "settings.py": ""}],
+    ids=["the line", "pytest-django"],
+)
+
+
+@ISOLATIONS
+def test_a_cleared_environment_changes_nothing(tmp_path, files):
+    assert "2 passed" in run(tmp_path, files | {"test_cleared.py": CLEARED}, "-m", "pytest")
+    assert not (tmp_path / "quorate-data").exists()
+
+
+@ISOLATIONS
+def test_each_try_of_a_test_has_an_empty_store_in_each_run_of_a_process(tmp_path, files):
+    twice = "import pytest; [pytest.main(['--reruns=2']) for _ in range(2)]"
+
+    assert run(tmp_path, files | {"test_flaky.py": FLAKY}, "-c", twice).count("1 passed, 2 rerun") == 2

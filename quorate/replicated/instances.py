@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Iterator
 from functools import partial
-from itertools import islice
-from typing import Final
+from itertools import islice, pairwise
+from typing import Final, NamedTuple
 
 from quorate.bookmarks import doubt_bookmarks
 from quorate.client import Client
@@ -32,9 +33,17 @@ from transport.util.decoding import Decode, decoder
 _DEFINITIONS: Final = "~index/"
 _INTERNAL: Final = (RESERVATIONS_KEY, _DEFINITIONS, "~changes/", "~schedule/", KEY_BLOCKS, KEY_COUNTERS)
 """How the keys of an instance begin that hold none of its data."""
-_PAGE_ROWS: Final = 32
+_PAGE_ROWS: Final = 8
 
 _decode_step: Decode[etcd.DeleteStep | etcd.Refusal | Failed] = decoder(etcd.DeleteStep | etcd.Refusal | Failed)
+
+
+class _Search(NamedTuple):
+    """A range of keys that may hold further instances, and how many of its rows to read."""
+
+    start: str
+    stop: str
+    rows: int
 
 
 def instance_name(instance: Replicated) -> str:
@@ -117,29 +126,55 @@ def _listing(cls: object, client: AnyClient | Replicated) -> tuple[Backend, Invo
         raise TypeError(f"list_instances takes a class that derives from Replicated, not {cls!r:.80}")
     backend = _backend_of(cls.on(client), "list_instances")
     prefix = backend.prefix.removesuffix("default/")
-    # Its own batcher: a long list must not hold up the calls of an instance.
-    return backend_for(backend.client, prefix), Invocation(partial(_names, prefix), "list_instances", True)
+    query = Invocation(partial(_names, prefix), "list_instances", is_query=True, is_built_in=True)
+    return backend_for(backend.client, prefix), query  # Its own batcher: a long list must not hold up an instance.
 
 
 def _names(prefix: str, transaction: Transaction) -> list[str]:
-    """Read a page, and skip the rest of its last instance.  Pages grow while the instances are small."""
+    """Search the keys of a class in rounds. Each round fetches one page of every range that is left."""
+    transaction.is_query = True
     names: set[str] = set()
-    start, end, wanted = prefix, prefix_end(prefix), _PAGE_ROWS
-    while True:
-        keys = [key for key, _ in islice(transaction.scan(start, end, wanted=wanted), wanted)]
-        segments = set()  # Deleted instances count too, because each may have left its counters.
-        for key in keys:
-            segment, _, rest = key[len(prefix) :].partition("/")
-            segments.add(segment)
-            start = max(start, key + "\0")
-            if segment and rest and not rest.startswith(_INTERNAL):
-                start = prefix_end(f"{prefix}{segment}/")
-                # No class reaches a key that was put by hand under another spelling.
-                if path_segment(name := instance_of(key), "an instance") == segment:
-                    names.add(name)
-        if len(keys) < wanted:
-            return sorted(names)
-        wanted = min(max(_PAGE_ROWS, 16 * len(segments)), LIST_LIMIT_MAX)
+    end = prefix_end(prefix)
+    searches = [_Search(prefix, end, _PAGE_ROWS)]
+    while searches:
+        # The servers skip an instance that is being deleted only if every page reaches to the end of its class.
+        transaction.require_pages((one.start, end, False, one.rows) for one in searches)
+        rests = []
+        for one in searches:
+            page = islice(transaction.scan(one.start, end, wanted=one.rows), one.rows)
+            rests += _read_page(prefix, one, [key for key, _ in page if key < one.stop], names)
+        searches = rests
+    return sorted(names)
+
+
+def _read_page(prefix: str, search: _Search, keys: list[str], names: set[str]) -> list[_Search]:
+    """Add the names on a range's first page, skip the rest of its last instance, and return what is left."""
+    start, segment = search.start, ""
+    segments = set()  # Deleted instances count too, because each may have left its counters.
+    for key in keys:
+        segment, _, rest = key[len(prefix) :].partition("/")
+        segments.add(segment)
+        start = max(start, key + "\0")
+        if segment and rest and not rest.startswith(_INTERNAL):
+            start = prefix_end(f"{prefix}{segment}/")
+            # No class reaches a key that was put by hand under another spelling.
+            if path_segment(name := instance_of(key), "an instance") == segment:
+                names.add(name)
+    if len(keys) < search.rows or start >= search.stop:
+        return []
+    if len(segments) > 2:  # Small instances are quicker to read in large pages.
+        return [_Search(start, search.stop, min(16 * len(segments), LIST_LIMIT_MAX))]
+    guesses = (prefix + one for one in _later_names(search.start[len(prefix) :], segment))
+    bounds = [start, *sorted({one for one in guesses if start < one < search.stop}), search.stop]
+    return [_Search(low, high, _PAGE_ROWS) for low, high in pairwise(bounds)]
+
+
+def _later_names(sought: str, found: str) -> Iterator[str]:
+    """Guess how later names begin: they differ from the one found no later than it differs from the one sought."""
+    for at, character in enumerate(found if found.isascii() else ""):
+        yield from (found[:at] + chr(ord(character) + step) for step in (1, 3, 9))
+        if character != sought[at : at + 1]:
+            return
 
 
 class _Deletion:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 
 from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.values import ValueCodec
-from quorate.replicated.tables.containers import DURATION_MAX_S, Container, results
+from quorate.replicated.tables.containers import DURATION_MAX_S, Container, only_through_self, results
 from quorate.replicated.tables.rows import Rows
 from quorate.replicated.transactions.prefetch import Origin
 from quorate.replicated.transactions.transaction import prefix_end
@@ -332,8 +332,7 @@ class QueueReference(Queue[Any]):
         @property
         def _rows(self) -> NoReturn:
             raise AttributeError(
-                f"{self._codec.label} can be used only inside a @command or a @query, through its `self`. Outside a "
-                "method, you can only pass it to `consume` or `schedule`"
+                f"{only_through_self(self._codec.label)}. You can also pass the queue to `consume` or `schedule`"
             )
 
 

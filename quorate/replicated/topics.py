@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 
 from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.queues import delay_ms_of
-from quorate.replicated.tables.containers import Container
+from quorate.replicated.tables.containers import Container, only_through_self
 from quorate.replicated.tables.rows import Rows
 from storage.kv.messages.protocol import VALUE_BYTES_MAX
 from transport.client.errors import TooLarge
@@ -86,7 +86,4 @@ class TopicReference(Topic[Any]):
 
         @property
         def _rows(self) -> NoReturn:
-            raise AttributeError(
-                f"{self.codec.label} can be used only inside a @command or a @query, through its `self`. Outside a "
-                "method, you can only pass it to `listen`"
-            )
+            raise AttributeError(f"{only_through_self(self.codec.label)}. You can also pass the topic to `listen`")

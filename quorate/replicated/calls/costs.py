@@ -15,7 +15,7 @@ from threading import RLock
 from time import perf_counter
 from typing import TYPE_CHECKING, Final
 
-from quorate.replicated.calls.call import MethodCall
+from quorate.replicated.calls.call import Invocation, MethodCall
 from quorate.replicated.calls.statistics import count_call, field_of, names_of, rows_read
 from quorate.replicated.transactions.transaction import Scan
 from transport.client.errors import ClientError
@@ -257,7 +257,8 @@ def _advice(call: MethodCall, cause: Cause) -> str:
 
 
 def _warn(call: MethodCall, took_s: float, cause: Cause) -> None:
-    if (call.label, cause) in _warned:
+    is_built_in = isinstance(call.method, Invocation) and call.method.is_built_in
+    if (call.label, cause) in _warned or (is_built_in and cause is not Cause.CLUSTER):
         return
     scan, counts = _scan_of(call), (call.runs, call.fetches, call.losses)
     field, table = (field_of(key) or "its instance" for key in (call.contested, scan.key))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from random import Random
 from typing import Any
 from unittest import mock
 from uuid import uuid4
@@ -25,6 +26,7 @@ from quorate import (
     list_instances,
     query,
 )
+from quorate.replicated.calls import costs
 from quorate.testing import Servers, count_requests
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
@@ -213,6 +215,27 @@ def test_a_list_skips_rows_and_internal_keys(a: Room) -> None:
     with count_requests() as count:
         assert list_instances(Room, a) == ["a", "late"]
     assert count.requests == 2
+
+
+@pytest.mark.parametrize("name", ["t{}".format, "tenant-{:06}".format, lambda number: str(Random(number).random())])
+def test_large_instances_share_their_fetches(a: Room, caplog, monkeypatch, name) -> None:
+    """The caller has no loop to change, so no warning may advise that."""
+    monkeypatch.setattr(costs, "MANY_FETCHES", 2)
+    names, backend = [*map(name, range(120))], vars(a)["_quorate_backend"]
+    keys = [f"replicated/room/{one}/messages/{row}" for one in names for row in range(40)]
+    backend.run(lambda run: [run.put(key, b"1") for key in keys])
+    with count_requests() as count:
+        assert list_instances(Room, a) == sorted(["a", *names])
+    assert count.fetches < 20
+    assert caplog.messages == []
+
+
+def test_a_field_of_another_object_needs_one_of_its_methods(a: Room) -> None:
+    """The call is inside a method, so the message must not say otherwise."""
+    for use in lambda other: other.posts, lambda other: other.reminders.append(1):
+        with pytest.raises(AttributeError, match="Call a method of Room that uses it") as caught:
+            a.change(lambda room, use=use: use(Room.on(room, "b")))
+        assert "outside" not in str(caught.value).lower()
 
 
 def test_an_instance_in_memory_is_deleted_in_steps_too(a: Room, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -34,6 +34,8 @@ from tests.support.shipped import START, Shipped
         "2023-11-14 23:13:20+01:00 Europe/Berlin",
         "Tue, 14 Nov 2023 22:13:20 GMT",
         "14/Nov/2023:23:13:20 +0100",
+        "14 November 2023 23:13:20 Europe/Berlin",
+        "Nov 14, 2023 at 5:13:20 pm -0500",
         "22:13:20 UTC",
         "yesterday 23:13:20 +01:00",
         "today at 7:13:20 +09:00",
@@ -61,6 +63,14 @@ def test_a_time_is_understood_as_people_write_it(text):
         ("Di 14. Nov 22:13:20 UTC 2023", "date -Iseconds"),
         *((f"2023-11-14 {clock} UTC", "not a time") for clock in ("14.05", "14,05", "14-05", "14:05.30", "+01:00")),
         *((text, "not a time") for text in ("2023-11-14 14-05", "14:05.30 UTC", "14:05+01:90")),
+        ("Tue Nov 14 22:13:20 2023", "no time zone"),
+        ("29 Oct 2023 02:30 Europe/Berlin", "clocks in that zone were changed"),
+        *((f"14 Nov 2023 10:00 {zone}", "not a time") for zone in ("CST", "CET", "GMT+1", "UTC +0100", "A", "+2500")),
+        *(
+            (f"{day} 10:00 UTC", "not a time")
+            for day in ("01/02/2023", "14 Nov 23", "Nov 2023", "Tue Nov 2023", "14 Nov")
+        ),
+        *((f"14 Nov 2023 {clock} UTC", "not a time") for clock in ("14.05", "14:05.30", "10:00 11:00", "13:00 AM")),
         ("2 months ago", "unit"),
         ("99999999d ago", "before 1970"),
         *((text, "not a time") for text in ("", "10min", "10 ago", "nan ago", "-5s ago", "2023-11-14 10:00 CST")),

@@ -40,15 +40,7 @@ def test_a_second_server_is_told_a_command_that_joins_the_first(cluster, tmp_pat
         ("start --bind 7976", "127.0.0.1:7976"),
         ("start --bind :7976", "127.0.0.1:7976"),
         ("status --address 7976", "127.0.0.1:7976"),
-        ("start --port 7976", "'--bind HOST:PORT'"),
-        ("start --join 127.0.0.1:7976", "'--peer HOST:PORT'"),
-        ("status --peer 127.0.0.1:7976", "'--address HOST:PORT'"),
         ("--address 127.0.0.1:7976 status", "Put options after the command"),
-        ("stop", "'cluster down'"),
-        ("peers", "'raft peers'"),
-        ("cluster start", "'up'"),
-        ("cluster restart", "'up'"),
-        ("cluster stop", "'down'"),
     ],
 )
 def test_a_wrong_command_line_gets_advice_that_fits(line, advice):

@@ -21,14 +21,16 @@ DELIVERIES = {
     "as it is": str,
     "final line end": "{}\n".format,
     "no padding": lambda text: text.rstrip("=\n"),
-    "single quotes": "'{}'".format,
-    "double quotes": '"{}"\r\n'.format,
     "CRLF": lambda text: text.replace("\n", "\r\n"),
-    "literal line ends": lambda text: f"{text}\n".replace("\n", "\\n"),
-    "literal CRLF in quotes": lambda text: '"' + text.replace("\n", "\\r\\n") + '"',
     "byte order mark": "\ufeff{}\r\n".format,
-    "JSON": json.dumps,
 }
+LINE_DELIVERIES = {"single quotes": "'{}'".format, "double quotes": '"{}"\r\n'.format, "comment": "{} # key".format}
+DAMAGES = {
+    "literal line ends": lambda text: f"{text}\n".replace("\n", "\\n"),
+    "literal CRLF in quotes": lambda text: '"' + f"{text}\n".replace("\n", "\\r\\n") + '"',
+    "JSON": lambda text: json.dumps(f"{text}\n"),
+}
+CHANGES = DELIVERIES | LINE_DELIVERIES | DAMAGES
 
 
 def shows_a_secret(text):
@@ -44,6 +46,21 @@ def test_a_key_survives_its_delivery(form, delivery, monkeypatch):
     assert keys.load(f"env:{KEY_TEXT}") == KEY
 
 
+@pytest.mark.parametrize("delivery", LINE_DELIVERIES)
+def test_the_line_of_a_key_is_read_like_any_other_setting(delivery, monkeypatch):
+    monkeypatch.setenv(KEY_TEXT, LINE_DELIVERIES[delivery](FORMS["line"]))
+    assert keys.load(f"env:{KEY_TEXT}") == KEY
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+@pytest.mark.parametrize("form", FORMS)
+def test_escaped_line_ends_are_refused_with_their_cause(form, damage, monkeypatch):
+    monkeypatch.setenv(KEY_TEXT, DAMAGES[damage](FORMS[form]))
+    with pytest.raises(KeyFileError, match=r"has \\n in the place of line ends.*base64 -w0") as raised:
+        keys.load(f"env:{KEY_TEXT}")
+    assert not shows_a_secret(str(raised.value))
+
+
 @pytest.mark.parametrize("form", FORMS)
 def test_a_cut_text_is_refused_and_not_quoted(form, monkeypatch):
     """Nor does the error have a cause that a traceback would print."""
@@ -55,11 +72,11 @@ def test_a_cut_text_is_refused_and_not_quoted(form, monkeypatch):
         assert raised.value.__context__ is None
 
 
-@pytest.mark.parametrize("delivery", DELIVERIES)
+@pytest.mark.parametrize("delivery", CHANGES)
 @pytest.mark.parametrize("form", FORMS)
 def test_a_text_in_the_place_of_a_file_is_not_quoted(form, delivery, monkeypatch, tmp_path):
     """Commands, `hosted`, clients and settings say where it belongs."""
-    text = DELIVERIES[delivery](FORMS[form])
+    text = CHANGES[delivery](FORMS[form])
     monkeypatch.setenv("QUORATE_KEY", text)
     errors = [typed("status", "--address", "127.0.0.1:1").err, typed("keys", "generate", "--client-of", text).err]
     for attempt in (lambda: read_settings(None), lambda: keys.load(text), NodeConfig(tmp_path, key_file=text).check):

@@ -24,7 +24,7 @@ from transport.address import PORT_MAX, Address
 from transport.errors import QuorateError
 from transport.key_text import variable_of
 from transport.links.port import why_not_free
-from transport.system.disk import lock_file
+from transport.system.disk import lock_file, replacing
 from transport.system.processes import Facts, boot_id, facts_of
 from transport.util.decoding import UNDECODABLE
 from transport.util.program_name import IS_INSTALLED, PROGRAM
@@ -279,10 +279,8 @@ class LocalCluster:
 
     def _save(self) -> None:
         path = self.folder / _RECORD
-        fresh = path.with_suffix(".new")
-        with self._folder_errors():
-            fresh.write_bytes(msgspec.json.format(msgspec.json.encode(_ClusterRecord(self.settings, self.servers))))
-            os.replace(fresh, path)
+        with self._folder_errors(), replacing(path, path.with_suffix(".new"), 0o666) as file:
+            file.write(msgspec.json.format(msgspec.json.encode(_ClusterRecord(self.settings, self.servers))))
 
     @contextmanager
     def _folder_errors(self) -> Iterator[None]:

@@ -11,7 +11,7 @@ from typing import BinaryIO
 
 from quorate.settings.option_types import STDIO
 from transport.errors import QuorateError
-from transport.system.disk import full_sync, sync
+from transport.system.disk import replacing, sync
 
 
 @contextmanager
@@ -26,19 +26,12 @@ def whole_file(name: str) -> Iterator[BinaryIO]:
         sys.stdout.buffer.flush()
         return
     path = Path(name)
-    draft = draft_of(path)
     try:
-        with open(os.open(draft, os.O_RDWR | os.O_CREAT | os.O_EXCL, mode=0o600), "w+b") as file:
+        with replacing(path, draft_of(path)) as file:
             yield file
-            file.flush()
-            full_sync(file.fileno())
-        draft.replace(path)
         sync_name(path)
     except OSError as error:
         raise QuorateError(f"cannot write {path}: {error.strerror or error}") from None
-    finally:
-        with suppress(OSError):
-            draft.unlink()
 
 
 def draft_of(path: Path) -> Path:

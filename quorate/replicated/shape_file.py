@@ -23,6 +23,7 @@ from quorate.replicated.fields import Field
 from quorate.replicated.samples.candidates import FILLER
 from quorate.replicated.samples.history import History
 from quorate.replicated.samples.review import Review, Subject
+from transport.system.disk import replacing
 
 _LONG_TEXT: Final = re.compile(f'"({FILLER}{{20,}})"')
 _SHORTENED: Final = re.compile(r'"<(\d{1,6}) digits>"')
@@ -138,13 +139,9 @@ def _decoded(saved: bytes, file: Path) -> tuple[Shape, _Past]:
 def _write(file: Path, tree: object, newline: str) -> None:
     """Replace the file whole, since tests may run side by side."""
     file.parent.mkdir(parents=True, exist_ok=True)
-    draft = file.with_name(f".{file.name}.{token_hex(4)}")
-    try:
-        text = _LONG_TEXT.sub(lambda found: f'"<{len(found[1])} digits>"', _formatted(tree))
-        draft.write_text(text + "\n", encoding="utf-8", newline=newline)
-        draft.replace(file)
-    finally:
-        draft.unlink(missing_ok=True)
+    text = _LONG_TEXT.sub(lambda found: f'"<{len(found[1])} digits>"', _formatted(tree))
+    with replacing(file, file.with_name(f".{file.name}.{token_hex(4)}"), 0o666) as draft:
+        draft.write(f"{text}\n".replace("\n", newline).encode())
 
 
 def _formatted(tree: object, place: tuple[str, ...] = ()) -> str:

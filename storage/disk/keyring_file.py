@@ -7,8 +7,6 @@ write is acknowledged.
 
 from __future__ import annotations
 
-import os
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -18,12 +16,11 @@ from msgspec import Struct
 from storage.errors import StorageError, WriteError
 from transport.errors import KeyFileError
 from transport.keys import Ring, decode_ring
-from transport.system.disk import full_sync, sync
+from transport.system.disk import replacing, sync
 from transport.wire import message
 
 FILE_NAME: Final = "keyring"
 _BYTES_MAX: Final = 64 * 1024
-_OWNER_ONLY: Final = 0o600
 
 
 @message("keyring.write", retry=False)
@@ -62,17 +59,10 @@ def read_keyring(folder: Path) -> Ring | None:
 def write_keyring(folder: Path, ring: bytes) -> None:
     """Replace the ring in a data directory; it is on the disk when this returns. Raises WriteError."""
     path = folder / FILE_NAME
-    draft = path.with_suffix(".new")
     try:
-        descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, _OWNER_ONLY)
-        with os.fdopen(descriptor, "wb") as file:
+        with replacing(path, path.with_suffix(".new")) as file:
             file.write(ring)
-            file.flush()
-            full_sync(descriptor)
-        draft.replace(path)
     except OSError as error:
-        with suppress(OSError):
-            draft.unlink()
         raise WriteError(f"{path} cannot be written ({error.strerror or error}): the keys are as before") from error
     try:
         sync(folder)

@@ -5,8 +5,9 @@ from __future__ import annotations
 import errno
 import os
 import struct
-from contextlib import suppress
-from functools import cache
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, BinaryIO, Final, cast
 
@@ -56,6 +57,25 @@ def sync(path: Path) -> None:
             raise
     finally:
         os.close(descriptor)
+
+
+@contextmanager
+def replacing(path: Path, draft: Path, mode: int = 0o600) -> Iterator[BinaryIO]:
+    """A new file at `draft`, which takes the place of `path` once it is complete and on the disk.  Raises OSError.
+
+    A draft that a killed process has left is removed first. The new name survives a power failure only after a `sync`
+    of the directory, which is left to the caller, because the file has been replaced even if that fails.
+    """
+    try:
+        draft.unlink(missing_ok=True)
+        with open(draft, "x+b", opener=partial(os.open, mode=mode)) as file:
+            yield file
+            file.flush()
+            full_sync(file.fileno())
+        draft.replace(path)
+    finally:
+        with suppress(OSError):
+            draft.unlink()
 
 
 def temporary_file() -> BinaryIO:

@@ -1,6 +1,8 @@
 """Names, times and serial numbers of certificates and CRLs (RFC 5280), which `ssl` does not tell.
 
-Nothing is verified here.  OpenSSL has accepted the data before, and a stricter parser would refuse some of it.
+Nothing is verified here, because OpenSSL has accepted the data before. The package `cryptography` is stricter than
+OpenSSL. For example, it warns of a CA with the serial number 0, and announces that it will refuse it. With that
+package, an upgrade could lock out clients whose certificates are valid.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ def _port_holder(addresses: list[str | None]) -> str:
         if (holder := port_holder(port)) is None:
             continue
         if not holder.pid:
-            return f"Port {port} is held by a process of the user {user_name(holder.uid)}"
+            return f"Port {port} is held by a process of another user"
         for file in map(Path, holder.files):
             if file.name == RAFT_DB and str(file.with_name(LOCK_FILE)) in holder.files:
                 return (

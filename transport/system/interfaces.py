@@ -9,7 +9,7 @@ from pathlib import Path
 
 
 def interface_hosts(*, with_ipv6: bool) -> dict[str, str]:
-    """The addresses of IPv4, and those of IPv6 if asked for, each with its interface's name if that is known.
+    """The addresses of IPv4, and those of IPv6 if asked for, each with its interface's name.
 
     Loopback and link-local addresses are among them. An interface's primary IPv4 address, which is its first that is
     neither link-local nor labelled, comes before its other addresses. The result is empty if the system cannot answer,
@@ -23,12 +23,10 @@ def interface_hosts(*, with_ipv6: bool) -> dict[str, str]:
 
 def _labels(*, with_ipv6: bool) -> dict[str, str]:
     """Each address with its label, which is the name of its interface unless it was given another."""
-    try:
-        import psutil
+    import psutil
 
+    try:
         interfaces = psutil.net_if_addrs()
-    except ImportError:
-        return dict.fromkeys(_named_hosts(with_ipv6=with_ipv6), "")
     except OSError:
         return _ipv6_hosts() if with_ipv6 else {}
     families = (net.AF_INET, net.AF_INET6) if with_ipv6 else (net.AF_INET,)
@@ -47,11 +45,3 @@ def _ipv6_hosts() -> dict[str, str]:
         lines = Path("/proc/net/if_inet6").read_text(encoding="ascii", errors="replace").splitlines()
         return {str(IPv6Address(int(fields[0], 16))): fields[-1] for fields in map(str.split, lines)}
     return {}
-
-
-def _named_hosts(*, with_ipv6: bool) -> list[str]:
-    """Where the interfaces cannot be listed: the addresses of the host's name."""
-    with suppress(OSError):
-        family = net.AF_UNSPEC if with_ipv6 else net.AF_INET
-        return [str(found[4][0]) for found in net.getaddrinfo(net.gethostname(), None, family)]
-    return []

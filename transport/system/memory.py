@@ -30,12 +30,16 @@ _HELD_V2: Final = ("anon", "shmem", "sock", "kernel_stack", "pagetables", "slab_
 
 
 def resident_bytes() -> int:
-    """The resident size of this process; 0 if it cannot be read, as when no file descriptor is free."""
+    """The resident size of this process; 0 if it cannot be read, as when no file descriptor is free.
+
+    psutil finds a process by its id, which names another process if /proc belongs to another PID namespace.
+    """
     with suppress(OSError):
         if IS_LINUX and hasattr(os, "sysconf"):
-            return int(Path("/proc/self/statm").read_bytes().split()[1]) * int(os.sysconf("SC_PAGE_SIZE"))
-        if process := _process(os.getpid()):
-            return int(process.memory_info().rss)
+            return int(Path("/proc/self/statm").read_bytes().split()[1]) * mmap.PAGESIZE
+        import psutil
+
+        return int(psutil.Process().memory_info().rss)
     return 0
 
 
@@ -64,15 +68,6 @@ def trim_heap() -> float:
     if IS_LINUX and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
         trim(ctypes.c_size_t(0))
     return thread_time() - started
-
-
-@cache
-def _process(pid: int) -> Any:
-    try:
-        import psutil
-    except ImportError:
-        return None
-    return psutil.Process(pid)
 
 
 class MemoryUse(NamedTuple):

@@ -12,7 +12,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from contextlib import suppress
 from functools import cache
 from math import inf
@@ -165,47 +165,36 @@ def close_from(first: int) -> None:
 
 # --- what processes have open -----------------------------------------------------------------------------------------
 
-_LISTENING: Final = "0A"
-"""The state of a socket in /proc/net/tcp."""
-
 
 class PortHolder(NamedTuple):
-    """A process that listens, with the paths of its open files.  Of another user's process only `uid` is known."""
+    """A process that listens, with the paths of its open files.  `pid` is 0 for another user's process."""
 
-    uid: int
     pid: int = 0
     files: Collection[str] = ()
 
 
 def port_holder(port: int) -> PortHolder | None:
     """The process that listens on a TCP port, or None.  macOS shows only this user's."""
-    if not IS_LINUX:
-        psutil = _psutil()
-        for process in psutil.process_iter():
-            with suppress(psutil.Error, OSError):
-                if any(one.status == "LISTEN" and one.laddr.port == port for one in process.net_connections("tcp")):
-                    return PortHolder(process.uids().effective, process.pid, {one.path for one in process.open_files()})
-        return None
-    for socket, uid in _listeners(port):
-        for pid in _pids():
-            if socket in (files := _open_files(pid)):
-                return PortHolder(uid, pid, files)
-        return PortHolder(uid)
+    psutil = _psutil()
+
+    def listens(owner: Any) -> bool:
+        return any(one.status == "LISTEN" and one.laddr.port == port for one in owner.net_connections("tcp"))
+
+    for process in psutil.process_iter():
+        with suppress(psutil.Error, OSError):
+            if listens(process):
+                return PortHolder(process.pid, {one.path for one in process.open_files()})
+    with suppress(psutil.Error, OSError):
+        return PortHolder() if listens(psutil) else None
     return None
 
 
-def _listeners(port: int) -> Iterator[tuple[str, int]]:
-    """The kernel's name and the user of each socket that listens on this port."""
-    for table in ("tcp", "tcp6"):
-        with suppress(OSError):
-            for line in _read(f"/proc/net/{table}").decode().splitlines()[1:]:
-                _, local, _, state, _, _, _, uid, _, inode, *_ = line.split()
-                if state == _LISTENING and local.endswith(f":{port:04X}"):
-                    yield f"socket:[{inode}]", int(uid)
-
-
 def sockets_of(pid: int) -> set[str]:
-    """Names for a process's sockets, at least for those that listen.  Those of another user cannot be seen."""
+    """Names for a process's sockets, at least for those that listen.  Those of another user cannot be seen.
+
+    On Linux psutil would read the table of all the host's sockets. That is slow on a busy host, and can miss a socket
+    while others come and go, so that a manager would seem to have closed its port.
+    """
     if IS_LINUX:
         return {name for name in _open_files(pid) if name.startswith("socket:")}
     psutil = _psutil()
@@ -240,7 +229,7 @@ def own_listeners() -> set[str]:
 def lock_holders(wanted: os.stat_result) -> dict[int, str]:
     """The processes that have a file's flock, with their names, as far as this user may see them.
 
-    macOS does not say which opening has a lock, so there they are the other processes that have the file open.
+    psutil does not say which opening has a lock, so on macOS they are the other processes that have the file open.
     """
     found = {}
     if not IS_LINUX:
@@ -333,13 +322,7 @@ class Descendants:
 
     def _children_by_psutil(self) -> dict[int, list[int]]:
         """The children of this process and of its descendants.  Orphans count as its own."""
-        try:
-            psutil = _psutil()
-        except ImportError as error:
-            _warn_once(
-                f"cannot list processes ({error}), so any processes that a command leaves behind will continue to run"
-            )
-            return {}
+        psutil = _psutil()
         every: dict[int, list[Any]] = {}
         for pid in psutil.pids():
             with suppress(psutil.Error):

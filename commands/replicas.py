@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 from msgspec.structs import replace
+from tenacity import RetryError, Retrying, retry_if_exception_type, retry_if_result, stop_after_delay, wait_fixed
 
 from actors.console.views import table
 from actors.gateway.admission.permissions import EVERY_KEY, missing_right
@@ -217,12 +218,11 @@ def _make_leader(remote: Remote, name: str) -> None:
             "save its store with `backup --consistency stale`, keep another server, and then correct the values that "
             "`replicas diff` shows"
         ) from None
-    deadline = time.monotonic() + remote.timeout_s
-    while time.monotonic() < deadline:
-        with suppress(ClientError):
-            if remote.ask("status")["leader"]:
-                return
-        time.sleep(POLL_S)
+    until_led = retry_if_exception_type(ClientError) | retry_if_result(lambda status: not status["leader"])
+    with suppress(RetryError):
+        Retrying(retry=until_led, stop=stop_after_delay(remote.timeout_s), wait=wait_fixed(POLL_S))(
+            remote.ask, "status"
+        )
 
 
 def _diff_view(report: dict[str, Any]) -> str:

@@ -13,6 +13,7 @@ from contextlib import closing, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from msgspec import Struct, convert, structs
+from tenacity import Retrying, retry_if_exception_type, stop_after_attempt, stop_after_delay, wait_fixed
 
 from commands.backups.backup_source import ProgressLine
 from commands.backups.key import backup_key_file
@@ -90,20 +91,21 @@ class ClusterConnection:
 
     def ask(self, question: Callable[[OneServerClient], T], patience_s: float = FAILOVER_S) -> T:
         """The first answer.  Without patience each server is tried once."""
-        deadline = time.monotonic() + (patience_s and patience_s + self.server.timeout_s)
-        failures = 0
-        while True:
-            try:
-                return question(self._client)
-            except (NoLeader, NotFound, OutcomeUnknown, Overloaded, Unreachable):
-                failures += 1
-                if failures >= len(self._addresses) and time.monotonic() >= deadline:
-                    raise
-            self._addresses.append(self._addresses.pop(0))
-            self.server = structs.replace(self.server, address=self._addresses[0])
-            self._client.close()
-            self._client = self.server.client()
-            time.sleep(0.2)
+        within_s = patience_s and patience_s + self.server.timeout_s
+        retrying = Retrying(
+            retry=retry_if_exception_type((NoLeader, NotFound, OutcomeUnknown, Overloaded, Unreachable)),
+            stop=stop_after_attempt(len(self._addresses)) & stop_after_delay(within_s),
+            wait=wait_fixed(0.2),
+            before_sleep=lambda _: self._turn_to_next_server(),
+            reraise=True,
+        )
+        return retrying(lambda: question(self._client))
+
+    def _turn_to_next_server(self) -> None:
+        self._addresses.append(self._addresses.pop(0))
+        self.server = structs.replace(self.server, address=self._addresses[0])
+        self._client.close()
+        self._client = self.server.client()
 
     @contextmanager
     def uploading(self, begin: Begin, **details: object) -> Iterator[None]:

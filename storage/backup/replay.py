@@ -16,6 +16,7 @@ from math import inf
 from typing import BinaryIO, Final, TypeAlias
 
 from attrs import evolve, frozen
+from tenacity import retry, retry_if_exception_type, stop_after_attempt, wait_incrementing
 
 from storage.backup.catalog import Backup, recent_backups
 from storage.backup.chain import NOTHING, Walk, bases_until, first_number, last_number, moment_text, tail_number
@@ -31,7 +32,7 @@ AHEAD_BYTES_MAX: Final = 32 << 20
 WINDOW_NAMES: Final = 5000
 """More than the widest merge has, with all the parts within it."""
 TRIES: Final = 3
-_RETRY_S: Final = 0.25
+_PAUSES: Final = wait_incrementing(0.25, 0.25)
 SAME_MOMENT_S: Final = 0.002
 """Moments are shown rounded up to a millisecond."""
 
@@ -224,15 +225,10 @@ class LogReader:
                 read.cancel()
             await asyncio.gather(*reads, return_exceptions=True)
 
+    @retry(retry=retry_if_exception_type(TargetError), stop=stop_after_attempt(TRIES), wait=_PAUSES, reraise=True)
     async def _read(self, part: Part) -> Stored | None:
         """One failure among hundreds of reads must not cost the whole restore."""
-        read = partial(self._folder.read, part.name, max(part.entry.size, SMALL_BYTES_MAX))
-        for attempt in range(1, TRIES):
-            try:
-                return await read()
-            except TargetError:
-                await asyncio.sleep(_RETRY_S * attempt)
-        return await read()
+        return await self._folder.read(part.name, max(part.entry.size, SMALL_BYTES_MAX))
 
 
 class _Replay:

@@ -227,6 +227,6 @@ def test_a_restore_outlasts_what_happens_after_its_listing(log, monkeypatch, mea
         return await read(*arguments)
 
     monkeypatch.setattr(Target, "read", read_later)
-    monkeypatch.setattr(replay, "_RETRY_S", 0)
+    monkeypatch.setattr(replay._PAUSES, "max", 0)
     assert log.restored() == {"a": "5"}
     assert not pending

@@ -124,7 +124,9 @@ class Lease(NeedsStart):
         body = self._body if isinstance(error, asyncio.CancelledError) else None
         if body is not None and body.uncancel() > self._cancelled_before:
             return  # it was cancelled from outside as well, and CancelledError has to go on
-        raise LeaseLost(f"lease {self.id} {self._lost}") from error
+        lost = LeaseLost(f"lease {self.id} {self._lost}")
+        vars(lost)["certainly_not_applied"] = False  # What the body has written until then remains.
+        raise lost from error
 
     def _release(self) -> asyncio.Task[None]:
         """Have the client revoke the lease, whatever becomes of the calling task."""

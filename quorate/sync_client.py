@@ -17,6 +17,7 @@ from types import TracebackType
 from typing import Any, Generic, Self, TypeAlias, TypeVar, cast
 
 from quorate.client import Client
+from quorate.held_locks import Hold
 from quorate.key_value import KeyValue
 from quorate.lease import ENTERED_TWICE, Lease
 from quorate.lock import Lock, holder_of
@@ -165,7 +166,8 @@ class SyncClient(BlockingClient[Client]):
             wait forever.
 
         A program that stalls for longer than `ttl_s` loses its lock, and may continue for a moment before it notices.
-        So protect each write with `lock.guard()`, or with `lock.token` if you write to a system outside this cluster.
+        Its commands on replicated objects then raise LeaseLost. Protect a write to `client.kv` with `lock.guard()`, and
+        a write to a system outside this cluster with `lock.token`.
         """
         note_start(self._checks.lock(name, ttl_s=ttl_s, value=value, timeout_s=timeout_s))
         lock = SyncLock(self, lambda client: client.lock(name, ttl_s=ttl_s, value=value, timeout_s=timeout_s))
@@ -374,6 +376,7 @@ class _Held(NeedsStart, Generic[H]):
             self._thread = thread
             thread.start(partial(self._hold, thread.client, has_begun), self._is_over, has_begun)
             self._held = has_begun.wait()
+            self._begin_body()
         except BaseException:
             # Perhaps from the handler of a signal, which may have raised it at any point.
             self._thread = None
@@ -392,8 +395,10 @@ class _Held(NeedsStart, Generic[H]):
     ) -> None:
         try:
             if self._is_entered and self._thread is not None:
+                self._end_body()
                 self._thread.later(self._release.set)
                 self._is_over.wait()
+                self._note_release()
         except BaseException:
             # As above: a task that goes on would renew the lease until the program ends.
             if self._thread is not None:
@@ -430,6 +435,7 @@ class _Held(NeedsStart, Generic[H]):
         try:
             thread.start(partial(self._hold, thread.client, has_begun), is_over, has_begun)
             self._held = await has_begun.outcome()
+            self._begin_body()
         except BaseException:
             self._thread = None
             thread.stop(is_over)
@@ -445,8 +451,20 @@ class _Held(NeedsStart, Generic[H]):
         finally:
             is_holder, self._thread = self._is_entered, None
             if is_holder:
+                self._end_body()
                 thread.later(release.set)
                 await (asyncio.shield(is_over.arrival) if is_cancelled else is_over.outcome())
+                if not is_cancelled:
+                    self._note_release()
+
+    def _begin_body(self) -> None:
+        """A lock fences its body's commands, which run in the caller's context and not in that of the holding task."""
+
+    def _end_body(self) -> None:
+        """The body has ended, and the release follows."""
+
+    def _note_release(self) -> None:
+        """The release has succeeded."""
 
 
 class SyncLease(_Held[Lease]):
@@ -472,11 +490,25 @@ class SyncLock(_Held[Lock]):
     Use it as `with client.lock("report") as lock`. Entering the block waits until the lock is free and all earlier
     waiters have had their turn.
 
-    If the lock is lost, your code is not interrupted. Instead, `is_held` becomes False, and LeaseLost is raised when
-    the block exits. The body of an `async with` is cancelled, however.
+    If the lock is lost, your code is not interrupted. Instead, `is_held` becomes False, and LeaseLost is raised by the
+    body's commands on replicated objects, and when the block exits. The body of an `async with` is cancelled, however.
 
     A `SyncLock` object stands for one holder, so each thread must create its own object with the same name.
     """
+
+    _body_hold: Hold | None = None
+
+    def _begin_body(self) -> None:
+        assert self._held is not None, "the lock is held"
+        self._body_hold = Hold(self._held)
+
+    def _end_body(self) -> None:
+        if self._body_hold is not None:
+            self._body_hold.leave()
+
+    def _note_release(self) -> None:
+        if self._body_hold is not None:
+            self._body_hold.note_release()
 
     @property
     def key(self) -> str:

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from quorate.bookmarks import doubt_bookmarks
 from quorate.client import Client
+from quorate.held_locks import HOLDS
 from quorate.replicated.backends import Backend, backend_for, run_marked, run_marked_async
 from quorate.replicated.calls.call import Invocation
 from quorate.replicated.calls.fence import current_guard
@@ -183,6 +184,8 @@ class _Deletion:
     def __init__(self, instance: Replicated) -> None:
         _refuse_in_method("delete_instance")
         current_guard()
+        for hold in HOLDS.get():
+            hold.check()
         self.backend = backend = _backend_of(instance, "delete_instance")
         self.client = backend.client
         first, self._end = prefix_span(key_bytes(backend.prefix))

@@ -1,4 +1,7 @@
-"""The lock of a singleton's work, or the claim of a consumer's handler.  Calls find it in their context."""
+"""The lock of a singleton's work, or the claim of a consumer's handler.  Calls find it in their context.
+
+Commands are also fenced by each `with client.lock(...)` that they are in (quorate/held_locks.py).
+"""
 
 from __future__ import annotations
 
@@ -12,8 +15,12 @@ from functools import wraps
 from threading import TIMEOUT_MAX, Timer
 from typing import Any, Final
 
+from quorate.client import Client
 from quorate.errors import LeaseLost
+from quorate.held_locks import HOLDS
+from quorate.internals import cluster_id_of
 from quorate.lock import Lock
+from quorate.memory import AsyncMemoryClient
 from quorate.replicated.calls.call import CLAIM_LOST, Guard
 from quorate.replicated.calls.client_loop import make_future, wait_for
 from transport.util.text import shortened
@@ -137,6 +144,26 @@ def current_guard() -> Guard | None:
         return None
     fence.check()
     return fence.guard
+
+
+def guard_of_command(client: Client, cluster_id: str = "") -> Guard | None:
+    """Like `current_guard`, for a command that this client sends: it includes the locks around the caller.
+
+    cluster_id: that of the client, if `needs_cluster_id`. Its servers cannot check a lock of another cluster.
+    """
+    guard, cluster_id = current_guard(), cluster_id or cluster_id_of(client)
+    for hold in HOLDS.get():
+        hold.check()
+        if isinstance(hold.client, Client) and not isinstance(hold.client, AsyncMemoryClient):
+            is_foreign = len({cluster_id, cluster_id_of(hold.client)} - {""}) > 1
+            if not is_foreign:
+                guard = Guard(hold.key, hold.token, guard, hold.applies)
+    return guard
+
+
+def needs_cluster_id(client: Client) -> bool:
+    """Whether the caller holds a lock through another client, and this new client has yet to learn its cluster."""
+    return not cluster_id_of(client) and any(hold.client is not client and hold.applies() for hold in HOLDS.get())
 
 
 def wait_while_held(future: Future[None]) -> None:

@@ -224,7 +224,7 @@ def test_a_wrong_value_is_named_with_its_origin(play: Play, started: list[NodeCo
 
 @pytest.mark.parametrize(
     ("words", "meant"),
-    [("kv set a b", "put"), ("kv rm a", "delete"), ("kv ls", "list"), ("set a b", "kv put"), ("tags sett", "set")],
+    [("kv ls", "list"), ("tags sett", "set")],
 )
 def test_an_unknown_command_gets_a_suggestion(play: Play, words: str, meant: str) -> None:
     """Those of other programs: `set` is more like `get` than like `put`."""

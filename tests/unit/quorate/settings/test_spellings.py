@@ -177,3 +177,14 @@ def test_a_server_lets_every_option_of_a_client_stay_under_client():
         return names if names >= {"address", "config"} else set()
 
     assert options(root) & {option.opts[0][2:] for option in SERVER.params} == OF_BOTH | {"config"}
+
+
+@pytest.mark.parametrize("name", ["NAME", "DATA_DIR", "BACKUP_TO", "TAG", "KEY"])
+@pytest.mark.parametrize("end", ["\r", "\n"])
+def test_a_variable_that_has_swallowed_the_next_line_of_its_env_file_is_refused(monkeypatch, name, end):
+    """The server would start without its peers, and perhaps in a new folder."""
+    monkeypatch.setenv(f"QUORATE_{name}", f"shop{end}QUORATE_PEER=db{end}QUORATE_KEY_TEXT=secret")
+    with pytest.raises(ConfigError, match="includes the line of QUORATE_PEER") as refused:
+        read_settings(None)
+    assert f"QUORATE_{name}" in str(refused.value)
+    assert "secret" not in str(refused.value)

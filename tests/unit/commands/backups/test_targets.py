@@ -27,6 +27,7 @@ from tests.support.shipped import START, Shipped
         "Tue Nov 14 22:13:20 UTC 2023",
         "Tue Nov 14 10:13:20 PM UTC 2023",
         "Tue 14 Nov 22:13:20 UTC 2023",
+        "Tue 14 Nov 22:13:20 Z 2023",
         "Tue 14 Nov 2023 10:13:20 PM UTC",
         "Tuesday 14 November 2023 10:13:20 PM UTC",
         "Tue Nov 14 23:13:20 2023 +0100",

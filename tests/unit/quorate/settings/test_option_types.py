@@ -227,7 +227,6 @@ def test_a_wrong_value_is_named_with_its_origin(play: Play, started: list[NodeCo
     [("kv ls", "list"), ("tags sett", "set")],
 )
 def test_an_unknown_command_gets_a_suggestion(play: Play, words: str, meant: str) -> None:
-    """Those of other programs: `set` is more like `get` than like `put`."""
     result = play.run(*words.split())
 
     assert result.exit_code == 2

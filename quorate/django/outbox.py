@@ -93,6 +93,8 @@ class Outbox:
         store, tasks = tasks_of(self._backend, queue_name), self._tasks(database).filter(queue_name=queue_name)
         last_key = 0
         while page := [*tasks.filter(pk__gt=last_key)[:_PAGE_ROWS]]:
+            # This fails on a read-only replica, which may still show tasks whose receipts have expired.
+            tasks.filter(pk=page[0].pk).update(queue_name=queue_name)
             self._hand_over(store, database, page)
             last_key = page[-1].pk
         last_id = ""

@@ -19,7 +19,7 @@ from tests.support.waiting import DEADLINE_S, wait_until
 pytestmark = pytest.mark.recipes
 
 SETTINGS = "SECRET_KEY = 'test'\nALLOWED_HOSTS = ['127.0.0.1']\nROOT_URLCONF = 'web'\nINSTALLED_APPS = []\n"
-DATABASES = "DATABASES = {name: {'ENGINE': 'django.db.backends.sqlite3'} for name in ('default', 'other', 'third')}\n"
+ALIASES = "default", "other", "third"
 
 
 @pytest.fixture
@@ -49,9 +49,18 @@ def test_the_projects_tests_pass_in_memory(site):
     python(site, "-m", "django", "test", "cases")
 
 
-def test_a_task_waits_for_the_commit_with_the_manuals_settings(site):
+def test_a_task_belongs_to_its_transaction(site):
     with (site / "settings.py").open("a") as settings:
-        settings.write(DATABASES)
+        settings.write(f"DATABASES = { {name: {'ENGINE': 'django.db.backends.sqlite3'} for name in ALIASES} }")
+    python(site, "-m", "django", "test", "commit_cases")
+
+
+@pytest.mark.long
+def test_a_task_belongs_to_its_transaction_on_postgres(site, postgres):
+    address = dict(part.split("=") for part in postgres.split())
+    server = {"ENGINE": "django.db.backends.postgresql", "HOST": address["host"], "USER": address["user"]}
+    with (site / "settings.py").open("a") as settings:
+        settings.write(f"DATABASES = { {name: server | {'NAME': name, 'PORT': address['port']} for name in ALIASES} }")
     python(site, "-m", "django", "test", "commit_cases")
 
 

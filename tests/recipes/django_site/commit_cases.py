@@ -18,6 +18,7 @@ from web import tasks
 
 from quorate import NoLeader, TooLarge, hosted
 from quorate.django.models import OutboxTask
+from quorate.django.outbox import Outbox
 from quorate.django.task_store import Tasks
 from tests.support.waiting import wait_until
 
@@ -189,6 +190,19 @@ class Commits(TransactionTestCase):
         assert (run_tasks(), OutboxTask.objects.count()) == ([], 0)
         client.advance(601)
         assert rows_of("receipts") == rows_of("unsettled") == 0
+
+    def test_a_read_only_replica_is_not_swept(self):
+        def refuse_writes(execute, sql, *more):
+            if not sql.startswith("SELECT"):
+                raise OperationalError("read-only")
+            return execute(sql, *more)
+
+        with without_autocommit():
+            note.enqueue(1)
+            transaction.commit()
+        with connection.execute_wrapper(refuse_writes), pytest.raises(OperationalError):
+            Outbox("default").sweep("default", "default")
+        assert rows_of("rows") == 0
 
     def test_a_task_that_the_store_would_refuse_is_refused_before_the_commit(self):
         with atomic():

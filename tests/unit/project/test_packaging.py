@@ -65,6 +65,7 @@ def test_the_wheel_holds_quorate_and_nothing_else(wheel: Path) -> None:
     """A top-level `storage` in site-packages would overwrite another package's, and be overwritten by it."""
     assert {name.split("/")[0] for name in contents(wheel)} == {"quorate", f"quorate_ha-{__version__}.dist-info"}
     assert {"quorate/py.typed", "quorate/cli.py", "quorate/actors/config.py"} <= contents(wheel).keys()
+    assert {f"quorate/django/migrations/{name}.py" for name in ("__init__", "0001_initial")} <= contents(wheel).keys()
     page = {f"quorate/{path.relative_to(ROOT)}" for path in (ROOT / "actors/http/page").iterdir()}
     assert page <= contents(wheel).keys()
 

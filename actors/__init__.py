@@ -14,5 +14,4 @@
 - exposure.py: who can use a server without a key
 - progress.py: how far a long wait has come
 - leaving.py: leaving a cluster for good
-- node_status.py: a former module name, kept for pickles
 """

@@ -361,8 +361,7 @@ def why_not_ready(statuses: Sequence[Mapping[str, Any] | None], voters: int) -> 
     voting = min(len(status["voters"]) for status in answers)
     if voting < voters:
         return f"{voting} of {counted(voters, 'voter')}"
-    # Servers of earlier releases do not say whether they have caught up.
-    started = sum(not status["starting"] and status.get("caught_up", True) for status in answers)
+    started = sum(not status["starting"] and status["caught_up"] for status in answers)
     return "" if started == count else f"{started} of {counted(count, 'server')} have started completely"
 
 

@@ -12,13 +12,9 @@ from contextlib import contextmanager
 from sys import maxsize
 from typing import Final, NamedTuple
 
-from storage.kv.messages.claim_protocol import WAITING_KEY
-from storage.kv.messages.job_keys import (
-    Locator,
-    locator_key_of,
-    queue_of,
-)
+from storage.kv.messages.job_keys import Locator, locator_key_of
 from storage.kv.messages.keys import ALL_KEYS, key_bytes, key_text, prefix_span
+from storage.kv.messages.layout import WAITING_KEY, queue_of
 from storage.kv.messages.protocol import delete
 from storage.kv.state.claims import state_prefix
 from storage.kv.state.keyed_jobs import blocked_prefix

@@ -76,8 +76,6 @@ def begin(root: Path, version: str) -> None:
     with worktree(root) as tree:
         set_version(tree, f"{version}.dev0")
         edit(tree, CHANGELOG, "\n## ", f"\n## {version}\n\nIn development.\n\n## ")
-        heading = "## Upgrade from "
-        edit(tree, UPGRADES, heading, f"{heading}{last}\n\nThe steps above are enough.\n\n{heading}")
         released = git(tree, "log", "-1", "--format=%H", "--diff-filter=A", f"tests/releases/{last}.tar.xz")
         edit(tree, UPGRADES, "| this release |", f"| `{released[:8]}` |")
         add_column(tree, version)

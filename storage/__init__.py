@@ -11,5 +11,4 @@
 - digests.py: what replicas compare of results and state
 - chunk_stream.py: the chunks of a snapshot
 - errors.py: the errors of files and snapshots
-- kv_protocol.py: a former module name, kept for pickles
 """

@@ -17,6 +17,7 @@ from zlib import crc32
 from msgspec import Struct
 
 from storage.kv.messages.keys import key_text
+from storage.kv.messages.layout import match_place
 from storage.kv.messages.topic_keys import ids_in
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.leases import LEASED_KEY_BYTES
@@ -32,14 +33,6 @@ TABLES_MAX: Final = 2_000
 """A survey that has found so many tables forgets the smaller half."""
 
 _STRATA: Final = 256
-_PLACE: Final = re.compile(
-    rb"(?P<class>replicated/[^/]+/)[^/]+/(?:"
-    rb"(?P<folder>~queue|~schedule|~index|~changes|~keys|\.keys)/(?P<served>[^/~][^/]*)(?P<state>/[a-z]+/|/last\Z)?"
-    rb"|(?P<table>[^/~.][^/]*)/"
-    rb"|[^/~.][^/]*\Z)"
-    rb"|(?!replicated/)(?P<segment>/?[^/]+/)"
-).match
-"""Matches a key that serves a table from a folder beside it, a row, a plain field, or a plain key's first segment."""
 _ITEM_STATES: Final = b"/delayed/", b"/claimed/", b"/failed/"
 
 Kind = Literal["table", "queue", "topic", "fields", "keys"]
@@ -109,7 +102,7 @@ class Survey:
                 yield
 
     def _add(self, key: bytes, size: float, *, pairs: float = 0, is_index: bool = False) -> None:
-        if (place := _PLACE(key)) is None:
+        if (place := match_place(key)) is None:
             return
         if (table := self._tables.get(name := _name_of(place))) is None:
             if len(self._tables) == TABLES_MAX:
@@ -144,7 +137,7 @@ class _MapWalk:
             yield [self._whole(start, block)] if self._is_one_table(start, end) else self._sampled(block, chance)
 
     def _is_one_table(self, start: bytes, end: bytes) -> bool:
-        place = None if self._key_at else _PLACE(start)
+        place = None if self._key_at else match_place(start)
         return place is not None and place[0].endswith(b"/") and end.startswith(place[0])
 
     def _whole(self, start: bytes, block: MapBlock) -> _Piece:
@@ -170,7 +163,7 @@ class _MapWalk:
 
     def _is_drawn(self, page: CompressedPage, chance: float) -> bool:
         """Draw every nth of the pages that begin with the same table. Random pages would need a much larger sample."""
-        place = _PLACE(page.first, self._key_at)
+        place = match_place(page.first, self._key_at)
         stratum = crc32(b"".join(_name_of(place))) % _STRATA if place else 0
         drawn, self._credits[stratum] = divmod(self._credits[stratum] + chance, 1)
         return bool(drawn)
@@ -180,7 +173,7 @@ class _MapWalk:
         parts: defaultdict[object, dict[bytes, bytes]] = defaultdict(dict)
         # A large page has one pair, and unpacking it would compute the checksum of megabytes.
         for key, value in ({page.first: b""} if page.is_large else page.unpack()).items():
-            place = _PLACE(key, self._key_at)
+            place = match_place(key, self._key_at)
             parts[place and (_name_of(place), _is_row(place))][key] = value
         contents = [b"".join([*part, *part.values()]) for part in parts.values()]
         weights = [len(this_thread.compress(content)) for content in contents] if len(parts) > 1 else [1]

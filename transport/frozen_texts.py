@@ -2,7 +2,7 @@
 
 A text stands here only if a code cannot take its place:
 
-- an earlier release sends it or looks for it, and a new field or code would not reach that release;
+- the previous release sends it or looks for it, and a new field or code would not reach that release;
 - it is part of a command's result, which is frozen per level (storage/levels.py);
 - it is another program's, which offers no code.
 
@@ -23,18 +23,16 @@ CONNECTION_REFUSED: Final = "connection refused"
 ADDRESS_TAKEN: Final = "its address belongs to another server now"
 """The other such evidence."""
 ENOUGH_VOTERS: Final = "standby: there are {} voters"
-"""Begins the leader's reason for a standby whose vote is not needed.  From 0.3.0 on, that makes the standby ready."""
+"""Begins the leader's reason for a standby whose vote is not needed.  That makes the standby ready."""
 NOT_A_COMMAND: Final = "not a command of the key-value store: "
-"""Begins the result of what the store cannot decode.  From 0.3.0 on, replicated classes tell a low level by it."""
+"""Begins the result of what the store cannot decode."""
 MACHINE_RAISED: Final = "the state machine raised "
-"""Begins a `Failure`.  From 0.3.0 on, replicas find by it the results whose texts they must not compare."""
+"""Begins a `Failure`.  Replicas find by it the results whose texts they must not compare."""
 
 # --- since 0.2.0: sent and looked for ---------------------------------------------------------------------------------
 
 STORE_FULL: Final = "the store is full: delete keys, or raise --quota; nothing was changed"
 """Stands in the log for a command over the quota, and in its result.  Clients raise StoreFull for it."""
-AT_TAG: Final = "`$[0]`"
-"""Ends the result of a command that the store's level does not have.  etcd's API tells a low level by it."""
 NOT_BEGUN: Final = "quorate: the store is at revision 0, and etcd's first is 1"
 """The store's answer at which a gateway raises the revision and asks again."""
 LEVEL_TOO_LOW: Final = "quorate: etcd's API needs a cluster at level 2: upgrade every server"
@@ -185,7 +183,7 @@ ETCD_NO_LEADER_KEY: Final = '"leader" field must be provided'
 
 # --- msgspec's words in results, which the store writes itself so that no version of msgspec changes them -------------
 
-UNKNOWN_TAG: Final = "Invalid value '{}' - at " + AT_TAG
+UNKNOWN_TAG: Final = "Invalid value '{}' - at `$[0]`"
 UNKNOWN_OPERATION: Final = "Invalid value '{}' - at `$[2][0][0]`"
 
 # --- other programs' words, for which they have no code ---------------------------------------------------------------

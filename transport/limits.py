@@ -9,9 +9,6 @@ from attrs import asdict, frozen
 COMMAND_BYTES_MAX: Final = (1536 + 64) * 1024
 """The largest command that a client may propose: a request of 1.5 MiB, which is etcd's limit, and its framing."""
 
-OLD_COMMAND_BYTES_MAX: Final = 1024 * 1024
-"""The same in a cluster below level 3 (storage/levels.py)."""
-
 FRAME_BYTES_MAX: Final = 16 * 1024 * 1024
 """The largest frame between servers and clients, as ZeroMQ counts it."""
 
@@ -100,12 +97,8 @@ class LinkLimits:
     """Connections at once while a rotation of the key is under way: each costs three file descriptors then."""
 
     def sent_bytes_max(self, *, is_secured: bool) -> int:
-        """The largest frame that every receiver takes: those of the first release count what CURVE adds."""
+        """The largest frame to send, which leaves room for what CURVE adds."""
         return self.frame_bytes_max - CURVE_BYTES * is_secured
-
-    def received_bytes_max(self, *, is_secured: bool) -> int:
-        """The largest frame accepted: 0.1.0 sends frames of the full size, and CURVE adds to them."""
-        return self.frame_bytes_max + CURVE_BYTES * is_secured
 
     def __attrs_post_init__(self) -> None:
         for name, value in asdict(self).items():

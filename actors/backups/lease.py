@@ -15,12 +15,11 @@ the put worked.
 5. A backup gets its number from the lease before the state is read. So if a paused owner uploads a backup late, that
    backup sorts before everything that the successor writes.
 6. If the lease has a cluster name, it passes only to a cluster that has the same name or is renaming it.
-7. Founders of 0.4.0 cannot take the lease of a cluster that ships, because they would restore a backup without its log.
-8. If no leader renews the lease, a server with data writes heartbeats into it. The heartbeats hold back founders, but
+7. If no leader renews the lease, a server with data writes heartbeats into it. The heartbeats hold back founders, but
    not a recovered cluster.
-9. Founders and recovered clusters leave the lease alone if they have seen its owner alive in another deployment
+8. Founders and recovered clusters leave the lease alone if they have seen its owner alive in another deployment
    (expiry.py).
-10. The lease lists its previous owners, so that a returning cluster learns that it was replaced (ownership.py).
+9. The lease lists its previous owners, so that a returning cluster learns that it was replaced (ownership.py).
 """
 
 from __future__ import annotations
@@ -53,9 +52,9 @@ _TOLD_OWNERS: Final = 8
 """So many previous owners are named to other clusters. Gossip's messages have to stay small."""
 
 _SHIPPING_APP: Final = f"{STORE} of release 0.5.0 or later"
-"""Founders of 0.4.0 refuse the ownership lease of another app, and show this name."""
+"""The file has this name for the app of a cluster that ships."""
 _RESTORING_LOG: Final = b"restoring a log\n"
-"""Behind the checksum, it also stops a server of 0.4.0 that is one of the ownership lease's own founders."""
+"""Releases up to 0.10.0 wrote this behind the checksum while they restored, and it means nothing."""
 
 
 class OwnershipLease(Struct, frozen=True):
@@ -67,8 +66,8 @@ class OwnershipLease(Struct, frozen=True):
     number: the highest that was given to a backup.
     latest, latest_number: the backup that was recorded last.  They show when it has gone.
     ended: no cluster has served since the ownership lease was released, so the target lacks no write.
-    cluster_name: the owner's; absent if it has none.  A leader of 0.4.0 drops it.
-    fences: the owner is at level 5 or above, and has seen the target refuse puts whose conditions do not hold.
+    cluster_name: the owner's; absent if it has none.
+    fences: the owner has seen the target refuse puts whose conditions do not hold.
     ships: the latest writes are in the log.  shipped: a segment that it has reached.  It shows when the end has gone.
     served: the cluster that has served last, while founders restore.  It may have a log, but no backup of its own.
     served_term: that cluster's term.
@@ -77,10 +76,7 @@ class OwnershipLease(Struct, frozen=True):
     expiry_s: the owner's, if it is known.  Its verdicts rely on that, so a watcher of a faster profile waits as long.
     previous_owners: the ids of the latest owners before, each with the revision of it that was restored, if that is
         known.
-    uncommitted: for some previous owners, the writes that were restored beyond that revision. A leader of 0.7.0 drops
-        this field, and returning servers that have those writes then keep their data.
-    terms: for some previous owners, a Raft term such that all that was committed in earlier terms was restored.
-        Only servers of 0.8.0 use it, to decide whether they join the successor.
+    uncommitted: for some previous owners, the writes that were restored beyond that revision.
     """
 
     cluster_id: str
@@ -106,12 +102,11 @@ class OwnershipLease(Struct, frozen=True):
     previous_owners: dict[str, int | None] = msgspec.field(default_factory=dict, name="formers")
     expiry_s: float = 0.0
     uncommitted: dict[str, Uncommitted] | UnsetType = UNSET
-    terms: dict[str, int] | UnsetType = UNSET
 
     def encode(self) -> bytes:
         """A line of JSON, and a line with its CRC-32."""
         line = msgspec.json.encode(replace(self, app=_SHIPPING_APP) if self.ships else self)
-        return b"%s\n%08x\n%s" % (line, crc32(line), _RESTORING_LOG if self.ships and self.restoring else b"")
+        return b"%s\n%08x\n" % (line, crc32(line))
 
 
 @frozen
@@ -206,7 +201,7 @@ def recovers_owner(me: Claimant, found: OwnershipLease) -> bool:
     """Whether a cluster with data was recovered from the owner, or has the data that the owner has yet to restore."""
     if found.restoring:
         return found.served == me.cluster_id or descends(me.cluster_id, me.term, found.served, found.served_term)
-    # Below level 5 the ids tell nothing.  Only a recovery takes servers into another cluster, and it raises their term.
+    # Only a recovery takes servers into another cluster, and it raises their term.
     has_its_server = me.term > found.term and not {*me.servers}.isdisjoint(found.servers)
     return has_its_server or descends(me.cluster_id, me.term, found.cluster_id, found.term)
 
@@ -371,17 +366,13 @@ def with_previous_owners(lease: OwnershipLease, previous_owners: dict[str, int |
     )
 
 
-def with_source(
-    lease: OwnershipLease, source: dict[str, int | None], tail: Uncommitted | None, term: int
-) -> OwnershipLease:
+def with_source(lease: OwnershipLease, source: dict[str, int | None], tail: Uncommitted | None) -> OwnershipLease:
     """Record what founders have restored. source: as `previous_owners`. tail: the part of it that was uncommitted."""
     lease = with_previous_owners(lease, dict.fromkeys(source, tail.after) if tail else source)
     others = lease.previous_owners.keys() - source.keys()
     tails = {owner: its for owner, its in (lease.uncommitted or {}).items() if owner in others}
     tails |= dict.fromkeys(source, tail) if tail else {}
-    terms = {owner: its for owner, its in (lease.terms or {}).items() if owner in others}
-    terms |= dict.fromkeys(source, term) if term else {}
-    return replace(lease, uncommitted=tails or UNSET, terms=terms or UNSET)
+    return replace(lease, uncommitted=tails or UNSET)
 
 
 def numbered(lease: OwnershipLease, backups: Sequence[Backup]) -> OwnershipLease:

@@ -123,7 +123,7 @@ class LeaseStatus(Struct, frozen=True):
     yields: bool = False
     """True if `error` is about a successor."""
     state: str = ""
-    """The value of a `State` of ownership.py. Release 0.5.0 sends none."""
+    """The value of a `State` of ownership.py."""
     succession: Succession | None = None
     """The clusters that this one has replaced. Followers learn them here, because only the leader reads the target."""
     progress: list[Progress] = []

@@ -99,7 +99,7 @@ class HandOverLog(Struct, frozen=True):
 class Tail(Struct, frozen=True):
     """How shipping stands.
 
-    ships: false for a program's own state machine and below level 5, where only whole backups are made.
+    ships: false for a program's own state machine, of which only whole backups are made.
     why_not: why the target could not restore all that was asked for; "" if it could.
     revision: the last one in the target's log.
     needs_base: the log has a gap, and only a whole backup helps.

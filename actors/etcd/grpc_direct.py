@@ -17,12 +17,13 @@ from actors.etcd.errors import EtcdError
 from actors.etcd.grpc import limits
 from actors.etcd.grpc.connection import PREFIX_BYTES, GrpcCall
 from actors.etcd.sizes import result_bytes_max
-from actors.etcd.store_client import answer_bytes, encoded, etcd_result
+from actors.etcd.store_client import answer_bytes, encoded
 from actors.gateway.admission.budget import FREE_BYTES, Slots
 from actors.gateway.admission.lease_rights import limited
 from actors.gateway.admission.pacing import UNPACED_BYTES_MAX
 from storage.kv.etcd.etcd_rules import put_of_update
 from storage.kv.messages.etcd_protocol import NOT_BEGUN, PutRequest, RangeRequest, RequestOp, TxnRequest
+from storage.kv.messages.protocol import etcd_result
 
 if TYPE_CHECKING:
     from actors.etcd.auth import EtcdCaller

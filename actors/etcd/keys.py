@@ -1,7 +1,7 @@
 """The services KV and Lease: they check the caller's rights, and the store does the rest.
 
-The store judges the rights to a lease (storage/kv/lease_rights.py).  Below level 3 it cannot, and the id has to tell
-the owner: a token for some prefixes gets ids that begin with a hash of them.
+The store judges the rights to a lease (storage/kv/lease_rights.py).  A program's own store is not told the rights, so
+the id also tells the owner: a token for some prefixes gets ids that begin with a hash of them.
 """
 
 from __future__ import annotations

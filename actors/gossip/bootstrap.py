@@ -51,7 +51,7 @@ from actors.gossip.context import INFO, WARNING
 from actors.gossip.member import ADDRESS_CHARS_MAX, ID_CHARS_MAX, MemberRecord, record_error
 from actors.gossip.messages import BootstrapStatus, FoundCluster, MayFound, ReadLease
 from actors.gossip.same_deployment import DeploymentCheck, PeerMatch
-from storage.levels import FIRST_LEVEL, allowed_level
+from storage.levels import allowed_level
 from transport.util.text import escaped, shortened
 
 if TYPE_CHECKING:
@@ -591,7 +591,7 @@ def _is_sound(status: BootstrapStatus) -> bool:
     return (
         not record_error(status.record)
         and len(status.ready) in (0, _READY_CHARS)
-        and status.level >= FIRST_LEVEL
+        and status.level > 0
         and is_sound(status.cluster_name)
         and len(status.asked) <= ADDRESS_CHARS_MAX
         and len(addresses) <= SEEDS_MAX

@@ -1,7 +1,7 @@
 """Compares cluster names (``--cluster-name``), and lets members that were given no name learn it.
 
-Each member carries the name as a tag. So serf.db stores the name, and members of 0.4.0 pass it on without understanding
-it. A server gets the tag only after it has a cluster, so that a server which is turned away stores no name.
+Each member carries the name as a tag. So serf.db stores the name. A server gets the tag only after it has a cluster, so
+that a server which is turned away stores no name.
 
 A name is written as NAME, or as OLD:NEW while a cluster is being renamed.
 """
@@ -78,7 +78,7 @@ def ways_out(stored: str, given: str) -> str:
 def why_not_start(given: str, own: Mapping[str, str], members: Iterable[Mapping[str, str]]) -> str:
     """Why a member with these stored tags cannot start under this name, or "".
 
-    Under 0.4.0 it has stored no name of its own, but the tags of the others.
+    A server that was away while its cluster got a name has stored no name of its own, but may have the others' tags.
     """
     stored = [name_in(own)] if name_in(own) else sorted(filter(None, map(name_in, members)))
     if not (given and stored) or any(covers(given, name) for name in stored):

@@ -444,7 +444,7 @@ class JoinHandshake:
         """A server turns this one away, or has found out that it belongs elsewhere after it was let in."""
         reason = escaped(refusal.reason[:REASON_CHARS_MAX])
         if refusal.code == OTHER_CLUSTER:
-            self._other_clusters.refused_by(now, source, refusal)
+            self._other_clusters.met(now, source, refusal)
         elif refusal.code == NEIGHBOUR:
             self._other_clusters.taken_for_neighbour(source, refusal)
         by_founder = not refusal.cluster_id
@@ -559,14 +559,14 @@ class JoinHandshake:
         )
 
     def _declines_name(self, now: float, source: Source, joined: Joined) -> bool:
-        """Reject a welcome into a cluster of another name: a member of 0.4.0 lets everybody in."""
+        """Reject a welcome into a cluster of another name, from a member that has yet to learn that name."""
         own, names = self._shared.cluster_name.written, names_of(joined.records)
         if not names or not all(differ(own, name) for name in names):
             return False
         reason = _other_name(source.address, names[0], own)
         self._joiner.refused(now, joined.nonce, OTHER_NAME, reason)
         self._shared.note_once(WARNING, reason)
-        # With this code and no cluster, every release lets this server leave and reports no second cluster.
+        # With this code and no cluster, the member lets this server leave and reports no second cluster.
         self._shared.send(source.address, JoinRefused(joined.nonce, "", OTHER_CLUSTER, reason))
         return True
 

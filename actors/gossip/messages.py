@@ -310,12 +310,12 @@ class Join(Struct, frozen=True):
 
     cluster_id: "" for a server that has none yet. nonce: names the attempt. app: what the state machine is called.
     has_met: whether it has been among others of its cluster since it was started; then a split has parted us.
-    founders: the addresses at which founders would wait (`FounderCalls.known`); None from releases before 0.4.0.
-    leads: None from a server without a cluster, and from releases before 0.5.0, which ignore the following too.
+    founders: the addresses at which founders would wait (`FounderCalls.known`).
+    leads: None from a server without a cluster.
     expects: ids of the cluster or the servers that are sought; empty for any. is_asked: a person has asked for it.
     is_replaced: its cluster has yielded to a successor, so no founder needs to wait for it.
     is_empty: it has no log, and has heard no leader.
-    succession: the clusters that its cluster has replaced; releases before 0.7.0 do not say.
+    succession: the clusters that its cluster has replaced.
     """
 
     nonce: int
@@ -357,7 +357,7 @@ class JoinRefused(Struct, frozen=True):
     code: str
     reason: str
     knows_neighbours: bool = False
-    """False from releases before 0.5.0, which say OTHER_CLUSTER to a neighbour too."""
+    """Always true. Without it, 0.10.0 would doubt that OTHER_CLUSTER means a second cluster."""
     is_replaced: bool = False
     is_empty: bool = False
     succession: Succession | None = None
@@ -370,9 +370,8 @@ class BootstrapStatus(Struct, frozen=True):
 
     expect: how many servers the sender expects; 0: it was started to join. ready: the cluster it is ready to found, or
     "". asked: the address that the question was sent to, in its answer too. app: what the state machine is called.
-    addresses: the other founders' that the sender knows, if it goes by a name for several servers; otherwise None, as
-    from releases before 0.4.0. level: the highest that the sender knows; those releases do not say.
-    peers: its own, as they were written; empty from releases before 0.5.0.
+    addresses: the other founders' that the sender knows, if it goes by a name for several servers; otherwise None.
+    level: the highest that the sender knows. peers: its own, as they were written.
     """
 
     expect: int

@@ -278,8 +278,6 @@ class HttpApi:
             0, "read", encode_payload([store.encode(query), STALE]), round(timeout_s * 1000), for_store=True
         )
         result = _decoded((await self._send(message, timeout_s))[0])
-        if isinstance(result, store.Failed) and result.is_unknown_command:
-            raise ApiError(404, Code.NOT_FOUND, "this server's release cannot show replicated classes: upgrade it")
         if isinstance(result, store.Failed):
             raise _failure(result)
         assert isinstance(result, Catalog), "the answer to that query"
@@ -371,7 +369,7 @@ class HttpApi:
         is_set = {name for name in (_HAS_KEYS, *_REFUSES_READS) if any(value for _, value in samples.get(name, ()))}
         if is_set == {_HAS_KEYS}:
             samples |= await self.backlog.samples(lambda prefix: sees_all or caller.may("read", [prefix]))
-        with suppress(ApiError):  # `quorate page` may be showing a server of an earlier release.
+        with suppress(ApiError):  # The other metrics are still worth having.
             report = await self._ask(request, "methods.local", readable)
             samples |= method_samples(msgspec.convert(report, MethodReport).methods)
         if _HAS_KEYS in is_set:
@@ -428,7 +426,6 @@ def _readable(request: web.Request) -> dict[str, Any]:
         grant = request[CALLER].grant()
     except Denied:
         return {"prefixes": ()}
-    # `quorate page` may be showing a server of an earlier release, whose `health` takes no arguments.
     return {} if grant is None or EVERY_KEY in grant.prefixes else {"prefixes": grant.prefixes}
 
 

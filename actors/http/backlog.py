@@ -20,7 +20,8 @@ from attrs import define, field
 
 from actors.gateway.operations.metrics import QUEUE_SERIES_MAX, QUEUE_STATES, Samples
 from actors.http.checks import ApiError
-from storage.kv.messages.catalog_protocol import ROOT, Browse, Catalog, Group, Row
+from storage.kv.messages.catalog_protocol import Browse, Catalog, Group, Row
+from storage.kv.messages.layout import ROOT
 
 FULLEST: Final = 50
 WAIT_S: Final = 0.5

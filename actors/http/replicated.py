@@ -21,9 +21,8 @@ from actors.http.api import flag, json_response, prefix_of
 from actors.http.backlog import Census, JobBacklog, QueueCounts
 from actors.http.callers import CALLER
 from actors.http.checks import ApiError
-from storage.kv.messages.catalog_protocol import ROOT, Browse, Catalog, Row
-from storage.kv.messages.claim_protocol import SIDE
-from storage.kv.messages.job_keys import queue_of
+from storage.kv.messages.catalog_protocol import Browse, Catalog, Row
+from storage.kv.messages.layout import QUEUES, ROOT, queue_of
 from storage.kv.messages.row_keys import (
     DIGITS,
     SEPARATOR,
@@ -152,7 +151,7 @@ def _readable_prefixes(request: web.Request) -> list[str]:
 def _state(prefix: str) -> str:
     """The state of the items under a queue's side prefix; else ""."""
     parts = prefix.split("/")
-    return parts[5] if len(parts) == 7 and parts[3] == SIDE else ""
+    return parts[5] if len(parts) == 7 and f"{parts[3]}/" == QUEUES else ""
 
 
 def _start(request: web.Request) -> str:

@@ -48,8 +48,6 @@ from actors.raft.core.messages import (
     HeartbeatReply,
     KeepLinks,
     LeaderChanged,
-    LevelAppend,
-    LevelChunk,
     LinkBroke,
     LinkProbe,
     PeerGone,
@@ -73,6 +71,7 @@ from actors.raft.core.messages import (
     Tick,
     TimeoutNow,
     TransferLeadership,
+    UnlevelledAppend,
     ViewRequest,
     VoteReply,
     VoteRequest,
@@ -275,7 +274,7 @@ class RaftActor(Actor):
 
     @handles(
         VoteRequest, VoteReply, TimeoutNow, Append, AppendReply, Heartbeat, HeartbeatReply, ReadIndex, ReadIndexReply,
-        SnapshotChunk, SnapshotReply, LevelAppend, LevelChunk, Synced, ProbeLinks, LinkProbe, ProbeArrived,
+        SnapshotChunk, SnapshotReply, UnlevelledAppend, Synced, ProbeLinks, LinkProbe, ProbeArrived,
     )  # fmt: skip
     def _on_peer(self, msg: Any, sender: Sender) -> None:
         server = sender.server

@@ -53,7 +53,7 @@ class PeerStatus(Struct, frozen=True, kw_only=True):
 
 @message("raft.status_reply")
 class RaftStatus(Struct, frozen=True, kw_only=True):
-    """One server's view of Raft and of its state machine.  The defaults stand in for what an older release omits."""
+    """One server's view of Raft and of its state machine."""
 
     role: str = "standby"
     term: int = 0
@@ -80,6 +80,8 @@ class RaftStatus(Struct, frozen=True, kw_only=True):
     voters: list[str] = []
     standbys: list[str] = []
     level: int = 0
+    level_error: str = ""
+    """Why this server takes no entries at its leader's level."""
     sealed: bool = False
     quorum: bool = False
     storage_error: str = ""
@@ -204,6 +206,7 @@ def raft_status(core: RaftCore, applier: Applier, disk: Disk) -> RaftStatus:
         voters=[s.name for s in configuration.servers if s.voter],
         standbys=[s.name for s in configuration.servers if not s.voter],
         level=configuration.level,
+        level_error=state.why_no_entries(state.leader) if state.leader and not state.engine.is_leader else "",
         sealed=bool(configuration.seal),
         quorum=_has_quorum(core),
         storage_error=disk.error or disk.other_error,
@@ -313,7 +316,7 @@ def _server_view(core: RaftCore, server: Server) -> ServerView:
         is_stalled=is_led and _is_stalled(core, server.id),
         stored_s_ago=core.stalled_peers.stored_s_ago(server.id) if is_led else 0.0,
         side=next((number for number, side in enumerate(sides, 1) if any(one.id == server.id for one in side)), 0),
-        is_loading=is_led and not core.leader.progress[server.id].is_ready_to_lead,
+        is_catching_up=is_led and core.leader.progress[server.id].is_catching_up,
         round_trip_s=min(core.leader.progress[server.id].latest_trips_s, default=None) if is_led else None,
     )
 

@@ -37,7 +37,7 @@ NOTICE_S = 10.0
 TOGETHER_S = 0.25
 """Servers that are told to stop within this time hear of each other before one of them leaves."""
 VOTE_WAIT_S = 4.0
-"""How long a voter waits to lose its vote.  A leader of release 0.2.0 never takes it."""
+"""How long a voter waits to lose its vote."""
 NEWCOMERS_S = 0.5
 """The last servers wait so long for gossip to tell of a new one, which could take the cluster over.  A new
 server waits as long for the answer to its join."""
@@ -106,7 +106,9 @@ class Handover:
         if not staying:
             return Step("wait" if is_patient and self._may_get_heir(now, statuses, stopping, view) else "stop")
         if view.is_leader and view.local == self.server_id:
-            if successors := [server for server in staying if server.voter and not (server.is_loading and is_patient)]:
+            if successors := [
+                server for server in staying if server.voter and not (server.is_catching_up and is_patient)
+            ]:
                 successor = max(successors, key=lambda one: self._fitness(one, statuses.get(one.id)))
                 self._tries[successor.id] += 1
                 return Step("transfer", successor)
@@ -143,7 +145,14 @@ class Handover:
     def _fitness(self, server: ServerView, status: str | None) -> tuple[int, bool, bool, int, float, str]:
         is_up = status == Status.ALIVE and is_working(server, self.policy.heard_s / 2)
         round_trip_s = inf if server.round_trip_s is None else server.round_trip_s
-        return -self._tries[server.id], is_up, not server.is_loading, server.match_index or 0, -round_trip_s, server.id
+        return (
+            -self._tries[server.id],
+            is_up,
+            not server.is_catching_up,
+            server.match_index or 0,
+            -round_trip_s,
+            server.id,
+        )
 
     def _may_save_quorum(self, now: float, view: RaftView, staying: Container[ServerView]) -> bool:
         voters = [server for server in view.servers if server.voter]

@@ -23,7 +23,6 @@ from storage.backup.chain import moment_text
 from storage.backup.staging import Abort, Begin, Build, Commit, Step, UploadPart
 from transport.address import parse_addresses
 from transport.client.errors import (
-    BadRequest,
     ClientError,
     NoLeader,
     NotFound,
@@ -203,7 +202,7 @@ class ClusterConnection:
         while True:
             try:
                 answer = self.ask(lambda client: client.call("backup.ship"), 0)
-            except (BadRequest, Refused):  # an earlier release, or a key file that cannot restore either
+            except Refused:  # This key file cannot restore either.
                 return None
             except ClientError as error:
                 saved = Saved(str(error))

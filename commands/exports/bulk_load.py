@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from commands.exports.rows import KeyPath
 from commands.exports.store import Store, range_of
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, TimedCommit
 from storage.kv.messages.keys import key_bytes
+from storage.kv.messages.layout import KeyPath
 from transport.client.errors import TooLarge
 
 

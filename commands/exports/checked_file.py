@@ -10,7 +10,8 @@ from collections.abc import Iterator
 from itertools import islice, starmap
 
 from commands.exports.lines import Line, LineError
-from commands.exports.rows import ExportRow, KeyPath, key_path_of
+from commands.exports.rows import ExportRow
+from storage.kv.messages.layout import ROOT, KeyPath, key_path_of
 from storage.kv.messages.protocol import shown
 
 _SCHEMA = """
@@ -70,7 +71,7 @@ class CheckedFile:
 
     def instances(self) -> Iterator[str]:
         """The prefix of each instance that has rows. It skips from one to the next."""
-        query, start = "SELECT min(key) FROM rows WHERE key >= ? AND key < 'replicated0'", "replicated/"
+        query, start = "SELECT min(key) FROM rows WHERE key >= ? AND key < 'replicated0'", ROOT
         while key := self._run(query, (start,)).fetchone()[0]:
             if key_path := key_path_of(key):
                 yield key_path.folder

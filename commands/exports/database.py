@@ -16,9 +16,10 @@ from urllib.parse import unquote
 import msgspec
 
 from commands.exports.lines import time_text
-from commands.exports.rows import Declared, ExportRow, KeyPath, KeyPaths, Shapes
+from commands.exports.rows import Declared, ExportRow, KeyPaths, Shapes
 from commands.exports.sql_values import Converter, Notes, Pitfall, Steps, items_of, members_of
 from quorate.replicated.encoding.layout import KeyCodec
+from storage.kv.messages.layout import KeyPath
 from storage.kv.messages.row_keys import parse_str
 from transport.util.decoding import UNDECODABLE
 

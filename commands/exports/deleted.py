@@ -14,7 +14,7 @@ from typing import BinaryIO, Final
 from commands.backups.backup_source import ProgressLine
 from commands.backups.locations import backups_at, lease_at, scratch_file, why_latest_is_gone
 from commands.common.printing import say
-from commands.exports.rows import Shapes, is_passing, is_schema, key_path_of
+from commands.exports.rows import Shapes, is_passing, is_schema
 from storage.backup.chain import moment_text
 from storage.backup.file_format import BackupError, BackupReader, BackupWriter, Head
 from storage.backup.overlay import Overlaid
@@ -23,6 +23,7 @@ from storage.backup.segments import Frame
 from storage.backup.target import Target
 from storage.backup.timeline import Gap, Timeline, TooEarlyError
 from storage.kv.messages.keys import Span, key_bytes, key_text
+from storage.kv.messages.layout import key_path_of
 from storage.kv.state.records import deadline_of, key_value, revision_of
 from transport.util.text import counted, escaped
 

@@ -15,11 +15,12 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from commands.exports.lines import exact_number
-from commands.exports.rows import ExportRow, KeyPath, Shapes, key_path_of
+from commands.exports.rows import ExportRow, Shapes
 from commands.exports.shape_reader import ShapeReader, Takes
 from commands.exports.unread_members import UnreadMembers
 from quorate.replicated.encoding.leeway import CONVERTED, KEY, KEYS, LAX, ROW, RUST_ENGINE, SCHEMA, ShapeNote
 from quorate.replicated.encoding.shapes import Shape, Type
+from storage.kv.messages.layout import KeyPath, key_path_of
 from transport.frozen_texts import MSGSPEC_PATH
 
 _HAS_FRACTION: Final = re.compile(rb"\.[0-9]+(?:[,\]}eE]|\Z)").search

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from commands.exports.row_check import FieldCheck, RowCheck
-from commands.exports.rows import Shapes, key_path_of, shape_keys
+from commands.exports.rows import Shapes
+from storage.kv.messages.layout import key_path_of, shape_keys
 from transport.util.text import escaped, shell_quoted
 
 

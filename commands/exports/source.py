@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
 from msgspec import convert
 
-from actors.etcd.store_client import etcd_result
 from commands.backups.backup_source import BackupSource, ProgressLine
 from commands.common.remote import Remote
 from commands.exports.rows import ExportRow, check_server
@@ -20,7 +19,7 @@ from storage.backup.file_format import BackupPage, BackupWriter, Head
 from storage.kv.messages.commit_protocol import Fetch
 from storage.kv.messages.etcd_protocol import DeadlinesRequest, EtcdError, RangeFrom, RangePage, RangeRequest
 from storage.kv.messages.keys import Span, key_bytes, key_text, prefix_span
-from storage.kv.messages.protocol import Failed, decode_result, encode
+from storage.kv.messages.protocol import Failed, decode_result, encode, etcd_result
 from storage.kv.state.records import deadline_of
 from transport.client.errors import NotFound
 from transport.version import __version__

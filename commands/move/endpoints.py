@@ -193,7 +193,7 @@ class Endpoints:
         return {lease.id for lease in (await self.call("lease/leases")).leases}
 
     async def count_deadlines(self) -> int:
-        """How many keys have a deadline.  etcd and earlier releases of Quorate have none."""
+        """How many keys have a deadline.  etcd has none."""
         try:
             return (await self.call("quorate/deadlines")).count
         except RefusedError as error:

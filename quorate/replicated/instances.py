@@ -19,20 +19,19 @@ from quorate.replicated.backends import Backend, backend_for, run_marked, run_ma
 from quorate.replicated.calls.call import Invocation
 from quorate.replicated.calls.fence import current_guard
 from quorate.replicated.classes import Replicated
-from quorate.replicated.encoding.layout import KEY_BLOCKS, KEY_COUNTERS, instance_of, path_segment
+from quorate.replicated.encoding.layout import instance_of, path_segment
 from quorate.replicated.methods import is_method_running
 from quorate.replicated.transactions.transaction import Transaction, prefix_end
 from quorate.sync_client import AnyClient
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.keys import key_bytes, prefix_span
+from storage.kv.messages.layout import CHANGES, INDEXES, KEY_BLOCKS, KEY_COUNTERS, RESERVATIONS_KEY, SCHEDULES
 from storage.kv.messages.protocol import LIST_LIMIT_MAX, Failed, encode
-from storage.kv.tables.reservations import RESERVATIONS_KEY
 from transport.client.errors import ClientError, OutcomeUnknown, Refused
 from transport.protocol import ForStore
 from transport.util.decoding import Decode, decoder
 
-_DEFINITIONS: Final = "~index/"
-_INTERNAL: Final = (RESERVATIONS_KEY, _DEFINITIONS, "~changes/", "~schedule/", KEY_BLOCKS, KEY_COUNTERS)
+_INTERNAL: Final = (RESERVATIONS_KEY, INDEXES, CHANGES, SCHEDULES, KEY_BLOCKS, KEY_COUNTERS)
 """How the keys of an instance begin that hold none of its data."""
 _PAGE_ROWS: Final = 8
 
@@ -192,7 +191,7 @@ class _Deletion:
         counters, self.start = prefix_span(key_bytes(backend.prefix + KEY_COUNTERS))
         self._later = [(first, counters)]
         """The ranges that follow, the next one last. Only keys that were put by hand sort before the counters."""
-        self._definitions = prefix_span(key_bytes(backend.prefix + _DEFINITIONS))
+        self._definitions = prefix_span(key_bytes(backend.prefix + INDEXES))
         self._has_begun = False
         self._called_at = time.monotonic()
 

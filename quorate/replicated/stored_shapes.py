@@ -27,6 +27,7 @@ from quorate.replicated.encoding.shape_changes import Finding, Harm, compare
 from quorate.replicated.encoding.shapes import Shape
 from quorate.sync_client import AnyClient
 from storage.kv.messages.index_entries import Definition
+from storage.kv.messages.layout import shape_keys
 from transport.client.errors import NoLeader, OutcomeUnknown, Unreachable
 from transport.system.forks import is_uwsgi_master
 from transport.telemetry.logs import logger
@@ -177,13 +178,10 @@ def _annotated(entry: msgspec.Raw, leeway: set[ShapeNote]) -> msgspec.Raw | None
 def _key_for(client: Client, prefix: str) -> str:
     """The key of the shapes, as far from the rows as the client's rights allow; "" if they allow none.
 
-    A program may list or watch the prefix of its class.  Within an instance, 0.4.0 takes all but `~index/` for data.
+    A program may list or watch the prefix of its class.
     """
-    name, granted = prefix.split("/", 2)[1], granted_prefixes(client)
-    for key in (f"replicated/~shape.{name}", f"replicated/{name}/~shape", f"{prefix}~index/~shape"):
-        if key.startswith(granted):
-            return key
-    return ""
+    granted = granted_prefixes(client)
+    return next((key for key in shape_keys(prefix) if key.startswith(granted)), "")
 
 
 def _findings(entries: list[StoredShape], own: StoredShape) -> list[Finding]:

@@ -20,7 +20,7 @@ from typing import Final
 
 from storage.backup.catalog import Backup
 from storage.backup.file_format import Head
-from storage.backup.segments import Frame, Part, Segment, Uncommitted
+from storage.backup.segments import Frame, Part, Uncommitted
 from storage.kv.state.keyspace import Sweep
 
 NOTHING: Final = Head(0, "", 0.0, "")
@@ -38,8 +38,6 @@ class Walk:
         """The large deletes that are in progress here."""
         self.uncommitted: Uncommitted | None = None
         """The label of the last frame that was taken."""
-        self.terms: dict[str, int] = {}
-        """By cluster, a Raft term such that the walk has all that was committed in earlier terms."""
         self.has_moved = False
         self.next_at: float | None = None
         """The time of the first frame that is too late. The walk has ended if it is set."""
@@ -76,11 +74,6 @@ class Walk:
         self.broken_at = frame.at if self.broken_at is None else self.broken_at
         self.other_base = frame.base if frame.kind == "takeover" else self.other_base
         return False
-
-    def passed(self, segment: Segment) -> None:
-        """Note that `takes` has seen all the frames of this segment."""
-        if segment.index and segment.cluster_id == self.cluster_id and self.broken_at is None:
-            self.terms[self.cluster_id] = segment.term
 
     def extend(self, until: float) -> None:
         """Let the walk go on to a later time."""

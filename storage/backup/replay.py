@@ -311,7 +311,6 @@ class _Replay:
                             overlay.add(frame)
                         elif walk.next_at is not None:
                             return
-                    walk.passed(segment)
                     number += 1
                     self._on_progress(Stage.FOLLOW, number - start, self._last + 1 - start)
 

@@ -100,7 +100,7 @@ class RestorableMachine(StagingMachine):
 
     def backup(self) -> Iterable[bytes]:
         """The program's state as of now, without sessions."""
-        with nullcontext() if self.any_store is None else _in_earlier_format(self.any_store.keyspace):
+        with nullcontext() if self.any_store is None else _in_backup_format(self.any_store.keyspace):
             return map(sound_chunk, snapshot_of(self.inner))
 
     def is_empty(self) -> bool:
@@ -183,10 +183,10 @@ class RestorableMachine(StagingMachine):
 
 
 @contextmanager
-def _in_earlier_format(keys: Keyspace) -> Iterator[None]:
-    """Have a store without deadlines and indexes write a snapshot that 0.3.0 reads, and any other one that 0.4.0 reads.
+def _in_backup_format(keys: Keyspace) -> Iterator[None]:
+    """Have a store write its snapshot as backups of a program's state hold it: without pages, as at level 4.
 
-    The first lacks the wall time and the history, which may have expired keys. A restore drops both anyway.
+    A store without deadlines and indexes also leaves out the wall time and the history. A restore drops both anyway.
     """
     kept = keys.wall_ms, keys.history, keys.loaded_bytes, keys.records, keys.saves_pages, keys.level
     keys.records, keys.saves_pages = keys.records.for_backup(keys.time_ms), False

@@ -28,10 +28,10 @@ from msgspec.msgpack import encode
 from zstandard import FRAME_HEADER, ZstdCompressor, ZstdError, decompress, frame_content_size
 
 from storage.backup.staging import Building, StorePlan
-from storage.kv.messages.catalog_protocol import ROOT
 from storage.kv.messages.etcd_protocol import TTL_MAX_S
-from storage.kv.messages.key_counters import is_ahead, is_counter
+from storage.kv.messages.key_counters import is_ahead
 from storage.kv.messages.keys import KEY_BYTES_MAX, prefix_span
+from storage.kv.messages.layout import ROOT, is_counter
 from storage.kv.state.history import History
 from storage.kv.state.indexes import INDEXES_MAX, RAW_INDEX_FOLDER, Indexes, steps_for, work_ahead
 from storage.kv.state.keyspace import Keyspace

@@ -5,10 +5,6 @@ from __future__ import annotations
 from tests.chaos.summary import pytest_terminal_summary, report_tallies
 from tests.support.fixtures import (
     cluster,
-    earlier,
-    level_2,
-    level_3,
-    old,
     previous,
     pytest_runtest_makereport,
     quick_starts,
@@ -16,10 +12,6 @@ from tests.support.fixtures import (
 
 __all__ = [
     "cluster",
-    "earlier",
-    "level_2",
-    "level_3",
-    "old",
     "previous",
     "pytest_runtest_makereport",
     "pytest_terminal_summary",

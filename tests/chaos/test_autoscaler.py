@@ -13,7 +13,6 @@ from storage.levels import LEVEL
 from tests.autoscaler.group import Group
 from tests.autoscaler.writer import Writer
 from tests.support.command import PROGRAM
-from tests.support.releases import VERSIONS
 
 pytestmark = pytest.mark.chaos
 
@@ -60,10 +59,9 @@ def test_a_group_grows_and_shrinks(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("earlier", list(VERSIONS)[1:], indirect=True)
-def test_an_upgrade_by_replacement(tmp_path: Path, earlier: tuple[str, str]) -> None:
+def test_an_upgrade_by_replacement(tmp_path: Path, previous: tuple[str, str]) -> None:
     """Servers of 0.2.0 hand over no vote.  The level rises once an operator has said that they will not be back."""
-    with three_under_writes(tmp_path, program=earlier) as (group, _):
+    with three_under_writes(tmp_path, program=previous) as (group, _):
         replaced = list(group.servers)
         replaced[0].wait_status("all three vote", lambda status: len(status["voters"]) == 3)
         group.program = PROGRAM

@@ -1,4 +1,4 @@
-"""A running cluster of an earlier release is replaced server by server, and nobody who uses it notices.
+"""A running cluster of the previous release is replaced server by server, and nobody who uses it notices.
 
 Writers, watchers and holders of locks go on all the while, and checkers hold every answer against what was promised
 (tests/histories).  In the end each server has applied the same log, one with the old release and the others with the
@@ -151,12 +151,12 @@ def equal_without_alarm(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_a_cluster_is_replaced_server_by_server(cluster: Cluster, earlier: Program, seed: int, tmp_path: Path) -> None:
+def test_a_cluster_is_replaced_server_by_server(cluster: Cluster, previous: Program, seed: int, tmp_path: Path) -> None:
     """An old server leads a new one, then the other way round; a lock is held from before to after."""
-    start(cluster, earlier)
+    start(cluster, previous)
     first, second, third = cluster.servers
     audience = Audience(cluster.servers, seed)
-    with holding(first, earlier) as (key, note, token), audience:
+    with holding(first, previous) as (key, note, token), audience:
         with audience.recorder.operation("holder", "", WRITE, key, note) as operation:
             operation.result = token
         rolling = Rolling(cluster, audience.more)
@@ -175,21 +175,23 @@ def test_a_cluster_is_replaced_server_by_server(cluster: Cluster, earlier: Progr
 
 
 @pytest.mark.long
-def test_a_rollback_and_servers_that_come_and_go(cluster: Cluster, earlier: Program, seed: int, tmp_path: Path) -> None:
+def test_a_rollback_and_servers_that_come_and_go(
+    cluster: Cluster, previous: Program, seed: int, tmp_path: Path
+) -> None:
     """One goes back to the release before, after it has led; either release takes in a server of the other."""
-    start(cluster, earlier)
+    start(cluster, previous)
     first, second, third = cluster.servers
     with Audience(cluster.servers, seed) as audience:
         rolling = Rolling(cluster, audience.more)
         rolling.replace(third, PROGRAM)
         rolling.lead(third)
-        rolling.replace(third, earlier)
+        rolling.replace(third, previous)
         rolling.lead(first)
         rolling.join(PROGRAM)
         rolling.leave(third)
         rolling.replace(second, PROGRAM)
         rolling.lead(second)
-        newcomer = rolling.join(earlier)
+        newcomer = rolling.join(previous)
         rolling.lead(newcomer)
         rolling.lead(second)
         history = audience.told()
@@ -198,9 +200,9 @@ def test_a_rollback_and_servers_that_come_and_go(cluster: Cluster, earlier: Prog
 
 
 @pytest.mark.long
-def test_a_fight_for_a_lock_goes_on(cluster: Cluster, earlier: Program, tmp_path: Path) -> None:
+def test_a_fight_for_a_lock_goes_on(cluster: Cluster, previous: Program, tmp_path: Path) -> None:
     """Every hand-over of the lock holds, whichever release leads, and the lead goes back and forth."""
-    start(cluster, earlier)
+    start(cluster, previous)
     first, second, third = cluster.servers
     with Fight(cluster, tmp_path) as fight:
         rolling = Rolling(cluster, fight.bystander.more)
@@ -215,11 +217,11 @@ def test_a_fight_for_a_lock_goes_on(cluster: Cluster, earlier: Program, tmp_path
 
 
 @pytest.mark.long
-def test_the_level_rises_under_writes(cluster: Cluster, earlier: Program, seed: int, tmp_path: Path) -> None:
+def test_the_level_rises_under_writes(cluster: Cluster, previous: Program, seed: int, tmp_path: Path) -> None:
     """Each server goes on from an old snapshot of another age, with a lease and sessions in it."""
-    start(cluster, earlier)
+    start(cluster, previous)
     audience = Audience(cluster.servers, seed)
-    with holding(cluster.servers[0], earlier) as (key, note, token), audience:
+    with holding(cluster.servers[0], previous) as (key, note, token), audience:
         with audience.recorder.operation("holder", "", WRITE, key, note) as operation:
             operation.result = token
         rolling = Rolling(cluster, audience.more)

@@ -116,10 +116,10 @@ def upgrade(cluster: Cluster, callers: Callers, rng: Random) -> None:
 @pytest.mark.parametrize("begins_old", [False, True], ids=["new", "upgraded"])
 @pytest.mark.alone
 def test_processes_under_kills_pauses_and_a_restore(
-    begins_old: bool, cluster: Cluster, level_3: tuple[str, str], seed: int, tmp_path: Path
+    begins_old: bool, cluster: Cluster, previous: tuple[str, str], seed: int, tmp_path: Path
 ) -> None:
     """Callers, consumers and servers die and freeze in the middle of calls, and every caller goes on committing."""
-    cluster.program = level_3 if begins_old else PROGRAM
+    cluster.program = previous if begins_old else PROGRAM
     rng, addresses = Random(seed), [server.address for server in cluster.form().servers]
     callers = Callers(tmp_path, addresses, seed)
     try:

@@ -5,9 +5,7 @@ from __future__ import annotations
 from tests.support.fixtures import (
     cluster,
     earlier,
-    level_2,
     level_3,
-    level_4,
     old,
     previous,
     pytest_runtest_makereport,
@@ -19,9 +17,7 @@ from tests.support.fixtures import (
 __all__ = [
     "cluster",
     "earlier",
-    "level_2",
     "level_3",
-    "level_4",
     "old",
     "previous",
     "pytest_runtest_makereport",

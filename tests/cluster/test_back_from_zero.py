@@ -357,11 +357,11 @@ def test_a_recovered_cluster_goes_on_backing_up(cluster, target):
 
 
 @pytest.mark.long
-def test_a_cluster_of_0_3_0_gets_a_target_and_keeps_its_data(cluster, target, level_3):
+def test_a_cluster_gets_a_target_during_its_upgrade_and_keeps_its_data(cluster, target, previous):
     """A backup of another cluster lies there, and is not restored."""
     leave_behind(target, 5, [("seat", b"eve")])
     (target / NAME).unlink()
-    cluster.program = level_3
+    cluster.program = previous
     cluster.form().leader().put("seat", "ann")
     for server in cluster.servers:
         server.stop()

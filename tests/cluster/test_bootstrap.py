@@ -9,7 +9,7 @@ import pytest
 from tests.cluster.harness import equals
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM
-from tests.support.releases import LEVEL_3, PREVIOUS, VERSIONS, level_of
+from tests.support.releases import PREVIOUS, VERSIONS, level_of
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -67,17 +67,16 @@ def test_servers_that_expect_different_numbers_found_nothing(cluster: Cluster) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("old", [1, 2])
-@pytest.mark.parametrize("earlier", [pytest.param(LEVEL_3, marks=pytest.mark.long), PREVIOUS], indirect=True)
-def test_servers_of_two_releases_found_one_cluster(cluster: Cluster, earlier: tuple[str, str], old: int) -> None:
+def test_servers_of_two_releases_found_one_cluster(cluster: Cluster, previous: tuple[str, str], old: int) -> None:
     """With a list of exactly the founders, both releases plan the same cluster."""
     servers = equals(cluster, 3)
     for server in servers[:old]:
-        server.program = earlier
+        server.program = previous
     for server in servers:
         server.start()
 
     cluster.agree()
-    assert servers[0].status()["version"] == VERSIONS[Path(earlier[1]).parent.name]
+    assert servers[0].status()["version"] == VERSIONS[Path(previous[1]).parent.name]
     assert [peer["voter"] for peer in servers[2].ask("raft.peers")] == [True] * 3
 
 

@@ -18,33 +18,6 @@ def start_as(server, cluster_name):
 
 
 @pytest.mark.slow
-def test_a_cluster_of_0_4_0_gets_its_name_by_a_rolling_restart(cluster, level_4):
-    """Meanwhile an old member bridges to no other name, neither as a peer nor by its own restart."""
-    cluster.program = level_4
-    first, second, third = members = cluster.form(3).servers[:]
-    first.put("price", "100")
-    start_as(first, "production")
-    cluster.agree()
-
-    stranger = cluster.add(join=third)
-    start_as(stranger, "staging")
-    stranger.wait_log("belongs to the cluster named production, not staging")
-    third.wait_member(stranger, "left")
-    assert stranger.wait_status("it answers", bool)["cluster_id"] == ""
-    assert not third.ask("health")["other_clusters"]
-    stranger.kill()
-
-    start_as(second, "staging")
-    assert second.wait_exit() == 2
-    assert "--cluster-name production to adopt that name, or --cluster-name production:staging" in second.log_text()
-    for server in (second, third):
-        start_as(server, "production")
-        cluster.agree(members)
-    assert {(one.status()["cluster_name"], one.get("price")) for one in members} == {("production", b"100")}
-    assert "production" in third.cli("status").out
-
-
-@pytest.mark.slow
 def test_a_target_passes_only_to_its_own_name_or_a_rename(cluster, tmp_path):
     """The ownership lease is free, so only the name keeps the other cluster out.  The new name is stored."""
     (tmp_path / "target").mkdir()

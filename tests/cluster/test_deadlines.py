@@ -39,28 +39,3 @@ def test_an_outage_counts_towards_a_deadline(cluster: Cluster) -> None:
     expire(leader, {"short": 100})
     for server in cluster.servers:
         server.wait_status("the keys to go", lambda status: status["store_keys"] == 1)
-
-
-@pytest.mark.long
-def test_deadlines_wait_for_the_last_server_of_0_3_0(cluster: Cluster, level_3: tuple[str, str]) -> None:
-    """Until then it can apply every entry of a newer leader."""
-    old, new, _ = cluster.add(), cluster.add(), cluster.add()
-    current, old.program = old.program, level_3
-    for server in cluster.servers:
-        server.start()
-    cluster.agree()
-    if cluster.leader() is old:
-        old.stop()
-        cluster.leader([server for server in cluster.servers if server is not old])
-        old.start()
-        cluster.agree()
-    expire(new, {"refused": 3_600_000})
-    new.put("kept", "1")
-    assert (old.get("kept"), old.get("refused")) == (b"1", None)
-    old.stop()
-    old.program = current
-    old.start()
-    cluster.leader().wait_status("level 4", lambda status: status["level"] >= 4)
-    expire(cluster.leader(), {"short": 100, "long": 3_600_000})
-    wait_until("the key to go", lambda: old.get("short") is None)
-    assert sorted(cluster.same_state()) == ["kept", "long"]

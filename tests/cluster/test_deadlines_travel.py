@@ -6,17 +6,15 @@ from io import BytesIO
 
 import pytest
 
-from actors.etcd.store_client import etcd_result
-from quorate import Queue, Refused, Replicated, SyncClient, Table, command, query
+from quorate import Queue, Replicated, SyncClient, Table, command, query
 from storage.backup.file_format import BackupReader, BackupWriter, Head
 from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.commit_protocol import TimedCommit
 from storage.kv.messages.etcd_protocol import DeadlinesRequest
-from storage.kv.messages.protocol import encode
+from storage.kv.messages.protocol import encode, etcd_result
 from storage.kv.state.records import first_head, with_deadline
 from tests.etcd.servers import endpoint, form
 from tests.support.command import PROGRAM, environment, run
-from tests.support.releases import LEVEL_3
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.cluster
@@ -200,53 +198,6 @@ def test_a_move_refuses_a_source_with_deadlines(cluster):
     assert "the same cluster" in run("move", endpoint(source), endpoint(source)).error
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("earlier", [LEVEL_3], indirect=True)
-def test_0_3_0_refuses_deadlines_and_takes_all_else(cluster, earlier, tmp_path):
-    server, file = cluster.add(), tmp_path / "b"
-    server.program = earlier
-    server.start()
-    cluster.agree()
-    for has_heads in (True, False):
-        aged(file, has_heads=has_heads)
-        assert "need release 0.4.0" in run("restore", str(file), "--address", server.address, program=earlier).error
-    assert "level 4" in run("restore", str(file), "--address", server.address).error
-
-    with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
-        site = Site.on(client)
-        with pytest.raises(Refused, match="need a cluster of level 4"):
-            site.log_in(60)
-        assert not server.state()
-        with pytest.raises(Refused, match="level 4"):
-            site.post("mail", 60)
-        site.log_in(None)
-        site.log_in(None)
-        site.replace()
-    assert server.get("replicated/site/default/logins/ann") == b"2"
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("earlier", [LEVEL_3], indirect=True)
-def test_0_3_0_restores_a_stores_state_only_without_deadlines(cluster, earlier, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "own.py").write_text("from storage.kv.store import KeyValueStore\n\nclass Own(KeyValueStore): ...\n")
-    app, file = ("--app", "own:Own"), str(tmp_path / "b")
-    new, old = cluster.add(), cluster.add()
-    for server, program in (new, new.program), (old, earlier):
-        server.program, server.options = program, app
-        server.start()
-        cluster.agree([server])
-    put(new, lasts=HOUR_MS)
-    assert new.cli("backup", "--state", file).code == 0
-    assert run("restore", file, "--replace", "--force", "--address", old.address).code == 1
-
-    put(new, lasts=0)
-    assert new.cli("backup", "--state", file).code == 0
-    assert run("restore", file, "--replace", "--force", "--address", old.address, program=earlier).code == 0
-    assert old.get("k/lasts") == b"v"
-    assert new.cli("kv", "get", "k/lasts", "--revision", "1").code == 0, "the backup has left the history alone"
-
-
 @pytest.mark.long
 @pytest.mark.parametrize("app", [(), ("--app", "tests.cluster.fakes:Shop")], ids=["at once", "in batches"])
 def test_an_item_that_fell_due_in_the_backup_is_ready_after_the_restore(cluster, tmp_path, app):
@@ -265,20 +216,11 @@ def test_an_item_that_fell_due_in_the_backup_is_ready_after_the_restore(cluster,
     assert sum(map(bool, deadlines(server).values())) == 1
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("earlier", [LEVEL_3], indirect=True)
-def test_0_3_0_makes_no_backup_without_the_deadlines(cluster, earlier, tmp_path):
-    server, file = cluster.form(1).leader(), tmp_path / "b"
-    put(server, lasts=HOUR_MS)
-    assert run("backup", str(file), "--address", server.address, program=earlier).code == 1
-    assert not file.exists()
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "how", ["atomic", *(pytest.param(one, marks=pytest.mark.long) for one in ("batches", "state"))]
 )
-def test_a_restored_claim_has_the_time_that_it_had_left_and_0_4_0_ends_it(cluster, level_4, tmp_path, how):
+def test_a_restored_claim_has_the_time_that_it_had_left(cluster, tmp_path, how):
     app = [] if how == "atomic" else ["--app", "tests.cluster.fakes:Shop"]
     server, file, queue = cluster.add(*app), str(tmp_path / "b"), "replicated/c/i/q/"
     server.start()
@@ -289,11 +231,3 @@ def test_a_restored_claim_has_the_time_that_it_had_left_and_0_4_0_ends_it(cluste
     assert server.cli("backup", *["--state"] * (how == "state"), file).code == 0
     assert server.cli("restore", file, "--replace", "--force").code == 0
     assert deadlines(server) == about({"replicated/c/i/~queue/q/claimed/a/1": time.time() * 1000 + HOUR_MS})
-    if how == "atomic":
-        server.kill()
-        old = cluster.add()
-        old.program, old.options = level_4, server.options
-        old.start()
-        cluster.agree([old])
-        assert old.cli("restore", file).code == 0
-        assert [*old.state()] == [queue + "1~lost"]

@@ -331,23 +331,6 @@ def test_a_replica_that_has_joined_just_before_the_end_takes_the_cluster_over(cl
     assert new.get("kept") == b"1"
 
 
-@LONG
-def test_beside_0_3_0_the_backup_is_not_final(cluster: Cluster, level_3: tuple[str, str]) -> None:
-    """The cluster is at level 3, which has no seal."""
-    today, cluster.program = cluster.program, level_3
-    old = cluster.add()
-    start_ready(old)
-    cluster.program = today
-    new = [cluster.add("--backup-to", str(target_of(cluster)), *PATIENT) for _ in range(2)]
-    start_ready(*new)
-    assert old.stop() == 0
-    cluster.leader().put("kept", "1")
-
-    assert 74 in stop_together(*new)
-    assert any("the last backup is not final" in server.log_text() for server in new)
-    assert "final" not in latest(cluster)
-
-
 def has_on_disk(server: Server, value: bytes) -> bool:
     """Whether any file in its data directory has these bytes."""
     return any(value in path.read_bytes() for path in server.data_dir.rglob("*") if path.is_file())

@@ -12,20 +12,16 @@ import pytest
 from quorate import SyncClient
 from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
-from tests.support.releases import LEVEL_5, program_of
 from tests.support.sql_twin import Shop, Twin
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
-@pytest.mark.parametrize("release", [None, LEVEL_5])
-def test_answers_are_right_across_a_killed_leader(cluster: Cluster, tmp_path: Path, release: str | None) -> None:
+def test_answers_are_right_across_a_killed_leader(cluster: Cluster, tmp_path: Path) -> None:
     cluster.key = generate(tmp_path / "cluster.key")
     rights = "--client-of", str(cluster.key), "--prefix", "replicated/shop/default/", "--role"
     reads, writes = (generate(tmp_path / f"{role}.key", *rights, role) for role in ("read", "write"))
-    if release:
-        cluster.program = program_of(tmp_path / "old", release)
     addresses = [one.address for one in cluster.form().running]
     with (
         closing(Twin(0)) as twin,

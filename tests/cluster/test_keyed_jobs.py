@@ -1,7 +1,6 @@
 """Keyed jobs with real processes: kills, a consumer of 0.7.0, exports, backups and a held level."""
 
 import re
-import subprocess
 import sys
 import time
 from contextlib import ExitStack
@@ -10,14 +9,14 @@ from random import Random
 
 import pytest
 
-from quorate import Refused, Retry, SyncClient, consume, schedule
-from storage.kv.messages.claim_protocol import Claim, Ending
+from quorate import SyncClient
+from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.protocol import encode
 from tests.support import keyed_jobs
 from tests.support.command import ROOT, environment
 from tests.support.keyed_jobs import Pages, job_keys
 from tests.support.process import Process
-from tests.support.releases import export
+from tests.support.releases import PREVIOUS, export
 from tests.support.waiting import DEADLINE_S, wait_until
 from transport.protocol import ForStore
 
@@ -29,7 +28,7 @@ def starts(process):
 @pytest.mark.long
 def test_no_job_is_lost_or_overlaps_and_no_cancelled_job_starts(cluster, tmp_path):
     cluster.form()
-    old = export(tmp_path / "old", "0.7.0", "actors", "quorate", "storage", "transport")
+    old = export(tmp_path / "old", PREVIOUS, "actors", "quorate", "storage", "transport")
     line = sys.executable, "-P", keyed_jobs.__file__, *cluster.addresses
     consumers = [
         Process(tmp_path, f"consumer{at}", *line, env=environment({"PYTHONPATH": str(code)}))
@@ -70,26 +69,7 @@ def test_no_job_is_lost_or_overlaps_and_no_cancelled_job_starts(cluster, tmp_pat
 
 
 @pytest.mark.long
-def test_a_cancel_by_release_0_8_0_outlasts_a_restore_and_the_leader(cluster, tmp_path):
-    server, backup = cluster.form().servers[0], str(tmp_path / "backup")
-    old = export(tmp_path / "old", "0.8.0", "actors", "quorate", "storage", "transport")
-    cancel = f"from keyed_jobs import *; assert Pages.on(SyncClient({server.address!r})).cancel('a')"
-    with SyncClient(*cluster.addresses, timeout_s=DEADLINE_S) as client:
-        pages = Pages.on(client)
-        for token in "xy":  # The second job is blocked, so its locator has notes.
-            pages.add(f"a {token}")
-            client.propose(ForStore(encode(Claim(pages.jobs.prefix, 600_000, [token]))))
-        (old / "keyed_jobs.py").symlink_to(keyed_jobs.__file__)
-        subprocess.run([sys.executable, "-P", "-c", cancel], env=environment({"PYTHONPATH": str(old)}), check=True)
-        assert server.cli("backup", backup).code == server.cli("restore", backup, "--replace").code == 0
-        cluster.leader().kill()
-        assert len(job_keys(client)) == 2
-        client.propose(ForStore(encode(Claim(pages.jobs.prefix, 1, endings=[Ending("x", "give_back")]))))
-        assert job_keys(client) == []
-
-
-@pytest.mark.long
-def test_keys_survive_exports_and_backups_and_need_level_8(cluster, tmp_path, caplog):
+def test_keys_survive_exports_and_backups(cluster, tmp_path):
     server, rows, backup = cluster.form(1).servers[0], str(tmp_path / "rows.jsonl"), str(tmp_path / "backup")
 
     def succeed(*line):
@@ -116,27 +96,3 @@ def test_keys_survive_exports_and_backups_and_need_level_8(cluster, tmp_path, ca
         assert ([*map(pages.cancel, "abc")], job_keys(client)) == ([True] * 3, [])
         succeed("restore", backup, "--replace")
         assert (job_keys(client), [*map(pages.cancel, "abc")]) == (stored, [True, False, True])
-
-    server.stop()
-    cluster.servers.clear()
-    held = cluster.add("--max-level", "7", index=1)
-    held.start()
-    cluster.agree()
-    for line in (("import", rows, "--jobs"), ("restore", backup)):
-        assert "level 8" in held.cli(*line).err
-    with SyncClient(held.address, timeout_s=DEADLINE_S) as client:
-        pages = Pages.on(client)
-        assert client.kv.list("replicated/").items == []
-        with pytest.raises(Refused, match="level 8"):
-            pages.add("a", delay_s=5)
-        with schedule(pages.jobs, "a", cron="@daily", key="a"):
-            wait_until("the schedule says why", lambda: "jobs with a key need" in caplog.text)
-        assert (pages.cancel("a"), job_keys(client)) == (False, [])
-
-        def put_off(_):
-            raise Retry(delay_s=600)
-
-        client.kv.put(pages.jobs.prefix + "1", '"plain"')
-        with consume(pages.jobs, put_off, attempts=1):
-            wait_until("the job is delayed", lambda: "/delayed/" in job_keys(client)[0])
-        assert "Retry uses up an attempt" in caplog.text

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -12,7 +11,6 @@ from quorate import Client, Refused
 from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
 from tests.support.command import Outcome, run
-from tests.support.server import Server
 
 pytestmark = pytest.mark.cluster
 
@@ -87,37 +85,3 @@ async def test_a_refusal_is_of_one_request_alone(cluster: Cluster, tmp_path: Pat
         await client.kv.watch("shop/", prefix=True)
         with pytest.raises(Refused, match="not all keys"):
             await client.kv.watch("", prefix=True)
-
-
-@pytest.mark.slow
-def test_an_older_server_refuses_limited_keys_and_the_others_serve_them(
-    cluster: Cluster, old: tuple[str, str], tmp_path: Path
-) -> None:
-    """One that knows no limits lets nobody in who has them; the others serve under any leader, and old files are good.
-
-    A program that knows none is told so.
-    """
-    cluster.key = generate(tmp_path / "cluster.key")
-    first, new = cluster.add(), cluster.add()
-    first.program = old
-    first.start()
-    first.wait_role("leader")
-    new.start()
-    cluster.agree()
-    shop = limited(tmp_path / "shop.key", cluster, "write", "shop/")
-    full = generate(tmp_path / "client.key", "--client-of", str(cluster.key))
-
-    def put(server: Server, key: Path, name: str) -> Outcome:
-        return run("kv", "put", name, "v", "--address", server.address, "--key", str(key))
-
-    assert put(new, shop, "shop/a").code == 0
-    assert put(new, shop, "lamp/a").code == 1
-    turned_away = put(first, shop, "shop/a")
-    assert turned_away.code == 3
-    assert "turned the connection away" in turned_away.error
-    options = ["--address", new.address, "--key", str(shop)]
-    by_old = subprocess.run([*old, "kv", "put", "shop/a", "v", *options], capture_output=True, check=False)
-    assert (by_old.returncode, b"the program's release of Quorate does not support" in by_old.stderr) == (1, True), (
-        by_old
-    )
-    assert [put(server, full, "lamp/a").code for server in (first, new)] == [0, 0]

@@ -303,13 +303,3 @@ async def test_a_tasks_command_goes_to_the_leader_when_the_hosts_follower_is_fro
             assert decode_result(await propose_own(client, put("a", b""))).revision == revision + 1
         finally:
             own.resume()
-
-
-def test_a_server_of_0_4_0_is_asked_for_a_ticket_once(cluster, level_4):
-    cluster.program = level_4
-    with SyncClient(cluster.form(1).leader().address, timeout_s=DEADLINE_S) as client:
-        revision, route = write(client, "a"), async_client(client)._local
-        wait_until(
-            "it has refused", lambda: not has_local_socket(client) and route.question and route.breaker.probe_at == inf
-        )
-        assert write(client, "a") == revision + 1

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate import Client, Found, LeaseLost, Lock, NotFound, Put, SyncClient
+from quorate import Client, LeaseLost, Lock, NotFound, Put, SyncClient
 from quorate.lock_queue import SHORT
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM, environment, run
@@ -434,19 +434,3 @@ def test_a_waiting_command_outlasts_an_outage(cluster: Cluster) -> None:
 
         assert command.result(DEADLINE_S).out == "elected\n"
         assert thread.result(DEADLINE_S) > queued
-
-
-@pytest.mark.long
-async def test_a_long_queue_is_served_by_an_earlier_release(cluster: Cluster, earlier: tuple[str, str]) -> None:
-    """Release 0.1.0 does not know the queries that tell when a key was created."""
-    cluster.program = earlier
-    tokens: list[int] = []
-
-    async def hold() -> None:
-        async with client.lock("old") as lock:
-            assert await client.holder("old") == Found(lock.key, b"", lock.token)
-            tokens.append(lock.token)
-
-    async with Client(*addresses(cluster.form(1))) as client:
-        await asyncio.gather(*(hold() for _ in range(2 * SHORT)))
-    assert tokens == sorted(set(tokens))

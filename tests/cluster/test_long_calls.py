@@ -13,9 +13,7 @@ from quorate import ClientError, Replicated, SyncClient, Table, command, query
 from storage.kv.messages import protocol as kv
 from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
-from tests.support.command import PROGRAM
 from tests.support.server import Server
-from tests.support.waiting import wait_until
 from transport.protocol import LOCAL
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -73,44 +71,9 @@ def test_a_long_query_outlasts_its_leader_and_the_history(cluster: Cluster, tmp_
         assert log.total(visit) == ROWS
 
 
-def test_a_long_query_ends_on_0_3_0(cluster: Cluster, tmp_path: Path, level_3: tuple[str, str]) -> None:
-    """Its servers refuse to keep a view, and do so otherwise for a limited key."""
-    cluster.program = level_3
-    key = start(cluster, tmp_path, 1)
-    for file in (key, cluster.key):
-        with SyncClient(cluster.servers[0].address, key=file, timeout_s=30) as client:
-            assert filled(client, "scanned").total(lambda _: None) == ROWS
-
-
 def read_locally(server: Server) -> bytes | None:
     """The value of "seat"; None if the server refuses."""
     with suppress(ClientError):
         found = kv.decode_result(server.ask("read", [kv.get("seat"), LOCAL])[0])
         return found.value if isinstance(found, kv.Found) else b""
     return None
-
-
-def test_a_follower_reads_beside_0_3_0(cluster: Cluster, level_3: tuple[str, str]) -> None:
-    """Either release leads. Only this one serves local reads, and only while it hears a leader."""
-    for program in (level_3, level_3, PROGRAM):
-        cluster.program = program
-        cluster.add().start()
-    cluster.agree()
-    old, _, new = cluster.servers
-
-    for leader, value in ((old, b"ann"), (new, b"bob")):
-        # A leader gives a transfer up after one election timeout, which a busy machine may exceed.
-        wait_until(
-            f"{leader} leads",
-            lambda to=leader: (now := cluster.leader()) is to or now.cli("raft", "transfer", to.name).code == 0,
-        )
-        cluster.agree()
-        leader.put("seat", value)
-        assert {server.get("seat") for server in cluster.servers} == {value}
-        wait_until("a local read", lambda value=value: read_locally(new) == value)
-        assert read_locally(old) is None
-
-    for server in cluster.servers[:2]:
-        server.kill()
-    wait_until("a refusal", lambda: read_locally(new) is None)
-    assert new.get_stale("seat").answer == b"bob"

@@ -8,7 +8,7 @@ from threading import Event
 
 import pytest
 
-from quorate import Refused, SyncClient
+from quorate import SyncClient
 from storage.levels import LEVEL
 from tests.releases.market import Market
 from tests.support.command import typed
@@ -108,14 +108,13 @@ def test_a_limit_holds_through_a_recovery_until_it_is_lifted_and_lowers_nothing(
         with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
             Market.on(client).offer(name, 1)
 
-    start("3")
-    with pytest.raises(Refused, match=r"level 4.*QUORATE_MAX_LEVEL"):
-        offer("too early")
+    start(str(HELD))
+    offer("held")
     server.stop()
     assert typed("recover", "--data-dir", str(server.data_dir), "--yes").code == 0
-    start("3")
+    start(str(HELD))
     assert f"level {LEVEL} is held back by --max-level" in server.cli("status").out
-    assert server.status()["level"] == 3
+    assert server.status()["level"] == HELD
 
     server.stop()
     start("")
@@ -123,13 +122,12 @@ def test_a_limit_holds_through_a_recovery_until_it_is_lifted_and_lowers_nothing(
     offer("lifted")
 
     server.stop()
-    start("3")
-    server.wait_log("--max-level 3 cannot lower it")
+    start(str(HELD))
+    server.wait_log(f"--max-level {HELD} cannot lower it")
     offer("too late to hold")
 
 
-@pytest.mark.parametrize("options", [["--max-level=1"], ["--max-level=4", "--backup-to={}/backups"]])
-def test_a_limit_that_cannot_work_is_refused(tmp_path, options):
-    done = typed("start", "--data-dir", str(tmp_path / "data"), *(one.format(tmp_path) for one in options))
+def test_a_limit_that_cannot_work_is_refused(tmp_path):
+    done = typed("start", "--data-dir", str(tmp_path / "data"), f"--max-level={HELD - 1}")
     assert done.code != 0
     assert "--max-level" in done.error

@@ -10,9 +10,8 @@ from urllib.request import Request, urlopen
 import pytest
 
 from quorate import Client, Queue, Replicated, SyncClient, Table, command, consume, query
-from tests.support.command import ROOT, environment, run, typed
+from tests.support.command import ROOT, environment, typed
 from tests.support.pages import commands
-from tests.support.releases import program_of
 from tests.support.waiting import wait_until
 from transport import keys
 
@@ -213,27 +212,3 @@ def test_one_instance_is_enough_to_report_but_only_a_whole_class_reveals_names(c
     figures(server, "", 1)
     figures(server, "Till.total", 1)
     assert "action=methods" not in server.log_text()
-
-
-def test_an_earlier_server_is_asked_once_and_gets_the_figures_after_its_upgrade(cluster, tmp_path):
-    server = cluster.add("--log-level", "debug")
-    server.program = program_of(tmp_path / "release", "0.7.0")
-    server.start()
-    cluster.agree()
-    assert "runs Quorate 0.7.0, which keeps no method statistics" in run("methods", "--address", server.address).err
-    with SyncClient(server.address, timeout_s=60) as client:
-        Till.on(client).put(1)
-        server.wait_log("methods.report")
-        Till.on(client).put(2)
-        refreshes = server.log_text().count("members: ok")
-        wait_until("two more reports were due", lambda: server.log_text().count("members: ok") > refreshes + 2)
-        [line] = [line for line in server.log_text().splitlines() if "methods.report" in line]
-        assert "debug" in line.lower()
-        metrics = server.ask("metrics")
-        assert not any(count for name in ("gateway_refused", "audit_changes") for _, count in metrics[name])
-
-        server.stop()
-        server.program = cluster.program
-        server.start()
-        cluster.agree()
-        figures(server, "Till.put", 2)

@@ -17,14 +17,14 @@ import pytest
 
 from quorate import Duplicate, SyncClient, __version__
 from storage.kv.messages.protocol import Changed, Leased, decode_result, lease_of, revoke
-from storage.levels import LEVEL
+from storage.levels import LEVEL, SERVED_LEVEL
 from tests.etcd.servers import call, endpoint, form
 from tests.releases.club import Club
 from tests.releases.shop import Shop
 from tests.support.cluster import Cluster, State
 from tests.support.command import PROGRAM, environment, run
 from tests.support.fixtures import made
-from tests.support.releases import LEVEL_3, LEVEL_4, PREVIOUS, RECORDED, RELEASE, VERSIONS, level_of, unpack
+from tests.support.releases import LEVEL_3, LEVEL_4, PREVIOUS, RECORDED, RELEASE, VERSIONS, unpack
 from tests.support.waiting import DEADLINE_S, wait_until
 from transport.protocol import SESSION_PROPOSE, SessionCommands
 
@@ -70,9 +70,17 @@ def test_a_cluster_goes_on_where_it_was(left: Left, store: Cluster) -> None:
         checked = run("check", str(directory))
         assert (checked.code, checked.err) == (0, ""), checked
 
-    for server in store.servers:
+    # Two directories are enough to raise the level, and the third catches up later.
+    *majority, late = store.servers
+    for server in majority:
         server.start()
+    for server in majority:
+        server.wait_status("it serves", lambda status: status["caught_up"] and status["level"] >= SERVED_LEVEL)
+    assert store.same_state(majority) == left.state
+    late.start()
     store.agree()
+    late.wait_status("the level has risen", lambda status: status["level"] == LEVEL)
+    store.leader().check_replicas_agree()
 
     assert store.same_state() == left.state
     first = store.servers[0]
@@ -242,15 +250,15 @@ def test_keys_and_tokens(left: Left) -> None:
 
 
 @pytest.mark.slow
-def test_releases_alternate_on_one_data_directory(cluster: Cluster, earlier: tuple[str, str]) -> None:
+def test_releases_alternate_on_one_data_directory(cluster: Cluster, previous: tuple[str, str]) -> None:
     """An upgrade that is taken back, and made after all: each opens what the other one leaves when it is killed.
 
     That can be done until every server has the new release.
     """
     other, server = cluster.add(), cluster.add()
-    other.program = earlier
+    other.program = previous
     other.start()
-    for number, program in enumerate([PROGRAM, earlier, PROGRAM]):
+    for number, program in enumerate([PROGRAM, previous, PROGRAM]):
         server.program = program
         server.start()
         cluster.agree()
@@ -262,16 +270,15 @@ def test_releases_alternate_on_one_data_directory(cluster: Cluster, earlier: tup
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("earlier", [one for one in VERSIONS if level_of(one) < LEVEL], indirect=True)
 def test_an_earlier_release_refuses_data_of_this_level_and_takes_its_backup(
-    cluster: Cluster, earlier: tuple[str, str], tmp_path: Path
+    cluster: Cluster, previous: tuple[str, str], tmp_path: Path
 ) -> None:
     """It says so in one line and spoils nothing.  The way back is a new cluster."""
     (server,) = cluster.form(1).servers
     server.put("k", "v")
     server.kill()
 
-    refused = run(*server.command, program=earlier)
+    refused = run(*server.command, program=previous)
     assert refused.code == 1
     assert "raft.db has format" in refused.error
 
@@ -280,11 +287,65 @@ def test_an_earlier_release_refuses_data_of_this_level_and_takes_its_backup(
     backup = str(tmp_path / "backup")
     assert server.cli("backup", backup).code == 0
     fresh = cluster.add()
-    fresh.program, fresh.options = earlier, ()
+    fresh.program, fresh.options = previous, ()
     fresh.start()
     cluster.agree([fresh])
-    assert run("restore", backup, "--address", fresh.address, program=earlier).code == 0
+    assert run("restore", backup, "--address", fresh.address, program=previous).code == 0
     assert fresh.get("k") == b"v"
+
+
+@pytest.mark.slow
+def test_a_directory_without_a_quorum_leaves_the_target_alone_until_its_cluster_is_back(
+    left: Left, store: Cluster
+) -> None:
+    """Only a leader raises the level, so until then the server has old data and today's rules for the target."""
+    (target := left.folder / "new.target").mkdir()
+    for server in store.servers:
+        server.options = (*server.options, "--backup-to", str(target), "--auto-recover", "--bootstrap-expect", "3")
+    alone, second, _ = store.servers
+    alone.start()
+    alone.wait_status("it has loaded its log", lambda status: status["store_keys"] and "backups" in status)
+    assert alone.cli("backup", "--consistency", "stale", str(left.folder / "stale.backup")).code == 0
+    assert alone.stop() == 0
+    assert [*target.rglob("*.backup")] == []
+
+    for server in (alone, second):
+        server.start()
+    wait_until("a put is acknowledged", lambda: alone.cli("kv", "put", "after", "1").code == 0)
+    wait_until("the target has a backup", lambda: [*target.glob("*.backup")])
+    kept = {key: value for key, (value, _) in alone.state().items()}
+    assert kept.keys() == {*left.state, "after"}
+    wait_until("all is shipped", lambda: not alone.status()["backups"]["unshipped_s"])
+    for other in made(left.folder / "other"):
+        (server,) = other.form(1).servers
+        assert server.cli("restore", str(target)).code == 0
+        assert {key: value for key, (value, _) in server.state().items()} == kept
+
+
+@pytest.mark.slow
+def test_a_server_beside_a_cluster_below_the_served_level_says_so_and_nothing_is_lost(
+    cluster: Cluster, earlier: tuple[str, str]
+) -> None:
+    """Somebody upgrades one server at a time, although all should have been stopped."""
+    cluster.program = earlier
+    cluster.form()
+    new = cluster.followers()[0]
+    new.stop()
+    cluster.leader().put("before", "1")
+    new.program = PROGRAM
+    new.start()
+    new.wait_log("Stop all servers")
+    assert "Stop all servers" in new.cli("health").out
+    old = next(server for server in cluster.servers if server is not new)
+    old.put("beside", "2")
+
+    for server in cluster.servers:
+        server.kill()
+        server.program = PROGRAM
+    for server in cluster.servers:
+        server.start()
+    cluster.agree()
+    assert sorted(cluster.same_state()) == ["before", "beside"]
 
 
 OLD_PROGRAM = """
@@ -302,19 +363,19 @@ asyncio.run(main())
 
 
 @pytest.mark.slow
-def test_clients_of_an_earlier_release_are_served(cluster: Cluster, earlier: tuple[str, str], tmp_path: Path) -> None:
+def test_clients_of_an_earlier_release_are_served(cluster: Cluster, previous: tuple[str, str], tmp_path: Path) -> None:
     """Its library and its command line, by a cluster at this release's level."""
     (server,) = cluster.form(1).servers
-    python, code = earlier[0], Path(earlier[1]).parent
+    python, code = previous[0], Path(previous[1]).parent
     command = [python, "-c", OLD_PROGRAM, server.address]
     printed = subprocess.check_output(command, cwd=code, env=environment(), text=True, timeout=DEADLINE_S)
     assert printed == f"{VERSIONS[code.name]} v\n"
 
     backup = str(tmp_path / "backup")
-    wait_until("it is healthy", lambda: run("health", "--address", server.address, program=earlier).code == 0)
+    wait_until("it is healthy", lambda: run("health", "--address", server.address, program=previous).code == 0)
     views = [["status"], ["members"], ["raft", "peers"]]
     for words in [*views, ["backup", backup], ["restore", backup, "--force"], ["kv", "get", "old/k"]]:
-        done = run(*words, "--address", server.address, program=earlier)
+        done = run(*words, "--address", server.address, program=previous)
         assert done.code == 0, done
     assert done.out == "v"
 
@@ -344,10 +405,10 @@ def test_two_releases_of_the_library_share_a_replicated_object(cluster: Cluster,
 
 
 @pytest.mark.slow
-def test_status_shows_what_waits_for_the_last_old_server(cluster: Cluster, old: tuple[str, str]) -> None:
+def test_status_shows_what_waits_for_the_last_old_server(cluster: Cluster, previous: tuple[str, str]) -> None:
     """The level also waits while that server is down, and rises when it is back with this release."""
     last, asked, _ = cluster.add(), cluster.add(), cluster.add()
-    last.program = old
+    last.program = previous
     for server in cluster.servers:
         server.start()
     cluster.agree()
@@ -356,9 +417,8 @@ def test_status_shows_what_waits_for_the_last_old_server(cluster: Cluster, old: 
         shown = " ".join(asked.cli("status").out.split())
         return all(line in shown for line in lines)
 
-    waits = f"upgrade level {LEVEL} is waiting for s0; it adds etcd's API"
-    wait_until("both releases show", lambda: shows(f"releases 0.1.0: s0; {__version__}: s1, s2", waits))
-    assert "ask a server that runs 0.2.0 or later" in last.cli("status").out
+    waits = f"upgrade level {LEVEL} is waiting for s0"
+    wait_until("both releases show", lambda: shows(f"releases {VERSIONS[PREVIOUS]}: s0; {__version__}: s1, s2", waits))
 
     last.stop()
     wait_until("it is missed", lambda: asked.ask("members")[0]["status"] == "failed")

@@ -101,25 +101,3 @@ def test_founders_and_then_two_survivors_share_a_history(cluster: Cluster) -> No
     assert revision > 2**32
     assert cluster.same_state(survivors) == {"k": (b"v", revision)}
     survivors[0].check_replicas_agree()
-
-
-@pytest.mark.long
-def test_an_upgraded_cluster_begins_an_epoch_on_demand(cluster: Cluster, level_2: tuple[str, str]) -> None:
-    """A recovery at level 2 warns. The upgrade changes only the lease ids, and a restore makes up for the rest."""
-    server = cluster.add()
-    today, server.program = server.program, level_2
-    server.start()
-    with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
-        lease = client.kv.grant(600)
-    server.kill()
-    assert "may repeat" in run("recover", "--yes", "--data-dir", str(server.data_dir)).out
-    server.program = today
-    server.start()
-    server.wait_status("it is upgraded", lambda status: bool(status["level"] >= 3))
-
-    with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
-        client.kv.renew(lease)
-        assert client.kv.put("k", "v") < 2**32 < client.kv.grant(600)
-        backup = str(cluster.folder / "backup")
-        assert server.cli("backup", backup).code == server.cli("restore", backup, "--replace").code == 0
-        assert client.kv.put("k", "w") > 2**32

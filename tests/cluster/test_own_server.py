@@ -283,15 +283,3 @@ def test_a_replica_that_has_missed_a_restore_changes_no_result(
 
     assert shop.transfer("ann", "bob") == 2
     shop.book("A1")
-
-
-@pytest.mark.long
-def test_calls_work_beside_a_server_of_0_3_0(cluster: Cluster, level_3: tuple[str, str]) -> None:
-    """It refuses local reads."""
-    cluster.program = level_3
-    with SyncClient(cluster.form().followers()[0].address, timeout_s=80) as client:
-        shop = Shop.on(client)
-        shop.fill()
-        wait_until("it has found its server", lambda: has_own_server(client))
-        assert [shop.transfer("ann", "bob") for _ in range(3)] == [1, 2, 3]
-        assert shop.page(ROWS) == ROWS

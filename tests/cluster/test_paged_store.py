@@ -10,9 +10,8 @@ from quorate import Client, Node, NodeConfig, Replicated, SyncClient, Table, com
 from storage.kv.messages.protocol import Found
 from storage.kv.store import KeyValueStore
 from tests.ports import free_ports
-from tests.support.releases import LEVEL_5
 from tests.support.tiny_pages import TINY_PAGES, damage, use_tiny_pages
-from tests.support.waiting import DEADLINE_S, wait_until
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -71,70 +70,6 @@ async def test_a_server_heals_a_page_that_was_damaged_in_memory(tmp_path, monkey
         await until_health_says(client, "a page of the store does not match its checksum")
         assert [item.value for item in (await client.kv.list("key/")).items] == [b"good"] * 40
         await until_health_says(client, "'healthy': True")
-
-
-@pytest.mark.parametrize("earlier", [LEVEL_5], indirect=True)
-def test_a_server_of_0_5_0_catches_up_from_one_with_pages(cluster, earlier):
-    """After the upgrade the level rises, and a server starts from a snapshot of pages."""
-    cluster.program = earlier
-    founder = cluster.form(1).leader()
-    cluster.program = TINY_PAGES
-    new = cluster.add()
-    new.start()
-    cluster.agree()
-    wait_until("it leads", lambda: new.cli("raft", "transfer", new.name).code == 0 or cluster.leader() is new)
-    with SyncClient(new.address, timeout_s=DEADLINE_S) as client:
-        Shop.on(client).add(range(300))
-        assert Shop.on(client).orders_of(7) == [7, 107, 207]
-        for _ in range(18):  # more than a snapshot keeps of the log
-            client.kv.put("filler", bytes(1_000_000))
-    cluster.same_state()
-
-    def check_loaded(server, index):
-        server.wait_log(f"restored the snapshot at index {index} ")
-        cluster.agree()
-        cluster.same_state()
-        new.check_replicas_agree()
-
-    index = new.ask("raft.snapshot")["index"]
-    cluster.program = earlier
-    late = cluster.add()
-    late.start()
-    check_loaded(late, index)
-
-    for server in (founder, late):
-        server.kill()
-        server.program = TINY_PAGES
-        server.start()
-        cluster.agree()
-    late.wait_status("the level has risen", lambda status: status["level"] >= 6)
-    late.put("after", "the rise")
-    index = late.ask("raft.snapshot")["index"]
-    late.kill()
-    late.start()
-    check_loaded(late, index)
-    cluster.check_no_alarm()
-
-
-@pytest.mark.parametrize("earlier", [LEVEL_5], indirect=True)
-def test_a_restore_beside_0_5_0_leaves_equal_rows_and_indexes(cluster, earlier, tmp_path):
-    cluster.program = earlier
-    old = cluster.form(1).leader()
-    cluster.program = TINY_PAGES
-    new = cluster.add()
-    new.start()
-    cluster.agree()
-    with SyncClient(new.address, timeout_s=DEADLINE_S) as client:
-        shop, file = Shop.on(client), str(tmp_path / "shop.backup")
-        shop.add(range(300))
-        assert new.cli("backup", file).code == 0
-        shop.add(range(300, 500))
-        assert new.cli("restore", file, "--replace").code == 0
-        assert shop.orders_of(7) == [7, 107, 207]
-        wait_until("it leads", lambda: new.cli("raft", "transfer", new.name).code == 0 or cluster.leader() is new)
-        assert shop.orders_of(7) == [7, 107, 207]
-    old.check_replicas_agree()
-    cluster.check_no_alarm()
 
 
 def test_a_page_that_was_damaged_on_disk_is_never_served(cluster):

@@ -296,18 +296,6 @@ async def test_a_node_survives_a_failed_write_and_stops_amid_a_recovery(
         assert b"ann" in await node.read(get("seat"))
 
 
-def test_a_survivor_of_0_3_0_can_only_be_backed_up(cluster: Cluster, tmp_path: Path, level_3: tuple[str, str]) -> None:
-    """The command says so."""
-    cluster.program = level_3
-    survivor, lost = cluster.form(2).servers
-    survivor.put("seat", "ann")
-    cluster.same_state()
-    lose(lost)
-
-    assert "data with `backup --consistency stale`" in survivor.cli("recover", "--yes").error
-    assert "backed up 1 key" in survivor.cli("backup", str(tmp_path / "backup"), "--consistency", "stale").out
-
-
 def test_the_commands_of_the_pages_save_a_survivor(cluster: Cluster, tmp_path: Path) -> None:
     """The question is answered at a terminal."""
     survivor, lost = cluster.form(2).servers

@@ -166,26 +166,6 @@ def test_a_dispute_outlasts_a_recovery_until_an_operator_decides(cluster: Cluste
 
 
 @pytest.mark.long
-def test_a_replacement_gives_a_damaged_leader_of_0_3_0_no_majority(cluster: Cluster, level_3: tuple[str, str]) -> None:
-    """The good store is on that release too. Once it is upgraded, an operator can keep it."""
-    bad = with_bad_memory(cluster, 2, level_3)
-    good = cluster.servers[1]
-    heir = add_from_snapshot(cluster, bad)
-    assert bad.status()["version"] == "0.3.0"
-    assert "no majority agrees among s0, s1" in heir.refuses(5, "verify").error
-    assert "Upgrade that server first" in heir.refuses(1, "replicas", "keep", good.name).error
-    assert good.get_stale("k").answer == FRAGILE
-    good.stop()
-    good.program = heir.program
-    good.start()
-    cluster.agree()
-    good.wait_status("it knows of the dispute", lambda said: bool(said["sides"]))
-    assert "resyncing s0, s2" in heir.cli("replicas", "keep", good.name).out
-    wait_until("all agree", lambda: good.cli("verify").code == 0)
-    assert heir.get_stale("k").answer == FRAGILE
-
-
-@pytest.mark.long
 def test_a_quarantine_holds_until_a_leader_resyncs(cluster: Cluster) -> None:
     """Started alone, the server gives out nothing of its store."""
     other, third, marked = cluster.form(3).servers

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,9 +12,6 @@ from quorate import Duplicate, Refused, Replicated, SyncClient, Table, command, 
 from quorate.testing import count_requests
 from tests.cluster.harness import generate
 from tests.support.cluster import Cluster, Server
-from tests.support.command import PROGRAM
-from tests.support.releases import LEVEL_4, program_of
-from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -141,86 +137,3 @@ def test_a_key_that_only_reads_finds_rows_with_and_without_the_definition(cluste
         assert Site.on(reader).count("b") == 2
         with pytest.raises(Refused):
             Site.on(reader, "other").count("b")
-
-
-@pytest.mark.long
-def test_values_are_unique_on_servers_of_0_3_0_and_after_their_upgrade(cluster: Cluster, level_3) -> None:
-    """The client scans until the servers can keep the index."""
-    cluster.program = level_3
-    server = cluster.form(1).leader()
-    with SyncClient(server.address, timeout_s=30) as client:
-        site = Site.on(client)
-
-        def check(key: int) -> None:
-            site.add({key: str(key)})
-            with pytest.raises(Duplicate):
-                site.add({9: "1"})
-            assert site.ids_of(str(key)) == [key]
-
-        check(1)
-        server.kill()
-        server.program = PROGRAM
-        server.start()
-        cluster.leader()
-        wait_until("the index is defined", lambda: site.ids_of("1") == [1] and client.kv.list(DEFINITIONS).items)
-        check(2)
-
-
-@pytest.mark.long
-def test_counts_work_on_servers_of_0_4_0_and_after_their_upgrade(cluster: Cluster, tmp_path: Path) -> None:
-    """The table is too large for the copy of `stale`."""
-    cluster.program = program_of(tmp_path / "old", LEVEL_4)
-    server = cluster.form(1).leader()
-    with SyncClient(server.address, timeout_s=30) as client:
-        site = Site.on(client)
-        OldSite.on(client).add({key: f"a{key}" for key in range(1_500)})
-        answers = iter(site.count.watch("a"))
-        assert next(answers) == 1_500
-
-        def check(count: int) -> None:
-            site.add_next("a")
-            assert site.count("a") == next(answers) == count
-            wait_until("the copy has it", lambda: site.count.stale("a").answer == count)
-
-        check(1_501)
-        server.kill()
-        server.program = PROGRAM
-        server.start()
-        cluster.leader()
-
-        def takes_one_request() -> bool:
-            with count_requests() as cost:
-                site.count("a")
-            return cost.requests == 1
-
-        wait_until("the server counts", takes_one_request)
-        check(1_502)
-
-
-@pytest.mark.long
-def test_ignoring_case_needs_no_scan_at_level_6_and_gets_its_new_rule_at_the_rise(
-    cluster: Cluster, tmp_path: Path
-) -> None:
-    """The table is too large for the copy of `stale`, and for the commit of a scan."""
-    cluster.program = program_of(tmp_path / "old", "0.6.0")
-    server, composed, decomposed = cluster.form(1).leader(), "jos\u00e9", "JOSE\u0301"
-    with SyncClient(server.address, timeout_s=60) as client:
-        for first in range(0, 12_000, 4_000):
-            OldSite.on(client).add({key: f"{key}@x" for key in range(first, first + 4_000)})
-        site = Accounts.on(client)
-        site.add({-1: composed, -2: decomposed})
-        with pytest.raises(Duplicate):
-            site.add({-3: "7@X"})
-        assert site.ids_of(composed) == site.ids_of.stale(composed).answer == [-1]
-        wait_until("the shape is stored", lambda: b"caseless" in client.kv.get("replicated/~shape.site").value)
-        row = {"key": f"replicated/site/default/users/{20_000:020}", "value": {"email": "8@X"}}
-        (file := tmp_path / "rows.jsonl").write_text(json.dumps(row))
-        assert server.cli("import", str(file), "--format=json").json["taken"] == 1
-
-        server.kill()
-        server.program = PROGRAM
-        server.start()
-        cluster.leader()
-        wait_until(
-            "the new rule holds", lambda: site.ids_of(composed) == site.ids_of.stale(composed).answer == [-2, -1]
-        )

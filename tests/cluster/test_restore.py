@@ -2,7 +2,6 @@
 
 import pytest
 
-from actors.etcd.store_client import etcd_result
 from commands.backups.restore_batches import restore_batches
 from commands.backups.restore_keys import restore_keys
 from commands.common.remote import Remote
@@ -11,11 +10,10 @@ from storage.backup.file_format import BackupReader, BackupWriter, Head
 from storage.backup.upload import Survey
 from storage.kv.messages.commit_protocol import Commit, TimedCommit
 from storage.kv.messages.etcd_protocol import DeleteRangeRequest, RangeRequest
-from storage.kv.messages.protocol import encode
+from storage.kv.messages.protocol import encode, etcd_result
 from tests.support.bank import Bank
 from tests.support.command import run
-from tests.support.releases import LEVEL_3, VERSIONS
-from tests.support.waiting import DEADLINE_S, wait_until
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.cluster
 
@@ -128,9 +126,8 @@ def test_a_key_file_restores_what_it_may_write(cluster, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("earlier", [LEVEL_3], indirect=True)
-def test_a_tenants_restored_queue_keeps_its_order_from_level_4_on(cluster, earlier, tmp_path):
-    """Its items are numbered above the store's revision. Below that level the restore warns."""
+def test_a_tenants_restored_queue_keeps_its_order(cluster, tmp_path):
+    """Its items are numbered above the store's revision."""
     cluster.key = key = tmp_path / "cluster.key"
     tenant, file = str(tmp_path / "tenant.key"), tmp_path / "b"
     run("keys", "generate", str(key))
@@ -140,16 +137,9 @@ def test_a_tenants_restored_queue_keeps_its_order_from_level_4_on(cluster, earli
         backup.add([(f"replicated/bank/default/outbox/{99:019}00000", b'"old"')])
         backup.end()
     server = cluster.add()
-    current, server.program = server.program, earlier
     server.start()
     cluster.agree()
     restore = "restore", str(file), "--force", "--address", server.address, "--key", tenant
-    assert "can overwrite its restored items" in run(*restore).err
-
-    server.stop()
-    server.program = current
-    server.start()
-    wait_until("the level has risen", lambda: server.ask("status")["level"] >= 4)
     again = run(*restore)
     assert (again.code, "warning" in again.err) == (0, False)
     with SyncClient(server.address, key=tenant, timeout_s=DEADLINE_S) as client:
@@ -176,8 +166,7 @@ def test_a_subclass_of_the_store_begins_a_new_epoch_too(cluster, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("earlier", list(VERSIONS)[1:], indirect=True)
-def test_an_earlier_release_restores_a_backup_of_this_one(cluster, earlier, tmp_path):
+def test_an_earlier_release_restores_a_backup_of_this_one(cluster, previous, tmp_path):
     """That is the way back from an upgrade. This release's command does it too: at level 2, by ordinary writes."""
     server, file = cluster.form(1).leader(), str(tmp_path / "b")
     with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
@@ -185,10 +174,10 @@ def test_an_earlier_release_restores_a_backup_of_this_one(cluster, earlier, tmp_
         client.kv.put("k", "saved")
     assert server.cli("backup", file).code == 0
     old = cluster.add()
-    old.program, old.options = earlier, ()
+    old.program, old.options = previous, ()
     old.start()
     cluster.agree([old])
-    assert run("restore", file, "--address", old.address, program=earlier).code == 0
+    assert run("restore", file, "--address", old.address, program=previous).code == 0
     assert fields(old, "leased").lease
     old.put("k", "changed")
     assert run("restore", file, "--replace", "--force", "--address", old.address).code == 0

@@ -34,10 +34,10 @@ def wipe_the_named(cluster: Cluster) -> tuple[list[Server], list[Server]]:
 
 @pytest.mark.parametrize("are_others_older", [False, True])
 def test_an_empty_founder_joins_the_members_that_call_it(
-    cluster: Cluster, level_3: tuple[str, str], are_others_older: bool
+    cluster: Cluster, previous: tuple[str, str], are_others_older: bool
 ) -> None:
     """None of its peers has a cluster or even runs."""
-    cluster.program = level_3 if are_others_older else PROGRAM
+    cluster.program = previous if are_others_older else PROGRAM
     named, others = wipe_the_named(cluster)
 
     for server in named:

@@ -42,8 +42,8 @@ def wait_shipped(folder, **keys):
     wait_until(f"the target has just {keys}", lambda: at_target(folder) == keys)
 
 
-def test_a_target_of_0_4_0_carries_on_and_its_founders_then_refuse_it(cluster, folder, tmp_path):
-    cluster.program = old = program_of(tmp_path / "old", LEVEL_4)
+def test_a_target_of_0_4_0_carries_on(cluster, folder, tmp_path):
+    cluster.program = program_of(tmp_path / "old", LEVEL_4)
     server = start(cluster.add("--backup-to", str(folder)))
     server.put("ann", "1")
     assert server.stop() == 0
@@ -53,10 +53,6 @@ def test_a_target_of_0_4_0_carries_on_and_its_founders_then_refuse_it(cluster, f
     server.put("eve", "3")
     wait_shipped(folder, ann="1", bob="2", eve="3")
     assert server.stop() == 0
-    shutil.rmtree(server.data_dir)
-    server.program = old
-    server.start()
-    server.wait_log("of the app 'KeyValueStore of release 0.5.0 or later'")
 
 
 def test_the_states_before_and_after_a_restore_both_reach_the_target(cluster, folder, tmp_path):

@@ -7,7 +7,6 @@ import pytest
 
 from quorate import StoreFull, SyncClient
 from tests.support.command import run, typed
-from tests.support.releases import program_of
 from tests.support.waiting import wait_until
 from transport import keys
 
@@ -77,12 +76,3 @@ def test_another_state_machine_has_no_tables(cluster):
     server.start()
     cluster.agree()
     assert "own state machine, so it has no tables" in run("sizes", "--address", server.address).err
-
-
-@pytest.mark.long
-def test_an_earlier_server_is_named_as_the_reason(cluster, tmp_path):
-    server = cluster.add()
-    server.program = program_of(tmp_path / "release", "0.8.0")
-    server.start()
-    cluster.agree()
-    assert "runs Quorate 0.8.0, which cannot estimate sizes" in run("sizes", "--address", server.address).err

@@ -11,7 +11,6 @@ import pytest
 from bench.harness.slow_disk import NoSlowDiskError, SlowDisk, build
 from storage.kv.messages.protocol import put
 from tests.support.cluster import Cluster
-from tests.support.command import PROGRAM
 from tests.support.load import Load
 from tests.support.server import Server
 from tests.support.verdict import check
@@ -81,16 +80,11 @@ def test_a_leader_whose_disk_is_stuck_hands_over_and_says_so(cluster: Cluster, p
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_older", [False, True], ids=["this release", "0.3.0"])
 @pytest.mark.alone
-def test_a_follower_whose_disk_hangs_loses_its_vote_and_regains_it(
-    cluster: Cluster, program: Path, level_3: tuple[str, str], is_older: bool
-) -> None:
+def test_a_follower_whose_disk_hangs_loses_its_vote_and_regains_it(cluster: Cluster, program: Path) -> None:
     """The leader says so in its log, `health` and `raft peers`."""
-    cluster.program = level_3 if is_older else PROGRAM
     disks = on_slow_disks(cluster, 1, program)
     (hung,) = disks
-    cluster.program = PROGRAM
     on_slow_disks(cluster, 3, program)
     leader = cluster.servers[1]
     leader.wait_status("all vote", lambda said: len(said["voters"]) == 4)
@@ -101,7 +95,7 @@ def test_a_follower_whose_disk_hangs_loses_its_vote_and_regains_it(
 
     def reports_of_one_term() -> tuple[str, str] | None:
         """Nothing after an election, as on a busy machine: a server that cannot store the new term is just silent."""
-        wait_until("this release leads", leads)
+        wait_until("it leads", leads)
         cluster.agree()
         before = leader.status()
         disks[hung].stall()

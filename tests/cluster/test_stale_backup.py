@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import json
 import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
 
 from storage.backup.file_format import BackupReader
 from tests.support.cluster import Cluster
-from tests.support.command import environment, run
+from tests.support.command import run
 from tests.support.guests import APP
 from tests.support.server import Server
 from transport.client.errors import OutcomeUnknown
@@ -108,16 +107,3 @@ def test_stale_backups_neither_remove_others_nor_count_for_the_alert(cluster: Cl
     assert server.cli("backup", str(folder), "--keep", "1").code == 0
     assert server.cli("backup", str(folder), "--keep", "1", *STALE).code == 0
     assert sorted("stale" in path.name for path in folder.glob("*.backup")) == [False, True]
-
-
-@pytest.mark.slow
-def test_0_3_0_reads_a_stale_backup(cluster: Cluster, tmp_path: Path, level_3: tuple[str, str]) -> None:
-    """It passes over the mark."""
-    (server,) = cluster.form(1).servers
-    file = str(tmp_path / "backup")
-    server.put("seat", "ann")
-    assert server.cli("backup", file, *STALE).code == 0
-    server.delete("seat")
-    line = *level_3, "restore", file, "--address", server.address
-    subprocess.run(line, env=environment({}), check=True, capture_output=True)
-    assert server.get("seat") == b"ann"

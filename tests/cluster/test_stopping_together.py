@@ -5,7 +5,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.support.cluster import Cluster
-from tests.support.releases import VERSIONS
 from tests.support.server import Server, start_ready
 from tests.support.waiting import wait_until
 
@@ -70,10 +69,9 @@ def test_three_new_servers_replace_all_old_ones_at_once(cluster: Cluster, option
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("earlier", list(VERSIONS)[1:], indirect=True)
-def test_servers_come_and_leave_under_an_earlier_release(cluster: Cluster, earlier: tuple[str, str]) -> None:
+def test_servers_come_and_leave_under_an_earlier_release(cluster: Cluster, previous: tuple[str, str]) -> None:
     """Two newcomers get votes, and the third is ready as a standby.  A leader of 0.2.0 knows no notice of a stop."""
-    today, cluster.program = cluster.program, earlier
+    today, cluster.program = cluster.program, previous
     leader = cluster.form(3).leader()
     cluster.program = today
     stop(add(cluster, 3, "--leave-on-stop"))

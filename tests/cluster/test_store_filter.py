@@ -1,9 +1,6 @@
 """The store's commands do not reach a program's own state machine, unless that has a store."""
 
 import asyncio
-import subprocess
-import sys
-from pathlib import Path
 
 import aiohttp
 import pytest
@@ -16,7 +13,6 @@ from storage.kv.store import KeyValueStore
 from tests.ports import free_ports
 from tests.support.command import run
 from tests.support.guests import Guests
-from tests.support.releases import LEVEL_2, program_of
 from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.cluster
@@ -80,21 +76,3 @@ def test_a_wrapped_store_serves_keys():
     with Servers(machine=Wrapper) as servers, SyncClient(*servers.addresses, timeout_s=DEADLINE_S) as client:
         client.kv.put("a", "1")
         assert client.kv.get("a").value == b"1"
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(
-    ("quorate_servers", "state"), [(Guests, LOOKALIKE), ((3, Private), b"")], indirect=["quorate_servers"]
-)
-def test_clients_of_0_2_0(quorate_servers, state, tmp_path):
-    """Their command line is refused. Their library is only if the class says that it has no such commands."""
-    address, old = quorate_servers.addresses[0], program_of(tmp_path / "old", LEVEL_2)
-    said = subprocess.run([*old, "kv", "put", "a", "1", "--address", address], capture_output=True, check=False)
-    assert b"nothing was changed" in said.stderr
-    script = f"import quorate; quorate.SyncClient({address!r}, timeout_s=30).propose({LOOKALIKE!r})"
-    subprocess.run([sys.executable, "-c", script], cwd=Path(old[-1]).parent, check=False)
-    with SyncClient(address, timeout_s=DEADLINE_S) as client:
-        for call in (lambda: client.kv.put("a", "1"), *[lambda: client.kv.get("a")] * 20):
-            with pytest.raises(Refused):
-                call()
-        assert client.read(b"") == state

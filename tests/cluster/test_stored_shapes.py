@@ -9,7 +9,6 @@ import pytest
 from quorate import Client, StoreFull, SyncClient, consume, delete_instance, list_instances
 from quorate.testing import Servers, count_requests
 from tests.cluster.harness import generate
-from tests.support.releases import LEVEL_4, program_of
 from tests.support.waiting import wait_until
 from tests.unit.quorate.replicated.releases import ADDED, CHANGES, MEMBER, NO_PHONE, options, release
 
@@ -201,9 +200,9 @@ def test_a_list_that_cannot_be_read_is_left_alone(program):
 
 
 @pytest.mark.slow
-def test_limited_keys_keep_their_shapes_within_their_rights_on_a_server_of_0_4_0(program, cluster, tmp_path):
+def test_limited_keys_keep_their_shapes_within_their_rights(program, cluster, tmp_path):
     """A key for a single field goes without."""
-    cluster.key, cluster.program = generate(tmp_path / "cluster.key"), program_of(tmp_path / "old", LEVEL_4)
+    cluster.key = generate(tmp_path / "cluster.key")
     program.address = cluster.form(1).leader().address
     for number, (within, warnings) in enumerate([("", 1), ("default/", 1), ("default/runs", 0)]):
         rights = "--client-of", str(cluster.key), "--role", "write", "--prefix", f"replicated/{program.name}/{within}"

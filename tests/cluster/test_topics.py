@@ -94,18 +94,14 @@ def test_rights_and_a_full_store(cluster, tmp_path):
         assert heard(listener) == ["again"]
 
 
-def test_a_listener_waits_at_level_8_and_through_restarts(cluster):
-    server = started(cluster, "--max-level", "8")
+def test_a_listener_waits_through_restarts(cluster):
+    server = started(cluster)
     with connect(server) as client:
         _, start = (room := Room.on(client)).page()
         listener = listen(room.said)
-        with pytest.raises(Refused, match="level 9, so nothing was written"):
-            room.say("too early")
-        assert room.page() == (0, start)
-        server.options = [*server.options, "--max-level", "9"]
         for text in "ab":
             server.kill()
             server.start()
-            server.wait_status("the level is 9", lambda status: status.get("level") == 9)
+            cluster.agree()
             room.say(text)
         assert heard(listener, 2) == heard(listen(room.said, after=start), 2) == ["a", "b"]

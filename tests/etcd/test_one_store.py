@@ -9,10 +9,10 @@ from urllib.request import urlopen
 import pytest
 
 from quorate import Client, LockBusy
-from tests.etcd.servers import call, endpoint, post, wait_serving
+from tests.etcd.servers import call, endpoint, wait_serving
 from tests.support.command import PROGRAM
 from tests.support.fixtures import made
-from tests.support.releases import program_of, unpack
+from tests.support.releases import unpack
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.etcd
@@ -106,34 +106,3 @@ def test_a_server_that_joins_a_lone_one_has_the_same_versions(cluster):
     wait_serving(endpoint(joiner))
     (kv,) = call(endpoint(joiner), "kv/range", key=b"k", serializable=True)["kvs"]
     assert (kv["create_revision"], kv["version"]) == (str(created), "2")
-
-
-def test_after_a_rolling_upgrade_all_servers_have_the_same_versions(cluster, tmp_path):
-    """Each is upgraded from a snapshot of another age, and so has seen other puts of the same key."""
-    for _ in range(3):
-        server = cluster.add()
-        server.program = program_of(tmp_path / "old")
-        server.start()
-    cluster.agree()
-    for server in cluster.servers:
-        server.put("k", "before the snapshot")
-        server.ask("raft.snapshot")
-        created = server.put("k", "after it")
-        if server is cluster.servers[-1]:
-            status, refusal = post(endpoint(cluster.servers[0]), "kv/put", {"key": b"k"})
-            assert (status, "upgrade every server" in refusal["message"]) == (503, True)
-        server.stop()
-        start_upgraded(server)
-        cluster.agree()
-    wait_serving(endpoint(server))
-    server.put("k", "at level 2")
-    server.ask("raft.snapshot")
-    server.kill()
-    server.start()
-    cluster.agree()
-    cluster.same_state()
-
-    for server in cluster.servers:
-        wait_serving(endpoint(server))
-        (kv,) = call(endpoint(server), "kv/range", key=b"k", serializable=True)["kvs"]
-        assert (kv["create_revision"], kv["version"]) == (str(created), "2")

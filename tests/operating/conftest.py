@@ -3,6 +3,6 @@
 from __future__ import annotations
 
 from tests.operating.hosts import hosts
-from tests.support.fixtures import cluster, level_2, old, pytest_runtest_makereport, shared
+from tests.support.fixtures import cluster, previous, pytest_runtest_makereport, shared
 
-__all__ = ["cluster", "hosts", "level_2", "old", "pytest_runtest_makereport", "shared"]
+__all__ = ["cluster", "hosts", "previous", "pytest_runtest_makereport", "shared"]

@@ -1,15 +1,12 @@
 """The limits that an operator sets, at every port of real servers."""
 
 import asyncio
-import subprocess
 from hashlib import sha256
 
 import pytest
 
 from quorate import Client, StoreFull
-from tests.support.command import environment
 from tests.support.other_ports import etcdctl, http
-from tests.support.releases import program_of
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.operating
@@ -62,33 +59,6 @@ async def test_a_full_store_refuses_puts_until_keys_are_deleted(cluster):
         await kv.put("c", "3")
     server.wait_log("the alarm is over")
     assert etcdctl(server, "alarm", "list") == ""
-
-
-def test_the_release_before_is_told_why(cluster, tmp_path):
-    """Its server has no quota, and comes to the same state."""
-    old = cluster.add()
-    old.program = program_of(tmp_path / "old")
-    old.start()
-    new = cluster.add("--quota", "1k")
-    new.start()
-    cluster.agree()
-    old.put("large", bytes(2_000))
-    cluster.same_state()
-
-    def refused():
-        if cluster.leader() is old:
-            old.ask("raft.transfer", {"name": new.name})
-        line = [*old.program, "kv", "put", "k", "v", "--address", old.address]
-        return b"the store is full" in subprocess.run(line, env=environment(), capture_output=True, check=False).stderr
-
-    wait_until("a put is refused", refused)
-    cluster.same_state()
-    assert old.cli("backup", str(tmp_path / "b")).code == 0
-    assert new.cli("backup", str(tmp_path / "b")).code == 0
-    old.delete("large")
-    line = [*old.program, "restore", str(tmp_path / "b"), "--force", "--address", old.address, "--timeout", "60"]
-    subprocess.run(line, env=environment(), check=True)
-    assert new.get("large") == bytes(2_000)
 
 
 async def test_a_client_is_slowed_down_and_keeps_its_lease(cluster):

@@ -207,10 +207,7 @@ def test_an_upgraded_cluster_over_its_budget_takes_writes_until_near_the_kill(cl
     wait_full(server)
 
 
-@pytest.mark.parametrize("is_full", [False, pytest.param(True, marks=pytest.mark.long)])
-def test_the_stricter_count_of_level_8_keeps_a_store_of_level_7_as_writable_as_it_was(
-    cluster, limit, tmp_path, is_full
-):
+def test_the_stricter_count_of_level_8_keeps_a_store_of_level_7_writable(cluster, limit, tmp_path):
     """The budget is 13 MiB. The leased keys take 15 MiB, of which level 7 counts a tenth."""
     server = cluster.add()
     server.program = program_of(tmp_path / "old", "0.7.0")
@@ -220,12 +217,11 @@ def test_the_stricter_count_of_level_8_keeps_a_store_of_level_7_as_writable_as_i
         lease = client.kv.grant(3_600)
         for first in range(0, 7_500, 100):
             client.kv.txn([], [Put(f"{first + number:x<2000}", b"", lease) for number in range(100)])
-    burst(server, 14 * is_full)
     for start in range(2):
         server.kill()
         limit(server, 120, used=60).start()
-        server.wait_status("it has an alarm", lambda now: now.get("store_full" if is_full else "store_over_budget"))
-        assert server.cli("kv", "put", f"start/{start}", "1").code == (6 if is_full else 0)
+        server.wait_status("it has an alarm", lambda now: now.get("store_over_budget"))
+        assert server.cli("kv", "put", f"start/{start}", "1").code == 0
 
 
 @pytest.mark.parametrize("option", ["--no-memory-guard", "--quota=1GiB"])

@@ -227,9 +227,9 @@ def test_each_attempt_at_a_job_is_a_trace(collector, cluster):
     assert "secret" not in str(collector.spans)
 
 
-def test_the_release_before_works_with_traced_servers_and_clients(collector, cluster, old):
+def test_the_release_before_works_with_traced_servers_and_clients(collector, cluster, previous):
     """As leader, as follower and as client."""
-    cluster.program = old
+    cluster.program = previous
     (before,) = cluster.form(1).servers
     run_program(cluster, before)
     collector.wait("thread", "quorate write")
@@ -239,19 +239,9 @@ def test_the_release_before_works_with_traced_servers_and_clients(collector, clu
 
     wait_until("a handover", lambda: cluster.leader() is today or not today.ask("raft.transfer", {"name": today.name}))
     for server in (before, today):
-        put = [*old, "kv", "put", "k", server.name, "--address", server.address]
+        put = [*previous, "kv", "put", "k", server.name, "--address", server.address]
         wait_until("a put", lambda put=put: subprocess.run(put, env=environment(), check=False).returncode == 0)
     collector.wait("gateway write")
-
-
-@pytest.mark.long
-def test_a_leader_of_0_2_0_goes_on_with_a_trace_that_has_a_state(collector, cluster, level_2):
-    """It drops the state."""
-    cluster.program = level_2
-    cluster.form(1)
-    cluster.program = Cluster.program
-    today = cluster.form(1).servers[1]
-    collector.wait("PUT /v1/kv/{key}", "gateway write", "leader write", trace=http_put(today))
 
 
 @pytest.mark.parametrize(("propagators", "is_continued"), [("baggage", False), ("pigeon", True)])

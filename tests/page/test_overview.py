@@ -8,10 +8,6 @@ from quorate import SyncClient, consume
 from tests.page.browser import NARROW
 from tests.page.example import HOSTILE, Site, fill
 from tests.support.command import run
-from tests.support.page_link import page_link
-from tests.support.releases import LEVEL_4, program_of
-from tests.support.terminal import Terminal
-from transport import keys
 
 pytestmark = [pytest.mark.page, pytest.mark.cluster, pytest.mark.timeout(180)]
 
@@ -89,25 +85,6 @@ def test_jobs_of_all_queues_count_within_the_rights_of_the_token(browser, cluste
     assert "main" not in shows(browser, "jobs", "none", "None that you can see", "2 delayed in 1 queue.")
     browser.visit(f"http://{server.http}/#token={none}")
     shows(browser, "jobs", "none", "Unknown", "Your rights cover no queue.")
-
-
-def test_beside_an_older_leader_only_whole_backups_are_promised(browser, cluster, tmp_path):
-    terminal = Terminal(tmp_path / "terminal", cluster)
-    cluster.key = terminal.folder / "cluster.key"
-    keys.save(cluster.key, keys.generate())
-    (tmp_path / "backups").mkdir()
-    old, new = (cluster.add("--backup-to", str(tmp_path / "backups")) for _ in range(2))
-    old.program = program_of(tmp_path / "old", LEVEL_4)
-    old.start()
-    new.start()
-    cluster.agree()
-    browser.open(new)
-    shows(browser, "bucket", "none", "Up to the last backup")
-    with page_link(terminal, "quorate page --key cluster.key") as link:
-        browser.visit(link[0])
-        shows(browser, "bucket", "none", "Up to the last backup")
-        shows(browser, "memory", "none", "Unknown", "does not report its memory")
-        shows(browser, "jobs", "ok", "None is waiting")
 
 
 def test_each_threshold_changes_the_answer(browser, shared):

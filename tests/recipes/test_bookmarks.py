@@ -9,7 +9,7 @@ import pytest
 from tests.support.command import ROOT, environment
 from tests.support.fixtures import made
 from tests.support.pages import blocks
-from tests.support.releases import program_of
+from tests.support.releases import PREVIOUS, program_of
 from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.recipes
@@ -117,7 +117,7 @@ with Bookmark():
 APPLICATIONS = {"Flask": FLASK, "FastAPI": FASTAPI, "Django": DJANGO, "Django with ASGI": DJANGO}
 
 
-@pytest.fixture(scope="module", params=["current", pytest.param("0.8.0", marks=pytest.mark.long)])
+@pytest.fixture(scope="module", params=["current", pytest.param(PREVIOUS, marks=pytest.mark.long)])
 def run(request, tmp_path_factory):
     """Runs a program that writes beside a leader and reads beside a follower."""
 

@@ -53,7 +53,7 @@ async def pause(iterations: int) -> None:
 class LoggedStore(KeyValueStore):
     """The leader's store, which keeps its commands for replicas."""
 
-    def __init__(self, level: int = 3) -> None:
+    def __init__(self, level: int = LEVEL) -> None:
         super().__init__()
         self.log: list[tuple[int, bytes]] = []
         self.level = level

@@ -134,26 +134,6 @@ def test_expiry_goes_on_after_all_clocks_have_jumped_ahead_and_back() -> None:
         assert not cluster.shows(leader, "late")
 
 
-def test_below_level_5_a_followers_wrong_clock_ends_nothing_until_it_leads() -> None:
-    """It warns before."""
-    with mock.patch("actors.raft.core.clocks.MAJORITY_FROM_LEVEL", inf), running(1) as cluster:
-        leader, follower = cluster.leader, cluster.follower
-        cluster.errors_ms[follower.id] = 2 * HOUR_MS
-        for number in range(3):
-            cluster.set(HOUR_MS + number, "login")
-            cluster.run(0.2)
-            for process in cluster.all:
-                process.server.wall_clock.look(cluster.simulation.clock.now)
-            cluster.run(3)
-        assert cluster.shows(follower, "login")
-        warned = {one.id: warnings for one in cluster.all if (warnings := one.server.wall_clock.warnings())}
-        assert {*warned} == {follower.id, leader.id}
-        assert "7200 s ahead of the cluster's time" in warned[follower.id][0]
-        leader.transfer(follower.id)
-        cluster.until(lambda: follower.leads)
-        assert not cluster.shows(follower, "login")
-
-
 def test_a_sealed_cluster_ends_no_key_until_the_seal_is_lifted() -> None:
     """Its state stays that of its final backup."""
     with running(1) as cluster:

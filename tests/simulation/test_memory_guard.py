@@ -13,10 +13,9 @@ from actors.raft.core.messages import Continue, Propose, RaftStatusRequest
 from actors.raft.snapshot_tasks import SnapshotMaker
 from storage.envelope import RAW
 from storage.kv.messages.protocol import Grant, Put, Txn, decode_result, delete, encode, put
-from storage.kv.state.sorted_map import HOT_BUDGET, Budget, SortedMap
-from storage.levels import LEVEL
+from storage.kv.state.sorted_map import HOT_BUDGET
 from tests.simulation.life.story import story
-from transport.system.memory import MemoryReading, MemoryUse
+from transport.system.memory import MemoryUse
 
 MIB = 1 << 20
 LIMIT = 140 * MIB
@@ -48,15 +47,6 @@ async def fill(world, memory):
         await world.write(str(number), bytes(100_000))
     memory.mib = 120
     assert (await status(world))["store_full"]
-
-
-async def check_exemption_at_level_8(world):
-    assert not (await status(world))["store_full"]
-    for server in world.servers:
-        server.raft.state.max_level = 0
-    after = await status(world)
-    assert (after["level"], after["store_full"]) == (LEVEL, "")
-    assert after["store_over_budget"]
 
 
 @story
@@ -143,56 +133,6 @@ async def test_waiting_for_a_processor_does_not_put_off_the_return_of_freed_memo
         assert (await status(world))["store_full"]
         assert waits
         world.patch("actors.raft.memory.guard.trim_heap", lambda: setattr(memory, "mib", 50) or 0.001)
-        assert not (await status(world))["store_full"]
-
-
-@story
-async def test_reports_from_before_level_8_do_not_end_the_exemption(world):
-    """The budget is 2.8 MiB. The leased keys take 3 MiB, but by the count of level 7 the store is small."""
-    world.patch(SortedMap, "budget", Budget(200_000))
-    with container() as memory:
-        memory.others = 45
-        await world.found(3, backup_to="", max_level=7)
-        lease = decode_result(await world.propose(encode(Grant(3_600_000)))).lease
-        for first in range(0, 1_500, 100):
-            puts = [Put(f"{first + number:x<2000}", b"", lease) for number in range(100)]
-            await world.propose(encode(Txn([], puts, [])))
-        await check_exemption_at_level_8(world)
-
-
-@story
-async def test_a_store_is_exempt_if_level_8_is_stricter_only_for_the_followers(world):
-    """Their hosts are busy, so at level 7 they go by the budget of the host instead of that of the container."""
-    with container() as memory:
-        memory.others = 45
-        await world.found(3, backup_to="", max_level=7)
-        uses = MemoryUse(95 * MIB, LIMIT), MemoryUse(7_000 * MIB, 8_000 * MIB)
-        for server in world.servers:
-            if server is not world.leader:
-                meter = server.node.identity.memory
-                meter.read = meter.newer_than = lambda *_: MemoryReading(uses, 50 * MIB)
-        await asyncio.sleep(3)
-        for number in range(4):
-            await world.write(str(number), os.urandom(1_000_000))
-        await check_exemption_at_level_8(world)
-
-
-@story
-async def test_a_leader_without_a_limit_takes_over_the_exemption_of_its_followers(world):
-    with container():
-        await world.found(3, backup_to="", max_level=7)
-        uses = MemoryUse(95 * MIB, LIMIT), MemoryUse(7_000 * MIB, 8_000 * MIB)
-        for server in world.servers:
-            meter, reading = (
-                server.node.identity.memory,
-                MemoryReading(() if server is world.leader else uses, 50 * MIB),
-            )
-            meter.read = meter.newer_than = lambda *_, reading=reading: reading
-        await asyncio.sleep(3)
-        for number in range(4):
-            await world.write(str(number), os.urandom(1_000_000))
-        await check_exemption_at_level_8(world)
-        await asyncio.sleep(12)
         assert not (await status(world))["store_full"]
 
 

@@ -7,10 +7,8 @@ import pytest
 from attrs import evolve
 
 from actors.config import RaftTiming
-from actors.gateway.admission.calls import TRY_ELSEWHERE
 from actors.raft.core.entries import decode_commands, time_of, work_of
 from actors.raft.core.messages import Propose, Read
-from actors.raft.core.state import RaftState
 from actors.raft.turn import NEWS_S
 from storage.envelope import RAW
 from storage.kv.messages import etcd_protocol as etcd
@@ -18,6 +16,7 @@ from storage.kv.messages.commit_protocol import TimedCommit
 from storage.kv.messages.index_entries import Definition, IndexPart
 from storage.kv.messages.protocol import encode, get, put
 from storage.kv.store import Work
+from storage.levels import LEVEL
 from tests.simulation.agreement import why_not_agreed, why_not_the_same
 from tests.simulation.ledger import Ledger
 from tests.simulation.network import Network
@@ -32,11 +31,8 @@ NUMBERS = count()
 
 
 @pytest.fixture
-def cluster(request, monkeypatch):
-    """Each step handles one key. The parameter is the level."""
-    level = getattr(request, "param", 8)
-    monkeypatch.setattr("tests.simulation.founding.LEVEL", level)
-    monkeypatch.setattr(RaftState, "offered_level", level)
+def cluster(monkeypatch):
+    """Each step handles one key."""
     monkeypatch.setattr("tests.simulation.timed_cluster.CALM", evolve(CALM, timing=RaftTiming(), turn_s=0.001))
     for name in ("_note_of_etcd", "_note_of_holder"):  # The ledger only knows the simulated clients' commands.
         monkeypatch.setattr(Ledger, name, lambda *_: None)
@@ -44,7 +40,7 @@ def cluster(request, monkeypatch):
         monkeypatch.setattr(f"storage.kv.state.{name}", 1)
     monkeypatch.setattr(etcd, "VISITS_MAX", 1)
     with running(1) as cluster:
-        cluster.until(lambda: keys_of(cluster).level == level)
+        cluster.until(lambda: keys_of(cluster).level == LEVEL)
         yield cluster
         cluster.until(lambda: not why_not_agreed(cluster.simulation.servers))
         assert why_not_the_same(cluster.simulation.servers) == ""
@@ -103,7 +99,6 @@ def seconds_to_finish(cluster, load):
     return cluster.simulation.clock.now - began
 
 
-@pytest.mark.parametrize("cluster", [7, 8], indirect=True)
 def test_one_step_is_in_flight_however_long_a_commit_takes(cluster):
     begin_build(cluster, 20)
     followers = [one for one in cluster.all if one is not cluster.leader]
@@ -249,11 +244,20 @@ def begin_expiry(cluster, rows):
         (begin_build, write, 0.5),
     ],
 )
-def test_a_slow_voter_without_clients_keeps_only_a_few_steps(cluster, begin, load, step_s):
-    (slow, _), piles = voters_with_a_slow_one(cluster, step_s), []
+def test_the_work_does_not_wait_for_one_slow_voter_without_clients(cluster, begin, load, step_s):
+    slow, _ = voters_with_a_slow_one(cluster, step_s)
     begin(cluster, 24)
-    seconds_to_finish(cluster, lambda _: (load(cluster), piles.append(unapplied_steps(cluster, slow))))
-    assert 1 < max(piles) <= 9
+    assert seconds_to_finish(cluster, load) < 24 * step_s / 2
+    slow_down(slow, 0)
+
+
+def test_the_work_waits_if_no_other_voter_could_take_the_lead(cluster):
+    """The leader's steps take 10 ms, so without a pause the voters would fall 6 s behind."""
+    (slow, other), piles = voters_with_a_slow_one(cluster, 0.03), []
+    slow_down(other, 0.03)
+    begin_build(cluster, 300)
+    seconds_to_finish(cluster, lambda _: (rest(cluster), piles.append(unapplied_steps(cluster, slow))))
+    assert max(piles) * 0.03 < 2 * RaftTiming().election_max_s
 
 
 @pytest.mark.parametrize("fault", ["is frozen", "applies nothing", "takes no entries", "is loading"])
@@ -350,7 +354,6 @@ def test_the_lead_is_not_handed_to_a_voter_with_a_pile(cluster):
     cluster.until(lambda: slow.leads)
 
 
-@pytest.mark.parametrize("cluster", [7, 8], indirect=True)
 def test_the_next_leader_finishes_the_work_after_a_lost_step(cluster):
     fill(cluster, "old/", 20)
     begin_build(cluster, 20)
@@ -419,10 +422,8 @@ def test_the_end_of_a_lease_gets_one_entry_however_long_its_commit_takes(cluster
     assert leader.server.scheduler.next_deadline(clock.now) == inf
 
 
-@pytest.mark.parametrize("cluster", [7, 8], indirect=True)
 def test_a_delete_beyond_the_limit_removes_nothing(cluster, monkeypatch):
-    for name in ("SWEEPS_MAX", "_EARLIER_SWEEPS_MAX"):
-        monkeypatch.setattr(f"storage.kv.etcd.etcd_commands.{name}", 2)
+    monkeypatch.setattr("storage.kv.etcd.etcd_commands.SWEEPS_MAX", 2)
     names = b"a", b"b", b"c", b"d"
     for name in names:
         fill(cluster, f"{name.decode()}/", 10)
@@ -438,14 +439,3 @@ def test_a_delete_beyond_the_limit_removes_nothing(cluster, monkeypatch):
 
     cluster.write(delete(b"d"))
     assert sizes() == [0, 0, 10, 0]
-
-
-@pytest.mark.parametrize("cluster", [7], indirect=True)
-def test_the_gateway_retries_a_burst_of_small_deletes(cluster, monkeypatch):
-    """Clients of etcd's API do not retry a write that is refused as overloaded."""
-    monkeypatch.setattr("storage.kv.etcd.etcd_commands._EARLIER_SWEEPS_MAX", 2)
-    codes = set()
-    monkeypatch.setattr(cluster.leader.server.applier, "refuse", lambda _, code: codes.add(code))
-    cluster.leader.from_gateway(Propose([((1 << 50) + key, RAW + encode(delete(b"none"))) for key in range(3)]))
-    cluster.until(lambda: codes)
-    assert codes <= TRY_ELSEWHERE

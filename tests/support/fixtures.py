@@ -13,7 +13,7 @@ import pytest
 from quorate import testing
 from tests.support.cluster import Cluster
 from tests.support.launcher import launching
-from tests.support.releases import LEVEL_2, LEVEL_3, LEVEL_4, OLDER, PREVIOUS, RELEASE, program_of
+from tests.support.releases import LEVEL_3, PREVIOUS, RELEASE, UNSERVED, program_of
 
 MakeCluster = Callable[..., Cluster]
 
@@ -72,21 +72,9 @@ def old(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
 
 
 @pytest.fixture(scope="session")
-def level_2(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
-    """The command line of 0.2.0, the last release below level 3."""
-    return _program(tmp_path_factory, LEVEL_2)
-
-
-@pytest.fixture(scope="session")
 def level_3(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
     """The command line of 0.3.0, the last release below level 4."""
     return _program(tmp_path_factory, LEVEL_3)
-
-
-@pytest.fixture(scope="session")
-def level_4(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
-    """The command line of 0.4.0, the last release below level 5."""
-    return _program(tmp_path_factory, LEVEL_4)
 
 
 @pytest.fixture(scope="session")
@@ -95,9 +83,9 @@ def previous(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
     return _program(tmp_path_factory, PREVIOUS)
 
 
-@pytest.fixture(params=[*(pytest.param(one, marks=pytest.mark.long) for one in OLDER), PREVIOUS])
+@pytest.fixture(params=[*(pytest.param(one, marks=pytest.mark.long) for one in UNSERVED[:-1]), UNSERVED[-1]])
 def earlier(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
-    """The command line of each earlier release."""
+    """The command line of each release whose highest level is no longer served."""
     return _program(tmp_path_factory, request.param)
 
 

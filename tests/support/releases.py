@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 from packaging.version import Version
 
+from storage.levels import SERVED_LEVEL
 from tests.support.archives import extract
 from tests.support.command import ROOT
 from transport.version import __version__
@@ -39,7 +40,7 @@ RECORDED |= {version: version for version in SINCE_LEVEL_6}
 
 VERSIONS = {release: version for release, version in RECORDED.items() if version != __version__}
 """The releases before this one."""
-*OLDER, PREVIOUS = VERSIONS
+*_, PREVIOUS = VERSIONS
 
 _CODE = ("actors", "cli.py", "commands", "examples", "quorate", "storage", "transport")
 
@@ -56,6 +57,10 @@ def level_of(release: str) -> int:
     """The highest level that a release knows, by the manual's table. Not every release brings one."""
     levels = (ROOT / "docs/operations/upgrades.md").read_text("utf-8").partition("| highest level |")[2].split("|")
     return int(levels[list(RECORDED).index(release)])
+
+
+UNSERVED = [release for release in VERSIONS if level_of(release) < SERVED_LEVEL]
+"""The releases that cannot run in one cluster with this one."""
 
 
 def commit_of(release: str) -> str:

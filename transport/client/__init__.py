@@ -12,5 +12,4 @@
 - one_server.py: for the command line, asking one server once
 - connection.py, dealer.py, frames.py, errors.py: what they are made of
 - traced.py: spans of OpenTelemetry
-- protocol.py: a former module name, kept for pickles
 """

@@ -117,8 +117,6 @@ class ClientLink:
         """Whether a server wanted a key at that check."""
         self.other_cluster = ""
         """What the server has said on this connection, if it is of another cluster than the client."""
-        self.takes_reports = True
-        """False once the server has refused a report of method statistics on this connection."""
         self.is_on_this_host = False
         self.where = address
         self.key = key
@@ -268,7 +266,6 @@ class ClientLink:
         if self.is_up != is_up:
             self.is_up = is_up
             self.other_cluster = ""
-            self.takes_reports = True
             if is_up:
                 self.advertised = self.address  # The server may have moved, or a name may lead to another server now.
                 self._route.came_up()

@@ -268,8 +268,6 @@ class LocalRoute:
                     self._pool, self.breaker = Pool(ticket), Breaker()
                     return
             self.breaker.give_up()
-        elif response.code in (Code.BAD_REQUEST, Code.REFUSED):  # by a release before 0.5.0
-            self.breaker.give_up()
 
     # --- on any thread ---
 

@@ -45,7 +45,7 @@ from transport.client.errors import (
 from transport.client.frames import encode_request
 from transport.frozen_texts import IN_DOUBT, NOTHING_CHANGED
 from transport.keys import KeyGrant
-from transport.limits import BYTES_UNDER_WAY_MAX, COMMAND_BYTES_MAX, OLD_COMMAND_BYTES_MAX, SLOW_BYTES_PER_S
+from transport.limits import BYTES_UNDER_WAY_MAX, COMMAND_BYTES_MAX, SLOW_BYTES_PER_S
 from transport.operations import OPERATIONS
 from transport.protocol import (
     ATTESTED,
@@ -97,7 +97,7 @@ _REPEATED: Final = _HARMLESS | {SESSION_COMMANDS}
 """The call kinds that are safe to retry after an unknown outcome."""
 _IN_ATTEMPTS: Final = _READS | {SESSION_COMMANDS, SESSION_OPEN}
 
-_BATCH_BYTES_MAX: Final = OLD_COMMAND_BYTES_MAX - 64 * 1024
+_BATCH_BYTES_MAX: Final = 960 * 1024
 """Whatever `CallLimits` says: every server takes a session's batch of this size, with its framing, as one entry."""
 
 _NOT_DONE: Final = frozenset({Code.NO_LEADER, Code.DIVERGED, Code.OVERLOADED, NO_GATEWAY})

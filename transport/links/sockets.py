@@ -92,7 +92,7 @@ def make_dealer(ctx: zmq.SyncContext, key: ClusterKey | None, limits: LinkLimits
 def _set_common(socket: zmq.SyncSocket, key: ClusterKey | None, limits: LinkLimits) -> None:
     socket.setsockopt(zmq.LINGER, 0)
     socket.setsockopt(zmq.RCVHWM, 0)
-    socket.setsockopt(zmq.MAXMSGSIZE, limits.received_bytes_max(is_secured=key is not None))
+    socket.setsockopt(zmq.MAXMSGSIZE, limits.frame_bytes_max)
     socket.setsockopt(zmq.HANDSHAKE_IVL, limits.handshake_ms)
 
 

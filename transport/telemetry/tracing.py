@@ -11,7 +11,7 @@ Parents = tuple[str, ...]
 """The spans on whose behalf a request is made, as W3C traceparents.  Calls of several traces may share a request."""
 
 STATE_AT: Final = 128
-"""A tracestate follows its traceparent at this offset, behind spaces.  Release 0.2.0 reads no further."""
+"""A tracestate follows its traceparent at this offset, behind spaces."""
 
 PARENTS_MAX: Final = 64
 """The limit on parents per request: a server makes a span for each, within one turn."""

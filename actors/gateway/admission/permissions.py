@@ -13,10 +13,11 @@ from typing import Final
 from actors.app import STORE
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.catalog_protocol import Browse
-from storage.kv.messages.claim_protocol import WAITING_KEY, Claim
+from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.commit_protocol import CloseView, Commit, Fetch
 from storage.kv.messages.index_entries import table_of
 from storage.kv.messages.keys import ALL_KEYS, Span, key_bytes, key_text, shared_prefix, span_of
+from storage.kv.messages.layout import WAITING_KEY
 from storage.kv.messages.protocol import (
     Cas,
     ChangesIn,

@@ -1,9 +1,8 @@
 """Keeps the key-value store's requests away from a program's own state machine.
 
 Bytes alone do not say what a request is for: `["delete", "ann"]` in MessagePack may be a program's own command. So
-clients and the HTTP API say it (`Request.for_store`). Clients of 0.2.0 and before do not, and neither does the command
-line. Their bytes decide only if they cannot be the program's: they come from the command line, or the class has
-`has_store = False`.
+clients and the HTTP API say it (`Request.for_store`). A request that does not say is judged by its bytes, but only
+if they cannot be the program's: it comes from the command line, or the class has `has_store = False`.
 """
 
 from __future__ import annotations

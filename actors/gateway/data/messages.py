@@ -36,7 +36,7 @@ class Forward(Struct, frozen=True, array_like=True):
     traces: tuple[tuple[int, tuple[str, ...]], ...] = ()
     """The first key of each traced request, and its traceparents."""
     may_wait: bool = False
-    """The sender expects the results from its own Raft first.  Releases before 0.5.0 ignore this."""
+    """The sender expects the results from its own Raft first."""
 
 
 @message("gateway.forwarded", retry=False)
@@ -53,7 +53,7 @@ class Forwarded(Struct, frozen=True, array_like=True):
 class OperatorRequest(Struct, frozen=True):
     """An operator's request (an ask, answered with `Response`): from this server, or forwarded to the leader.
 
-    is_audited: whether the server that took it writes its audit line.  Older releases write none.
+    is_audited: whether the server that took it writes its audit line.
     """
 
     op: str

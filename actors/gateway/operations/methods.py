@@ -12,6 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from actors.gateway.operations.metrics import Samples
+from storage.kv.messages.layout import ROOT
 from transport.method_stats import BOUNDS_S, COUNTERS, OTHERS, MethodReport, MethodStats, MethodTable
 
 _METRIC_BOUNDS_S: Final = (0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 10.0)
@@ -47,7 +48,7 @@ def _named_only(rows: Iterable[MethodStats], allows: Callable[[str], bool]) -> l
     """Sum up, without any names, the rows of the classes whose prefix is not allowed."""
     table = MethodTable()
     for row in rows:
-        is_allowed = allows(f"replicated/{quote(row.names[0], safe='@')}/")
+        is_allowed = allows(f"{ROOT}{quote(row.names[0], safe='@')}/")
         table.add([row if is_allowed else replace(row, names=OTHERS, contested={})])
     return table.take()
 

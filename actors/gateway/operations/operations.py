@@ -410,8 +410,6 @@ class Operations:
                 total.add(decoder(MethodReport)(answer.payload).methods)
                 del missing[server]
                 await asyncio.sleep(0)  # Adding up a large cluster must not hold up other requests.
-            elif answer.code == Code.BAD_REQUEST:
-                missing[server] = "runs an earlier release"
         rows = visible_rows(total, arguments.prefixes)
         return methods_report(rows, ((names[server], why) for server, why in missing.items()))
 

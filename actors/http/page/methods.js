@@ -4,7 +4,6 @@ import { Gone, Refused, get } from "./api.js";
 import { byId, count, duration, make, milliseconds, reconcile, say, sayOrEmpty, set } from "./dom.js";
 
 const ASK_EVERY_MS = 5000; // The server has to ask all others, and programs report only this often.
-const OLD_SERVER_EVERY_MS = 60_000;
 const FIRST_ROWS = 5;
 const NO_REPORT = { methods: [], missing: [] };
 
@@ -23,7 +22,6 @@ export async function refreshMethods() {
     into.error = "";
   } catch (error) {
     if (!(error instanceof Gone || error instanceof Refused)) throw error;
-    if (error.status === 400 || error.status === 409) into.dueAt = performance.now() + OLD_SERVER_EVERY_MS;
     into.error = "These figures could not be updated.";
   }
   show();

@@ -77,7 +77,7 @@ class Preview(Struct, frozen=True):
 class Cut(Struct, frozen=True):
     """The latest changes of a server's store, and how that server stood at the same moment.
 
-    ships: it runs the plain store at level 5 or above. serves: it ships, and founders have restored.
+    ships: it runs the plain store. serves: it ships, and founders have restored.
     leads: it has applied an entry of its own term. is_behind: it leads, and a follower may have applied more.
     doubt: why its copy may be wrong. differences: how often it has seen copies begin to differ.
     is_loading: it applies old changes, from its disk or from a leader's snapshot.

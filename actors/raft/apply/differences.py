@@ -14,7 +14,7 @@ from transport.wire import message
 class CompareReplicas(Struct, frozen=True, array_like=True):
     """The leader asks for the results of the entries behind ``after`` up to ``index``, and maybe the state there.
 
-    counts_copies: a leader of 0.3.0 counts servers instead.
+    counts_copies: always true. Without it, 0.10.0 would hold back the digest of a store that came from a snapshot.
     """
 
     term: int
@@ -48,7 +48,7 @@ class Verdict(Struct, frozen=True, array_like=True):
     """The end of a round: all known differences by server id, and the servers that this round has outvoted.
 
     agreed_index: where the states were last found equal. equals: the servers with equal states in this round, each
-    with the origin of its copy; None from a leader of 0.3.0. is_decided: an operator has chosen the leader's store.
+    with the origin of its copy. is_decided: an operator has chosen the leader's store.
     """
 
     term: int
@@ -56,7 +56,7 @@ class Verdict(Struct, frozen=True, array_like=True):
     differences: dict[str, Difference]
     outvoted: list[str]
     agreed_index: int
-    equals: list[dict[str, str]] | None = None
+    equals: list[dict[str, str]] = []
     dispute: Dispute | None = None
     is_decided: bool = False
 

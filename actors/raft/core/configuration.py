@@ -74,11 +74,11 @@ class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
     recovered: bool = False
     """Whether `recover` has made it, and no leader has begun a new epoch since (actors/raft/recovery.py)."""
     dispute: Dispute | None = None
-    """From level 4 on. It is here to outlast restarts and leaders, and to reach new servers."""
+    """It is here to outlast restarts and leaders, and to reach new servers."""
     restoring: bool = False
-    """From level 4 on: whether the founders have yet to restore their backup (actors/raft/restoring.py)."""
+    """Whether the founders have yet to restore their backup (actors/raft/restoring.py)."""
     seal: Seal = ""
-    """From level 4 on. It is in force once appended, so no command stands behind it in any log."""
+    """It is in force once appended, so no command stands behind it in any log."""
 
     @cached_property
     def voters(self) -> frozenset[str]:
@@ -150,7 +150,7 @@ class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
 
 
 class Beginning(Configuration, frozen=True):
-    """A configuration's entry, with what it may tell the store from level 3 on. Later entries do not repeat that."""
+    """A configuration's entry, with what it may tell the store. Later entries do not repeat that."""
 
     lease_seed: str = ""
     """Chooses the cluster's lease ids."""

@@ -27,6 +27,7 @@ from actors.raft.core.clocks import Clocks
 from actors.raft.core.messages import Append, AppendReply, ClockAnswer, Heartbeat, HeartbeatReply, SnapshotChunk
 from actors.raft.core.state import RaftState
 from storage.disk.log_table import Entry
+from storage.levels import SERVED_LEVEL
 from transport.telemetry.logs import logger
 
 _log = logger("quorate.raft")
@@ -74,17 +75,16 @@ class Follower:
         if state.leader is not None and not state.engine.is_leader and state.leader not in state.divergence.leaders:
             self._answer_round(state.leader, 0, link_broke=link_broke)
 
-    def on_foreign_level(self, leader: str, level: int) -> None:
-        """Report once that this server does not know the level of the leader's log."""
+    def serves_at(self, leader: str, level: int) -> bool:
+        """Whether this server can take the entries of a leader at this level. If it cannot, it says why once."""
+        state = self._state
+        state.leaders_level = level
+        if SERVED_LEVEL <= level <= state.known_level:
+            return True
         if level != self._foreign_level:
             self._foreign_level = level
-            _log.error(
-                "%s leads a cluster at level %d, but this release only supports level %d. This server cannot accept "
-                "log entries until you start it with the same release as the other servers",
-                self._state.configuration.name_of(leader),
-                level,
-                self._state.known_level,
-            )
+            _log.error("%s", state.why_no_entries(leader))
+        return False
 
     def on_append(self, leader: str, append: Append) -> None:
         """Compare, append what is new, answer."""

@@ -14,7 +14,7 @@ from actors.raft.core.journal import Journal
 from actors.raft.core.lineage import Lineage
 from actors.raft.core.long_entries import LongEntries
 from storage.disk.raft_messages import SnapshotSave
-from storage.levels import allowed_level
+from storage.levels import SERVED_LEVEL, allowed_level
 
 
 @define
@@ -85,7 +85,7 @@ class Quarantine:
 
 @define
 class Freshness:
-    """How old the state of this server may be: the age of a stale read.
+    """How old the state of a server may be: the age of a stale read. A leader also keeps one for each peer.
 
     A follower was fresh at the moment it heard from its leader what is committed, once it has applied all of that. So a
     server that hears its leader and gets no entries ages too. A leader that is cut off does not know at once that
@@ -127,6 +127,14 @@ class Freshness:
     def was_fresh(self, at: float) -> None:
         """Record a time at which this server had all committed entries."""
         self.fresh_at = max(self.fresh_at, at)
+
+    def is_behind(self, now: float, commit: int, timing: RaftTiming) -> bool:
+        """Whether the server is *behind*: it has entries to apply, and its state is older than an election timeout.
+
+        As a leader it would keep calls waiting for longer than another election takes. So nobody hands the lead to such
+        a server, it passes on a lead that it wins, and background work waits if no other voter could take over.
+        """
+        return self.applied_index < commit and now - self.fresh_at > timing.election_max_s
 
 
 class Random(Protocol):
@@ -232,7 +240,7 @@ class RaftState:
     lineage: Lineage = field(factory=Lineage)
     long_entries: LongEntries = field(factory=LongEntries)
     heard_dispute: Dispute | None = None
-    """The dispute in the last verdict. The configuration has it later, and below level 4 never."""
+    """The dispute in the last verdict. The configuration has it later."""
     may_serve: Callable[[], bool] | None = None
     """With a backup target: whether this server may take it that its cluster has no successor."""
 
@@ -253,9 +261,8 @@ class RaftState:
 
     @property
     def is_behind(self) -> bool:
-        """Whether this server has had committed entries to apply for so long that another voter should lead."""
-        is_late = self.now - self.freshness.fresh_at > self.timing.election_min_s
-        return is_late and self.freshness.applied_index < self.engine.commit
+        """Whether this server is behind with applying the log."""
+        return self.freshness.is_behind(self.now, self.engine.commit, self.timing)
 
     @property
     def may_lead(self) -> bool:
@@ -278,6 +285,21 @@ class RaftState:
     def offered_level(self) -> int:
         """The highest level that this server agrees to. A limit cannot lower the level that the cluster has reached."""
         return allowed_level(self.max_level and max(self.max_level, self.cluster_level), self.known_level)
+
+    def why_no_entries(self, leader: str) -> str:
+        """Why this server takes no entries at the level that a leader has named; "" if it takes them."""
+        leads = f"{self.configuration.name_of(leader)} leads a cluster at level {self.leaders_level}"
+        if self.leaders_level > self.known_level:
+            return (
+                f"{leads}, but this release only supports level {self.known_level}. This server cannot accept log "
+                "entries until you start it with the same release as the other servers"
+            )
+        if 0 < self.leaders_level < SERVED_LEVEL:
+            return (
+                f"{leads}, but this release only serves at level {SERVED_LEVEL} or higher, so this server accepts no "
+                "log entries. Stop all servers, and then start them all with this release. No data will be lost"
+            )
+        return ""
 
     @property
     def is_fresh(self) -> bool:

@@ -8,7 +8,7 @@ the target's process is gone. The engine's own transfer is not used, because it 
 
 If a leader were still loading its state, every call would have to wait. So only a stopping leader hands over to a
 loading server, and a loading server that wins an election passes the leadership on. The same goes for a server that is
-behind with applying the log. A slow server can be far behind after an import, because the scheduler paces only steps.
+behind with applying the log (`Freshness.is_behind`), as a slow server is after an import or the build of an index.
 """
 
 from math import inf
@@ -72,7 +72,7 @@ class Transfer:
         successor = self.successor()
         if self.attempt is None and successor is not None:
             progress = self._leader.progress[successor]
-            if progress.acked_round and progress.applied >= index:
+            if progress.acked_round and progress.freshness.applied_index >= index:
                 self.begin("")
 
     def successor(self) -> str | None:
@@ -113,7 +113,7 @@ class Transfer:
         progress = self._leader.progress[peer]
         is_fit = self._is_heard(peer) and not progress.is_in_quarantine and not progress.lag.is_stalled
         round_trip_s = min(progress.latest_trips_s, default=inf)
-        return is_fit, progress.is_ready_to_lead, self._state.engine.match_index[peer], -round_trip_s, peer
+        return is_fit, not progress.is_catching_up, self._state.engine.match_index[peer], -round_trip_s, peer
 
     def _is_heard(self, peer: str) -> bool:
         last_ack = self._leader.progress[peer].last_ack

@@ -76,7 +76,7 @@ class Usage(Struct, frozen=True):
     """What is left of the limit above the reserve, as measured. At 0 the server is near the kill."""
     limit: int = 0
     left: int = 0
-    """What the other processes leave of the limit. Releases before 0.8.0 do not say."""
+    """What the other processes leave of the limit."""
 
     @property
     def allowed(self) -> float:
@@ -105,7 +105,7 @@ class Usage(Struct, frozen=True):
 
 @message("raft.memory")
 class MemoryReport(Struct, frozen=True):
-    """From a voter to all other servers, from level 6 on."""
+    """From a voter to all other servers."""
 
     usage: Usage
     is_exempt: bool

@@ -1,9 +1,7 @@
-"""The keys of a replicated class.  This is a stored format: it must never change.
+"""Turns the names of classes and instances, and the keys of tables, into the keys of the store.
 
-    replicated/NAME/INSTANCE/FIELD        a plain field or a counter
-    replicated/NAME/INSTANCE/FIELD/KEY    a row of a table or a queue
-
-A table's keys are written so that the store sorts them as Python does (storage/kv/messages/row_keys.py).
+storage/kv/messages/layout.py says where they go. A table's keys are written so that the store sorts them as Python does
+(storage/kv/messages/row_keys.py).
 """
 
 from __future__ import annotations
@@ -21,6 +19,7 @@ from uuid import UUID
 from msgspec import ValidationError, convert
 
 from quorate.replicated.encoding.values import real_class
+from storage.kv.messages.layout import instance_folder
 from storage.kv.messages.row_keys import (
     DIGITS,
     INT_END,
@@ -32,10 +31,6 @@ from storage.kv.messages.row_keys import (
     tuple_text,
 )
 
-KEY_COUNTERS = ".keys/"
-"""The counters of `Table.add` in an instance.  They sort before all fields, so one range deletes the rest."""
-KEY_BLOCKS = "~keys/"
-
 
 class ImpossibleKeyError(ValueError):
     """A key or an indexed value has the right type, but no stored form. An example is an int key of 23 digits."""
@@ -43,7 +38,7 @@ class ImpossibleKeyError(ValueError):
 
 def instance_prefix(name: str, instance: str) -> str:
     """The prefix of all keys of an instance.  No instance's prefix starts with that of another."""
-    return f"replicated/{path_segment(name, 'a class')}/{path_segment(instance, 'an instance')}/"
+    return instance_folder(path_segment(name, "a class"), path_segment(instance, "an instance"))
 
 
 def instance_of(prefix: str) -> str:

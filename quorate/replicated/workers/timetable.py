@@ -22,6 +22,7 @@ from storage.kv.messages.commit_protocol import Commit, Fetch, Fetched, KeyedCom
 from storage.kv.messages.job_keys import (
     locator_key,
 )
+from storage.kv.messages.layout import SCHEDULES
 
 SET_BACK_S: Final = 60
 """A record further ahead of the cluster's time stems from a wrong clock. Waiting for it could take years."""
@@ -57,7 +58,7 @@ class Timetable:
             )
         instance, field, _ = queue.rsplit("/", 2)
         digest = sha256(cron.text.encode() + b"\n" + _identity(codec, self._item)).hexdigest()[:32]
-        self.key = f"{instance}/~schedule/{field}/{digest}"
+        self.key = f"{instance}/{SCHEDULES}{field}/{digest}"
         check_key(self.key)
         self.fetch = Fetch([self.key], [], [])
         self.idle = range(0)

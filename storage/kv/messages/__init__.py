@@ -4,6 +4,7 @@
 - commit_protocol.py, claim_protocol.py: those of transactions, and of consumers
 - etcd_protocol.py, watch_protocol.py, catalog_protocol.py: those of etcd's API, of watches and of the status page
 - keys.py: keys as bytes and as text
+- layout.py: where replicated classes keep their data
 - job_keys.py: how the key of a job is stored
 - topic_keys.py: the keys and ids of a topic's messages
 - row_keys.py: the spelling of a table's keys

@@ -9,14 +9,13 @@ from typing import Final, Literal, TypeAlias
 
 from msgspec import Struct
 
-ROOT: Final = "replicated/"
 WITHIN_MAX: Final = 256
 
 Kind: TypeAlias = Literal["name", "value", "table", "ready", "delayed", "claimed", "failed"]
 
 
 class Browse(Struct, tag="list_catalog", array_like=True, frozen=True):
-    """Ask for a page of what lies under a prefix. A server of an earlier release answers "bad_request".
+    """Ask for a page of what lies under a prefix.
 
     of: "names" are classes or instances, "fields" are those of instances, and "queues" are only their queues.
     within: the prefixes that a client needs a right to. All other keys count as absent.

@@ -2,25 +2,17 @@
 
 from __future__ import annotations
 
-import re
 from typing import Final, Literal
 
 from msgspec import Struct
+
+from storage.kv.messages.layout import side_prefix
 
 CLAIMS_MAX: Final = 2_000
 """Items that one command takes, renews and ends in all."""
 ERROR_CHARS_MAX: Final = 1_000
 QUEUE_BYTES_MAX: Final = 1_600
 """The longest prefix of a queue that leaves room for the keys of its claims."""
-SIDE: Final = "~queue"
-WAITING_KEY: Final = re.compile(rb"(replicated/[^/]+/[^/]+/)~queue/([^/]+/)(delayed|claimed)/[^/]*/")
-"""The start of the key of an item that returns to its queue when it is due."""
-
-
-def side_prefix(queue: str) -> str:
-    """The prefix of a queue's items that are not ready. queue: the prefix of the ready ones, which ends in a slash."""
-    instance, _, name = queue[:-1].rpartition("/")
-    return f"{instance}/{SIDE}/{name}/"
 
 
 class Ending(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):

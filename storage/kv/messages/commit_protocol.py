@@ -10,12 +10,10 @@ from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
 
 from msgspec import Meta, Struct
 
-from storage.kv.messages.claim_protocol import Claim, side_prefix
+from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.index_entries import table_of
-from storage.kv.messages.job_keys import (
-    queue_of,
-)
 from storage.kv.messages.keys import KEY_BYTES_MAX, key_bytes, key_text
+from storage.kv.messages.layout import queue_of, side_prefix
 from storage.kv.messages.topic_keys import STAMP_BYTES, last_id_key
 
 ROWS_READ_MAX: Final = 10_000
@@ -59,10 +57,7 @@ class Fetch(Struct, tag="fetch_list", array_like=True, frozen=True, forbid_unkno
 
 
 class ViewFetch(Fetch, tag="view_list", array_like=True, frozen=True, forbid_unknown_fields=True):
-    """A long call's fetch: the server keeps a frozen view of the revision for the next ones, if it has room.
-
-    Releases before 0.4.0 refuse it.
-    """
+    """A long call's fetch: the server keeps a frozen view of the revision for the next ones, if it has room."""
 
     reader: int = 0
     """A random number that names the call's view. A fetch of another revision replaces the view."""
@@ -71,7 +66,7 @@ class ViewFetch(Fetch, tag="view_list", array_like=True, frozen=True, forbid_unk
 class IndexFetch(ViewFetch, tag="index_list", array_like=True, frozen=True, forbid_unknown_fields=True):
     """A fetch whose pages may be ranges of virtual keys (index_entries.py). Reader 0 asks for no view.
 
-    The answer is `Unindexed` unless all their indexes are ready. Releases before 0.4.0 refuse it.
+    The answer is `Unindexed` unless all their indexes are ready.
     """
 
     @property
@@ -100,7 +95,7 @@ class OffsetPage(NamedTuple):
 
 
 class OffsetFetch(CountFetch, tag="offset_list", array_like=True, frozen=True, forbid_unknown_fields=True):
-    """A fetch whose pages may have an offset. Releases before 0.8.0 refuse it.
+    """A fetch whose pages may have an offset.
 
     It needs no level of its own, because a commit validates the skipped rows as an ordinary count.
     """
@@ -111,7 +106,7 @@ class OffsetFetch(CountFetch, tag="offset_list", array_like=True, frozen=True, f
 class DuplicateFetch(IndexFetch, tag="duplicate_list", array_like=True, frozen=True, forbid_unknown_fields=True):
     """Search one page of virtual keys, in rising order and at the present revision, for rows that share an entry.
 
-    The answer's page has the first two such rows, or else the last row compared. Releases before 0.6.0 refuse it.
+    The answer's page has the first two such rows, or else the last row compared.
     """
 
 

@@ -383,7 +383,7 @@ class LoadResponse(_Message, tag="e.load"):
 
 
 class DeadlinesRequest(_Message, tag="e.list_deadlines"):
-    """Ask for the deadlines of keys at a revision; 0: the present one. Releases before 0.4.0 refuse it."""
+    """Ask for the deadlines of keys at a revision; 0: the present one."""
 
     keys: list[bytes] = []
     revision: int = 0

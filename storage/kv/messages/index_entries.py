@@ -32,11 +32,12 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import msgspec
 
 from storage.kv.messages.case_folding import fold
+from storage.kv.messages.layout import DIGEST_CHARS, INDEXES, match_lookup
 from storage.kv.messages.normal_form import fold_and_compose
 from storage.levels import CASELESS_KIND_LEVEL, INDEXES_LEVEL, JSON_KINDS_LEVEL, TYPED_KINDS_LEVEL
 from transport.util.decoding import UNDECODABLE
 
-INDEX_FOLDER: Final = "/~index/"
+INDEX_FOLDER: Final = f"/{INDEXES}"
 PARTS_MAX: Final = 8
 DEFINITION_BYTES_MAX: Final = 4 << 10
 DEFAULTS_CHARS_MAX: Final = 512
@@ -68,8 +69,6 @@ EACH_KIND: Final = "each:"
 
 _INT_END: Final[int] = 10**INT_DIGITS_MAX
 _INT_HEADS: Final = tuple(f"i{digits:02}" for digits in range(INT_DIGITS_MAX + 1))
-_DIGEST_CHARS: Final = 16
-_LOOKUP: Final = re.compile(f"(replicated/[^/]+/[^/]+/)~index/([^/]+/)[0-9a-f]{{{_DIGEST_CHARS}}}/").match
 _ESCAPES: Final = {code: f"%{code:02X}" for code in range(ord("&"))} | {0xFFFD: "\ufffd!"}
 """Every character that remains sorts after "#". keys.py gives U+FFFD a meaning of its own."""
 _NEEDS_ESCAPE: Final = re.compile("[\0-%\ufffd]").search
@@ -122,7 +121,7 @@ class Definition:
             raise ValueError(f"an index has 1 to {PARTS_MAX} attributes, not {len(parts)}")
         if len(self.value) > DEFINITION_BYTES_MAX:
             raise ValueError(f"the names and defaults of an index's attributes are over {DEFINITION_BYTES_MAX} bytes")
-        self.digest = sha256(self.value).hexdigest()[:_DIGEST_CHARS]
+        self.digest = sha256(self.value).hexdigest()[:DIGEST_CHARS]
         self.level = max(_level_of(part.kind) for part in parts)
         """From this level of a cluster on, its servers keep the index."""
         lists = [at for at, part in enumerate(parts) if part.kind.startswith(EACH_KIND)]
@@ -238,18 +237,18 @@ def has_none(entry: str) -> bool:
 
 def is_lookup(start: str) -> bool:
     """Whether a range that begins here is one of virtual keys."""
-    return INDEX_FOLDER in start and _LOOKUP(start) is not None
+    return INDEX_FOLDER in start and match_lookup(start) is not None
 
 
 def index_of(virtual: str) -> str:
     """The key of the definition that a virtual key belongs to; "" for any other key."""
-    found = _LOOKUP(virtual)
+    found = match_lookup(virtual)
     return found[0][:-1] if found else ""
 
 
 def table_of(virtual: str) -> str:
     """The prefix of the table that a virtual key belongs to; "" for any other key."""
-    found = _LOOKUP(virtual)
+    found = match_lookup(virtual)
     return found[1] + found[2] if found else ""
 
 

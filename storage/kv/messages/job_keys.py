@@ -5,8 +5,8 @@ The store knows only a digest of the key, because a key is users' text, and cons
     …/outbox/PLACE.key=DIGEST        a keyed job; the *tag* `.key=DIGEST` follows its place in every state
     …/~queue/outbox/keys/DIGEST      the key's *locator*, which says where its waiting job and its claimed job are
 
-Earlier releases take the tag for a part of the place, so their consumers pass it on. The tag's dot sorts before all
-digits, so a tag never changes the order of a queue. The rules are in storage/kv/state/keyed_jobs.py.
+The tag's dot sorts before all digits, so a tag never changes the order of a queue. The rules are in
+storage/kv/state/keyed_jobs.py.
 """
 
 from __future__ import annotations
@@ -17,14 +17,12 @@ from typing import Final, NamedTuple
 
 from msgspec import json
 
-from storage.kv.messages.claim_protocol import side_prefix
+from storage.kv.messages.layout import queue_of, side_prefix
 from transport.util.decoding import UNDECODABLE
 
 TAG_START: Final = ".key="
 TAG_PATTERN: Final = r"\.key=[0-9a-f]{32}"
 _TAGGED: Final = re.compile(rf"({TAG_PATTERN})(?:~failures=[0-9]+)?(?:~lost)?\Z")
-_IN_QUEUE: Final = re.compile("(replicated/[^/]+/[^/]+/)(?:~queue/)?([^/]+/)")
-_LOCATOR: Final = re.compile("replicated/[^/]+/[^/]+/~queue/[^/]+/keys/[0-9a-f]{32}")
 _NOTES: Final = re.compile(r"~notes=([0-9]{1,18}),([0-9]{1,19}),([01]),([01]),([0-9]{1,19})\Z")
 _READY: Final = "ready/"
 _decode_pair: Final = json.Decoder(tuple[str, str]).decode
@@ -45,11 +43,6 @@ def without_tag(item: str) -> str:
     return _TAGGED.sub("", item)
 
 
-def queue_of(key: str) -> str:
-    """The prefix of the ready items of the queue to which an item or a locator belongs; "" for most other keys."""
-    return found[1] + found[2] if (found := _IN_QUEUE.match(key)) else ""
-
-
 def locator_key(queue: str, tag: str) -> str:
     """Where the locator of a tag is stored."""
     return f"{side_prefix(queue)}keys/{tag[len(TAG_START) :]}"
@@ -58,11 +51,6 @@ def locator_key(queue: str, tag: str) -> str:
 def locator_key_of(item: str) -> str:
     """The same for an item's stored key; "" if the item has no tag."""
     return locator_key(queue, tag) if (tag := tag_in(item)) and (queue := queue_of(item)) else ""
-
-
-def is_locator(key: str) -> bool:
-    """Whether a locator is stored at this key."""
-    return _LOCATOR.fullmatch(key) is not None
 
 
 class Notes(NamedTuple):

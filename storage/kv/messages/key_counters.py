@@ -4,22 +4,6 @@ The format is described in quorate/replicated/tables/new_keys.py. A restore must
 lowers a counter. It also leaves the backup's blocks out, because their processes have since used more keys of them.
 """
 
-import re
-from typing import Final
-
-_COUNTER: Final = re.compile(rb"replicated/[^/]+/[^/]+/\.keys/[^/]+").fullmatch
-_BLOCK: Final = re.compile(rb"replicated/[^/]+/[^/]+/~keys/").match
-
-
-def is_counter(key: bytes) -> bool:
-    """Whether this key has the highest key that a table has reserved for `add`."""
-    return b"/.keys/" in key and _COUNTER(key) is not None
-
-
-def is_block(key: bytes) -> bool:
-    """Whether this key has the keys that one process has reserved."""
-    return b"/~keys/" in key and _BLOCK(key) is not None
-
 
 def counter_value(stored: bytes) -> int | None:
     """The number in a table's counter; None if it holds anything else."""

@@ -203,7 +203,7 @@ class ListDown(msgspec.Struct, tag="list_down", array_like=True, frozen=True, gc
     """Ask for the keys with a prefix in falling order, from `start` down ("": the last), as they were at a revision.
 
     until: only those whose last change is not after this revision (0: all). A page ends, empty or not, once it has
-    passed over LIST_PASSED_MAX keys for that. A server of an earlier release answers "bad_request".
+    passed over LIST_PASSED_MAX keys for that.
     """
 
     prefix: str
@@ -341,11 +341,6 @@ class Failed(msgspec.Struct, tag="failed", array_like=True, frozen=True, gc=Fals
         """Whether the client has no right to a lease. Clients of earlier releases could not decode a new code."""
         return self.code == "bad_request" and self.message.endswith(frozen_texts.FOREIGN_LEASE)
 
-    @property
-    def is_unknown_command(self) -> bool:
-        """Whether the cluster's level has no command or query with that tag."""
-        return self.message.endswith(frozen_texts.AT_TAG)
-
 
 Limitable: TypeAlias = (
     Put
@@ -374,6 +369,7 @@ COMMANDS: Final[dict[int, tuple[type[msgspec.Struct], ...]]] = {
     6: (),
     8: (KeyedCommit,),
     9: (TopicCommit,),
+    10: (),
 }
 """By the level that brought them. A command never changes: a new one has a new tag (storage/levels.py)."""
 Query: TypeAlias = (
@@ -632,3 +628,21 @@ def conflict(key: str, revision: int, expected: int) -> Failed:
 def shown(key: str) -> str:
     """A key formatted for an error message."""
     return repr(key if len(key) <= 64 else key[:61] + "...")
+
+
+_decode_etcd: Decode[Any] = decoder(etcd.Result | Failed)
+
+
+def etcd_result(answer: bytes) -> Any:
+    """The store's answer to one of etcd's requests.  Raises EtcdError for a refusal."""
+    try:
+        result = _decode_etcd(answer)
+    except ValueError:
+        raise etcd.EtcdError(*etcd.NO_STORE) from None
+    if type(result) is etcd.Refusal:
+        raise etcd.EtcdError(result.code, result.message, result.compact_revision)
+    if type(result) is Failed:
+        if result.is_over_quota:
+            raise etcd.EtcdError(*etcd.NO_SPACE)
+        raise etcd.EtcdError(etcd.INVALID_ARGUMENT, f"quorate: {result.message}")
+    return result

@@ -23,7 +23,6 @@ START: Final = "0-000000000000"
 _PADDED_CHARS: Final = 29
 _ID: Final = re.compile("(0|[1-9][0-9]{0,15})-[0-9a-f]{12}").fullmatch
 _MESSAGE: Final = re.compile(r"([0-9]{16})-([0-9a-f]{12})\.([0-9a-f]{12})").fullmatch
-_LAST_ID_KEY: Final = re.compile(r"replicated/[^/]+/[^/]+/\.keys/[^/]+/last").fullmatch
 
 
 def is_id(text: str) -> bool:
@@ -45,11 +44,6 @@ def last_id_key(topic: str) -> str:
     """The key of the last id of the topic with this prefix."""
     instance, _, name = topic[:-1].rpartition("/")
     return f"{instance}/.keys/{name}/last"
-
-
-def is_last_id_key(key: str) -> bool:
-    """Whether a key has the last id of a topic."""
-    return key.endswith("/last") and _LAST_ID_KEY(key) is not None
 
 
 def last_id_in(value: bytes | None) -> str:

@@ -30,23 +30,14 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeAlias
 
 from msgspec import Struct, json
 
-from storage.kv.messages.claim_protocol import (
-    CLAIMS_MAX,
-    ERROR_CHARS_MAX,
-    QUEUE_BYTES_MAX,
-    SIDE,
-    WAITING_KEY,
-    Claim,
-    Claimed,
-    Ending,
-    side_prefix,
-)
+from storage.kv.messages.claim_protocol import CLAIMS_MAX, ERROR_CHARS_MAX, QUEUE_BYTES_MAX, Claim, Claimed, Ending
 from storage.kv.messages.commit_protocol import appended_key, stem_after
 from storage.kv.messages.job_keys import (
     tag_in,
     without_tag,
 )
 from storage.kv.messages.keys import KEY_BYTES_MAX, key_bytes, key_text, prefix_span
+from storage.kv.messages.layout import QUEUES, WAITING_KEY, is_queue, side_prefix
 from storage.kv.messages.protocol import LIST_BYTES_MAX, Failed, shown
 from storage.kv.state.deadlines import EXPIRY_MAX_MS, is_waiting_item
 from storage.kv.state.keyed_jobs import TAG_BYTE, JobsOfKey
@@ -66,7 +57,6 @@ ReservedMs: TypeAlias = Callable[["Keyspace", str], int]
 
 _SUFFIXES: Final = re.compile(r"(.*?)(?:~failures=([1-9][0-9]{0,17}))?(~lost)?", re.DOTALL)
 _APPENDED: Final = re.compile("(.*)([0-9]{19})([0-9]{5})", re.DOTALL)
-_QUEUE: Final = re.compile("replicated/([^/\ufffd]+/){3}")
 _TOKEN: Final = re.compile("[0-9A-Za-z]{1,64}")
 _PLACE_BYTES_MAX: Final = 256
 """An item with a longer key, which only a put by hand gives it, loses its place when it is claimed."""
@@ -188,7 +178,7 @@ def _drop_if_cancelled(keys: Keyspace, revision: int, queue: str, claim: bytes) 
 
 def queues_holding_back(keys: Keyspace, instance: str) -> Iterator[str]:
     """The queues of the instance with this prefix that have items held back."""
-    start, end = prefix_span(side := key_bytes(f"{instance}{SIDE}/"))
+    start, end = prefix_span(side := key_bytes(f"{instance}{QUEUES}"))
     for _ in range(_QUEUES_MAX):
         if (first := next(keys.records.pairs(start, end), None)) is None:
             return
@@ -227,7 +217,7 @@ def _arrive(keys: Keyspace, revision: int, queue: str, name: Name, value: bytes)
 
 def _is_valid(claim: Claim) -> bool:
     return (
-        _QUEUE.fullmatch(claim.queue) is not None
+        is_queue(claim.queue) is not None
         and len(claim.queue.encode()) <= QUEUE_BYTES_MAX
         and 0 < claim.ttl_ms <= EXPIRY_MAX_MS
         and all(map(_TOKEN.fullmatch, claim.tokens))

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from storage.kv.messages.claim_protocol import WAITING_KEY
+from storage.kv.messages.layout import WAITING_KEY
 
 EXPIRY_MAX_MS: Final = 100 * 366 * 86_400_000
 """The longest time until a deadline."""

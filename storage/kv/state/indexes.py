@@ -16,9 +16,9 @@ from math import ceil
 from sys import maxsize
 from typing import Final, NamedTuple, TypeAlias
 
-from storage.kv.messages.catalog_protocol import ROOT
 from storage.kv.messages.index_entries import INDEX_FOLDER, Definition, definition_in, table_of, tree_of
 from storage.kv.messages.keys import Span, prefix_span
+from storage.kv.messages.layout import ROOT
 from storage.kv.state.index_maps import LASTING, Entries, FrozenMaps, IndexMaps, stub_of
 from storage.kv.state.pages import even_parts
 from storage.kv.state.records import value_of

@@ -19,9 +19,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from storage.kv.messages.claim_protocol import side_prefix
 from storage.kv.messages.job_keys import NO_NOTES, Locator, Notes, locator_key, tag_in
 from storage.kv.messages.keys import key_bytes, key_text
+from storage.kv.messages.layout import side_prefix
 from storage.kv.state.records import value_of
 from storage.levels import JOB_KEYS_LEVEL, JOB_NOTES_LEVEL
 

@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 
 from attrs import define, field
 
-from storage.kv.messages.catalog_protocol import ROOT
 from storage.kv.messages.etcd_protocol import KeyValue
 from storage.kv.messages.keys import Span, is_one_key, is_text, prefix_span
+from storage.kv.messages.layout import ROOT
 from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX
 from storage.kv.state.claims import ReservedMs, make_ready
 from storage.kv.state.deadlines import LOG_TIME_BASE, TIME_LEFT_MAX_MS, is_waiting_item

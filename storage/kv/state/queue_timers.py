@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
-from storage.kv.messages.claim_protocol import WAITING_KEY
+from storage.kv.messages.layout import WAITING_KEY
 from storage.kv.state.sorted_map import SortedMap
 
 DEADLINE_BYTES: Final = 8

@@ -15,10 +15,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from storage.kv.messages.catalog_protocol import ROOT, WITHIN_MAX, Browse, Catalog, Group, Kind, Row
-from storage.kv.messages.claim_protocol import ERROR_CHARS_MAX, SIDE
-from storage.kv.messages.job_keys import TAG_PATTERN, locator_key_of, queue_of, tag_in
+from storage.kv.messages.catalog_protocol import WITHIN_MAX, Browse, Catalog, Group, Kind, Row
+from storage.kv.messages.claim_protocol import ERROR_CHARS_MAX
+from storage.kv.messages.job_keys import TAG_PATTERN, locator_key_of, tag_in
 from storage.kv.messages.keys import Span, key_bytes, key_text, prefix_span
+from storage.kv.messages.layout import QUEUES, ROOT, queue_of
 from storage.kv.messages.protocol import Failed
 from storage.kv.state.claims import Failure
 from storage.kv.state.keyed_jobs import blocked_prefix, read_locator
@@ -36,7 +37,7 @@ _WINDOW: Final = 256
 _BLOCKED_MAX: Final = 32
 """How many blocked jobs of a queue are asked for their age."""
 
-_SIDE: Final = SIDE.encode()
+_SIDE: Final = QUEUES.removesuffix("/").encode()
 _STATES: Final[dict[bytes, Kind]] = {b"delayed": "delayed", b"claimed": "claimed", b"failed": "failed"}
 QUEUE_ITEM: Final = re.compile(rb"000[0-9]{21}(%s)?(~failures=[0-9]+)?(~lost)?\Z" % TAG_PATTERN.encode())
 """How the key of a queue's item ends (`appended_key`). No revision has over 16 digits, and an int key has 20 in all."""

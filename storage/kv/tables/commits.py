@@ -40,6 +40,7 @@ from storage.kv.messages.job_keys import (
     TAG_START,
 )
 from storage.kv.messages.keys import ALL_KEYS, Span, all_key_bytes, key_bytes, key_text, prefix_span
+from storage.kv.messages.layout import is_class_end
 from storage.kv.messages.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_error, shown
 from storage.kv.state.claims import apply_claims, claims_error, let_in, untagged
 from storage.kv.state.deadlines import EXPIRY_MAX_MS
@@ -70,7 +71,6 @@ _OFFSETS: Final = 256
 """Pages with an offset in one answer. At an earlier revision each needs a count, so _PAST_COUNTS applies."""
 _FEW_CHANGES: Final = 256
 """After no more changes than these, an answer has all its counts."""
-_CLASS_END: Final = re.compile("replicated/[^/]+0").fullmatch
 _SWEEP_WAIT_MS: Final = 50
 
 
@@ -178,7 +178,7 @@ def _lists_instances(query: Fetch) -> bool:
     No commit follows such a fetch. So it can skip the keys that are being deleted, instead of waiting for that.
     """
     return not (query.keys or query.counts or type(query) is OffsetFetch) and all(
-        _CLASS_END(end) and start.startswith(f"{end[:-1]}/") and not reverse for start, end, reverse, _ in query.pages
+        is_class_end(end) and start.startswith(f"{end[:-1]}/") and not reverse for start, end, reverse, _ in query.pages
     )
 
 

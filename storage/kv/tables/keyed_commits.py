@@ -10,8 +10,9 @@ from __future__ import annotations
 from typing import Final
 
 from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, Commit, KeyedCommit, Write, appended_key
-from storage.kv.messages.job_keys import TAG_START, Locator, Notes, is_locator, locator_key_of, queue_of, without_tag
+from storage.kv.messages.job_keys import TAG_START, Locator, Notes, locator_key_of, without_tag
 from storage.kv.messages.keys import key_bytes
+from storage.kv.messages.layout import is_locator, queue_of
 from storage.kv.messages.protocol import Failed
 from storage.kv.state.claims import state_prefix
 from storage.kv.state.keyed_jobs import JobsOfKey, read_locator

@@ -24,6 +24,7 @@ from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.commit_protocol import Range, Ticket, WideTicket
 from storage.kv.messages.index_entries import index_of, is_lookup
 from storage.kv.messages.keys import key_bytes, key_text, prefix_span
+from storage.kv.messages.layout import RESERVATIONS_KEY
 from storage.kv.messages.protocol import VALUE_BYTES_MAX
 from storage.kv.state.claims import MayTake, queues_holding_back
 from storage.kv.state.keyspace import Keyspace
@@ -32,8 +33,6 @@ from storage.kv.tables.lookups import first_sort_key
 from storage.levels import FAIR_RESERVATIONS_LEVEL, ROW_RESERVATIONS_LEVEL
 from transport.util.decoding import UNDECODABLE
 
-RESERVATIONS_KEY: Final = "~turns"
-"""Follows the prefix of an instance."""
 RESERVATIONS_MAX: Final = 128
 RESERVED_RANGES_MAX: Final = 100
 HOLD_MAX_MS: Final = 10_000

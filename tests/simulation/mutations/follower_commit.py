@@ -50,12 +50,6 @@ def a_new_leader_announces_at_once() -> Patch:
     return rewritten(Announcements, "send", "state.journal.term_at(engine.commit) == engine.term", "True")
 
 
-@MUTATIONS.row(22, story=f"{_STORIES}::test_nothing_is_announced_below_level_5")
-def a_leader_announces_at_any_level() -> Patch:
-    """a leader announces below level 5 (all simulated releases know the message)"""
-    return rewritten(Announcements, "send", "FOLLOWER_COMMIT_LEVEL", "1")
-
-
 @MUTATIONS.row(1, story=f"{_STORIES}::test_a_restarted_follower_commits_nothing_that_it_has_not_compared")
 def a_follower_commits_what_it_has_not_compared() -> Patch:
     """an announcement counts for any log (entries of one term differ only after a disk was put back)"""

@@ -21,7 +21,7 @@ from actors.server.stopping import Stopping
 from actors.server.survivor import Survivor
 from actors.verdict import OwnershipVerdict
 from storage.backup.target import Target
-from tests.simulation.mutations.table import Patch, Table
+from tests.simulation.mutations.table import Patch, Table, rewritten
 
 MUTATIONS = Table()
 
@@ -33,7 +33,7 @@ def _fails(story, file="test_life.py"):
 @_fails("a_cluster_that_restarts_while_the_bucket_is_away_serves")
 def every_seal_waits_for_the_bucket() -> Patch:
     """a seal does not say that the ownership lease is still held"""
-    return patch("actors.backups.ownership.HELD_FROM_LEVEL", 99)
+    return rewritten(FinalActor, "_save", '_set("held")', '_set("closed")')
 
 
 @_fails("an_orderly_stop_loses_no_write_that_an_outage_has_held_back")

@@ -19,6 +19,7 @@ def status(**changes: Any) -> dict[str, Any]:
         "voters": ["server-0", "server-1", "server-2"],
         "members": {"alive": 3},
         "starting": False,
+        "caught_up": True,
     }
     return {**healthy, **changes}
 

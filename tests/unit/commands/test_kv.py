@@ -53,7 +53,6 @@ def test_delete_by_prefix(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("storage.kv.messages.etcd_protocol.VISITS_MAX", 2)
     for key in ("a", "a/1", "a/2", "a/3", "a0"):
         play.text("kv", "put", key, "1")
-    assert "upgrade every server" in play.run("kv", "delete", "--prefix", "a/").stderr
     play.store.at_cluster_level(2)
 
     for refused in ([""], ["--prefix", ""], ["--all", ""], ["--prefix", "a", "--all"]):

@@ -6,6 +6,7 @@ from itertools import pairwise
 
 import pytest
 
+from storage import levels
 from storage.levels import LEVEL
 from tests.unit.project.sources import PACKAGES, ROOT, mentioning, name, sources, tree
 
@@ -60,8 +61,16 @@ def test_the_check_finds_a_stray_level(source):
 
 def test_the_constants_are_in_order_and_explained():
     constants = [(node, after) for node, after in pairwise(tree(LEVELS_FILE).body) if defines_a_level(node)]
-    levels = [node.value.value for node, _ in constants]
+    constants = [(node, after) for node, after in constants if node.target.id != "SERVED_LEVEL"]
+    values = [node.value.value for node, _ in constants]
 
-    assert levels == sorted(levels)
-    assert max(levels) <= LEVEL
+    assert values == sorted(values)
+    assert max(values) <= LEVEL
     assert [ast.unparse(node) for node, after in constants if not isinstance(after, ast.Expr)] == []
+
+
+def test_only_storage_knows_the_rules_of_the_levels_that_are_not_served():
+    old = {name for name, value in vars(levels).items() if name.endswith("_LEVEL") and value < levels.SERVED_LEVEL}
+    users = mentioning("|".join(rf"\b{one}\b" for one in old - {"FIRST_LEVEL"}), PRODUCT)
+
+    assert {path.relative_to(ROOT).parts[0] for path in users} == {"storage"}

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import re
 
-import pytest
-
 from storage.levels import LEVEL
 from tests.support.pages import CHANGELOG, PAGES, section
 from tests.support.releases import VERSIONS
@@ -22,12 +20,6 @@ def test_the_changelog_has_every_release_and_the_latest_first() -> None:
     earlier = [*reversed(VERSIONS.values())]
 
     assert listed == [this, *earlier] or (is_in_development and listed == earlier)
-
-
-@pytest.mark.parametrize("version", VERSIONS.values())
-def test_an_earlier_release_has_its_steps(version: str) -> None:
-    """They lead to this release."""
-    assert section(UPGRADES, f"Upgrade from {version}")
 
 
 def test_the_table_of_releases_has_each_with_its_commit() -> None:

@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from actors.backups.actor import BackupsActor
-from actors.backups.final import WANTED_S, FinalActor, FinalWanted
+from actors.backups.final import BACKUP_TIMEOUT_S, WANTED_S, FinalActor, FinalWanted
 from actors.backups.lease import NAME, decode
 from actors.backups.messages import ShipTail, Tail
 from actors.backups.ownership_actor import OwnershipActor
@@ -104,7 +104,7 @@ class Server:
         """Ask for the final backup as a stopping server does; returns whether it was stored in time."""
         self.stops, until = True, self.stage.loop.time() + within_s
         while self.stage.loop.time() < until:
-            if (await self.stage.system.ref("final").ask(FinalWanted(), timeout_s=60)).is_saved:
+            if (await self.stage.system.ref("final").ask(FinalWanted(BACKUP_TIMEOUT_S), timeout_s=60)).is_saved:
                 return True
             await asyncio.sleep(every_s)
         return False

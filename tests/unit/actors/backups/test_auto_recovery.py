@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from actors.app import STORE
-from actors.backups.auto_recovery import objection, time_left, way_out, why_never, why_stay
+from actors.backups.auto_recovery import time_left, way_out, why_never, why_stay
 from actors.backups.lease import Claimant, OwnershipLease
 from actors.backups.lease_messages import Prospect
 from actors.backups.messages import Tail
@@ -15,17 +15,17 @@ from actors.raft.recovery import Evidence, Peer, Standing
 from actors.raft.status import RaftStatus
 
 RAFT = RaftStatus(commit_index=9, applied_index=9)
-SURVIVOR = Standing("a", "a", "a:1", "old", "", False, 2, 9, 9, level=5, known_level=7, unshipped_max_s=11.0)
+SURVIVOR = Standing("a", "a", "a:1", "old", "", False, 2, 9, 9, unshipped_max_s=11.0)
 SURVIVOR = replace(SURVIVOR, bootstrap_expect=3, peer_options=("app:1",))
 RESTART_S = 100.0
 KEEPS_DATA = {"last_index": 9, "auto_recover_fault": ""}
 
 
 def beside_two(**fields):
-    """The verdict beside two servers without a vote.  By default they are empty, and answer as release 0.5.0 does."""
+    """The verdict beside two servers without a vote.  By default they are empty."""
     voters = [Peer(name, name, f"{name}:1", "voter", True, "failed") for name in "abc"]
-    old = {"last_index": 0, "bootstrap_expect": 0, "peer_options": (), "known_level": 5}
-    new = {name: replace(SURVIVOR, **{"id": name, "node": name} | old | fields) for name in "de"}
+    empty = {"last_index": 0}
+    new = {name: replace(SURVIVOR, **{"id": name, "node": name} | empty | fields) for name in "de"}
     evidence = Evidence(SURVIVOR, voters, new, set(), given={"app:1": ["a:1"]})
     return why_stay(Prospect(True, "", is_free=True), evidence, RESTART_S)
 
@@ -57,7 +57,7 @@ def shipped():
     return remainder
 
 
-def test_empty_servers_of_the_previous_release_count():
+def test_empty_servers_count():
     assert not beside_two()
 
 
@@ -66,12 +66,10 @@ def test_empty_servers_of_the_previous_release_count():
     [
         ({"quorum": True}, "has a quorum"),
         ({"id": "b", "recovering": True}, "`recover`"),
-        ({"known_level": 4}, "does not support level 5"),
         ({"unshipped_max_s": None}, "without --backup-to"),
         ({"cluster_id": "a neighbour"}, "this server finds only 1"),
         ({"id": "one server at two addresses"}, "this server finds only 2"),
-        (KEEPS_DATA | {"known_level": 7, "bootstrap_expect": 3, "peer_options": ("app:1",)}, "may only be restarting"),
-        (KEEPS_DATA, "runs an earlier release, which keeps its data until you start 1 more empty server"),
+        (KEEPS_DATA, "may only be restarting"),
     ],
 )
 def test_a_survivor_stays_beside_servers_that_replace_no_majority(fields, why):
@@ -165,7 +163,6 @@ def test_voters_that_have_left_the_name_get_time_to_restart(evidence):
     assert not time_left(replace(after(30), why_needed="a fault"), evidence, RESTART_S)
     assert not time_left(after(RESTART_S), evidence, RESTART_S)
     assert not way_out(after(RESTART_S), evidence, RESTART_S)
-    assert not objection(after(0), evidence)
 
 
 @pytest.mark.parametrize(
@@ -192,7 +189,6 @@ def test_time_alone_gives_no_voter_up(evidence):
     assert not time_left(after(30), evidence, RESTART_S)
     assert not way_out(after(RESTART_S - 1), evidence, RESTART_S)
     assert way_out(after(RESTART_S), evidence, RESTART_S) == "recover --address s"
-    assert objection(after(0), evidence), "the other survivors run 0.7.0"
 
 
 @pytest.mark.parametrize("has_successor", [False, True])

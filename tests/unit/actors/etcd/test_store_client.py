@@ -3,7 +3,6 @@
 import pytest
 
 from actors.app import STORE
-from actors.etcd.store_client import etcd_result
 from actors.gateway.admission.permissions import why_refused
 from actors.runtime.actor import Sender
 from storage.kv.messages import etcd_protocol as etcd
@@ -16,6 +15,8 @@ from storage.kv.messages.etcd_protocol import (
     RangeRequest,
     TxnRequest,
 )
+from storage.kv.messages.protocol import etcd_result
+from storage.levels import LEVEL
 from tests.unit.actors.etcd.fakes import Server
 from tests.unit.actors.gateway.data.harness import Desk
 from tests.unit.storage.kv.harness import apply, read
@@ -62,14 +63,10 @@ async def test_versions_go_on_beyond_revisions_of_32_bits():
 
 
 async def test_keys_of_level_1_begin_with_version_1_and_keep_their_lease():
-    """Before level 2, requests are told why they fail."""
     server = Server(level=1)
     for command in (kv.grant(5_000), kv.put("k", b"1"), kv.put("k", b"2", 1)):
         apply(server.store, command)
-    for request in (PutRequest(b"k"), RangeRequest(b"k")):
-        with pytest.raises(EtcdError, match="upgrade every server"):
-            await server.call(request)
-    server.store.at_cluster_level(2)
+    server.store.at_cluster_level(LEVEL)
 
     put = await server.call(PutRequest(b"k", b"3", prev_kv=True, ignore_lease=True))
     assert put.prev_kv == KeyValue(b"k", 2, 2, 1, b"2", 1)

@@ -1,10 +1,7 @@
 """Large deletes and the end of large leases are finished, and only then answered."""
 
-import asyncio
-
 import pytest
 
-from actors.etcd.store_client import EtcdStore
 from actors.raft.apply.applier import Applier
 from actors.raft.core.entries import encode_commands
 from storage.envelope import RAW
@@ -69,23 +66,6 @@ def test_a_delete_outlives_its_server_and_spares_later_writes():
     while store.next_end_ms is not None:
         store.advance(store.next_end_ms + 1)
     assert keys_of(store) == ["k0030"]
-
-
-async def test_at_level_2_the_gateway_finishes_a_delete_whose_client_has_gone():
-    """The store takes no step by itself there."""
-    store, is_empty = Server(2, keys=45).store, asyncio.Event()
-
-    async def propose(command):
-        client.cancel()
-        await asyncio.sleep(0)
-        result = store.apply(command)
-        assert store.next_end_ms is None
-        if not keys_of(store):
-            is_empty.set()
-        return result
-
-    client = asyncio.create_task(EtcdStore(propose, None, None).call(DELETE))
-    await asyncio.wait_for(is_empty.wait(), 10)
 
 
 @pytest.mark.parametrize(("lock", "place"), [("job/{:x}", 20), ("lock/job/{:016x}", 45), ("leader", 0)])

@@ -11,12 +11,11 @@ from actors.etcd import messages as m
 from actors.etcd.auth import EtcdCaller
 from actors.etcd.encoded_events import Fanout
 from actors.etcd.json_codec import dumps, plain
-from actors.etcd.store_client import etcd_result
 from actors.etcd.watch import Watches
 from actors.gateway.admission.admission import Admission
 from actors.runtime.actor import Sender
 from storage.kv.messages import etcd_protocol as etcd
-from storage.kv.messages.protocol import encode
+from storage.kv.messages.protocol import encode, etcd_result
 from tests.unit.actors.gateway.data.harness import Desk
 from transport.protocol import Request, decode_payload, encode_payload
 

@@ -1,21 +1,12 @@
 """Which callers founders follow, and which clusters are reported.  tests/simulation/neighbours.py adds faults."""
 
 import pytest
-from msgspec.structs import replace
 
 from actors.gossip.context import Source
-from actors.gossip.messages import Join, Joined
+from actors.gossip.messages import Joined
 from tests.simulation.neighbours import Neighbours, Service
-from tests.simulation.replicas import NAME, Replicas
+from tests.simulation.replicas import Replicas
 from tests.unit.actors.gossip.simnet import Net
-
-
-class OlderCallers(Neighbours):
-    """Production's calls say only what those of 0.4.0 do."""
-
-    def unpacked(self, kind, body, message):
-        is_older = isinstance(message, Join) and message.record.name.startswith("production")
-        return replace(message, leads=None, expects=()) if is_older else message
 
 
 def reports(net, host):
@@ -41,18 +32,6 @@ def test_replacements_behind_a_virtual_address_join_when_it_leads_them_only_to_e
     new = [net.launch(production, address) for address in (net.remove(lost), "", "")]
     net.views = {host.name: [one.address for one in new] for host in new}
 
-    net.settle(production)
-
-
-@pytest.mark.parametrize(("is_gated", "peer"), [(True, NAME), (False, "staging.internal:7946")])
-def test_staging_stays_apart_from_a_production_of_the_release_before(is_gated, peer):
-    """Its target or the text of its peers tells."""
-    net, production, staging = OlderCallers(1), Service("production"), Service("staging", peer)
-    net.is_gated, net.lag_s = is_gated, 30.0
-    net.launch(staging, net.remove(serve(net, production)[0]))
-    net.run(15)
-
-    serve(net, staging)
     net.settle(production)
 
 

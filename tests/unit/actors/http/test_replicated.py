@@ -24,8 +24,9 @@ from actors.http import backlog
 from actors.http.app import make_app
 from actors.http.replicated import readable_keys, stored_key
 from quorate.replicated.encoding.layout import KeyCodec, instance_prefix
-from storage.kv.messages.catalog_protocol import ROOT, Browse, Catalog, Row
+from storage.kv.messages.catalog_protocol import Browse, Catalog, Row
 from storage.kv.messages.commit_protocol import appended_key
+from storage.kv.messages.layout import ROOT
 from storage.kv.messages.protocol import encode
 from storage.kv.state.claims import state_prefix
 from storage.kv.state.keyspace import Keyspace

@@ -164,20 +164,6 @@ async def test_a_founder_is_at_the_founders_level_before_any_has_answered(tmp_pa
     assert (status.level, status.restoring) == (level, False)
 
 
-@pytest.mark.parametrize(("known", "level"), [(3, 4), (4, 4), (LEVEL, LEVEL)])
-@story
-async def test_a_founder_with_a_target_begins_at_the_level_that_one_of_0_4_0_does(tmp_path, known, level):
-    """That release always takes level 4, and all founders must write the same first configuration."""
-    async with House(tmp_path) as servers:
-        founder = await servers.start("n1")
-        await start_raft(founder, tmp_path / "n1", backup_to=str(tmp_path / "backups"))
-        voters = [(founder.identity.id, "n1", founder.address), ("n2", "n2", "n2:7946")]
-        await founder.ask(FoundCluster("c0", voters, known), actor="raft")
-        status = await founder.ask(RaftStatusRequest(), actor="raft")
-
-    assert (status.level, status.restoring) == (level, True)
-
-
 class Asker(Actor):
     """Asks who leads, and notes each leader that it is told of."""
 

@@ -46,7 +46,7 @@ def test_a_survivor_alone() -> None:
     assert (
         configuration(recovery)
         == recovery.configuration
-        == Configuration((Server("id3", "s3", "10.0.0.3:7946", True),))
+        == Configuration((Server("id3", "s3", "10.0.0.3:7946", True),), recovered=True)
     )
     assert [server.name for server in recovery.lost] == ["s0", "s1", "s2"]
     assert recovery.cluster_id != "old"
@@ -164,7 +164,6 @@ def standing(name: str, **fields: Any) -> Standing:
         ([standing("b", last_term=1, last_index=50)], ""),
         ([standing("new1", last_term=0, last_index=1), standing("new2", last_term=0, last_index=1)], ""),
         ([standing("b", last_term=3, last_index=5)], "b has a more recent log"),
-        ([standing("b", last_term=None, last_index=10)], "b has a more recent log"),
         ([standing("standby", last_index=10)], "standby has a more recent log"),
         ([standing("b"), standing("c")], "a majority of the voters is running (a, b, c)"),
         ([standing("unknown", quorum=True, leader="x")], "has a quorum, and x leads it"),

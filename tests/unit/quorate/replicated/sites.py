@@ -8,6 +8,7 @@ from typing import Any
 
 from quorate import Client, Refused, Replicated, Table, command, query
 from storage.kv.store import KeyValueStore
+from storage.levels import LEVEL
 
 
 class Plan(Enum):
@@ -88,7 +89,7 @@ def people(count: int) -> dict[int, User]:
 class Local(Client):
     """A client without a network."""
 
-    def __init__(self, store: KeyValueStore | None = None, level: int = 4, timeout_s: float = 30) -> None:
+    def __init__(self, store: KeyValueStore | None = None, level: int = LEVEL, timeout_s: float = 30) -> None:
         super().__init__(timeout_s=timeout_s)
         self.store = KeyValueStore() if store is None else store
         self.store.at_cluster_level(level)

@@ -7,7 +7,6 @@ from contextvars import Context
 import pytest
 
 from quorate.testing import MemoryClient
-from storage.levels import LEVEL
 from tests.support.sql_twin import Shop, Twin
 from tests.unit.quorate.replicated.sites import Local
 
@@ -30,10 +29,9 @@ def test_commands_queries_watches_and_stale_queries_in_memory(seed):
                 assert shown[at] == shop.read.stale(read).answer == expected, read
 
 
-@pytest.mark.parametrize("level", [5, LEVEL])
 @pytest.mark.parametrize("seed", SEEDS[1:4])
-async def test_calls_that_share_a_commit(seed, level):
-    shop = Shop.on(Local(level=level))
+async def test_calls_that_share_a_commit(seed):
+    shop = Shop.on(Local())
     with closing(Twin(seed)) as twin:
         for _ in range(10):
             calls = [twin.draw_steps()[:12] for _ in range(3)]

@@ -1,4 +1,4 @@
-"""`ignore_case` treats composed and decomposed letters as equal, from level 7 on."""
+"""`ignore_case` treats composed and decomposed letters as equal."""
 
 from dataclasses import replace
 from typing import Any
@@ -10,7 +10,7 @@ from quorate import Duplicate
 from quorate.replicated.transactions.store_source import finish_builds
 from storage.kv.messages.index_entries import Definition, IndexPart
 from storage.kv.messages.protocol import Put, encode
-from tests.unit.quorate.replicated.sites import Local, OldSite, User, fill, found, people, put, ranged, site_of
+from tests.unit.quorate.replicated.sites import Local, OldSite, User, fill, found, put, ranged, site_of
 
 COMPOSED, DECOMPOSED = "j\u00fcrgen@m\u00fcnchen.de", "Ju\u0308rgen@Mu\u0308nchen.de"
 Accounts = site_of(User, unique=["email"], ignore_case=["email"])
@@ -42,11 +42,11 @@ def test_accents_still_count_in_values_and_prefixes() -> None:
 
 
 async def test_rows_that_collide_after_the_rise_stay_usable_and_are_reported(caplog: pytest.LogCaptureFixture) -> None:
-    client = Local(level=6)
-    await Accounts.on(client).change.aio(fill, {1: User(COMPOSED), 2: User(DECOMPOSED)})
-    assert await Accounts.on(client).ask.aio(found, "email", COMPOSED) == [1]
+    """An index of level 6 told these rows apart."""
+    client = Local()
+    await OldSite.on(client).change.aio(fill, {1: User(COMPOSED), 2: User(DECOMPOSED)})
 
-    site = Accounts.on(Local(client.store, 7))
+    site = Accounts.on(client)
     finish_builds(client.store)
     assert await site.ask.aio(found, "email", COMPOSED) == [1, 2]
     assert await site.ask.aio(duplicates) == [[1, 2]]
@@ -59,29 +59,8 @@ async def test_rows_that_collide_after_the_rise_stay_usable_and_are_reported(cap
     assert await site.ask.aio(duplicates) == []
 
 
-@pytest.mark.slow_after(1)
-@pytest.mark.parametrize(("level", "may_write"), [(6, True), (6, False), (7, True), (7, False)])
-async def test_the_index_of_level_6_serves_until_the_new_one_is_ready(level: int, may_write: bool) -> None:
-    """No time passes, so a call that waited for the build would never end. A scan would take more requests."""
-    client, earlier = Local(level=level), Definition([IndexPart("email", "folded")])
-    await OldSite.on(client).change.aio(fill, people(3_000))
-    client.store.apply(encode(Put(earlier.key("replicated/site/default/users/"), earlier.value)))
-    finish_builds(client.store)
-    client.ms_per_request, client.may_write, site = 0, may_write, Accounts.on(client)
-    client.store.advance = lambda _: None  # type: ignore[method-assign, assignment]
-
-    assert await site.ask.aio(found, "email", "7@X") == [7]
-    before = client.requests
-    assert await site.ask.aio(found, "email", "8@X") == [8]
-    assert client.requests == before + 1
-    if may_write:
-        await site.change.aio(put, -1, User("new@x"))
-        with pytest.raises(Duplicate):
-            await site.change.aio(put, -2, User("NEW@x"))
-
-
 async def test_a_reader_of_a_small_table_does_not_stay_with_the_index_of_level_6() -> None:
-    client, earlier = Local(level=7), Definition([IndexPart("email", "folded")])
+    client, earlier = Local(), Definition([IndexPart("email", "folded")])
     await OldSite.on(client).change.aio(put, 1, User(DECOMPOSED))
     client.store.apply(encode(Put(earlier.key("replicated/site/default/users/"), earlier.value)))
     client.may_write = False

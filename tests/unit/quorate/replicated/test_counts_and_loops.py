@@ -59,7 +59,7 @@ def test_a_watched_count_follows_rows_that_come_move_and_expire():
 
 
 async def test_a_command_waits_for_a_build_and_counts_more_rows_than_it_may_read():
-    client, rows = Local(level=5), ROWS_READ_MAX + 1
+    client, rows = Local(), ROWS_READ_MAX + 1
     for key in range(rows):
         client.store.apply(kv.put(f"replicated/site/default/users/{key:020}", b'{"email":null}'))
     site, client.ms_per_request = Site.on(client), 100
@@ -71,8 +71,8 @@ async def test_a_command_waits_for_a_build_and_counts_more_rows_than_it_may_read
 
 @pytest.mark.parametrize(("plan", "counted", "commits"), [(Plan.FREE, 3, 1), (Plan.PRO, 2, 2)])
 async def test_a_command_runs_again_only_if_its_count_changes(plan, counted, commits):
-    client = Local(level=5)
-    site, rival = Site.on(client), Site.on(Local(client.store, level=5))
+    client = Local()
+    site, rival = Site.on(client), Site.on(Local(client.store))
     await site.change.aio(fill_and_count, people(3))
     client.before_commit = lambda: rival.change.aio(put, 1, User(None, plan))
     client.commits = 0
@@ -81,7 +81,7 @@ async def test_a_command_runs_again_only_if_its_count_changes(plan, counted, com
 
 
 async def test_calls_of_a_batch_count_each_others_rows_with_made_up_keys():
-    site = site_of(User, str, index=["plan"]).on(Local(level=5))
+    site = site_of(User, str, index=["plan"]).on(Local())
     calls = [site.change.aio(lambda state: fill_and_count(state, {uuid4().hex: User(None)})) for _ in range(20)]
     assert sorted(await asyncio.gather(*calls)) == [*range(1, 21)]
 
@@ -159,7 +159,7 @@ class Busy(Local):
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("loop", LOOPS)
 async def test_a_loop_takes_few_requests_while_the_store_moves_on(loop):
-    blog, plain = Blog.on(Busy(level=5)), Blog.in_memory()
+    blog, plain = Blog.on(Busy()), Blog.in_memory()
     await blog.change.aio(fill_blog)
     plain.change(fill_blog)
     for method in [blog.change] if loop == "after writes" else [blog.ask, blog.change]:
@@ -225,8 +225,8 @@ def test_reads_after_writes_take_a_linear_number_of_steps():
 
 
 async def test_a_slow_call_blames_other_calls_only_if_one_has_won(monkeypatch, caplog):
-    client = Local(level=5)
-    site, rival = Site.on(client), OldSite.on(Local(client.store, level=5))
+    client = Local()
+    site, rival = Site.on(client), OldSite.on(Local(client.store))
     await rival.change.aio(fill, people(3))
     monkeypatch.setattr(costs, "perf_counter", count(step=1_000).__next__)
     monkeypatch.setattr(costs, "_warned", {})

@@ -13,12 +13,11 @@ from uuid import uuid4
 
 import pytest
 
-from actors.etcd.store_client import etcd_result
 from quorate import Client, Replicated, Table, command, query
 from quorate.replicated.following.excerpt import Excerpt, Miss
 from quorate.testing import MemoryClient, Servers
 from storage.kv.messages.etcd_protocol import DeadlinesRequest
-from storage.kv.messages.protocol import encode
+from storage.kv.messages.protocol import encode, etcd_result
 from storage.kv.state.history import LEFT_OUT, KeyChange
 from storage.kv.state.records import first_head, with_deadline
 from tests.support.pages import blocks

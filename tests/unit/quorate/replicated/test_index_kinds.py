@@ -13,6 +13,7 @@ from quorate import Duplicate, Table, TooLarge, change_rows
 from storage.kv.messages.index_entries import Definition, IndexPart
 from storage.kv.messages.protocol import Put, encode
 from storage.kv.store import KeyValueStore
+from storage.levels import LEVEL
 from tests.unit.quorate.replicated.sites import Local, Plan, fill, found, put, ranged, site_of
 
 
@@ -85,9 +86,9 @@ def test_a_command_sees_a_list_change_in_place(rows: int) -> None:
     assert site.ask(ranged, ("tags", "price"), {}) == []
 
 
-@pytest.mark.parametrize("level", [5, 6])
+@pytest.mark.parametrize("level", [5, LEVEL])
 async def test_no_two_rows_share_a_unique_item_but_they_may_swap(level: int) -> None:
-    """A row may repeat its own item. Below level 6 the calls scan."""
+    """A row may repeat its own item. A store at level 5 has no such index, so the calls scan."""
     client, kind = Local(level=level), site_of(Post, unique=["tags"], ignore_case=["tags"])
     site = kind.on(client)
     await site.change.aio(fill, {1: Post(["a", "b", "B"]), 2: Post(["c", "d"]), 3: Post(), 4: Post()})
@@ -104,25 +105,7 @@ async def test_no_two_rows_share_a_unique_item_but_they_may_swap(level: int) -> 
     client.before_commit = lambda: kind.on(Local(client.store, level)).change.aio(put, 5, Post(["x", "Y"]))
     with pytest.raises(Duplicate, match="the row 5 already has 'y'"):
         await site.change.aio(put, 6, Post(["e", "y"]))
-    assert client.store.keyspace.indexes.list_count == (level == 6)
-
-
-@pytest.mark.slow
-async def test_a_large_table_takes_no_unchecked_value_below_level_6() -> None:
-    """The same call is checked after the rise."""
-    client = Local(level=5)
-    for first in (0, 5_000):
-        await (
-            site_of(Post)
-            .on(client)
-            .change.aio(fill, {key: Post(title=f"t{key}") for key in range(first, first + 5_000)})
-        )
-    site = site_of(Post, unique=["title"], ignore_case=["title"]).on(client)
-    with pytest.raises(TooLarge, match="until the cluster is at level 6"):
-        await site.change.aio(put, -1, Post(title="T7"))
-    client.store.at_cluster_level(6)
-    with pytest.raises(Duplicate):
-        await type(site).on(Local(client.store, 6)).change.aio(put, -1, Post(title="T7"))
+    assert client.store.keyspace.indexes.list_count == (level == LEVEL)
 
 
 @pytest.mark.slow
@@ -133,13 +116,13 @@ async def test_a_command_that_scans_too_much_names_the_index() -> None:
     site = site_of(Post, index=["price"]).on(Local(level=5))
     for first in range(0, 10_002, 3_334):
         await site.change.aio(fill, dict.fromkeys(range(first, first + 3_334), Post()))
-    with pytest.raises(TooLarge, match=r"by\('price'\) has to scan.*level 6"):
+    with pytest.raises(TooLarge, match=r"by\('price'\) has to scan"):
         await site.change.aio(count)
 
 
 async def test_ignoring_case_outlasts_a_rollback() -> None:
     """The servers fold what the older code writes, and its own index still tells the spellings apart."""
-    client, before = Local(level=6), site_of(Post, unique=[("price", "title")])
+    client, before = Local(), site_of(Post, unique=[("price", "title")])
 
     class After(before, name="site"):  # type: ignore[misc, valid-type]
         users: Table[int, Post] = Table(ignore_case=["title"])
@@ -157,7 +140,7 @@ async def test_ignoring_case_outlasts_a_rollback() -> None:
 
 async def test_rows_of_other_code_are_named_if_they_break_a_rule() -> None:
     """A row from before the field has an empty list, and is not missing."""
-    client = Local(level=6)
+    client = Local()
     await site_of(dict[str, Any]).on(client).change.aio(put, 9, {})
     await site_of(Post).on(client).change.aio(fill, wide(1, 1_001) | {1: Post(["a", "b"]), 2: Post(["b", "c"])})
     site = site_of(Post, unique=["tags"]).on(client)
@@ -182,7 +165,7 @@ def test_too_many_items_are_refused_and_change_rows_divides_its_work() -> None:
 @pytest.mark.slow
 async def test_batches_builds_and_expiry_go_by_items() -> None:
     """A few rows with long lists take several steps, and a snapshot between them leads to the same state."""
-    client = Local(level=6)
+    client = Local()
     store, site = client.store, site_of(Post, index=["tags"]).on(client)
     store.advance_wall(1_000)
     await site.change.aio(fill, wide(8))
@@ -191,9 +174,9 @@ async def test_batches_builds_and_expiry_go_by_items() -> None:
     store.advance(store.time_ms + 1_000)
     assert store.keyspace.indexes.building
     copy = KeyValueStore()
-    copy.at_cluster_level(6)
+    copy.at_cluster_level(LEVEL)
     copy.restore(store.snapshot())
-    for one in (site, type(site).on(Local(copy, 6))):
+    for one in (site, type(site).on(Local(copy))):
         assert await one.ask.aio(found, "tags", "7.7") == [7]
     assert copy.keyspace.indexes.size == store.keyspace.indexes.size
 

@@ -149,10 +149,9 @@ async def test_each_written_row_is_found_by_its_value_and_refuses_a_duplicate(re
 @pytest.mark.parametrize("form", FORMS)
 async def test_a_serialized_value_is_found_and_refuses_a_duplicate(form, seed):
     values, since, make = FORMS[form]
-    for level in (3, 4, 5):
-        client = Local(level=level)
-        await compare_with_a_dict(make(), values, Random(seed), client)
-        assert bool(client.store.keyspace.indexes.of_table) == (since is not None and level >= since)
+    client = Local()
+    await compare_with_a_dict(make(), values, Random(seed), client)
+    assert bool(client.store.keyspace.indexes.of_table) == (since is not None)
 
 
 @pytest.mark.parametrize("dump", [{41: 41.0, 42: 42.0}.__getitem__, lambda one: one if one < 40 else float(one)])
@@ -185,29 +184,8 @@ def test_a_unique_value_whose_form_depends_on_another_field_is_unique_as_stored(
     assert "by('value') misses rows" in caplog.text
 
 
-@pytest.mark.slow_after(1)
-@pytest.mark.parametrize("form", ["float", "list", "offset"])
-async def test_a_large_table_takes_writes_at_level_4_and_no_duplicate_from_the_rise_on(form, caplog):
-    (old, during, new, *_), _, make = FORMS[form]
-    row, client = make(), Local(level=4)
-    stored = row(value=old).model_dump_json().encode()
-    for key in range(ROWS_READ_MAX + 1):
-        client.store.apply(kv.put(f"replicated/site/default/users/{key:020}", b"{}" if key else stored))
-    site = site_of(row, unique=["value"]).on(client)
-    await site.change.aio(put, 20_000, row(value=during))
-    assert "until the cluster is at level 5" in caplog.text
-
-    client.store.at_cluster_level(5)
-    client.ms_per_request = 100
-
-    for taken in (old, during):
-        with pytest.raises(Duplicate):
-            await site.change.aio(put, 20_001, row(value=taken))
-    assert await site.change.aio(put_and_find, 20_001, row(value=new), new) == [20_001]
-
-
 async def test_a_large_table_whose_model_moves_the_field_takes_writes_and_warns(caplog):
-    row, client = Moved, Local(level=5)
+    row, client = Moved, Local()
     for key in range(ROWS_READ_MAX + 1):
         client.store.apply(kv.put(f"replicated/site/default/users/{key:020}", b'{"data":{"value":%d}}' % key))
     site = site_of(row, unique=["value"]).on(client)

@@ -347,11 +347,10 @@ def test_duplicates_of_old_code_are_named_and_stay_free_to_change() -> None:
         assert site.ask(lambda state: [*state.users.by("email").duplicates()]) == [[1, 2]]
 
 
-@pytest.mark.parametrize("level", [3, 4])
-async def test_of_two_processes_that_insert_one_email_the_second_is_refused(level: int) -> None:
+async def test_of_two_processes_that_insert_one_email_the_second_is_refused() -> None:
     """The rival commits between the other's run and its commit."""
-    client = Local(level=level)
-    site, rival = Site.on(client), Site.on(Local(client.store, level))
+    client = Local()
+    site, rival = Site.on(client), Site.on(Local(client.store))
     await site.change.aio(put, 0, User("first"))
     client.before_commit = lambda: rival.change.aio(put, 1, User("a"))
 
@@ -465,8 +464,7 @@ async def test_a_query_leaves_no_key_in_an_empty_instance() -> None:
     assert len(client.store) == 0
 
 
-@pytest.mark.parametrize("level", [3, 4])
-async def test_a_batch_fetches_the_lookups_of_its_arguments_before_it_runs(level: int) -> None:
+async def test_a_batch_fetches_the_lookups_of_its_arguments_before_it_runs() -> None:
     """A bad argument fails its own call, and an index that is not there is no harm."""
     runs = []
 
@@ -476,7 +474,7 @@ async def test_a_batch_fetches_the_lookups_of_its_arguments_before_it_runs(level
             runs.append(email)
             return found(self, "email", email)
 
-    client = Local(level=level)
+    client = Local()
     site = Logins.on(client)
     await OldSite.on(client).change.aio(fill, people(20))
     for _ in range(2):
@@ -484,7 +482,7 @@ async def test_a_batch_fetches_the_lookups_of_its_arguments_before_it_runs(level
         calls = (site.ids_of.aio(email) for email in (7, *(f"{number}@x" for number in range(20))))
         bad, *answers = await asyncio.gather(*calls, return_exceptions=True)
         assert (type(bad), answers) == (TypeError, [[number] for number in range(20)])
-    assert level == 3 or runs.count("19@x") == 1
+    assert runs.count("19@x") == 1
 
 
 def test_an_expired_row_frees_its_value() -> None:
@@ -570,8 +568,7 @@ class Plain:
 
 
 @pytest.mark.slow_after(1)
-@pytest.mark.parametrize("level", [3, 4, 5])
-async def test_calls_of_one_batch_agree_with_a_dict(level: int, seed: int) -> None:
+async def test_calls_of_one_batch_agree_with_a_dict(seed: int) -> None:
     """Each sees its own writes, its changes in place, and the calls before it."""
 
     class Logged(Site, name="site"):
@@ -581,7 +578,7 @@ async def test_calls_of_one_batch_agree_with_a_dict(level: int, seed: int) -> No
         state.order.append(number)
         return steps_on_table(state, number)
 
-    site, plain, rng = Logged.on(Local(level=level)), Plain(), Random(seed)
+    site, plain, rng = Logged.on(Local()), Plain(), Random(seed)
     for _ in range(12):
         numbers = [rng.getrandbits(40) for _ in range(rng.choice([1, 12]))]
         seen = dict(zip(numbers, await asyncio.gather(*(site.change.aio(logged, one) for one in numbers)), strict=True))

@@ -14,7 +14,6 @@ import pytest
 
 from quorate import (
     Duplicate,
-    Refused,
     Replicated,
     SyncClient,
     Table,
@@ -196,9 +195,3 @@ async def test_tasks_add_in_one_commit(monkeypatch: pytest.MonkeyPatch) -> None:
     before = world.commits + world.reads
     assert sorted(await asyncio.gather(*(shop.order.aio() for _ in range(200)))) == [*range(2, 202)]
     assert world.commits + world.reads - before < 8
-
-
-@story
-async def test_level_3_refuses(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(Refused, match=r"add.*level 4"):
-        await Shop.on(*World(monkeypatch, seed=1, level=3).processes(1)).order.aio()

@@ -22,13 +22,11 @@ def test_in_memory_a_page_is_a_slice(monkeypatch):
         site.ask(compare, seed + 1_000)
 
 
-@pytest.mark.parametrize(
-    ("level", "rounds"), [(3, 3), (4, 3), (LEVEL, 5), pytest.param(LEVEL, 60, marks=pytest.mark.slow)]
-)
-async def test_in_batches_and_beside_a_rival_a_page_is_a_slice(monkeypatch, level, rounds):
+@pytest.mark.parametrize("rounds", [5, pytest.param(60, marks=pytest.mark.slow)])
+async def test_in_batches_and_beside_a_rival_a_page_is_a_slice(monkeypatch, rounds):
     use_tiny_pages(monkeypatch)
-    client, rng = Local(level=level), Random(1)
-    site, rival = Site.on(client), Site.on(Local(client.store, level))
+    client, rng = Local(), Random(1)
+    site, rival = Site.on(client), Site.on(Local(client.store))
     await site.change.aio(fill, {key: random_row(rng) for key in range(50)})
     for _ in range(rounds):
         commands = [site.change.aio(compare, rng.random(), True) for _ in range(3)]

@@ -39,10 +39,9 @@ def page(state, way, after, reverse=False, limit=2):
     return [key for key, _ in WAYS[way](state.users, after, reverse=reverse, limit=limit)]
 
 
-@pytest.mark.parametrize("level", [3, 5, LEVEL])
 @pytest.mark.parametrize("way", WAYS)
-async def test_a_page_continues_after_the_key_0_also_when_its_row_is_gone(way, level):
-    site = Site.on(Local(level=level))
+async def test_a_page_continues_after_the_key_0_also_when_its_row_is_gone(way):
+    site = Site.on(Local())
     await site.change.aio(fill, {key: User(None) for key in range(-3, 4)})
     for method in site.ask, site.change, site.ask:
         assert await method.aio(page, way, 0) == [1, 2]

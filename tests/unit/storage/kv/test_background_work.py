@@ -4,7 +4,6 @@ from random import Random
 
 import pytest
 
-from actors.etcd.store_client import etcd_result
 from actors.raft.apply.applier import Applier, numbers_in
 from actors.raft.core.entries import as_step, encode_commands
 from storage.envelope import OPEN, RAW, SESSION
@@ -13,6 +12,7 @@ from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import TimedCommit
 from storage.kv.messages.index_entries import Definition, IndexPart
 from storage.kv.messages.keys import prefix_span
+from storage.kv.messages.protocol import etcd_result
 from storage.kv.store import KeyValueStore, Work
 from storage.levels import LEVEL
 from storage.sessions import SessionMachine

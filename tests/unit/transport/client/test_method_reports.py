@@ -23,8 +23,7 @@ def after_a_call(*links):
         (Code.OK, [1, 0]),
         (Code.OUTCOME_UNKNOWN, [1, 0]),
         (Code.OVERLOADED, [2, 0]),
-        (Code.BAD_REQUEST, [1, 1]),
-        (Code.REFUSED, [1, 1]),
+        (Code.REFUSED, [1, 0]),
     ],
 )
 def test_only_a_report_that_was_certainly_not_counted_is_sent_again(code, sent):

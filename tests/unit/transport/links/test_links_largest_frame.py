@@ -7,7 +7,7 @@ import pytest
 from tests.unit.transport.links.harness import RawPeer, Server, request, until
 from transport import keys
 from transport.keys import ClusterKey
-from transport.limits import CURVE_BYTES, LinkLimits
+from transport.limits import LinkLimits
 from transport.wire import Letter
 
 FRAME_BYTES_MAX = 10_000
@@ -39,18 +39,6 @@ async def test_between_servers(key: ClusterKey | None) -> None:
         assert sizes(two.bodies) == [0, *taken, 0]
         assert taken == list(range(AROUND.start, taken[-1] + 1))
         assert one.dropped("too large to send") == len(AROUND) - len(taken) > 0
-
-
-async def test_to_a_server_that_counts_what_curve_adds(key: ClusterKey | None) -> None:
-    """Servers of the first release do: what is sent to them fits all the same."""
-    strict = LinkLimits(frame_bytes_max=FRAME_BYTES_MAX - (CURVE_BYTES if key else 0))
-    async with Server("s1", key=key, limits=LIMITS) as one, Server("s2", key=key, limits=strict) as two:
-        one.tell(two)
-        await until(lambda: two.frames, "the link is up")
-        taken = [size for size in AROUND if one.tell(two, bytes(size))]
-        one.tell(two)
-        await until(lambda: len(two.frames) > 1 and two.bodies[-1] == b"", "all have arrived")
-        assert sizes(two.bodies) == [0, *taken, 0]
 
 
 async def test_to_a_client(key: ClusterKey | None) -> None:

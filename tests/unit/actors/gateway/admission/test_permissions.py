@@ -146,12 +146,11 @@ def test_what_is_about_all_keys_takes_all_keys(request_: Request) -> None:
     assert not why_refused("write", ["shop/", ""], request_, STORE)
 
 
-def test_below_level_3_no_rights_reach_the_log() -> None:
-    """A key file may do what it could in 0.2.0, and no more."""
-    identity, shop = Identity("1", "s1", "", 1, app=STORE, level=2), rights_of(("shop/",))
-    for request in (asked("propose", [kv.put("shop/a", b"", 1)]), asked("session.open", bytes(8))):
-        assert with_rights(request, shop, identity) is request
-    with pytest.raises(NoLeasesError, match="upgrade every server"):
+def test_no_rights_reach_a_programs_own_store() -> None:
+    identity, shop = Identity("1", "s1", "", 1, app="Own"), rights_of(("shop/",))
+    request = asked("propose", [kv.put("shop/a", b"", 1)])
+    assert with_rights(request, shop, identity) is request
+    with pytest.raises(NoLeasesError, match="covers all keys"):
         with_rights(asked("propose", [kv.revoke(1)]), shop, identity)
 
 

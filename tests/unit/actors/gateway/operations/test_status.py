@@ -7,15 +7,14 @@ from actors.raft.status import PeerStatus, RaftStatus
 
 def test_releases_lists_older_later_and_silent_servers():
     answers = {
-        "a": {"version": "0.1.0"},
-        "b": {"version": "0.1.0", "level": 1},
+        "a": {"version": "0.10.0", "known_level": 9},
         "c": {"version": "9.0.0", "known_level": 99, "new": 1, "backups": {"target": "t", "new": 1}},
     }
-    raft = RaftStatus(level=1, peers=[PeerStatus(id=name, name=name) for name in "abcd"])
+    raft = RaftStatus(level=9, peers=[PeerStatus(id=name, name=name) for name in "acd"])
 
     report = releases_report(raft, {name: ServerStatus.from_json(answer) for name, answer in answers.items()})
 
-    assert [server["known_level"] for server in report["servers"]] == [1, 2, 99, None]
+    assert [server["known_level"] for server in report["servers"]] == [9, 99, None]
 
 
 def test_the_json_is_flat_and_has_no_fields_that_do_not_apply():

@@ -1,12 +1,9 @@
 """A follower commits what it and its leader have synced, and no read falls behind that."""
 
-from unittest.mock import patch
-
 import pytest
 
 from actors.raft.core.messages import Append, AppendReply, Heartbeat, Read, ReadIndexReply, Synced
 from actors.raft.turn import answer_local
-from tests.unit.actors.raft import core_harness
 from tests.unit.actors.raft.core_harness import Letter, Stage
 from transport.protocol import ATTESTED, decode_attestation
 
@@ -60,17 +57,6 @@ def test_an_announcement_takes_the_place_of_the_news_of_the_commit():
 @pytest.mark.parametrize(("voters", "standbys", "ids"), [(3, 0, []), (4, 0, ["s1"]), (5, 0, ["s1"]), (3, 1, ["s3"])])
 def test_nothing_is_announced_without_callers_or_a_majority(voters, standbys, ids):
     stage = with_callers(*ids, voters=voters, standbys=standbys)
-    stage.propose("s0")
-    assert not stage.letters(Synced)
-
-
-def test_nothing_is_announced_below_level_5():
-    with patch.object(core_harness, "LEVEL", 4):
-        stage = Stage()
-    stage.state("s2").known_level = 4
-    stage["s1"].core.follower.want_commits(stage.now + 1000)
-    stage.elect("s0")
-    stage.pass_time(0.4)
     stage.propose("s0")
     assert not stage.letters(Synced)
 

@@ -9,7 +9,7 @@ import logging
 
 import pytest
 
-from actors.raft.core.messages import Append, AppendReply, Heartbeat, HeartbeatReply, LevelAppend
+from actors.raft.core.messages import Append, AppendReply, Heartbeat, HeartbeatReply
 from storage.levels import LEVEL
 from tests.unit.actors.raft.core_harness import Letter, Stage
 
@@ -158,7 +158,7 @@ def test_a_leader_whose_term_is_over_is_told_so_whatever_its_level() -> None:
     stage.elect("s1")
     stage.cut_off.clear()
 
-    stage.hand(Letter("s0", "s3", LevelAppend(old_term, 1, 0, 0, 0, [], level=NEXT_LEVEL)))
+    stage.hand(Letter("s0", "s3", Append(old_term, 1, 0, 0, 0, [], level=NEXT_LEVEL)))
 
     assert [reply.term for reply in stage.letters(AppendReply, "s3", "s0")] == [stage.term("s1")]
 

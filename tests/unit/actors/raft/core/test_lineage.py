@@ -1,7 +1,5 @@
 """Which copies may outvote another, and how that is stored."""
 
-from msgspec.structs import replace
-
 from actors.raft.apply.differences import right_value
 from actors.raft.core.configuration import Configuration, Server
 from actors.raft.core.lineage import Lineage, label, loaded_lineage, received_lineage
@@ -49,9 +47,10 @@ def test_a_copy_is_independent_of_one_that_it_was_equal_to_until_it_is_replaced(
         assert right_value(B_DIFFERS, {"a": Lineage(), "b": differing, "c": heir_of("a", met, 20)}, THREE) is None
 
 
-def test_a_snapshot_keeps_the_lineage_from_level_4_on() -> None:
-    """Below it the bytes are those of 0.3.0, and the copy may have come from anywhere."""
-    lineage, old = Lineage("10.1", {"a": ""}), replace(THREE, level=3)
+def test_a_snapshot_keeps_the_lineage() -> None:
+    """A snapshot that was stored without one may have come from anywhere."""
+    lineage = Lineage("10.1", {"a": ""})
     assert (after_restart(THREE, lineage), Configuration.decode(label(THREE, lineage))) == (lineage, THREE)
-    assert label(old, lineage) == old.encode()
-    assert after_restart(old, Lineage()) == Lineage("50.2")
+    assert loaded_lineage(SnapshotSave(50, 1, THREE.encode(), [b"state"], 50, 1, discard_log=False), 2) == Lineage(
+        "50.2"
+    )

@@ -1,16 +1,22 @@
 """A cluster seeds its lease ids once, and begins one new epoch after a recovery."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from unittest.mock import patch
+
+import pytest
 from msgspec.structs import replace
 
 from actors.raft.core.configuration import Beginning, Configuration, decode_beginning
 from actors.raft.core.entries import configuration_of, is_configuration
-from storage.levels import LEVEL
+from storage.levels import EPOCHS_FROM_LEVEL, LEVEL, SERVED_LEVEL
 from tests.unit.actors.raft.core_harness import Stage
 
 
 def beginnings(stage: Stage) -> list[Beginning]:
     """The configuration entries in a follower's log."""
-    entries = stage.state("s1").journal.entries(2, stage.last_index("s1"))
+    journal = stage.state("s1").journal
+    entries = journal.entries(journal.anchor_index + 1, stage.last_index("s1"))
     return [decode_beginning(configuration_of(data)) for data, _, _ in entries if is_configuration(data)]
 
 
@@ -24,6 +30,18 @@ def founded(level: int, *, recovered: bool = False) -> Stage:
         disk.snapshot = replace(disk.snapshot, configuration=first.encode())
         stage.restart(id_)
     return stage
+
+
+@contextmanager
+def as_earlier_release(stage: Stage, level: int, *ids: str) -> Iterator[None]:
+    """Have these servers serve at an old level, until they are restarted."""
+    for id_ in ids:
+        stage.state(id_).known_level = level
+    with (
+        patch("actors.raft.core.membership_changes.SERVED_LEVEL", 1),
+        patch("actors.raft.core.follower.SERVED_LEVEL", 1),
+    ):
+        yield
 
 
 def test_only_the_first_leader_after_a_recovery_begins_an_epoch() -> None:
@@ -40,35 +58,41 @@ def test_only_the_first_leader_after_a_recovery_begins_an_epoch() -> None:
     assert [one.recovered_us for one in beginnings(stage)] == [77, None]
 
 
-def test_the_first_commands_wait_for_the_seed() -> None:
-    """The seed comes once, when the last founder has answered."""
-    stage = founded(1)
+def test_the_first_leader_seeds_the_lease_ids_once_and_waits_for_no_dead_founder() -> None:
+    stage = founded(LEVEL)
     stage.cut_off.add("s2")
     stage.elect("s0")
-    assert stage["s0"].core.changes.awaits_first_level
-    stage.cut_off.clear()
-    stage.pass_time(0.5)
-
-    assert not stage["s0"].core.changes.awaits_first_level
     assert stage.change("s0", "add_standby", "s3") == ""
     stage.pass_time(0.5)
-    assert [bool(one.lease_seed) for one in beginnings(stage)] == [False, True, False]
+
+    assert [bool(one.lease_seed) for one in beginnings(stage)] == [True, False]
 
 
-def test_they_do_not_wait_long_for_a_dead_founder() -> None:
-    """A majority still serves."""
-    stage = founded(1)
+@pytest.mark.parametrize("level", range(1, SERVED_LEVEL))
+def test_the_first_entry_raises_older_data_without_the_absent_servers(level: int) -> None:
+    """Only a log that has no seed yet gets one, because its leases must keep their ids."""
+    stage = founded(level)
+    with as_earlier_release(stage, level, "s0", "s1", "s2"):
+        stage.elect("s0")
+        stage.pass_time(0.5)
     stage.cut_off.add("s2")
-    stage.elect("s0")
-    stage.pass_time(1.5)
-
-    assert not stage["s0"].core.changes.awaits_first_level
-
-
-def test_a_rise_above_level_3_keeps_the_lease_ids() -> None:
-    """Only the entry that brings level 3 seeds them."""
-    stage = founded(3)
+    for id_ in ("s0", "s1"):
+        stage.restart(id_)
     stage.elect("s0")
     stage.pass_time(0.5)
 
-    assert [(one.level, bool(one.lease_seed)) for one in beginnings(stage)] == [(3, True), (LEVEL, False)]
+    old, raised = beginnings(stage)
+    assert (old.level, raised.level, bool(raised.lease_seed)) == (level, SERVED_LEVEL, level < EPOCHS_FROM_LEVEL)
+    assert stage.state("s1").engine.commit == stage.last_index("s0")
+
+
+def test_a_server_takes_no_entries_from_a_leader_below_the_served_level(caplog: pytest.LogCaptureFixture) -> None:
+    stage = founded(SERVED_LEVEL - 1)
+    with patch("actors.raft.core.membership_changes.SERVED_LEVEL", 1):
+        stage.state("s0").known_level = SERVED_LEVEL - 1
+        stage.elect("s0")
+        stage.pass_time(0.5)
+
+    assert stage.last_index("s1") < stage.last_index("s0")
+    assert "Stop all servers" in stage.state("s1").why_no_entries("s0")
+    assert caplog.text.count("Stop all servers") == 2

@@ -73,11 +73,6 @@ def test_the_smallest_budget_counts_and_not_the_fullest_or_the_lowest_limit():
     assert budget(gauged((512, 0), (1024, 768))) == budget(gauged((1024, 768)))
 
 
-def test_at_level_7_a_limit_that_is_not_the_fullest_counts_only_by_its_margin():
-    usage = gauged((256, 0), (8192, 7168)).usage_at_level_7(0, 100 * MIB)
-    assert usage.room == usage.margin == (256 - 32 - OWN) * MIB
-
-
 def test_a_limit_may_come_and_go():
     gauge = gauged((512, 0))
     assert gauged((256, 0), (512, 0), gauge=gauge).usage(0, 0).limit == 256 * MIB

@@ -9,7 +9,6 @@ import pytest
 
 from quorate import Conflict
 from storage.kv.messages import protocol as kv
-from storage.kv.state.records import value_of
 from tests.unit.actors.runtime.virtual_time import story
 from tests.unit.quorate.replicated.rivals import (
     HOP_S,
@@ -94,11 +93,10 @@ async def test_a_queue_drains_quickly_once_its_processes_are_done(monkeypatch: p
 
 
 @pytest.mark.slow_after(1)
-@pytest.mark.parametrize("level", [3, 4])
 @story
-async def test_single_calls_do_not_wait_for_runs_that_never_come(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_single_calls_do_not_wait_for_runs_that_never_come(monkeypatch: pytest.MonkeyPatch) -> None:
     """Web workers call now and then, and together more often than the row allows."""
-    rate, slowest_s, _ = await contend(World(monkeypatch, 1, level), [bump("a")] * 16, 1, pause_s=0.05)
+    rate, slowest_s, _ = await contend(World(monkeypatch, 1), [bump("a")] * 16, 1, pause_s=0.05)
     assert rate > 0.5
     assert slowest_s < 0.25
 
@@ -242,11 +240,3 @@ async def test_a_slow_method_gets_its_share_across_instances(
     _, slowest_s, counts = await contend(World(monkeypatch, 1), methods, 1.5)
     assert slowest_s < 0.8
     assert min(counts) >= 3
-
-
-@story
-async def test_calls_span_instances_before_the_upgrade_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Level 3 knows the reservations of one instance alone."""
-    world = World(monkeypatch, 1, level=3)
-    _, _, counts = await contend(world, [bump_in("x", "xy"), bump_in("y", "xy")], 0.3)
-    assert value_of(world.store.keyspace.record(b"replicated/bank/y/accounts/a") or b"") == b"%d" % sum(counts)

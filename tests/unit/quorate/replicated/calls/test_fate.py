@@ -24,6 +24,7 @@ from quorate.replicated.transactions.transaction import Transaction
 from quorate.testing import Servers
 from storage.kv.messages import protocol as kv
 from storage.kv.store import KeyValueStore
+from storage.levels import LEVEL
 from tests.support.command import environment
 
 Method = Callable[[Transaction], Any]
@@ -67,7 +68,7 @@ class Slow(Client):
     def __init__(self, monkeypatch: pytest.MonkeyPatch, request_s: float = 0.0) -> None:
         super().__init__(timeout_s=1)
         self.store, self.now, self.request_s = KeyValueStore(), 1e12, request_s
-        self.store.at_cluster_level(3)
+        self.store.at_cluster_level(LEVEL)
         self.gate, self.is_asked = asyncio.Event(), asyncio.Event()
         self.gate.set()
         monkeypatch.setattr(calls, "monotonic", lambda: self.now)

@@ -17,8 +17,8 @@ from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import CloseView, ViewFetch
 from storage.kv.state import history
 from storage.kv.store import KeyValueStore
+from storage.levels import LEVEL
 from transport.client.own_reads import OWN
-from transport.frozen_texts import NOT_A_COMMAND
 
 ROWS = 60
 
@@ -36,9 +36,8 @@ class TwoServers(Client):
         super().__init__()
         self.stores = self.leader, self.other = KeyValueStore(), KeyValueStore()
         for store in self.stores:
-            store.at_cluster_level(3)
+            store.at_cluster_level(LEVEL)
         self._own_reads.address = "this host" if has_own else ""
-        self.knows_views = True
         self.silences = 0.0
         """How many more reads the server on this host leaves unanswered."""
         self.asked: list[type] = []
@@ -68,8 +67,6 @@ class TwoServers(Client):
 
     async def _read(self, store: KeyValueStore, query: bytes) -> bytes:
         self.asked.append(type(kv.decode_query(query)))
-        if not self.knows_views and self.asked[-1] in (ViewFetch, CloseView):
-            return kv.encode(kv.Failed("bad_request", NOT_A_COMMAND))
         return store.read(query)
 
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
@@ -150,17 +147,6 @@ async def test_a_restore_restarts_a_long_call() -> None:
     restores = [lambda: client.leader.keyspace.begin_epoch(0)]
 
     assert await client.walk({40: lambda: restores and restores.pop()()}) == 2
-
-
-@pytest.mark.parametrize("has_own", [False, True])
-async def test_a_long_call_works_with_servers_that_know_no_views(has_own: bool) -> None:
-    """It asks each of them once."""
-    client = TwoServers(has_own=has_own)
-    client.knows_views = False
-
-    assert await client.walk({40: int}) == 1
-
-    assert 0 < client.asked.count(ViewFetch) <= 3
 
 
 async def test_a_short_call_asks_for_no_view() -> None:

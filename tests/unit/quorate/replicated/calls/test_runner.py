@@ -25,6 +25,7 @@ from quorate.testing import Servers
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX
 from storage.kv.store import KeyValueStore
+from storage.levels import LEVEL
 
 TABLE = "t/", "t0"
 
@@ -35,7 +36,7 @@ class Direct(Client):
     def __init__(self, store: KeyValueStore | None = None) -> None:
         super().__init__()
         self.store = KeyValueStore() if store is None else store
-        self.store.at_cluster_level(3)
+        self.store.at_cluster_level(LEVEL)
         self.reads = self.commits = 0
         self.before_read: Callable[[], object] = lambda: None
         self.before_commit: Callable[[], object] = lambda: None
@@ -267,7 +268,6 @@ async def test_a_drained_range_shows_a_row_that_is_put_back() -> None:
         return [key for key, _ in tx.scan(*TABLE)]
 
     client = Direct()
-    client.store.at_cluster_level(4)  # Below it, a commit that ends the deadline of t/7 is refused first.
     client.set(*(f"t/{number}" for number in range(1_000)))
     assert await client.run(drain) == ["t/7"]
     assert (client.commits, len(client.store)) == (1, 1)
@@ -294,14 +294,6 @@ async def test_a_lost_lock_fences_a_call() -> None:
     with pytest.raises(LeaseLost):
         await client.run(bump, Guard("lock", 1))
     assert await client.run(bump) == 2
-
-
-async def test_a_call_is_refused_below_level_3() -> None:
-    """The error names the level that is needed."""
-    client = Direct()
-    client.store.at_cluster_level(2)
-    with pytest.raises(Refused, match="level 3"):
-        await client.run(bump)
 
 
 async def test_random_batches_do_what_a_dict_and_a_list_do() -> None:

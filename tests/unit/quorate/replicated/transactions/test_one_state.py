@@ -13,6 +13,7 @@ from quorate.replicated.transactions.transaction import Transaction
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import Retry
 from storage.kv.store import KeyValueStore
+from storage.levels import LEVEL
 
 
 class Till(Replicated, name="till"):
@@ -72,7 +73,7 @@ class Overtaken(InMemory):
 def new_store() -> KeyValueStore:
     """An empty store of this release."""
     store = KeyValueStore()
-    store.at_cluster_level(4)
+    store.at_cluster_level(LEVEL)
     return store
 
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 from queue import SimpleQueue
 from typing import Any
-from unittest.mock import AsyncMock, Mock, patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -527,20 +527,6 @@ def test_an_item_that_does_not_decode_is_dead_lettered_and_blocks_nothing(memory
     assert [one.key for one in memory.kv.list("").items] == ["replicated/work/default/total"]
 
 
-def test_a_consumer_below_level_4_waits_and_says_so_once(
-    memory: MemoryClient, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    work, store = Work.on(memory), memory._memory.store
-    work.add(4)
-    store.at_cluster_level(3)
-    monkeypatch.setattr(store, "apply", apply := Mock(wraps=store.apply))
-    with consume(work.jobs, work.count):
-        wait_until("it has tried again", lambda: apply.call_count >= 3)
-        store.at_cluster_level(4)
-        wait_until("it works", lambda: work.state() == ([], 4))
-    assert caplog.text.count("needs a cluster of level 4") == 1
-
-
 async def test_an_item_whose_claim_ran_out_on_its_way_is_not_handled(
     quorate_servers: Servers, client: SyncClient, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -605,7 +591,7 @@ def test_mistakes_are_refused_at_once(memory: MemoryClient) -> None:
     with pytest.raises(ValueError, match="delay_s"):
         work.add(1, delay_s=float("nan"))
     for use in (len, list, Queue.peek, partial(Queue.append, item=1)):
-        with pytest.raises(AttributeError, match="only inside"):
+        with pytest.raises(AttributeError, match="only through the `self`"):
             use(work.jobs)
 
 

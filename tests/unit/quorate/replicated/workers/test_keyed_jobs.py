@@ -5,15 +5,13 @@ import threading
 from contextlib import suppress
 from itertools import count
 from random import Random
-from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
 import pytest
 
 from actors.gateway.admission.permissions import keys_in, missing_right
-from quorate import Client, Refused, Retry, command, consume, delete_instance, savepoint, schedule
+from quorate import Client, Retry, command, consume, delete_instance, savepoint, schedule
 from quorate.memory import memory_of
-from quorate.replicated.workers.claim_sender import ClaimSender
 from quorate.testing import MemoryClient, count_requests
 from storage.growth import growth_of
 from storage.kv.messages.catalog_protocol import Browse
@@ -368,9 +366,3 @@ def test_level_7_takes_a_command_whose_keyed_job_was_undone(client, pages):
     memory_of(client).store.at_cluster_level(7)
     pages.run(script)
     assert pages.ready() == ["plain"]
-
-
-async def test_retry_does_not_wait_for_an_earlier_server_to_accept_a_limited_key():
-    """A server of 0.7.0 refuses such a key's unknown commands, because it cannot tell which keys they use."""
-    client = Mock(propose=AsyncMock(side_effect=[Refused("the server cannot tell which keys the request uses")]))
-    assert not await ClaimSender(client, QUEUE).can_delay()

@@ -3,8 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from actors.etcd.store_client import encoded, etcd_result
+from actors.etcd.store_client import encoded
 from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages.protocol import etcd_result
 from storage.kv.store import KeyValueStore
 
 KEY = etcd.KeyValue(b"a", 3, 9, 4, b"v")

@@ -6,11 +6,11 @@ import random
 
 import pytest
 
-from actors.etcd.store_client import etcd_result
 from actors.gateway.admission.permissions import keys_in
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import CloseView, Commit, Fetch, Fetched, Retry, TimedCommit, ViewFetch
 from storage.kv.messages.etcd_protocol import DeadlinesRequest
+from storage.kv.messages.protocol import etcd_result
 from storage.kv.state import history, keyspace
 from storage.kv.state.read_views import CALL_VIEWS_MAX, UNREAD_MS
 from storage.kv.store import KeyValueStore

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from actors.etcd.store_client import etcd_result
 from actors.gateway.admission.permissions import keys_in, missing_right
 from actors.raft.apply.applier import Applier
 from actors.raft.core.configuration import Configuration
@@ -18,7 +17,7 @@ from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.claim_protocol import CLAIMS_MAX, Claim, Ending
 from storage.kv.messages.commit_protocol import Commit, Retry, TimedCommit
 from storage.kv.messages.keys import KEY_BYTES_MAX, key_bytes, prefix_span
-from storage.kv.messages.protocol import OVER_QUOTA, Put, decode_result, encode
+from storage.kv.messages.protocol import OVER_QUOTA, Put, decode_result, encode, etcd_result
 from storage.kv.state.claims import state_prefix
 from storage.kv.state.overdue import EXPIRED_KEYS_MAX
 from storage.kv.state.records import value_of

@@ -223,7 +223,7 @@ def test_below_level_4_a_deadline_is_an_unknown_command() -> None:
     store.at_cluster_level(3)
     result = apply(store, expiring(10, "a"))
     assert isinstance(result, kv.Failed)
-    assert result.is_unknown_command
+    assert result.code == "bad_request"
 
 
 def test_a_snapshot_has_the_new_format_only_while_keys_expire() -> None:

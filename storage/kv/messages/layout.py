@@ -1,0 +1,188 @@
+"""Where replicated classes keep their data in the store. This is a stored format: it must never change.
+
+Every key of an instance begins with `replicated/CLASS/INSTANCE/`, and goes on like this:
+
+    FIELD                         a plain field or a counter
+    FIELD/KEY                     a table's row (row_keys.py), a queue's ready item, a topic's message (topic_keys.py)
+    .keys/TABLE                   the highest key that `Table.add` has reserved (key_counters.py)
+    .keys/TOPIC/last              the id of a topic's last message
+    ~changes/TABLE/CHANGE         how far `change_rows` has come
+    ~index/TABLE/DIGEST           the definition of an index (index_entries.py)
+    ~keys/TABLE/PROCESS           a process's block of keys for `Table.add`
+    ~queue/QUEUE/STATE/ITEM       an item that is delayed, claimed or failed, or the error of a failed one
+    ~queue/QUEUE/keys/DIGEST      where the jobs with one key are (job_keys.py)
+    ~schedule/QUEUE/DIGEST        the last due time of a schedule
+    ~turns                        the reservations of calls that have lost a conflict
+
+A field's name is an identifier. So `.keys/` sorts before all fields, and one range deletes the rest of an instance. The
+shapes of a class are stored outside its instances where the rights allow that (`shape_keys`).
+
+The store's commands use some of these patterns, so changing one would make old logs replay differently.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+ROOT: Final = "replicated/"
+
+KEY_COUNTERS: Final = ".keys/"
+CHANGES: Final = "~changes/"
+INDEXES: Final = "~index/"
+KEY_BLOCKS: Final = "~keys/"
+QUEUES: Final = "~queue/"
+SCHEDULES: Final = "~schedule/"
+RESERVATIONS_KEY: Final = "~turns"
+
+_NAMES: Final = f"{ROOT}([^/]+)/([^/]+)/"
+_INSTANCE: Final = f"{ROOT}[^/]+/[^/]+/"
+
+# --- instances and fields ---------------------------------------------------------------------------------------------
+
+_FIELD: Final = re.compile(_NAMES + r"(?!\.keys/)([^/~][^/]*)(?:/(.*))?", re.DOTALL).fullmatch
+_WAITING: Final = re.compile(_NAMES + "~queue/([^/]+)/(delayed|claimed|failed|errors)/(.*)", re.DOTALL).fullmatch
+_IN_INSTANCE: Final = re.compile(_INSTANCE).match
+
+is_class_end: Final = re.compile(f"{ROOT}[^/]+0").fullmatch
+"""Matches the end of the range that holds all instances of a class."""
+
+match_place: Final = re.compile(
+    rb"(?P<class>replicated/[^/]+/)[^/]+/(?:"
+    rb"(?P<folder>~queue|~schedule|~index|~changes|~keys|\.keys)/(?P<served>[^/~][^/]*)(?P<state>/[a-z]+/|/last\Z)?"
+    rb"|(?P<table>[^/~.][^/]*)/"
+    rb"|[^/~.][^/]*\Z)"
+    rb"|(?!replicated/)(?P<segment>/?[^/]+/)"
+).match
+"""Matches a key that serves a table from a folder beside it, a row, a plain field, or a plain key's first segment."""
+
+
+class KeyPath(NamedTuple):
+    """The parts of a key that holds an instance's data, as they are stored."""
+
+    name: str
+    instance: str
+    field: str
+    row: str | None
+    """None for a plain field or a counter."""
+    state: str = ""
+    """That of an item which is not ready."""
+
+    @property
+    def folder(self) -> str:
+        """The prefix of the instance."""
+        return instance_folder(self.name, self.instance)
+
+    @property
+    def table(self) -> str:
+        """The prefix of the table or the queue."""
+        return f"{self.folder}{self.field}/"
+
+    @property
+    def index_folder(self) -> str:
+        """The prefix of the definitions of the table's indexes."""
+        return f"{self.folder}{INDEXES}{self.field}/"
+
+    @property
+    def is_row(self) -> bool:
+        """Whether the key begins with `table`."""
+        return self.row is not None and not self.state
+
+
+def instance_folder(name: str, instance: str) -> str:
+    """The prefix of all keys of an instance, whose names are already escaped."""
+    return f"{ROOT}{name}/{instance}/"
+
+
+def key_path_of(key: str) -> KeyPath | None:
+    """The parts of a key; None unless it holds a field, a row, an item or an item's error."""
+    if found := _FIELD(key):
+        return KeyPath(found[1], found[2], found[3], found[4])
+    if found := _WAITING(key):
+        return KeyPath(found[1], found[2], found[3], found[5], found[4])
+    return None
+
+
+def within_instance(key: str) -> str:
+    """What follows the prefix of the instance in a key; "" for a key outside of all instances."""
+    return key[found.end() :] if (found := _IN_INSTANCE(key)) else ""
+
+
+# --- queues and topics ------------------------------------------------------------------------------------------------
+
+WAITING_KEY: Final = re.compile(f"({_INSTANCE})~queue/([^/]+/)(delayed|claimed)/[^/]*/".encode())
+"""The start of the key of an item that returns to its queue when it is due."""
+
+is_queue: Final = re.compile(f"{ROOT}([^/\ufffd]+/){{3}}").fullmatch
+is_ready_item: Final = re.compile(ROOT + "[^/]++/[^/]++/[^/]++/[0-9]{24,}").fullmatch
+_IN_QUEUE: Final = re.compile(f"({_INSTANCE})(?:~queue/)?([^/]+/)").match
+_LOCATOR: Final = re.compile(_INSTANCE + "~queue/[^/]+/keys/[0-9a-f]{32}").fullmatch
+_LAST_ID: Final = re.compile(_INSTANCE + r"\.keys/[^/]+/last").fullmatch
+
+
+def side_prefix(queue: str) -> str:
+    """The prefix of a queue's items that are not ready. queue: the prefix of the ready ones, which ends in a slash."""
+    instance, _, name = queue[:-1].rpartition("/")
+    return f"{instance}/{QUEUES}{name}/"
+
+
+def queue_of(key: str) -> str:
+    """The prefix of the ready items of the queue to which an item or a locator belongs; "" for most other keys."""
+    return found[1] + found[2] if (found := _IN_QUEUE(key)) else ""
+
+
+def is_locator(key: str) -> bool:
+    """Whether this key says where the jobs with one key are."""
+    return _LOCATOR(key) is not None
+
+
+def is_last_id_key(key: str) -> bool:
+    """Whether this key has the id of a topic's last message."""
+    return key.endswith("/last") and _LAST_ID(key) is not None
+
+
+# --- new keys ---------------------------------------------------------------------------------------------------------
+
+_COUNTER: Final = re.compile(rf"({_INSTANCE})\.keys/([^/]+)".encode()).fullmatch
+_BLOCK: Final = re.compile(f"{_INSTANCE}~keys/".encode()).match
+
+
+def is_counter(key: bytes) -> bool:
+    """Whether this key has the highest key that a table has reserved for `add`."""
+    return b"/.keys/" in key and _COUNTER(key) is not None
+
+
+def is_block(key: bytes) -> bool:
+    """Whether this key has the keys that one process has reserved."""
+    return b"/~keys/" in key and _BLOCK(key) is not None
+
+
+def blocks_of(key: str) -> str:
+    """For a counter of `Table.add`, the prefix of its blocks; "" for any other key."""
+    found = _COUNTER(key.encode()) if "/.keys/" in key else None
+    return f"{found[1].decode()}{KEY_BLOCKS}{found[2].decode()}/" if found else ""
+
+
+# --- indexes and shapes -----------------------------------------------------------------------------------------------
+
+DIGEST_CHARS: Final = 16
+"""The length of the last segment of a definition's key."""
+
+match_lookup: Final = re.compile(f"({_INSTANCE})~index/([^/]+/)[0-9a-f]{{{DIGEST_CHARS}}}/").match
+"""Matches a virtual key of an index. Its two groups together are the prefix of the table."""
+
+_SHAPES: Final = re.compile(ROOT + r"(?:~shape\.([^/]+)|([^/]+)/(?:[^/]+/~index/)?~shape)").fullmatch
+
+
+def shape_keys(prefix: str) -> list[str]:
+    """Where the shapes can be that describe the keys of a prefix, the farthest from the rows first."""
+    names = prefix.split("/")[1:-1] if prefix.startswith(ROOT) else []
+    if not names:
+        return []
+    of_instance = [f"{instance_folder(names[0], instance)}{INDEXES}~shape" for instance in names[1:2]]
+    return [f"{ROOT}~shape.{names[0]}", f"{ROOT}{names[0]}/~shape", *of_instance]
+
+
+def class_of_shapes(key: str) -> str:
+    """The class whose shapes a key holds; "" for any other key."""
+    return (found[1] or found[2]) if "~shape" in key and (found := _SHAPES(key)) else ""

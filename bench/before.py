@@ -84,7 +84,10 @@ def judge(rows: Iterable[Row], limit_percent: float) -> None:
     print("| thousand instructions | before (client + servers) | now (client + servers) | change |\n|---|---|---|---|")
     over = []
     for title, *sides in rows:
-        before, now = (min(rounds, key=lambda count: count.total) for rounds in sides)
+        before, now = (min(rounds, key=lambda count: count.total, default=None) for rounds in sides)
+        if before is None or now is None:
+            print(f"| {title} | {_cell(before)} | {_cell(now)} | |", flush=True)
+            continue
         rise = 100 * (now.total / before.total - 1)
         print(f"| {title} | {_cell(before)} | {_cell(now)} | {rise:+.1f} % |", flush=True)
         if rise > limit_percent:
@@ -94,7 +97,9 @@ def judge(rows: Iterable[Row], limit_percent: float) -> None:
     print(f"No count has risen by more than {limit_percent:g} %.")
 
 
-def _cell(count: Count) -> str:
+def _cell(count: Count | None) -> str:
+    if count is None:
+        return "not in this release"
     return f"{count.total / 1000:,.0f} ({count.client / 1000:,.0f} + {count.servers / 1000:,.0f})"
 
 

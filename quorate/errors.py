@@ -14,7 +14,7 @@ class Conflict(ClientError):  # noqa: N818 - named by what is the case, as the s
     """The key has a different revision or value than the call expected. Nothing was changed.
 
     A call to a replicated object also raises this error if other writers keep changing the rows that it reads, until
-    its time is up.
+    its time is up. A `transaction` raises it as soon as another writer has changed what it has read.
 
     revision: After a call to `client.kv`, this is the key's current revision, or 0 if the key does not exist.
     """

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from contextvars import ContextVar
+from contextvars import ContextVar, Token
 from typing import TYPE_CHECKING, Final
 
 from quorate.errors import LeaseLost
@@ -22,7 +22,11 @@ class Hold:
         self.lock, self.key, self.token = lock, lock.key, lock.token
         self.client = lock._kv._machine
         self._pid = os.getpid()
-        self._is_released = False
+        self._is_released = self._has_left = False
+        self._entry: Token[tuple[Hold, ...]] | None = None
+
+    def enter(self) -> None:
+        """Begin the block."""
         self._entry = HOLDS.set((*(one for one in HOLDS.get() if one.applies()), self))
 
     def applies(self) -> bool:
@@ -38,14 +42,22 @@ class Hold:
             )
 
     def leave(self) -> None:
-        """End the block. This comes before the release, which must not fail the commands that tasks have under way."""
+        """End the block. This comes before the release, which must not fail the commands that tasks have under way.
+
+        If a signal's exception interrupts this or `enter`, call it again, or else the thread may stay fenced for ever.
+        """
+        if self._has_left:
+            return
         others = tuple(one for one in HOLDS.get() if one is not self)
-        self._is_released = self.lock.is_held
+        self._is_released |= self.lock.is_held
         try:
-            HOLDS.reset(self._entry)
-        except ValueError:  # The block began in another context, which must not be refused for ever.
+            if entry := self._entry:
+                self._entry = None
+                HOLDS.reset(entry)
+        except ValueError:  # The block began in another context, which must not be refused for ever either.
             self._is_released = True
         HOLDS.set(others)
+        self._has_left = True
 
     def note_release(self) -> None:
         """Note that the servers have released the lock, which shows that it had lasted."""

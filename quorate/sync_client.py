@@ -380,6 +380,7 @@ class _Held(NeedsStart, Generic[H]):
         except BaseException:
             # Perhaps from the handler of a signal, which may have raised it at any point.
             self._thread = None
+            self._end_body()
             thread.stop(self._is_over)
             raise
         return self
@@ -402,6 +403,7 @@ class _Held(NeedsStart, Generic[H]):
         except BaseException:
             # As above: a task that goes on would renew the lease until the program ends.
             if self._thread is not None:
+                self._end_body()
                 self._thread.later(self._release.set)
             raise
         finally:
@@ -438,6 +440,7 @@ class _Held(NeedsStart, Generic[H]):
             self._begin_body()
         except BaseException:
             self._thread = None
+            self._end_body()
             thread.stop(is_over)
             raise
         is_cancelled = False
@@ -501,6 +504,7 @@ class SyncLock(_Held[Lock]):
     def _begin_body(self) -> None:
         assert self._held is not None, "the lock is held"
         self._body_hold = Hold(self._held)
+        self._body_hold.enter()
 
     def _end_body(self) -> None:
         if self._body_hold is not None:

@@ -16,7 +16,7 @@ from types import FrameType
 import pytest
 
 from actors.raft.core.membership_changes import MembershipChanges
-from quorate import Found, LeaseLost, LockBusy, Put, SyncClient, Unreachable
+from quorate import Found, LeaseLost, LockBusy, Put, SyncClient, Unreachable, held_locks
 from quorate.testing import Servers
 from storage.kv.messages.protocol import decode_result, get
 from storage.levels import LEVEL
@@ -190,6 +190,7 @@ def test_a_thread_that_is_interrupted_at_any_step_holds_no_lock(client: SyncClie
             sys.setprofile(None)
         wait_until(f"nobody holds the lock after step {step}", lambda: client.holder("steps") is None)
         assert not lock.is_held
+        assert not held_locks.HOLDS.get(), "the thread's later commands would be refused"
     assert step > 10
     if not leaves:
         lock.__exit__(None, None, None)

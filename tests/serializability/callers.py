@@ -10,6 +10,7 @@ import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from random import Random
 from time import monotonic_ns
@@ -18,7 +19,7 @@ from unittest.mock import patch
 
 import msgspec
 
-from quorate import Client, SyncClient, consume
+from quorate import Client, SyncClient, consume, transaction
 from quorate.replicated.workers import failures
 from tests.serializability.checker import DECLINED, Call, after_restore, check
 from tests.serializability.venue import (
@@ -43,6 +44,9 @@ CLAIM_TTL_S: Final = 1.0
 class Caller:
     """Makes one call at a time. seed: unique in the history. record: takes a call when it begins or changes."""
 
+    block_share = 0.0
+    """The share of its calls that it makes inside a `transaction` block."""
+
     def __init__(
         self,
         venue: Venue,
@@ -61,7 +65,7 @@ class Caller:
         """Call from a thread."""
         for number in range(calls):
             with self._recorded(number) as (call, method, arguments):
-                call.result = method(*arguments)
+                call.result = _in_block(method, arguments) if self._uses_block() else method(*arguments)
 
     async def run_async(self, calls: int, period_s: float = 0) -> None:
         """Call from a task. With a period, tasks call in bursts, between which their caches get old."""
@@ -69,7 +73,17 @@ class Caller:
             if period_s:
                 await asyncio.sleep(period_s - asyncio.get_running_loop().time() % period_s)
             with self._recorded(number) as (call, method, arguments):
-                call.result = await method.aio(*arguments)
+                if self._uses_block():
+                    call.result = await self.in_thread(partial(_in_block, method, arguments))
+                else:
+                    call.result = await method.aio(*arguments)
+
+    async def in_thread(self, block: Callable[[], str]) -> str:
+        """Run a block for a task."""
+        return await asyncio.to_thread(block)
+
+    def _uses_block(self) -> bool:
+        return bool(self.block_share) and self._rng.random() < self.block_share
 
     @contextmanager
     def _recorded(self, number: int) -> Iterator[tuple[Call, Any, tuple[Any, ...]]]:
@@ -99,6 +113,11 @@ class Caller:
         self._record(call)
 
 
+def _in_block(method: Any, arguments: tuple[Any, ...]) -> str:
+    with transaction(method._object) as state:
+        return str(getattr(state, method._method.__name__)(*arguments))
+
+
 @asynccontextmanager
 async def consuming(venue: Venue, rng: Random) -> AsyncIterator[None]:
     """Handle tasks with a command, and mails with a coroutine that makes two calls and fails at times."""
@@ -117,7 +136,7 @@ async def consuming(venue: Venue, rng: Random) -> AsyncIterator[None]:
 
 
 async def call_in_every_way(addresses: list[str], seed: str, record: Callable[[Call], object], calls: int) -> None:
-    """Call from threads and tasks that share a SyncClient, and from tasks that share a Client."""
+    """Call from threads and tasks that share a SyncClient, also in blocks, and from tasks that share a Client."""
     with SyncClient(*addresses, timeout_s=2) as blocking:
         async with (
             Client(*addresses, timeout_s=2) as client,
@@ -126,6 +145,8 @@ async def call_in_every_way(addresses: list[str], seed: str, record: Callable[[C
         ):
             clients: list[Client | SyncClient] = [blocking] * 4 + [client] * 3
             callers = [Caller(Venue.on(one), f"{seed}/{number}", record) for number, one in enumerate(clients)]
+            for caller in callers[1:4]:
+                caller.block_share = 0.4
             await asyncio.gather(
                 *(asyncio.to_thread(caller.run, calls) for caller in callers[:3]),
                 *(caller.run_async(calls) for caller in callers[3:]),

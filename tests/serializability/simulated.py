@@ -8,14 +8,15 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from queue import SimpleQueue
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import pytest
 
 from quorate import Client, NoLeader, OutcomeUnknown
+from quorate.replicated.backends import ClusterBackend
 from quorate.replicated.calls import call as calls
 from quorate.replicated.calls import runner
 from quorate.replicated.calls.batch import Batch
@@ -236,15 +237,35 @@ async def _in_lockstep(link: _LockstepLink, settle: Callable[[], None]) -> None:
     settled.result()
 
 
+class _BlockCaller(Caller):
+    """Makes half of its calls in blocks, whose threads run in lockstep with the loop."""
+
+    block_share = 0.5
+    link: ContextVar[_LockstepLink] = ContextVar("link")
+
+    async def in_thread(self, block: Callable[[], str]) -> str:
+        client, results = vars(self._entrances[0])["_quorate_backend"].client, []
+        link = _LockstepLink(client, cast("Any", None))
+        link.is_local = bool(client._own_reads.address) and client.rng.random() < 0.5
+        self.link.set(link)
+        await _in_lockstep(link, lambda: results.append(block()))
+        return results[0]
+
+    @classmethod
+    def link_for(cls, call: calls.MethodCall) -> _LockstepLink:
+        cls.link.get()._calls = [call]
+        return cls.link.get()
+
+
 def _now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def play(operations: Sequence[Operation], seeds: range, *, is_direct: bool = False) -> None:
+def play(operations: Sequence[Operation], seeds: range, *, is_direct: bool = False, has_blocks: bool = False) -> None:
     """Check a history of these operations for each seed."""
     for seed in seeds:
         print("seed", seed)
-        simulate(_play(operations, seed), seed, is_direct=is_direct)
+        simulate(_play(operations, seed, _BlockCaller if has_blocks else Caller), seed, is_direct=is_direct)
 
 
 def simulate(work: Coroutine[Any, Any, None], seed: int, *, is_direct: bool) -> None:
@@ -254,6 +275,8 @@ def simulate(work: Coroutine[Any, Any, None], seed: int, *, is_direct: bool) -> 
             if name.startswith("quorate.replicated.") and getattr(module, "monotonic", None) is time.monotonic:
                 patch.setattr(module, "monotonic", loop.get_loop().time)
         patch.setattr(runner.Runner, "_settle_long", _settle_long)
+        patch.setattr(ClusterBackend, "link_for", _BlockCaller.link_for)
+        patch.setattr(ClusterBackend, "check_blocking", lambda *_: None)
         if is_direct:
             patch.setattr(LoopBatcher, "join", _join_directly)
         patch.setattr(renewals.Watchdog, "add", lambda *_: None)
@@ -264,7 +287,7 @@ def simulate(work: Coroutine[Any, Any, None], seed: int, *, is_direct: bool) -> 
         loop.run(work)
 
 
-async def _play(operations: Sequence[Operation], seed: int) -> None:
+async def _play(operations: Sequence[Operation], seed: int, kind: type[Caller]) -> None:
     """Five clients call, alone and in batches, and two of them consume. Some tasks are cancelled."""
     rng, store, history = Random(seed), LoggedStore(LEVEL), list[Call]()
     venues = [Venue.on(TimedClient(store, rng, 0.02, lag if seed % 2 else rng.choice([None, lag]))) for lag in LAGS]
@@ -273,7 +296,7 @@ async def _play(operations: Sequence[Operation], seed: int) -> None:
         for venue in venues[:2] if CONSUMERS[0] in operations else ():
             await stack.enter_async_context(consuming(venue, rng))
         callers = [
-            Caller(venue, f"{seed}/{number}/{task}", history.append, operations, lambda: int(1e9 * _now()))
+            kind(venue, f"{seed}/{number}/{task}", history.append, operations, lambda: int(1e9 * _now()))
             for number, (venue, tasks) in enumerate(zip(venues, (1, 1, 1, 3, 6), strict=True))
             for task in range(tasks)
         ]

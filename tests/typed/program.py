@@ -6,7 +6,19 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import assert_type
 
-from quorate import Index, Queue, Replicated, SyncClient, Table, command, consume, query, run_command, run_query
+from quorate import (
+    Index,
+    Queue,
+    Replicated,
+    SyncClient,
+    Table,
+    command,
+    consume,
+    query,
+    run_command,
+    run_query,
+    transaction,
+)
 
 
 @dataclass
@@ -75,6 +87,8 @@ async def functions(site: Site) -> None:
     assert_type(await run_query.aio(site, lambda site: site.right()), list[str])
     assert_type(run_command(site, remove, 5), User)
     assert_type(await run_command.aio(site, remove, number=5), User)
+    with transaction(site) as state:
+        assert_type(state, Site)
     run_command(site, remove, "5")  # type: ignore[arg-type]
 
 

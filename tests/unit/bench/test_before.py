@@ -28,6 +28,12 @@ def test_a_rise_in_the_client_or_in_the_servers_fails() -> None:
         judge(rows, 5)
 
 
+def test_a_load_that_the_release_before_lacks_is_only_shown(capsys: pytest.CaptureFixture[str]) -> None:
+    judge([("a block", [], USUAL)], 5)
+
+    assert "| a block | not in this release | 1,000 (200 + 800) | |" in capsys.readouterr().out
+
+
 def test_words_choose_among_the_loads() -> None:
     assert [load.method for load in parse(["delete", "--work", "page"])[1]] == ["page", "marked_page", "delete"]
     assert {load.port for load in parse(["gRPC"])[1]} == {"grpc"}

@@ -252,6 +252,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Instances": ["unit/quorate/replicated/test_instances.py::test_the_manuals_room_moves_a_message"],
         "Replicated classes": [REPLICATED],
         "Captured data": ["unit/quorate/replicated/test_captured.py::test_the_example_in_the_manual"],
+        "A transaction that runs once": ["unit/quorate/replicated/test_blocks.py::test_the_example_in_the_manual"],
         "Savepoints": ["unit/quorate/replicated/test_savepoints.py::test_the_example_in_the_manual"],
     },
     "docs/applications/live-updates.md": {

@@ -12,6 +12,7 @@ import pytest
 
 from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.call import MethodCall
+from quorate.replicated.calls.open_batch import OpenBatch
 from quorate.replicated.queues import Queue
 from quorate.replicated.transactions.transaction import Transaction
 from storage.kv.state import claims, overdue
@@ -45,6 +46,12 @@ def test_direct_calls_are_strictly_serializable(seed: int, seeds: int) -> None:
     play(EVERYTHING, range(seed, seed + seeds), is_direct=True)
 
 
+@pytest.mark.parametrize("seeds", [1, pytest.param(100, marks=pytest.mark.long)])
+def test_blocks_are_strictly_serializable(seed: int, seeds: int) -> None:
+    """Beside methods, whose reservations make them wait and catch up."""
+    play(EVERYTHING, range(seed, seed + seeds), has_blocks=True)
+
+
 @pytest.mark.long
 @pytest.mark.chaos
 @pytest.mark.parametrize("operations", [*KINDS.values(), EVERYTHING], ids=[*KINDS, "everything"])
@@ -62,6 +69,7 @@ class Mutant(NamedTuple):
     new: str
     anomaly: str = "."
     seeds: range = range(40)
+    has_blocks: bool = False
 
 
 MUTANTS = {
@@ -92,7 +100,10 @@ MUTANTS = {
         "return {k: v for k, v in commit.writes.items() if 'annex' not in k} |",
     ),
     "a long call begins on the rows of its wait": Mutant(
-        "long calls", Batch._attempt, " and not self._working_set.on_miss", ""
+        "long calls", Batch.attempt, " and not self.working_set.on_miss", ""
+    ),
+    "a block catches up over a change": Mutant(
+        "long calls", OpenBatch._catch_up, "if self._changed:", "if False:", has_blocks=True
     ),
     "a held run keeps dropped writes": Mutant(
         "held runs", MethodCall.run, "self.transaction.pending = pending", "pass", seeds=IN_BURSTS[:60]
@@ -104,7 +115,7 @@ MUTANTS = {
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_missing_safeguard_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each is taken out of the product's own source."""
-    kind, function, old, new, anomaly, seeds = MUTANTS[name]
+    kind, function, old, new, anomaly, seeds, has_blocks = MUTANTS[name]
     source, made = textwrap.dedent(inspect.getsource(function)), dict[str, Any]()
     assert source.count(old) == 1
     exec("from __future__ import annotations\n" + source.replace(old, new), function.__globals__, made)
@@ -112,12 +123,12 @@ def test_a_missing_safeguard_is_found(name: str, monkeypatch: pytest.MonkeyPatch
         with monkeypatch.context() as patch:
             patch.setattr(function, "__code__", made[function.__name__].__code__)
             try:
-                play(KINDS[kind], range(seed, seed + 1))
+                play(KINDS[kind], range(seed, seed + 1), has_blocks=has_blocks)
             except AnomalyError as error:
                 found = str(error)
             else:
                 continue
         assert re.search(anomaly, found)
-        play(KINDS[kind], range(seed, seed + 1))  # With the safeguard, the same seed has no anomaly.
+        play(KINDS[kind], range(seed, seed + 1), has_blocks=has_blocks)  # With the safeguard, it has no anomaly.
         return
     pytest.fail("the checker has noticed nothing")

@@ -18,7 +18,7 @@ from typing import Any, Final, Self, TypeVar
 
 import django
 from asgiref.sync import async_to_sync
-from django.core import checks
+from django.apps import apps
 from django.utils.module_loading import import_string
 from django.utils.timezone import now
 from tenacity import Retrying, retry_if_exception, retry_if_exception_type, wait_fixed
@@ -118,8 +118,8 @@ class TaskBackend(BaseTaskBackend):
             self.task_class: type[Any] = self._library.base.Task
         self._worker_options = dict(self.options)
         self._outbox = Outbox(alias)
-        if self._worker_options.pop("enqueue_on_commit", None) is not None:
-            _warn_of_removed_option(alias)
+        self._worker_options.pop("enqueue_on_commit", None)
+        self._warn_of_settings()
         self._keep_s = self._worker_options.pop("keep_s", 86400)
         self._attempts = self._worker_options.pop("attempts", 5)
         if not (0 < self._keep_s <= 10 * 365 * 86400 and self._attempts >= 1):
@@ -130,8 +130,7 @@ class TaskBackend(BaseTaskBackend):
 
     def worker(self, queue_name: str = "default") -> consume:
         """Return a consumer that runs the tasks of a queue. Use it in a `with` block, or call its `start`."""
-        for warning in self.check():
-            _log.warning("%s. %s", warning.msg, warning.hint)
+        self._warn_of_settings()
         # `_run` counts the attempts itself, because the result of a dead-lettered task would say RUNNING for ever.
         worker = _Worker(self._queue(queue_name).due, self._run, attempts=UNLIMITED, **self._worker_options)
         worker.new_sweeper = partial(Sweeper, self._outbox, queue_name)
@@ -140,13 +139,6 @@ class TaskBackend(BaseTaskBackend):
     def validate_task(self, task: Any) -> None:
         """Raise the error of the task's own library if this backend cannot run the task, as with a priority."""
         (library_of(task) or self._library).backends.base.BaseTaskBackend.validate_task(self, task)
-
-    def check(self, **_: object) -> list[Any]:
-        """Return only warnings, because an error would block `migrate`."""
-        if is_installed() or not configured_databases():
-            return []
-        text = f"TASKS[{self.alias!r}] cannot enqueue a task inside a transaction, because its outbox is not installed"
-        return [checks.Warning(text, hint=INSTALL_ADVICE, id="quorate.W001")]
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         self.validate_task(task)
@@ -170,6 +162,16 @@ class TaskBackend(BaseTaskBackend):
         if row is None:
             raise self._library.exceptions.TaskResultDoesNotExist(result_id)
         return self._result(row)
+
+    def _warn_of_settings(self) -> None:
+        """An error would block `migrate`. A system check would not run unless something has imported the tasks."""
+        if "enqueue_on_commit" in self.options:
+            _warn_once(
+                f"remove enqueue_on_commit from the OPTIONS of TASKS[{self.alias!r}]. It has no effect, because a task "
+                "always belongs to its SQL transaction"
+            )
+        if apps.apps_ready and not is_installed() and configured_databases():
+            _warn_once(f"a task inside an SQL transaction needs Quorate's outbox, which is missing. {INSTALL_ADVICE}")
 
     def _result_id(self, row: Row) -> str:
         """Cut a long name of a queue short, if `_find` can complete it from QUEUES. Workers need the whole name."""
@@ -344,13 +346,9 @@ def _through_outage(call: Callable[[], T]) -> T:
 
 
 @cache
-def _warn_of_removed_option(alias: str) -> None:
-    """Warn only once, although Django makes a backend for every thread."""
-    _log.warning(
-        "remove enqueue_on_commit from the OPTIONS of TASKS[%r]. It has no effect, because a task always belongs to "
-        "its SQL transaction",
-        alias,
-    )
+def _warn_once(text: str) -> None:
+    """Django makes a backend for every thread."""
+    _log.warning("%s", text)
 
 
 def _import_task(path: str) -> Any:

@@ -16,7 +16,7 @@ SETTINGS = """
 SECRET_KEY, ALLOWED_HOSTS, ROOT_URLCONF = "test", ["127.0.0.1"], "chores"
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.sqlite"}}
 TASKS = {"default": {"BACKEND": "quorate.django.tasks.TaskBackend", "OPTIONS": %r}}
-INSTALLED_APPS = %r + ([] if __import__("django").VERSION >= (6,) else ["django_tasks"])
+INSTALLED_APPS = %r
 """
 CHORES = """
 import importlib, os, pathlib, django

@@ -14,6 +14,7 @@ Servers on this machine:
 Commands for a running server:
 
 - status.py: `status`, `health`, `info` and `rtt`
+- indexes.py: `index` lists a class's indexes, and drops one
 - sizes.py: `sizes` shows which tables fill the store
 - methods.py: `methods` shows the statistics of replicated classes
 - join_leave.py: `join`, `leave` and `force-leave`

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from transport.client.errors import ClientError
+from transport.client.errors import BadRequest, ClientError
 from transport.errors import QuorateError
 from transport.util.public import public
 
@@ -57,6 +57,10 @@ class Duplicate(QuorateError, ValueError):  # noqa: N818 - as above
     def __init__(self, text: str, attributes: tuple[str, ...] = (), key: Any = None) -> None:
         super().__init__(text)
         self.attributes, self.key = attributes, key
+
+
+class StoredDuplicate(Duplicate, BadRequest):
+    """The servers have refused the write. They do not name the other row, which the caller may have no right to."""
 
 
 @public

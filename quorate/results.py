@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from quorate.errors import Compacted, Conflict, StoreFull
+from quorate.errors import Compacted, Conflict, StoredDuplicate, StoreFull
 from storage.kv.messages.protocol import Failed, decode_result
 from transport.client.errors import NO_ROOM, BadRequest, ClientError, NotFound, Refused, RequestFailed, TooLarge
+from transport.frozen_texts import NOT_UNIQUE
 
 T = TypeVar("T")
 
@@ -30,6 +31,8 @@ def exception_of(failed: Failed) -> ClientError:
         return StoreFull(NO_ROOM)
     if failed.is_denied:
         return Refused(failed.message)
+    if failed.message.startswith(NOT_UNIQUE):
+        return StoredDuplicate(failed.message)
     if failed.code == "conflict":
         return Conflict(failed.message, failed.revision)
     if failed.code == "compacted":

@@ -27,25 +27,19 @@ class NewIndexes(NamedTuple):
 
     size: int
     is_optional: bool
-    """Whether no call depends on them: a program defines them ahead of their use, or an earlier index stands in."""
-    is_premature: bool
-    """Whether an earlier index stands in until the level rises. Nothing would check the room at that time."""
+    """Whether no call depends on them: a program defines them ahead of their use."""
 
 
 def new_indexes(command: object, keys: Keyspace, *, for_quota: bool) -> NewIndexes:
     """The indexes that a decoded command defines. A needed index of a small table is not worth an estimate."""
-    size, are_optional, is_premature = 0, True, False
+    size = 0
     for key, value in {put for put in puts_of(command) if RAW_INDEX_FOLDER in put[0]}:
         table = key_bytes(table_of(key_text(key) + "/"))
         if not table or keys.indexes.get(key) or not (definition := definition_in(value)):
             continue
-        is_large = keys.records.count(*prefix_span(table)) > AT_ONCE_ROWS
-        has_stand_in = _has_stand_in(keys, definition, table)
-        if is_large or has_stand_in:
+        if keys.records.count(*prefix_span(table)) > AT_ONCE_ROWS:
             size += _index_bytes(keys, definition, table, for_quota=for_quota)
-            are_optional &= has_stand_in or _is_early_build(command)
-            is_premature |= is_large and has_stand_in and definition.level > keys.level
-    return NewIndexes(size, are_optional, is_premature)
+    return NewIndexes(size, _is_early_build(command))
 
 
 def unbuilt_index_bytes(keys: Keyspace, *, for_quota: bool) -> int:
@@ -61,13 +55,7 @@ def unbuilt_index_bytes(keys: Keyspace, *, for_quota: bool) -> int:
 
 def _is_early_build(command: object) -> bool:
     """A program defines an index ahead of its use with a commit of this form, whereas a lookup sends a put."""
-    return isinstance(command, Commit) and bool(command.counts) and command.absent == [*command.writes]
-
-
-def _has_stand_in(keys: Keyspace, definition: Definition, table: bytes) -> bool:
-    """Whether the table has the same index with the `ignore_case` of level 6."""
-    earlier = tuple((name, kind.replace("caseless", "folded"), default) for name, kind, default in definition.parts)
-    return any(one.definition.parts == earlier for one in keys.indexes.of_table.get(table, ()))
+    return isinstance(command, Commit) and bool(command.counts) and command.absent == [*command.writes][:1]
 
 
 def _index_bytes(keys: Keyspace, definition: Definition, table: bytes, *, for_quota: bool) -> int:

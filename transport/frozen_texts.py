@@ -145,6 +145,15 @@ RESENT_WITHOUT_KEY: Final = (
 LOAD_DURING_DELETE: Final = "quorate: a large delete is in progress, and would remove loaded keys: try again after it"
 TOO_MANY_DELETES: Final = "quorate: too many large deletes are in progress, so nothing was changed: try again later"
 
+# --- since 0.11.0: results of commands --------------------------------------------------------------------------------
+
+NOT_UNIQUE: Final = "another row already has that value in a unique index"
+"""Begins the result of a write that the store refuses for it. Clients raise Duplicate."""
+DUPLICATE: Final = (
+    NOT_UNIQUE + ", so {} was not written. The index is on {}. If no release declares it any more, remove it with "
+    "`quorate index drop`"
+)
+
 # --- since 0.2.0: etcd's errors, which its clients and Quorate recognize by their texts -------------------------------
 
 OWN_PREFIX: Final = "quorate: "

@@ -373,6 +373,7 @@ class RaftActor(Actor):
             self._snapshots.tick()
         self._parts.guard.look()
         self._parts.sizes.tick(self._core.state.now)
+        self._parts.duplicates.tick(self._core.state.now)
         self._comparison.tick()
         self._drive_comparison()
         self._backups.tick()

@@ -153,6 +153,7 @@ class StatusReporter:
                 *parts.snapshots.warnings(),
                 *self._replays.warnings(parts.context.now()),
                 *parts.wall_clock.warnings(),
+                *parts.duplicates.warnings(prefixes),
                 *(
                     f"a copy of the store that differed is kept in {one}: remove it when you have examined it"
                     for one in evidence

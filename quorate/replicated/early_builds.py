@@ -3,7 +3,7 @@
 A process *looks* at an instance when it first uses it, and again as it writes to it. A look counts the rows of the
 tables with indexes, and defines what a large table lacks. A small table gets no definition, because its index is ready
 as soon as a lookup defines it, and a scan of it costs little. The release that brings an index also looks for the large
-instances of its class.
+instances of its class. A look also marks the unique indexes that lack their marks (storage/kv/tables/unique.py).
 
 All of this runs in the background on the client's loop. If it fails, a lookup still defines the index that it needs.
 """
@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from math import inf
@@ -162,7 +162,11 @@ class _Builder:
         tables = [(prefix, name) for prefix in prefixes for name in self._tables]
         spans = [(prefix + name, prefix_end(prefix + name)) for prefix, name in tables]
         with _attempt(prefixes[0], *map(self._notes, prefixes)):
-            counts = (await _fetch(client, Fetch([], [], spans))).counts
+            indexes = (stored_index(layout, prefix + name) for prefix, name in tables for layout in self._tables[name])
+            unique = [one for one in indexes if one.mark]
+            answer = await _fetch(client, Fetch([key for one in unique for key in (one.key, one.mark)], [], spans))
+            await _add_marks(client, unique, answer)
+            counts = answer.counts
             large = {table: None for table, count in zip(tables, counts, strict=True) if count > AT_ONCE_ROWS}
             for prefix in prefixes:
                 small = (prefix + name for name in self._tables if (prefix, name) not in large)
@@ -196,6 +200,18 @@ def _attempt(what: str, *instances: InstanceNotes) -> Iterator[None]:
             notes.writes_left, notes.small_tables = 0, ()  # That look waits for a round, which limits the attempts.
 
 
+async def _add_marks(client: Client, unique: list[StoredIndex], answer: Fetched) -> None:
+    """Have the servers keep these indexes unique, if another program has defined them without their marks."""
+    values = [value for value, _ in answer.rows]
+    unmarked = [
+        one for one, value, mark in zip(unique, values[::2], values[1::2], strict=False) if value and mark is None
+    ]
+    if unmarked:
+        commit = Commit(answer.revision, [one.key for one in unmarked], writes={one.mark: b"" for one in unmarked})
+        with suppress(StoreFull):
+            decoded(await Client.propose(client, ForStore(encode(commit))), Changed | Retry)
+
+
 async def _lacking(client: Client, indexes: list[StoredIndex]) -> list[StoredIndex]:
     """Those indexes of a table that it lacks and has room for. Only a lookup may drop another index to make room."""
     folder = indexes[0].key.removesuffix(indexes[0].definition.digest)
@@ -224,7 +240,7 @@ async def _define(client: Client, index: StoredIndex) -> bool:
     if not (rows := answer.pages[0][0]):
         return False
     first = rows[0][0]
-    commit = Commit(answer.revision, absent=[index.key], writes={index.key: index.definition.value})
+    commit = Commit(answer.revision, absent=[index.key], writes={**index.writes})
     commit.counts.append((first, first + "\0", 1))
     try:
         return isinstance(decoded(await Client.propose(client, ForStore(encode(commit))), Changed | Retry), Changed)

@@ -4,7 +4,7 @@ Nothing here raises for what is in a command: malformed bytes, an oversized valu
 the same ones on every server. Those of etcd's API are passed on to etcd/etcd_commands.py, which works on the same keys.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from enum import IntEnum
 from itertools import islice
@@ -105,6 +105,7 @@ from storage.kv.tables.keyed_commits import replaced_jobs
 from storage.kv.tables.lookups import first_duplicates
 from storage.kv.tables.reservations import may_take_at, reserved_ms
 from storage.kv.tables.topic_commits import with_messages_as_rows
+from storage.kv.tables.unique import why_duplicate
 from storage.levels import (
     DEPTH_LIMIT_LEVEL,
     ENTRY_STEPS_LEVEL,
@@ -250,6 +251,8 @@ class KeyValueStore(StateMachine):
         revisions, keys, values = changes
         if INDEX_FOLDER in "".join(keys):
             return None  # whether a new index is ready at once depends on the puts before it
+        if self._keys.indexes.of_table and any(map(self._keys.indexes.of_row, all_key_bytes(keys))):
+            return None  # A row may be a duplicate.
         # A short command holds neither a long key nor a large value.
         if not (all(keys) if longest <= KEY_BYTES_MAX else surely_fit(keys, values, self._keys.value_bytes_max)):
             return None
@@ -407,14 +410,22 @@ class KeyValueStore(StateMachine):
         error = put_error(key, command.value, keys.value_bytes_max) or (self._lease_error(command) if lease else None)
         if error:
             return error
-        keys.put(keys.revision + 1, key.encode() if key.isascii() else key_bytes(key), command.value, lease)
+        raw = key.encode() if key.isascii() else key_bytes(key)
+        if keys.indexes.of_table and (error := self._duplicate_error({raw: command.value})):
+            return error
+        keys.put(keys.revision + 1, raw, command.value, lease)
         return Changed(keys.revision)
 
     def _put_many(self, command: PutMany) -> KvResult:
         error = puts_error(command.keys, command.values, self._keys.value_bytes_max)
         if error:
             return error
-        self._keys.put_all([self._keys.revision + 1] * len(command.keys), all_key_bytes(command.keys), command.values)
+        raw = all_key_bytes(command.keys)
+        if self._keys.indexes.of_table and (
+            error := self._duplicate_error(dict(zip(raw, command.values, strict=True)))
+        ):
+            return error
+        self._keys.put_all([self._keys.revision + 1] * len(raw), raw, command.values)
         return Changed(self._keys.revision)
 
     def _delete(self, command: Delete | DeleteIf) -> KvResult:
@@ -454,6 +465,9 @@ class KeyValueStore(StateMachine):
         succeeded = all(map(self._holds, command.when))
         ops = command.then if succeeded else command.otherwise
         error = self._answer_error(ops)
+        if not error and self._keys.indexes.of_table:
+            writes = {key_bytes(op.key): op.value if type(op) is Put else None for op in ops if type(op) is not Get}
+            error = self._duplicate_error(writes)
         if error:
             return error
         results = self._carry_out(ops)
@@ -503,7 +517,12 @@ class KeyValueStore(StateMachine):
             return None
         return Failed("too_large", frozen_texts.GETS_TOO_LARGE.format(size, self._answer_bytes_max))
 
+    def _duplicate_error(self, writes: Mapping[bytes, bytes | None]) -> Failed | None:
+        return Failed("bad_request", why) if (why := why_duplicate(self._keys, writes)) else None
+
     def _set(self, key: str, value: bytes) -> KvResult:
+        if error := self._duplicate_error({key_bytes(key): value}):
+            return error
         self._keys.put(self._keys.revision + 1, key_bytes(key), value)
         return Changed(self._keys.revision)
 

@@ -469,6 +469,25 @@ def with_topics(run: Callable[[int, Plain], Plain]) -> None:
         run(0, ["txn", [], [["put", last_id, b"?"] if number == 30 else ["get", last_id]], []])
 
 
+def with_unique_values(run: Callable[[int, Plain], Plain]) -> None:
+    """Every kind of write to a table with a unique index, which begins with duplicates."""
+    rng, table, definition = Random(0), "replicated/u/i/t/", b'[["e","plain",null]]'
+    key = f"replicated/u/i/~index/t/{sha256(definition).hexdigest()[:16]}"
+    run(0, ["put_many", [table + "0", table + "1", key, key + ".unique"], [b'{"e":1}', b'{"e":1}', definition, b""]])
+    for _ in range(200):
+        one, other = (f"{table}{number}" for number in rng.sample(range(6), 2))
+        value, second = (b'{"e":%s}' % rng.choice((b"1", b"2", b"3", b"4", b"null")) for _ in range(2))
+        commands = [
+            ["put", one, value],
+            ["delete", one],
+            ["put_many", [one, other], [value, second]],
+            ["txn", [], [["delete", other], ["put", one, value]], []],
+            ["commit_txn", 0, [], [], [], [], {one: value, other: second}],
+            ["e.put", one.encode(), value],
+        ]
+        run(0, rng.choice(commands))
+
+
 SCENARIOS = (
     (4, at_level_4),
     (4, with_deadlines),
@@ -486,6 +505,7 @@ SCENARIOS = (
     (9, with_expiry_debts),
     (9, with_job_notes),
     (9, with_topics),
+    (10, with_unique_values),
     (4, with_indexes),
 )
 """Each with its first level. `with_indexes` comes last, because it leaves a build unfinished for the snapshot."""

@@ -44,8 +44,6 @@ class IndexRoom:
         new = new_indexes(command, keys, for_quota=self._has_quota)
         if not new.size:
             return True
-        if new.is_premature:
-            return False
         if self._core.applied_index >= self._promised_until:
             self._promised = 0
         needed = new.size + self._promised + unbuilt_index_bytes(keys, for_quota=self._has_quota)

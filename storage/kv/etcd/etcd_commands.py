@@ -12,7 +12,14 @@ from sys import maxsize
 from typing import Any, Final
 
 from storage.kv.etcd import etcd_rules as rules
-from storage.kv.etcd.etcd_txn import DELETED_KEY_WEIGHT, Transaction, check_lease, check_revision, value_and_lease
+from storage.kv.etcd.etcd_txn import (
+    DELETED_KEY_WEIGHT,
+    Transaction,
+    check_lease,
+    check_revision,
+    check_unique,
+    value_and_lease,
+)
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.etcd_protocol import EtcdError, KeyValue, ResponseHeader
 from storage.kv.messages.keys import KEY_BYTES_MAX, Span, span_of
@@ -103,7 +110,10 @@ class EtcdKv:
         check_lease(keys, put.lease)
         record = keys.record(put.key) if put.prev_kv or put.ignore_value or put.ignore_lease else None
         before = None if record is None else keys.key_value(put.key, record)
-        keys.put(keys.revision + 1, put.key, *value_and_lease(put, before))
+        value, lease = value_and_lease(put, before)
+        if keys.indexes.of_table:
+            check_unique(keys, {put.key: value})
+        keys.put(keys.revision + 1, put.key, value, lease)
         return etcd.PutResponse(self._header(), before if put.prev_kv else None)
 
     def _delete(self, request: etcd.DeleteRangeRequest) -> etcd.Result:

@@ -9,7 +9,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -19,7 +19,8 @@ from storage.kv.messages.etcd_protocol import EtcdError, KeyValue, ResponseHeade
 from storage.kv.messages.keys import span_of
 from storage.kv.messages.protocol import TXN_ANSWER_BYTES_MAX
 from storage.kv.state.keyspace import Keyspace, Sweep
-from storage.kv.state.records import next_record
+from storage.kv.state.records import next_record, value_of
+from storage.kv.tables.unique import why_duplicate
 from storage.levels import SCHEDULER_LEVEL
 from transport import frozen_texts
 
@@ -46,6 +47,12 @@ def check_lease(keys: Keyspace, lease: int) -> None:
     """Raise EtcdError unless a key can be put with this lease."""
     if lease and keys.lease(lease) is None:
         raise EtcdError(*etcd.LEASE_NOT_FOUND)
+
+
+def check_unique(keys: Keyspace, writes: Mapping[bytes, bytes | None]) -> None:
+    """Raise EtcdError if these values would put a duplicate into a unique index."""
+    if why := why_duplicate(keys, writes):
+        raise EtcdError(etcd.INVALID_ARGUMENT, frozen_texts.OWN_PREFIX + why)
 
 
 def value_and_lease(put: etcd.PutRequest, before: KeyValue | None) -> tuple[bytes, int]:
@@ -77,6 +84,8 @@ class Transaction:
         self._check([*_operations(branch)])
         try:
             response = self._do(branch)
+            if self._keys.indexes.of_table:
+                check_unique(self._keys, {key: after and value_of(after) for key, _, after, _ in self._changes})
         except EtcdError:
             self._undo()
             raise
@@ -95,6 +104,8 @@ class Transaction:
         """The most frequent transaction, without the steps that cannot matter to it."""
         rules.check_put(put, self._keys.value_bytes_max)
         check_lease(self._keys, put.lease)
+        if self._keys.indexes.of_table and not put.ignore_value:
+            check_unique(self._keys, {put.key: put.value})
         response = self._put(put)
         self._commit()
         return etcd.TxnResponse(response.header, True, [ResponseOp(response_put=response)])

@@ -8,6 +8,7 @@ Every key of an instance begins with `replicated/CLASS/INSTANCE/`, and goes on l
     .keys/TOPIC/last              the id of a topic's last message
     ~changes/TABLE/CHANGE         how far `change_rows` has come
     ~index/TABLE/DIGEST           the definition of an index (index_entries.py)
+    ~index/TABLE/DIGEST.unique    the mark of a unique index, whose value is empty (storage/kv/tables/unique.py)
     ~keys/TABLE/PROCESS           a process's block of keys for `Table.add`
     ~queue/QUEUE/STATE/ITEM       an item that is delayed, claimed or failed, or the error of a failed one
     ~queue/QUEUE/keys/DIGEST      where the jobs with one key are (job_keys.py)
@@ -168,10 +169,19 @@ def blocks_of(key: str) -> str:
 DIGEST_CHARS: Final = 16
 """The length of the last segment of a definition's key."""
 
+UNIQUE_MARK: Final = ".unique"
+"""Follows the key of a definition."""
+RAW_UNIQUE_MARK: Final = UNIQUE_MARK.encode()
+
 match_lookup: Final = re.compile(f"({_INSTANCE})~index/([^/]+/)[0-9a-f]{{{DIGEST_CHARS}}}/").match
 """Matches a virtual key of an index. Its two groups together are the prefix of the table."""
 
 _SHAPES: Final = re.compile(ROOT + r"(?:~shape\.([^/]+)|([^/]+)/(?:[^/]+/~index/)?~shape)").fullmatch
+
+
+def is_unique_mark(key: str) -> bool:
+    """Whether this key makes an index unique."""
+    return key.endswith(UNIQUE_MARK) and within_instance(key).startswith(INDEXES)
 
 
 def shape_keys(prefix: str) -> list[str]:

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from storage.kv.messages.index_entries import INDEX_FOLDER, Definition, definition_in, table_of, tree_of
 from storage.kv.messages.keys import Span, prefix_span
-from storage.kv.messages.layout import ROOT
+from storage.kv.messages.layout import RAW_UNIQUE_MARK, ROOT
 from storage.kv.state.index_maps import LASTING, Entries, FrozenMaps, IndexMaps, stub_of
 from storage.kv.state.pages import even_parts
 from storage.kv.state.records import value_of
@@ -110,6 +110,8 @@ class Indexes:
         """
         self._waiting = SortedMap()
         """The keys of all definitions without an index. Their tables have INDEXES_MAX."""
+        self.unsearched: dict[bytes, bytes] = {}
+        """The indexes that may have duplicates, each with the sort key at which this server's search goes on."""
 
     def get(self, key: bytes) -> TableIndex | None:
         """The index of the definition with this key, ready or not."""
@@ -189,8 +191,14 @@ class Indexes:
     def note(self, records: SortedMap, key: bytes, before: bytes | None, after: bytes | None) -> None:
         """Follow a change. It matters only if there are indexes, or the key has RAW_INDEX_FOLDER."""
         self.note_row(key, before, after)
-        if RAW_INDEX_FOLDER in key and self.is_on and (table := _table_of(key)):
+        if RAW_INDEX_FOLDER in key and self.is_on:
+            self._note_in_folder(records, key)
+
+    def _note_in_folder(self, records: SortedMap, key: bytes) -> None:
+        if table := _table_of(key):
             self._define(records, key, table)
+        elif (marked := key.removesuffix(RAW_UNIQUE_MARK)) in self._by_key:
+            self.unsearched[marked] = b""
 
     def note_row(self, key: bytes, before: bytes | None, after: bytes | None) -> None:
         """Follow a change in the indexes that there are. They must not have this change already."""
@@ -217,8 +225,8 @@ class Indexes:
                     self._follow_all(indexes, rows, large)
         # Definitions come last, because a new index reads the present rows and must not get their changes again.
         for key, _, _ in changes if self.is_on else ():
-            if RAW_INDEX_FOLDER in key and (table := _table_of(key)):
-                self._define(records, key, table)
+            if RAW_INDEX_FOLDER in key:
+                self._note_in_folder(records, key)
 
     def catch_up(self) -> None:
         """Follow all postponed changes."""
@@ -344,6 +352,7 @@ class Indexes:
         del self._by_key[index.key]
         self.list_count -= index.definition.has_list
         self.building.pop(index.key, None)
+        self.unsearched.pop(index.key, None)
         self.size -= index.size
         self._maps.remove(index.key)
         self.of_table[index.table] = tuple(one for one in self.of_table[index.table] if one is not index)
@@ -376,6 +385,7 @@ class Indexes:
         self._maps.add(index.key, index.entries)
         index.built = index.next_row = None
         del self.building[index.key]
+        self.unsearched[index.key] = b""
 
     def _work(self, records: SortedMap, index: TableIndex, work: int) -> int:
         """Do about so much of an index's work; returns how much was not needed."""
@@ -492,6 +502,7 @@ class Indexes:
             elif index := made._add(records, key, table):
                 index.size = sizes[key]
                 made.size += index.size
+                made.unsearched[key] = b""
             else:
                 made._maps.remove(key)
         for index in [*made.building.values()]:

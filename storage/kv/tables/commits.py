@@ -53,6 +53,7 @@ from storage.kv.tables.keyed_commits import deleted_jobs, jobs_error, note_delet
 from storage.kv.tables.lookups import Lookups, holds, touched
 from storage.kv.tables.offsets import skip, skip_near
 from storage.kv.tables.reservations import may_take_at, queues_held_for, reservations_of
+from storage.kv.tables.unique import why_duplicate
 from storage.levels import (
     APPENDS_LAST_LEVEL,
     FAIR_RESERVATIONS_LEVEL,
@@ -237,7 +238,7 @@ def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Cla
         return Retry(reservations.book(lost, _reads(commit), blocker), is_blocked=blocker is not None)
     if lost:
         return Retry()
-    if error := _write(keys, writes, revision, commit.expiries if isinstance(commit, TimedCommit) else {}):
+    if error := _write(keys, commit, writes, revision):
         return error
     if reservations:
         reservations.leave(revision)
@@ -282,7 +283,7 @@ def _stems(keys: Keyspace, commit: Commit, revision: int) -> dict[str, str] | Fa
     return stems
 
 
-def _write(keys: Keyspace, writes: dict[str, Write], revision: int, expiries: dict[str, int]) -> Failed | None:
+def _write(keys: Keyspace, commit: Commit, writes: dict[str, Write], revision: int) -> Failed | None:
     values: dict[bytes, bytes] = {}
     for key, write in writes.items():
         if write is None:
@@ -298,6 +299,21 @@ def _write(keys: Keyspace, writes: dict[str, Write], revision: int, expiries: di
         if error := put_error(key, value):
             return error
         values[raw] = value
+    deleted = [key_bytes(key) for key, write in writes.items() if write is None] if len(values) < len(writes) else []
+    if keys.indexes.of_table and (why := why_duplicate(keys, values | dict.fromkeys(deleted), _free_entries(commit))):
+        return Failed("bad_request", why)
+    _put_all(keys, revision, values, commit.expiries if isinstance(commit, TimedCommit) else {})
+    if deleted:
+        keys.remove_all(revision, dict.fromkeys(deleted))
+    return None
+
+
+def _free_entries(commit: Commit) -> set[str]:
+    """The virtual keys of the entries that a commit, which has been validated, has found no row to have."""
+    return {start for start, end, count in _lookups(commit) if not count and end == start[:-1] + "$"}
+
+
+def _put_all(keys: Keyspace, revision: int, values: dict[bytes, bytes], expiries: dict[str, int]) -> None:
     deadlines: dict[bytes, int] = {}
     for key, in_ms in expiries.items():
         if (raw := key_bytes(key)) in values:
@@ -310,9 +326,6 @@ def _write(keys: Keyspace, writes: dict[str, Write], revision: int, expiries: di
     if values:
         ordered = dict.fromkeys(deadlines, b"") | values if deadlines else values
         keys.put_all([revision] * len(values), [*ordered], [*ordered.values()], [*deadlines.values()])
-    if len(values) < len(writes):
-        keys.remove_all(revision, dict.fromkeys(key_bytes(key) for key, write in writes.items() if write is None))
-    return None
 
 
 def added(key: str, value: bytes | None, amount: int) -> bytes | Failed:

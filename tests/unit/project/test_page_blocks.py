@@ -269,7 +269,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     },
     "docs/applications/indexes.md": {
         "Indexes": [INDEXES],
-        "Duplicates from other writers": [INDEXES],
+        "Old duplicates": [INDEXES],
     },
     "docs/applications/speed.md": {
         "Make a method fast": [FAST],

@@ -131,10 +131,12 @@ async def test_ignoring_case_outlasts_a_rollback() -> None:
     await new.change.aio(put, 1, Post(title="Straße"))
     with pytest.raises(Duplicate):
         await new.change.aio(put, 2, Post(price=Decimal("0.00"), title="STRASSE"))
-    await old.change.aio(fill, {1: Post(title="ΟΔΟΣ"), 2: Post(title="οδος")})
-    assert await old.ask.aio(found, by, (0, "οδος")) == [2]
+    with pytest.raises(Duplicate):
+        await old.change.aio(fill, {1: Post(title="ΟΔΟΣ"), 2: Post(title="οδος")})
+    await old.change.aio(put, 1, Post(title="ΟΔΟΣ"))
+    assert await old.ask.aio(found, by, (0, "οδος")) == []
     assert await new.ask.aio(found, by, (0, "strasse")) == []
-    assert await new.ask.aio(lambda self: [*self.users.by(by).duplicates()]) == [[1, 2]]
+    assert await new.ask.aio(found, by, (0, "οδος")) == [1]
     assert await new.ask.aio(lambda self: self.users[1].title) == "ΟΔΟΣ"
 
 

@@ -238,10 +238,12 @@ def test_old_rows_that_an_index_misses_are_named_and_a_command_repairs_them(row,
 
         site.change(lambda state: state.users[1].email)
         assert site.ask(missing, name) == [2, 3]
+        site.change(read_all)  # Saving row 2 as it is read would make a duplicate, which must not fail the command.
+        assert site.ask(missing, name) == [2, 3]
+        site.change(put, 2, row(email="eve"))
         site.change(read_all)
 
         assert site.ask(missing, name) == []
-        assert site.ask(lambda state: [*state.users.by(name).duplicates()]) == [[1, 2]]
         assert old.ask(lambda state: state.users[1].note) == "first"
         with pytest.raises(Duplicate):
             site.change(put, 4, row(email="bob"))

@@ -334,8 +334,7 @@ def test_duplicates_of_old_code_are_named_and_stay_free_to_change() -> None:
     """Only a further row is refused."""
     with MemoryClient() as client:
         site = Site.on(client)
-        site.change(fill, {1: User("a"), 4: User(None), 5: User(None)})
-        OldSite.on(client).change(put, 2, User("a"))
+        OldSite.on(client).change(fill, {1: User("a"), 2: User("a"), 4: User(None), 5: User(None)})
 
         site.change(lambda state: setattr(state.users[1], "age", 30))
         site.change(put, 2, User("a", note="new"))

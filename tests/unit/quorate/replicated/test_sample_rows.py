@@ -4,7 +4,6 @@ import json
 import os
 import re
 from dataclasses import dataclass, field
-from pathlib import Path
 from secrets import token_hex
 from uuid import UUID, uuid4
 
@@ -221,7 +220,7 @@ def test_a_file_of_0_5_0_passes_and_gains_samples_where_it_can_be_written(file, 
         patch.setenv("CI", "true")
         check_shape(version, file)
         patch.delenv("CI")
-        patch.setattr(Path, "write_text", refuse)
+        patch.setattr("quorate.replicated.shape_file.replacing", refuse)
         check_shape(version, file)
     assert file.read_text() == saved
     assert not told(file, version)

@@ -52,20 +52,6 @@ def test_a_needed_index_has_to_fit_and_an_early_one_has_to_leave_room(used, quot
     assert [admits(filled(), command, used, quota) for command in (needed(), early())] == verdicts
 
 
-@pytest.mark.parametrize("rows", [20, 200])
-def test_the_second_index_that_ignores_case_has_to_leave_room(rows):
-    store = filled(rows)
-    assert admits(store, needed("caseless"), 90, 100)
-    store.apply(kv.encode(needed("folded")))
-    assert [admits(store, needed("caseless"), used, 100) for used in (90, 50)] == [False, True]
-
-
-def test_the_second_index_is_not_defined_before_its_level():
-    store = filled(level=6)
-    store.apply(kv.encode(needed("folded")))
-    assert not admits(store, needed("caseless"), 1, 100)
-
-
 def test_definitions_that_are_not_applied_yet_count():
     store, room = filled(), check()
     assert [admits(store, needed(kind), 2, 3.5, room) for kind in ("plain", "caseless")] == [True, False]

@@ -1,0 +1,68 @@
+"""Names the duplicates in unique indexes, for `health`.
+
+The store refuses new duplicates, so each index is searched only once, after it has become unique or has been loaded
+(storage/kv/tables/unique.py). The search pauses between its steps, because nothing waits for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from actors.runtime.actor import Context
+from storage.errors import DamagedPageError
+from storage.kv.state.keyspace import Keyspace
+from storage.kv.tables.unique import Search
+
+_PAUSE_S: Final = 0.02
+_LOOK_S: Final = 1.0
+
+
+class DuplicateWatch:
+    """The search of one server. keyspace: gives the store, or None while the store is loading."""
+
+    def __init__(self, context: Context, keyspace: Callable[[], Keyspace | None]) -> None:
+        self._context, self._keyspace = context, keyspace
+        self._search: Search | None = None
+        self._is_searching = False
+        self._look_at, self._revision = 0.0, 0
+
+    def tick(self, now: float) -> None:
+        """Search the indexes that are new, and those with duplicates if the store has changed."""
+        if now < self._look_at or self._is_searching:
+            return
+        self._look_at = now + _LOOK_S
+        if (keys := self._keyspace()) is None:
+            self._search = None
+            return
+        if self._search is None or self._search.indexes is not keys.indexes:
+            self._search = Search(keys)
+        if keys.revision != self._revision:
+            self._revision = keys.revision
+            self._search.look_again()
+        if self._search.has_work:
+            self._is_searching = True
+            self._context.spawn(self._run(self._search), name="duplicates")
+
+    async def _run(self, search: Search) -> None:
+        try:
+            with suppress(DamagedPageError):  # The Raft actor sees that too, and puts the store in quarantine.
+                while search.has_work and (keys := self._keyspace()) and keys.indexes is search.indexes:
+                    search.step()
+                    await asyncio.sleep(_PAUSE_S)
+        finally:
+            self._is_searching = False
+
+    def warnings(self, prefixes: tuple[str, ...]) -> list[str]:
+        """A line about the duplicates, if there are any. It names rows only to a reader of these prefixes."""
+        found = [*self._search.found.values()] if self._search else []
+        if not found:
+            return []
+        line = "rows share a value in " + ("a unique index" if len(found) == 1 else f"{len(found)} unique indexes")
+        for one in found:
+            if all(row.startswith(prefixes) for row in one.rows):
+                line += f", such as {' and '.join(map(repr, one.rows))} in the index on {one.attributes}"
+                break
+        return [f"{line}. Change or delete all but one of those rows; the index's duplicates() lists them"]

@@ -1,0 +1,107 @@
+"""The command `index`: list the indexes of a replicated class, and drop one from all its instances."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+import click
+
+from actors.console.views import table
+from commands.common.groups import Group
+from commands.common.remote import Remote, remote_command
+from quorate.replicated.encoding.layout import path_segment
+from quorate.results import result_of
+from quorate.settings.option_types import TEXT
+from storage.kv.messages.index_entries import definition_in
+from storage.kv.messages.layout import INDEXES, ROOT, UNIQUE_MARK, within_instance
+from storage.kv.messages.protocol import TXN_OPS_MAX, Answered, Delete, Page, Txn, encode, list_keys
+from transport.client.errors import NotFound
+from transport.client.one_server import OneServerClient
+from transport.util.text import counted, escaped
+
+_PAGE_KEYS: Final = 256
+_DROPPED_AT_ONCE: Final = min(16, TXN_OPS_MAX // 2)
+"""Other calls wait while the servers free the entries of these indexes."""
+
+
+class _Index(NamedTuple):
+    table: str
+    attributes: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return escaped(" ".join((self.table, *self.attributes)))
+
+
+@click.group(cls=Group, no_args_is_help=True)
+def index() -> None:
+    """List or drop the indexes of a replicated class.
+
+    CLASS is the name= of the class. Tables and attributes go by their stored names, which 'index list' shows.
+    """
+
+
+@index.command("list")
+@click.argument("name", type=TEXT, metavar="CLASS")
+@remote_command()
+def list_(remote: Remote, name: str) -> None:
+    """Show the indexes that the servers keep, and in how many instances."""
+    with remote.client() as client:
+        stored = dict(_stored_keys(client, name))
+    counts = Counter((one, key + UNIQUE_MARK in stored) for key, one in stored.items() if one)
+    rows = [
+        {"table": one.table, "attributes": [*one.attributes], "unique": is_unique, "instances": count}
+        for (one, is_unique), count in sorted(counts.items())
+    ]
+    remote.show(rows, _view)
+
+
+@index.command()
+@click.argument("name", type=TEXT, metavar="CLASS")
+@click.argument("table_name", type=TEXT, metavar="TABLE")
+@click.argument("attributes", type=TEXT, nargs=-1, required=True, metavar="ATTRIBUTE...")
+@remote_command()
+def drop(remote: Remote, name: str, table_name: str, attributes: tuple[str, ...]) -> None:
+    """Remove an index from all instances of a class. The rows stay as they are.
+
+    Remove the index from your code first, because a running program that still declares it has it built again.
+    """
+    wanted = _Index(table_name, attributes)
+    with remote.client() as client:
+        stored = {key: one for key, one in _stored_keys(client, name) if one}
+        doomed = [key for key, one in stored.items() if one == wanted]
+        if not doomed:
+            others = ", ".join(f"'{one}'" for one in sorted({*stored.values()}))
+            hint = f"Its indexes are {others}" if others else "It has no indexes, so check the name= of the class"
+            raise NotFound(f"no instance of the class '{escaped(name)}' has the index '{wanted}'. {hint}")
+        keys = iter(doomed)
+        while some := [*islice(keys, _DROPPED_AT_ONCE)]:
+            deletes: list[Any] = [Delete(key + suffix) for key in some for suffix in ("", UNIQUE_MARK)]
+            result_of(client.propose(encode(Txn([], deletes, []))), Answered)
+    instances = len({key.removesuffix(within_instance(key)) for key in doomed})
+    remote.show({"instances": instances}, lambda _: f"dropped the index from {counted(instances, 'instance')}")
+
+
+def _stored_keys(client: OneServerClient, name: str) -> Iterator[tuple[str, _Index | None]]:
+    """The keys in the folders of a class's indexes, each with the index that it defines. Most rows are skipped."""
+    prefix = start = f"{ROOT}{path_segment(name, 'a class')}/"
+    while start:
+        page = result_of(client.read(list_keys(prefix, start, _PAGE_KEYS)), Page)
+        for item in page.items:
+            if (rest := within_instance(item.key)).startswith(INDEXES):
+                definition = definition_in(item.value)
+                parts = definition and tuple(str(part.name) for part in definition.parts)
+                yield item.key, _Index(rest.split("/")[1], parts) if parts else None
+        start = page.next
+        if (rest := within_instance(start)) and not rest.startswith(INDEXES):
+            instance = start.removesuffix(rest)
+            start = instance + INDEXES if rest < INDEXES else instance[:-1] + "0"
+
+
+def _view(rows: list[dict[str, Any]]) -> str:
+    lines = [
+        (row["table"], " ".join(row["attributes"]), "yes" if row["unique"] else "no", row["instances"]) for row in rows
+    ]
+    return table(("TABLE", "ATTRIBUTES", "UNIQUE", "INSTANCES"), lines) if rows else "the class has no indexes"

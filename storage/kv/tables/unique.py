@@ -1,0 +1,144 @@
+"""Keeps unique indexes unique, whoever writes. These are rules of level 10.
+
+1. An index is unique if its *mark* exists, which is a key beside its definition (storage/kv/messages/layout.py). To a
+   lower level the mark is an ordinary key, so a program can store it before the level rises.
+2. A command is refused if it gives a row a value that the row did not have, and that another row has after the command.
+   So two rows may swap their values, and rows that already share a value may keep it.
+3. As in SQL, any number of rows may have a value with None in it. An expired row has no value.
+4. The rule applies once the index is ready, because until then the servers have built different parts of it.
+
+Duplicates can be older than the mark, or come with a restore. `Search` finds those for `health`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from itertools import islice
+from typing import Final, NamedTuple
+
+from storage.kv.messages.index_entries import has_none, tree_of
+from storage.kv.messages.keys import key_text
+from storage.kv.messages.layout import RAW_UNIQUE_MARK
+from storage.kv.messages.protocol import shown
+from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.overdue import view_of
+from storage.kv.state.table_index import TableIndex
+from storage.levels import UNIQUE_LEVEL
+from transport import frozen_texts
+
+SEARCHED_ENTRIES: Final = 1_024
+"""So many entries are compared in one step of a search."""
+_OPENING_ENTRIES: Final = 32
+"""Beginning with an index counts as so many entries."""
+
+
+def why_duplicate(keys: Keyspace, writes: Mapping[bytes, bytes | None], free: Collection[str] = ()) -> str:
+    """Why a command must not write these values, or "". A value of None deletes its key.
+
+    free: the virtual keys of entries that the command has just found no row to have.
+    """
+    if keys.level < UNIQUE_LEVEL:
+        return ""
+    taken: set[str] = set()
+    of_row = keys.indexes.of_row
+    for key, value in writes.items():
+        tree = None
+        for index in () if value is None else of_row(key):
+            if index.next_row is not None or keys.records.get(index.key + RAW_UNIQUE_MARK) is None:
+                continue
+            tree = tree or tree_of(value or b"")
+            for entry in index.definition.entries_of_tree(tree) or ():
+                if has_none(entry):
+                    continue
+                virtual = f"{key_text(index.key)}/{entry}"
+                is_free = virtual in free
+                if not is_free and _has(keys, index, entry, key):
+                    continue
+                if virtual in taken or not (is_free or _is_given_up(keys, index, entry, writes)):
+                    return frozen_texts.DUPLICATE.format(shown(key_text(key)), attributes_of(index))
+                taken.add(virtual)
+    return ""
+
+
+def _has(keys: Keyspace, index: TableIndex, entry: str, key: bytes) -> bool:
+    keys.indexes.get(index.key)  # The index may have yet to follow a large change.
+    return index.entries.get(entry.encode() + key[len(index.table) :]) is not None
+
+
+def _is_given_up(keys: Keyspace, index: TableIndex, entry: str, writes: Mapping[bytes, bytes | None]) -> bool:
+    """Whether the command deletes or changes every row that has this entry."""
+    start = entry.encode()
+    for sort_key, _ in view_of(index.entries, keys.overdue_ms).pairs(start, _after(start)):
+        holder = index.row_key(sort_key)
+        if holder not in writes or entry in (index.definition.entries(writes[holder] or b"") or ()):
+            return False
+    return True
+
+
+def _after(entry: bytes) -> bytes:
+    """The end of the sort keys that begin with an entry, whose last character is "#"."""
+    return entry[:-1] + b"$"
+
+
+def attributes_of(index: TableIndex) -> str:
+    """The stored names of an index's attributes, for people."""
+    return shown(", ".join(str(part.name) for part in index.definition.parts))
+
+
+class Duplicates(NamedTuple):
+    """The first two rows of a unique index that share a value."""
+
+    attributes: str
+    rows: tuple[str, str]
+    start: bytes
+    """Their entry. The search goes on from here when they may have been repaired."""
+
+
+class Search:
+    """Looks through each unique index of one store once, in short steps. No command depends on the result."""
+
+    def __init__(self, keys: Keyspace) -> None:
+        self.indexes = keys.indexes
+        self._keys = keys
+        self.found: dict[bytes, Duplicates] = {}
+        """By the key of the definition."""
+
+    @property
+    def has_work(self) -> bool:
+        """Whether `step` has something to do."""
+        return bool(self.indexes.unsearched) and self._keys.level >= UNIQUE_LEVEL
+
+    def look_again(self) -> None:
+        """Have the next steps check whether the duplicates that were found are still there."""
+        for key, duplicates in self.found.items():
+            self.indexes.unsearched.setdefault(key, duplicates.start)
+
+    def step(self) -> None:
+        """Compare about SEARCHED_ENTRIES entries with their neighbours."""
+        room, unsearched = SEARCHED_ENTRIES, self.indexes.unsearched
+        while room > 0 and unsearched:
+            key, start = unsearched.popitem()
+            index = self.indexes.get(key)
+            if index is None or index.next_row is not None or self._keys.record(key + RAW_UNIQUE_MARK) is None:
+                self.found.pop(key, None)
+                room -= 1
+            else:
+                room -= _OPENING_ENTRIES + self._search(index, start, room + 1)
+
+    def _search(self, index: TableIndex, start: bytes, most: int) -> int:
+        """Compare at most so many entries, and leave the rest for later. Returns how many there were."""
+        pairs = view_of(index.entries, self._keys.overdue_ms).pairs(start, b"\xff")
+        sort_keys = [sort_key for sort_key, _ in islice(pairs, most)]
+        parts, previous, previous_entry = len(index.definition.parts), b"", b""
+        for sort_key in sort_keys:
+            entry = sort_key.removesuffix(sort_key.split(b"#", parts)[-1])
+            if entry == previous_entry and not has_none(entry.decode()):
+                rows = key_text(index.row_key(previous)), key_text(index.row_key(sort_key))
+                self.found[index.key] = Duplicates(attributes_of(index), rows, entry)
+                return len(sort_keys)
+            previous, previous_entry = sort_key, entry
+        if len(sort_keys) == most:
+            self.indexes.unsearched[index.key] = previous
+        else:
+            self.found.pop(index.key, None)
+        return len(sort_keys)

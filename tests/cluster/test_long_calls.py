@@ -53,6 +53,7 @@ def filled(client: SyncClient, instance: str) -> Log:
     return log
 
 
+@pytest.mark.usefixtures("unchecked")
 def test_a_long_query_outlasts_its_leader_and_the_history(cluster: Cluster, tmp_path: Path) -> None:
     """It is not started over."""
     key, visits = start(cluster, tmp_path, 3), list[int]()

@@ -58,6 +58,11 @@ class Cron:
         span = range(self.next_after(after_s), until_s + 1)
         return span[bisect_right(span, until_s, key=self.next_after)] if span else None
 
+    def nearest(self, time_s: int) -> int:
+        """The due time that is nearest to this time, or the earlier of two that are equally near."""
+        next_s = self.next_after(time_s)
+        return self.last_between(2 * time_s - next_s - 1, time_s) or next_s
+
 
 def _without_wrapping(weekdays: str) -> str:
     """The field with a list of days for each range that passes Sunday, such as SAT-SUN. cronsim refuses those."""

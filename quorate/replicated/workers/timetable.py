@@ -1,8 +1,15 @@
-"""When a schedule appends. This is a pure core: the stored record and the cluster's time in, a commit out.
+"""When a schedule appends. This is a pure core: the stored records and the cluster's time in, a commit out.
 
-    replicated/NAME/INSTANCE/~schedule/QUEUE/DIGEST    the last due time, or the first start, in seconds since 1970
+    replicated/NAME/INSTANCE/~schedule/QUEUE/DIGEST         the last due time, or the first start, in seconds since 1970
+    replicated/NAME/INSTANCE/~schedule/QUEUE/DIGEST.last    the `LastRun` of an item, whichever schedule has appended it
 
-The digest is a stored format. Releases that differed in it would each append during a deploy.
+The first digest is of the item with its `cron` and `tz`, and the second of the item alone. Both are stored formats,
+because releases that differed in them would each append during a deploy.
+
+Two processes can disagree on when an item is due: a release has moved the job, or the hosts have different rules for a
+time zone. They would then both append in one period. So a schedule skips a due time that belongs to the period of the
+item's last run. That rule does not apply between schedules that one process runs together, such as one for weekdays and
+one for weekends.
 """
 
 from __future__ import annotations
@@ -11,25 +18,50 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from hashlib import sha256
 from math import inf
-from typing import Any, Final
+from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
 
 from quorate.key_value import check_key
 from quorate.replicated.encoding.values import ValueCodec, to_json
 from quorate.replicated.workers.cron import Cron
-from storage.kv.messages.commit_protocol import Commit, Fetch, Fetched, KeyedCommit
+from storage.kv.messages.commit_protocol import Commit, Fetch, Fetched, KeyedCommit, Write
 from storage.kv.messages.job_keys import (
     locator_key,
 )
 from storage.kv.messages.layout import SCHEDULES
+from transport.util.decoding import UNDECODABLE
 
 SET_BACK_S: Final = 60
 """A record further ahead of the cluster's time stems from a wrong clock. Waiting for it could take years."""
 _ITEM_BYTES_MAX: Final = 64 << 10
 """`_identity` decodes an item once for each of its parts."""
 
+_Time: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 36)]
+"""Seconds since 1970, well within what a `datetime` can hold."""
+
 _sorted_json: Final = msgspec.json.Encoder(order="sorted").encode
+
+
+class LastRun(msgspec.Struct, frozen=True):
+    """The latest due time of an item that was dealt with, and the next due time of the same schedule."""
+
+    due_s: _Time
+    next_s: _Time
+    cron: str
+    siblings: frozenset[str] = frozenset()
+    """The other schedules of the item in the same process, by their `Cron.text`."""
+
+    def next_due(self, cron: Cron) -> int:
+        """When the next period's run is due by another schedule: at its time that is nearest to the planned one.
+
+        A schedule with shorter periods does not wait that long. It goes on as if the last run had been its own.
+        """
+        planned_s = max(cron.nearest(self.next_s), cron.next_after(self.due_s))
+        return min(planned_s, cron.next_after(cron.nearest(self.due_s)))
+
+
+_decode_last_run: Final = msgspec.json.Decoder(LastRun).decode
 
 
 class Timetable:
@@ -43,7 +75,7 @@ class Timetable:
     def __init__(
         self, queue: str, codec: ValueCodec, item: object, cron: Cron, max_late_s: float = inf, tag: str = ""
     ) -> None:
-        self.queue, self._cron, self._item = queue, cron, codec.encode(item)
+        self.queue, self.cron, self._item = queue, cron, codec.encode(item)
         self._max_late_s = max_late_s
         self._locator = tag and locator_key(queue, tag)
         if len(self._item) > _ITEM_BYTES_MAX:
@@ -57,10 +89,11 @@ class Timetable:
                 "schedule and append it. Schedule the item's id instead"
             )
         instance, field, _ = queue.rsplit("/", 2)
-        digest = sha256(cron.text.encode() + b"\n" + _identity(codec, self._item)).hexdigest()[:32]
-        self.key = f"{instance}/{SCHEDULES}{field}/{digest}"
-        check_key(self.key)
-        self.fetch = Fetch([self.key], [], [])
+        identity, folder = _identity(codec, self._item), f"{instance}/{SCHEDULES}{field}/"
+        self.key = folder + sha256(cron.text.encode() + b"\n" + identity).hexdigest()[:32]
+        self.last_run_key = f"{folder}{sha256(identity).hexdigest()[:32]}.last"
+        check_key(self.last_run_key)
+        self.fetch = Fetch([self.key, self.last_run_key], [], [])
         self.idle = range(0)
         """The seconds in which there is nothing to do. They end at the next due time."""
         self.skipped = ""
@@ -71,39 +104,73 @@ class Timetable:
         if record and record.isdigit():
             self.idle = range(last_s := max(self.idle.start, int(record)), last_s)
 
-    def plan(self, fetched: Fetched, now_s: int) -> Commit | None:
-        """The commit to try before the next call; None once the record is up to date, which also sets `idle`.
+    def plan(self, fetched: Fetched, now_s: int, siblings: frozenset[str] = frozenset()) -> Commit | None:
+        """The commit to try before the next call; None once the records are up to date, which also sets `idle`.
 
         now_s: it must be read after the fetch. An older time would look like a clock that was set back.
+        siblings: as in a `LastRun`.
         """
+        (record, _), (stored_run, _) = fetched.rows
+        not_before_s = self._not_before(stored_run, now_s, siblings)
         # This process's last look stands in for a record that was deleted, or that a full store has refused.
         last_s = min(self.idle.start or now_s, now_s)
         self.idle = range(last_s, last_s)
-        record = fetched.rows[0][0]
-        if record and record.isdigit() and int(record) <= now_s + SET_BACK_S:
-            last_s = int(record)
-        due_s = self._cron.last_between(last_s, now_s)
-        if due_s is None and record is not None:
-            self.idle = range(now_s, self._cron.next_after(max(last_s, now_s)))
+        if is_recorded := bool(record and record.isdigit() and int(record) <= now_s + SET_BACK_S):
+            last_s = int(record or 0)
+        elif record is None and not_before_s:
+            last_s = min(last_s, not_before_s - 1)  # The job was moved to a time that has already passed.
+        due_s, self.skipped = self.cron.last_between(last_s, now_s), ""
+        # A worker of 0.10.0 notes its runs only in the schedule's own record.
+        is_unnoted = is_recorded and last_s >= not_before_s and self._is_later_run(last_s, stored_run)
+        if due_s is None and record is not None and not is_unnoted:
+            self.idle = range(now_s, self.cron.next_after(max(last_s, now_s)))
             return None
-        self.skipped = ""
-        if due_s and now_s - due_s > self._max_late_s:
-            due = datetime.fromtimestamp(due_s, UTC)
-            self.skipped = (
-                f"the run of {due:%Y-%m-%d %H:%M:%S} UTC, because it is {now_s - due_s:,} s late "
-                f"and max_late_s is {self._max_late_s:,}"
-            )
-        # A skipped time is recorded too, so that no process with a higher limit makes it up later.
+        # A skipped time is recorded too, so that no other process makes it up later.
+        writes: dict[str, Write] = {self.key: b"%d" % (due_s or last_s)}
+        if (run_s := due_s or (last_s if is_unnoted else 0)) and run_s >= not_before_s:
+            run = LastRun(run_s, self.cron.next_after(run_s), self.cron.text, siblings)
+            writes[self.last_run_key] = _sorted_json(run)
+        self.skipped = self._why_skipped(due_s, not_before_s, now_s) if due_s else ""
+        read = {self.key: record, self.last_run_key: stored_run}
         commit = (KeyedCommit if self._locator else Commit)(
             fetched.revision,
-            present=[] if record is None else [self.key],
-            absent=[self.key] if record is None else [],
-            writes={self.key: b"%d" % (due_s or last_s)},
+            present=[key for key, value in read.items() if value is not None],
+            absent=[key for key, value in read.items() if value is None],
+            writes=writes,
             appends=[(self.queue, self._item)] if due_s and not self.skipped else [],
         )
         if isinstance(commit, KeyedCommit) and commit.appends:
             commit.jobs[self._locator] = 0
         return commit
+
+    def _not_before(self, stored_run: bytes | None, now_s: int, siblings: frozenset[str]) -> int:
+        """The first due time that is not in the period of the item's last run; 0 if that run does not matter."""
+        run = _last_run_in(stored_run)
+        if run is None or run.due_s > now_s + SET_BACK_S or run.cron in siblings or self.cron.text in run.siblings:
+            return 0
+        return run.next_due(self.cron)
+
+    def _is_later_run(self, time_s: int, stored_run: bytes | None) -> bool:
+        run = _last_run_in(stored_run)
+        return (run is None or run.due_s < time_s) and self.cron.next_after(time_s - 1) == time_s
+
+    def _why_skipped(self, due_s: int, not_before_s: int, now_s: int) -> str:
+        run = f"the run of {datetime.fromtimestamp(due_s, UTC):%Y-%m-%d %H:%M:%S} UTC"
+        if due_s < not_before_s:
+            return (
+                f"{run}, because another process or release has appended the same item in this period. If the item "
+                "should run at both times, start both schedules in one process"
+            )
+        if now_s - due_s > self._max_late_s:
+            return f"{run}, because it is {now_s - due_s:,} s late and max_late_s is {self._max_late_s:,}"
+        return ""
+
+
+def _last_run_in(stored: bytes | None) -> LastRun | None:
+    """A record that somebody has damaged counts as absent, and the next run replaces it."""
+    with suppress(*UNDECODABLE):
+        return _decode_last_run(stored or b"")
+    return None
 
 
 def _identity(codec: ValueCodec, raw: bytes) -> bytes:

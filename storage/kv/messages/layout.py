@@ -13,6 +13,7 @@ Every key of an instance begins with `replicated/CLASS/INSTANCE/`, and goes on l
     ~queue/QUEUE/STATE/ITEM       an item that is delayed, claimed or failed, or the error of a failed one
     ~queue/QUEUE/keys/DIGEST      where the jobs with one key are (job_keys.py)
     ~schedule/QUEUE/DIGEST        the last due time of a schedule
+    ~schedule/QUEUE/DIGEST.last   the last run of a scheduled item
     ~turns                        the reservations of calls that have lost a conflict
 
 A field's name is an identifier. So `.keys/` sorts before all fields, and one range deletes the rest of an instance. The

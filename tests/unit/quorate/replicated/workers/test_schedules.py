@@ -264,3 +264,55 @@ def test_the_key_is_a_stored_format():
 def test_bad_arguments_are_refused_at_once(reports, wrong, text):
     with pytest.raises((TypeError, ValueError), match=text):
         nightly(reports, **wrong)
+
+
+HOUR = 3_600
+
+
+def due_times(client, reports, *phases):
+    """The hours after NOON at which items are appended. A phase has its last hour, and the crons of its processes."""
+    store, appended, hour = memory_of(client).store, [], 0
+    for last_hour, *crons in phases:
+        timetables = [Timetable(reports.due.prefix, reports.due.codec, "sales", Cron(one, "UTC")) for one in crons]
+        while (hour := hour + 1) <= last_hour:
+            for one in timetables:
+                while commit := one.plan(decoded(store.read(encode(one.fetch)), Fetched), NOON + hour * HOUR):
+                    store.apply(encode(commit))
+                    appended += [hour] * len(commit.appends)
+        hour = last_hour
+    return appended
+
+
+AT_3, AT_4 = "0 3 * * *", "0 4 * * *"
+
+
+@pytest.mark.parametrize(
+    ("phases", "hours"),
+    [
+        ([(24, AT_3), (48, AT_4), (72, AT_3)], [15, 40, 63]),
+        ([(24, AT_3), (72, AT_4, AT_3), (96, AT_4)], [15, 39, 63, 88]),
+        ([(39, AT_4), (72, AT_3)], [16, 40, 63]),
+        ([(15, AT_3), (48, AT_4)], [15, 40]),
+        ([(24, AT_3), (27, "@hourly")], [15, 25, 26, 27]),
+        ([(8, "@hourly"), (48, AT_3)], [*range(2, 9), 15, 39]),
+        ([(24, AT_3), (100,), (120, AT_4)], [15, 101, 112]),
+    ],
+    ids=["rolled back", "both releases", "to a past hour", "just after a run", "faster", "slower", "after an outage"],
+)
+def test_a_moved_job_runs_once_in_each_period(client, reports, phases, hours):
+    assert due_times(client, reports, *phases) == hours
+
+
+def test_a_run_by_a_worker_of_the_previous_release_counts_for_its_period(client, reports):
+    """That worker writes only the schedule's own record."""
+    own = Timetable(reports.due.prefix, reports.due.codec, "sales", Cron(AT_3, "UTC"))
+    client.kv.put(own.key, b"%d" % (NOON + 15 * HOUR))
+    assert due_times(client, reports, (14,), (15, AT_3), (48, AT_4)) == [40]
+
+
+@pytest.mark.parametrize(("first", "second", "count"), [("0 3 * * MON-FRI", "0 5 * * SAT,SUN", 14), (AT_3, AT_4, 28)])
+def test_schedules_of_one_process_each_append_their_item(client, reports, first, second, count):
+    with nightly(reports, cron=first), nightly(reports, cron=second):
+        for hour in range(1, 14 * 24 + 1):
+            set_clock(client, NOON + hour * HOUR)
+    assert reports.count() == count

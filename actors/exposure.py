@@ -1,8 +1,9 @@
-"""Who can use a server without a key or a token: what a start refuses, warns of, and prints.
+"""Who gets in at each port of a server, and what a start refuses, warns of, and prints about that.
 
 A key (transport/keys.py) protects the server's port, which takes every command.  Tokens
-(actors/gateway/admission/tokens.py) or client certificates protect HTTP and etcd's API, which read and write.  On a
-closed server they do so even if there are none, and only the probes answer.
+(actors/gateway/admission/tokens.py) or client certificates protect HTTP and etcd's API, which read and write.  With a
+key they do so even if there are none, and only the probes answer.  Where nothing asks for a credential, only the
+server's own user and root get in (transport/system/owners.py).
 """
 
 from __future__ import annotations
@@ -10,9 +11,11 @@ from __future__ import annotations
 import stat
 from collections.abc import Iterator
 from contextlib import suppress
+from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 from transport.address import parse_address
+from transport.system.owners import can_name_owners
 from transport.telemetry.logs import logger
 
 if TYPE_CHECKING:
@@ -23,17 +26,97 @@ _HTTP = "HTTP"
 _log = logger("quorate.node")
 
 
+class Access(Enum):
+    """Who gets in at a port."""
+
+    CREDENTIAL = auto()
+    """Those with a key, a token or a certificate."""
+    OWN_USER = auto()
+    """The server's own user and root."""
+    ANY_USER = auto()
+    """Every user of the machine, because the kernel cannot name the owner of a connection."""
+    ANYONE = auto()
+    """Whoever can reach the port, because a setting says so."""
+
+
+def port_access(config: NodeConfig) -> Access:
+    """Who gets in at the server's own port."""
+    return Access.CREDENTIAL if config.key_file is not None else console_access(config)
+
+
+def console_access(config: NodeConfig) -> Access:
+    """Who gets in at the console, which takes no credential."""
+    is_open = config.key_file is None and (config.insecure or config.insecure_port)
+    return Access.ANYONE if is_open else _own_user()
+
+
+def api_access(config: NodeConfig) -> Access:
+    """Who gets in at HTTP and etcd's API.  `shuts_out_application` may close HTTP further."""
+    if _authenticates_apis(config):
+        return Access.CREDENTIAL
+    return Access.ANYONE if _opens_apis(config) else _own_user()
+
+
+def shuts_out_application(config: NodeConfig) -> bool:
+    """Whether HTTP must be closed beside an application, which has the server's user and may fetch any URL."""
+    return not (_authenticates_apis(config) or _opens_apis(config))
+
+
+def is_closed(config: NodeConfig) -> bool:
+    """Whether a caller without a credential gets only the verdicts of the probes."""
+    return bool(config.closed) or (
+        config.key_file is not None and not (_has_credentials(config) or _opens_apis(config))
+    )
+
+
+def needs_tokens(config: NodeConfig) -> bool:
+    """Whether HTTP and etcd's API ask for a token.  On a closed server, client certificates alone will do too."""
+    return config.secure or config.http_tokens is not None or (is_closed(config) and config.tls_client_ca is None)
+
+
+def _own_user() -> Access:
+    return Access.OWN_USER if can_name_owners() else Access.ANY_USER
+
+
+def _has_credentials(config: NodeConfig) -> bool:
+    return config.secure or config.http_tokens is not None or config.tls_client_ca is not None
+
+
+def _authenticates_apis(config: NodeConfig) -> bool:
+    return _has_credentials(config) or is_closed(config)
+
+
+def _opens_apis(config: NodeConfig) -> bool:
+    return config.insecure or config.insecure_http or config.closed is False
+
+
+def _apis(config: NodeConfig) -> list[tuple[str, str]]:
+    """What tokens protect, with its address."""
+    apis = (_HTTP, config.http_address), ("etcd's API", config.etcd)
+    return [(api, address) for api, address in apis if address]
+
+
 def refusals(config: NodeConfig) -> Iterator[str]:
-    """Why a server does not start: others could use it without a key or a token, and no option allows that."""
+    """Why a server does not start: others could use it without a credential, or nobody could use what was asked for."""
     bind = config.bind
     if config.fault_hooks and not parse_address(bind).is_loopback:
         yield f"fault hooks are only allowed on a loopback address, not with --bind {bind}"
     if config.secure and (config.insecure or config.insecure_port or config.insecure_http):
         yield "--secure and --insecure contradict each other: remove one of them"
-    if config.secure and config.key_file is None:
-        yield "--secure needs --key FILE, with the same key on every server: create a key with `keys generate`"
-    if config.closed:
-        yield from _refusals_of_closed(config)
+    if (config.secure or config.closed) and config.key_file is None:
+        option = "--secure" if config.secure else "--closed"
+        yield f"{option} needs --key FILE, with the same key on every server: create a key with `keys generate`"
+    if config.closed and (config.insecure or config.insecure_http):
+        yield f"--closed and --insecure{'-http' * config.insecure_http} contradict each other: remove one of them"
+    if is_closed(config) and not config.closed:
+        # Its clients may have got in without a token before the server had a key, or under an earlier release.
+        asked = {"--etcd": config.etcd, "--http": config.http, "--http-host": " ".join(config.http_hosts)}
+        for option in (option for option, value in asked.items() if value not in ("", "off")):
+            yield (
+                f"{option} is set, but a server with a key lets no client in there without a credential. Use "
+                "--http-tokens FILE (create it with `tokens generate`) or --tls-client-ca FILE. If you need only the "
+                "probes, use --closed. If you want open access, use --insecure-http"
+            )
     for api, address in _apis(config):
         if _is_exposed(config, address, _authenticates_apis(config), config.insecure_http):
             yield (
@@ -48,58 +131,31 @@ def refusals(config: NodeConfig) -> Iterator[str]:
         )
 
 
-def _refusals_of_closed(config: NodeConfig) -> Iterator[str]:
-    if config.key_file is None:
-        yield "--closed needs --key FILE, with the same key on every server: create a key with `keys generate`"
-    if config.insecure or config.insecure_http:
-        yield f"--closed and --insecure{'-http' * config.insecure_http} contradict each other: remove one of them"
-    if config.monitor_port:
-        yield (
-            "a closed server cannot have a console, because the console has no password: remove --monitor-port, or "
-            "use --no-closed"
-        )
-
-
-def needs_tokens(config: NodeConfig) -> bool:
-    """Whether HTTP and etcd's API ask for a token.  On a closed server, client certificates alone will do too."""
-    return config.secure or config.http_tokens is not None or bool(config.closed and config.tls_client_ca is None)
-
-
-def _apis(config: NodeConfig) -> list[tuple[str, str]]:
-    """What tokens protect, with its address."""
-    apis = (_HTTP, config.http_address), ("etcd's API", config.etcd)
-    return [(api, address) for api, address in apis if address]
-
-
 def _is_exposed(config: NodeConfig, address: str, is_protected: bool, is_allowed: bool) -> bool:
     return not (is_protected or is_allowed or config.insecure or parse_address(address).is_loopback)
 
 
 def unprotected(config: NodeConfig) -> Iterator[str]:
-    """A line for the port and one for each API, where they ask for no key or token."""
-    if config.key_file is None:
+    """A line for the port and one for each API, where a setting lets in anyone."""
+    if port_access(config) is Access.ANYONE:
         yield f"{_whom(config.bind)} can control the server at {config.bind}: use --key to prevent that"
-    for api, address in () if _authenticates_apis(config) else _apis(config):
+    for api, address in _apis(config) if api_access(config) is Access.ANYONE else ():
         # A proxy lets others in, and only the operator knows whom.
         sites = " or ".join([*config.http_hosts, *([config.etcd_url] if config.etcd_url and api != _HTTP else [])])
         whom = f"anyone who can reach {sites}" if sites else _whom(address)
         yield f"{whom} can read and write through {api}: use --http-tokens to prevent that"
 
 
-def warn_if_left_open(config: NodeConfig) -> None:
-    """For a server that prints no banner: warn that it is open, unless a setting says that it should be."""
-    is_meant = config.closed is not None or config.insecure or config.insecure_http
-    if (apis := _apis(config)) and not (is_meant or _authenticates_apis(config)):
-        _log.warning(
-            "every user of this machine, and any feature of a program that fetches URLs, can read and write the "
-            "store at %s. Set %sQUORATE_CLOSED=true to prevent that, or QUORATE_CLOSED=false if you intend it",
-            " and ".join(address for _, address in apis),
-            "" if config.key_file else "QUORATE_KEY and ",
-        )
-
-
 def warn_of_exposure(config: NodeConfig) -> None:
     """Warn of what is probably not intended, such as `--insecure`, or files that other users can change."""
+    is_port_open = port_access(config) is Access.ANY_USER
+    if is_port_open or (config.monitor_port and console_access(config) is Access.ANY_USER):
+        _log.warning(
+            "this system cannot tell which user owns a connection, so every user of this machine can %s",
+            "use the server. Set a cluster key to prevent that" if is_port_open else "use the server's console",
+        )
+    elif _apis(config) and api_access(config) is Access.ANY_USER:
+        _log.warning("this system cannot tell which user owns a connection, so use --http-tokens to keep others out")
     if config.insecure:
         _log.warning(
             "--insecure opens both the server's port and HTTP: use --insecure-port or --insecure-http to open only "
@@ -118,10 +174,6 @@ def warn_of_exposure(config: NodeConfig) -> None:
         with suppress(OSError):  # raised again, with more to say, when the file is read
             if path.stat().st_mode & (stat.S_IWGRP | stat.S_IWOTH):
                 _log.warning("other users can modify %s: run chmod go-w %s", path, path)
-
-
-def _authenticates_apis(config: NodeConfig) -> bool:
-    return needs_tokens(config) or config.tls_client_ca is not None
 
 
 def _whom(address: str) -> str:

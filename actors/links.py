@@ -8,6 +8,7 @@ import asyncio
 from functools import partial
 
 from actors.config import NodeConfig
+from actors.exposure import Access, port_access
 from actors.gossip.messages import LookElsewhere, NoLink, SuspectDead
 from actors.identity import Identity
 from actors.keyring.keyring import Keyring
@@ -44,9 +45,10 @@ class LinksActor(Actor):
         self._raft = context.ref("raft")
         self._keyring = keyring
         limits = _LIMITS[config.timing_profile]
+        is_guarded = port_access(config) is Access.OWN_USER
         self.links = Links(
             system.zmq_context,
-            LinkConfig(config.bind, config.advertised, identity.id, identity.boot, keyring.ring, limits),
+            LinkConfig(config.bind, config.advertised, identity.id, identity.boot, keyring.ring, limits, is_guarded),
             cluster_id=partial(getattr, identity, "cluster_id"),  # asked twice a frame
             on_frames=self._on_frames,
             on_dead=self._on_dead,

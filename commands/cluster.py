@@ -98,6 +98,11 @@ def up(count: int | None, folder: Path, timeout: float, form: str, key: Path | N
         given["key"] = str(key.resolve())
     with LocalCluster(folder).locked(create=True) as local:
         settings = msgspec.structs.replace(local.settings, **given)
+        if settings.key and settings.etcd:
+            raise click.UsageError(
+                "a server with a key serves etcd's API only to clients with a token, and a local cluster has no "
+                "tokens: use --no-etcd, or start the servers with `start --http-tokens FILE`"
+            )
         count = count or len(local.servers) or SERVERS_DEFAULT
         local.up(count, settings)
     reader = StatusReader(_key_of(local))

@@ -256,7 +256,7 @@ class LocalCluster:
 
     def _arguments(self, server: LocalServer) -> Sequence[str]:
         data_dir = str(self.data_dir(server))
-        arguments = ["--name", server.name, "--bind", server.address, "--http", server.http, "--data-dir", data_dir]
+        arguments = ["--name", server.name, "--bind", server.address, "--data-dir", data_dir]
         # Server 0 starts the cluster.  Once it has data, it knows the addresses of the others.
         arguments += [part for other in self.servers[:1] if other is not server for part in ("--peer", other.address)]
         if self.settings.monitor:

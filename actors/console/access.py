@@ -1,4 +1,4 @@
-"""Access to the console: only people at this machine may use it, and no web page in their browser.
+"""Access to the console: only the server's own user and root may use it, and no web page in their browser.
 
 - The web page answers to loopback names alone, refuses requests from pages of other sites, and asks for its secret.
   The command `web` shows an address with the secret; a cookie keeps it from then on.
@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from hmac import compare_digest
 from typing import Any, Final
 
@@ -19,6 +20,7 @@ from prompt_toolkit.contrib.telnet.server import TelnetConnection, TelnetServer
 
 from actors.http.checks import ApiError, check_request
 from transport.address import Address
+from transport.system.owners import why_not_own
 
 SECRET: Final = "secret"
 """The parameter with the secret, in the address of the web page."""
@@ -66,19 +68,28 @@ def _is(given: str, secret: str) -> bool:
 
 def _make_telnet(**arguments: Any) -> TelnetServer:
     server = TelnetServer(**arguments)
-    server.connections = _Connections()
+    (monitor,) = arguments["interact"].args
+    server.connections = _Connections(is_for_own_user=getattr(monitor, "is_for_own_user", False))
     return server
 
 
 class _Connections(set[TelnetConnection]):
-    """The telnet server's connections.  Closes those that do not speak telnet: each is added before it is read."""
+    """The telnet server's connections.  Closes those of other users and protocols: each is added before it is read."""
+
+    def __init__(self, *, is_for_own_user: bool) -> None:
+        super().__init__()
+        self._is_for_own_user = is_for_own_user
 
     def add(self, connection: TelnetConnection) -> None:
         take = connection.feed
+        why = why_not_own(connection.addr, connection.conn.getsockname()) if self._is_for_own_user else ""
 
         def feed(data: bytes) -> None:
-            # As the answers to the server's first questions do: it is the first byte of a telnet command.
-            if data.startswith(b"\xff"):
+            if why:
+                with suppress(OSError):
+                    connection.conn.send(f"{why}\r\n".encode())
+                connection.close()
+            elif data.startswith(b"\xff"):  # A telnet command, as the answers to the server's first questions are.
                 connection.feed = take  # type: ignore[method-assign]
                 take(data)
             else:

@@ -2,7 +2,8 @@
 
 aiomonitor runs in a thread with an event loop of its own, and takes a third of a second to import.  It has three ports:
 a telnet server, a web page, and a Python prompt, which is off.  People who reach them can cancel tasks of this process
-and send it signals.  So the console listens on loopback, and only if it was asked for.
+and send it signals.  So the console listens on loopback, only if it was asked for, and lets in only the server's own
+user and root.
 """
 
 from __future__ import annotations
@@ -39,8 +40,9 @@ log = logger("quorate.console")
 class ConsoleActor(Actor):
     """Owns the console's thread."""
 
-    def __init__(self, context: Context, server: str, first_port: int) -> None:
+    def __init__(self, context: Context, server: str, first_port: int, *, is_for_own_user: bool = True) -> None:
         super().__init__(context)
+        self._is_for_own_user = is_for_own_user
         self._server = server
         self._first_port = first_port
         self._monitor: NodeMonitor | None = None
@@ -79,7 +81,7 @@ class ConsoleActor(Actor):
         # Imported here, in a thread: that takes a third of a second, which would stop the server's event loop.
         from actors.console.commands import NodeMonitor
 
-        return NodeMonitor(loop, self._server, CONSOLE_HOST, self._first_port, self.operate)
+        return NodeMonitor(loop, self._server, CONSOLE_HOST, self._first_port, self.operate, self._is_for_own_user)
 
 
 async def in_thread(function: Callable[..., T], *args: Any, timeout_s: float) -> T:

@@ -45,7 +45,13 @@ class NodeMonitor(Monitor):
     """aiomonitor for one server, on three ports in a row, without its Python prompt."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, server: str, host: str, first_port: int, operate: Operate
+        self,
+        loop: asyncio.AbstractEventLoop,
+        server: str,
+        host: str,
+        first_port: int,
+        operate: Operate,
+        is_for_own_user: bool = True,
     ) -> None:
         super().__init__(
             loop,
@@ -58,6 +64,7 @@ class NodeMonitor(Monitor):
         self.prompt = f"{server} >>> "
         self.page = Address(host, first_port + 1)
         self.secret = token_urlsafe()
+        self.is_for_own_user = is_for_own_user
         self._operate = operate
         register_commands()
         install()

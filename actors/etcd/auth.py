@@ -59,17 +59,19 @@ class EtcdCaller(Caller):
 
     def error(self, reason: Reason, why: str) -> EtcdError:
         """etcd's own error: its clients recognize the text."""
+        if reason is Reason.OTHER_USER:
+            return EtcdError(errors.PERMISSION_DENIED, f"quorate: {why}")
         return EtcdError(*_ERRORS[reason])
 
     def admit(self, needs: Needs) -> None:
         """Check what a method needs whatever its request is.  Handlers `check` the keys."""
-        if self.admission.tokens is not None and needs is not Needs.NOTHING:
+        if (self.admission.tokens is not None or self.admission.is_for_own_user) and needs is not Needs.NOTHING:
             role: Role = "write" if needs in (Needs.WRITE, Needs.WRITE_ALL) else "read"
             self.require(role, [EVERY_KEY] if needs in (Needs.READ_ALL, Needs.WRITE_ALL) else [])
 
     def require_if_closed(self) -> None:
         """Raise EtcdError where a closed server wants a token for what others tell everybody."""
-        if self.admission.is_closed:
+        if self.admission.is_closed or self.admission.is_for_own_user:
             self.require("read")
 
     def check(self, role: Role, *requests: Any) -> None:

@@ -352,7 +352,8 @@ class HttpApi:
 
     async def _health(self, request: web.Request) -> dict[str, Any]:
         report: dict[str, Any] = await self._ask(request, "health", _readable(request))
-        if not request[CALLER].is_shut_out:
+        caller = request[CALLER]
+        if not (caller.is_shut_out or caller.admission.closes_http):
             return report
         # Details name servers, addresses and paths, and may quote what a state machine has raised.
         checks = [{**check, "detail": "ok" if check["ok"] else "see `quorate health`"} for check in report["checks"]]

@@ -19,7 +19,7 @@ from actors.http.callers import CALLER, admit, drop_unread, error_of
 from actors.http.checks import ApiError, check_request
 from actors.http.metrics import HttpCounts
 from actors.http.openapi import PATHS
-from actors.http.page_files import add_page
+from actors.http.page_files import add_page, closed_page
 from actors.http.preconditions import MATCH, NONE_MATCH
 from actors.http.replicated import ReplicatedApi
 from actors.http.sending import send_within_budget
@@ -185,8 +185,11 @@ def _errors_as_json(bound: Address, names: Collection[str], admission: Admission
                 admit(request, caller)
                 return await handler(request)
         except Denied as denied:
+            refusal = error_of(denied)
+            if request.path == "/":
+                return closed_page(refusal.status, str(denied), _HEADERS.get(refusal.status, {}))
             if _BEGUN not in request:
-                return _as_json(request, error_of(denied))
+                return _as_json(request, refusal)
             # The status is sent already.  The client learns the reason when it connects again.
             drop_unread(request)
             return request[_BEGUN]

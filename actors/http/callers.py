@@ -20,10 +20,16 @@ OPEN: Final = PROBES | {"/v1/openapi.json", "/"}
 """Routes that need no token.  The status page is one, as it shows nothing without the API."""
 PAGE: Final = "/page/"
 
+_BESIDE_APPLICATION: Final = (
+    "this port serves only /health and /ready, so that the application cannot be made to fetch its own data. Run "
+    "`quorate page` to open the status page, or set QUORATE_HTTP_TOKENS to use the API with tokens"
+)
+
 _ERRORS: Final = {
     Reason.NO_TOKEN: (401, "unauthorized"),
     Reason.UNKNOWN_TOKEN: (401, "unauthorized"),
     Reason.FORBIDDEN: (403, "forbidden"),
+    Reason.OTHER_USER: (403, "forbidden"),
     Reason.OVER_RATE: (429, "rate_limited"),
     Reason.IN_DOUBT: (504, Code.OUTCOME_UNKNOWN),
 }
@@ -31,11 +37,17 @@ _ERRORS: Final = {
 
 def admit(request: web.Request, caller: Caller) -> None:
     """Check the rights and the rate of a request, before its body is read.  Raises Denied."""
-    if caller.admission.tokens is None and caller.admission.rate is None:
-        return
+    admission = caller.admission
+    if admission.tokens is None and not admission.closes_http:
+        if request.path not in PROBES:
+            caller.grant()
+        if admission.rate is None:
+            return
     resource = request.match_info.route.resource
     route = resource.canonical if resource is not None else ""
-    if not _is_open(route, caller.admission):
+    if admission.closes_http and route not in PROBES:
+        raise Denied(Reason.NO_TOKEN, _BESIDE_APPLICATION)
+    if not _is_open(route, admission):
         caller.require(*_needs(request, route))
     renews_or_revokes = request.method in ("PUT", "DELETE")
     if route.startswith(("/v1/kv", "/v1/txn", "/v1/replicated")) or (

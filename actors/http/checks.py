@@ -1,7 +1,6 @@
 """Checks that every request passes first: it is meant for this server, comes from no other site, and is valid text.
 
-Without tokens, anybody who can reach the API may use it.  A web page could do so through its reader's browser, in two
-ways:
+Without tokens, the server's own user may use the API.  A web page could do so through that user's browser, in two ways:
 1. By a name whose address changes to 127.0.0.1 once the page is loaded (DNS rebinding).  The browser still sends that
    name as the Host, so a server on a loopback address answers to loopback names alone, and to those of --http-host.
 2. By requests that a browser sends for any page without asking the server first.  The page cannot read the answer, but

@@ -648,7 +648,7 @@ DOCUMENT: Final[Json] = {
             "token": {
                 "type": "http",
                 "scheme": "bearer",
-                "description": "Required with --http-tokens or --secure, and on a closed server without a client CA.",
+                "description": "Required with --http-tokens, and on a server that has a key but no client CA.",
             }
         },
     },

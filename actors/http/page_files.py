@@ -6,7 +6,10 @@ the headers here forbid inline scripts, other origins and frames.
 
 from __future__ import annotations
 
+import re
+from collections.abc import Mapping
 from hashlib import sha256
+from html import escape
 from pathlib import Path
 from typing import Final
 
@@ -37,6 +40,13 @@ def add_page(app: web.Application) -> None:
         if path.suffix in TYPES:
             url = "/" if path.name == "index.html" else f"/page/{path.name}"
             app.router.add_get(url, _serving(path.read_bytes(), TYPES[path.suffix]))
+
+
+def closed_page(status: int, why: str, headers: Mapping[str, str]) -> web.Response:
+    """What a browser gets in place of the page, if the server would refuse all of the page's requests."""
+    sentence = re.sub("`(.*?)`", r"<code>\1</code>", escape(why[:1].upper() + why[1:]))
+    text = f'<!doctype html><html lang="en"><title>Quorate</title><h1>This port is closed</h1><p>{sentence}.</p></html>'
+    return web.Response(status=status, text=text, content_type="text/html", headers={**HEADERS, **headers})
 
 
 def _serving(body: bytes, content_type: str) -> Handler:

@@ -13,7 +13,7 @@ from logging import INFO
 from shlex import quote
 
 from actors.config import CONSOLE_PORTS, HISTORY_SIZE_DEFAULT, HTTP_PORT_OFFSET, NodeConfig
-from actors.exposure import unprotected
+from actors.exposure import Access, is_closed, port_access, unprotected
 from actors.gateway.operations.log_tap import json_line
 from actors.identity import Identity
 from actors.server.node import EXIT_OK, Node, StoppedEarlyError
@@ -56,7 +56,9 @@ def banner(config: NodeConfig, identity: Identity, remembered: Collection[str] =
         # A server of a local cluster, to which `cluster up` adds others.
         return "\n".join(lines)
     lines += [f"open      {line}" for line in unprotected(config)]
-    if config.closed:
+    if port_access(config) is Access.OWN_USER:
+        lines.append("private   to this user and root; other users need a key or a token")
+    if is_closed(config):
         page = f"{PROGRAM} page --address {identity.address} --key {quote(str(config.key_file))}"
         lines.append(f"closed    to all but probes; for the status page: {page}")
     host = parse_address(identity.address).host
@@ -113,6 +115,8 @@ def _protecting_options(config: NodeConfig, newer_key: str) -> Iterator[str]:
             yield f" --{name.replace('_', '-')} {quote(str(path))}"
     if config.http == "off":
         yield " --http off"
+    if config.closed is False:
+        yield " --no-closed"
     for name in ("tls_client_names", "secure", "closed", "insecure", "insecure_port", "insecure_http"):
         if getattr(config, name):
             yield f" --{name.replace('_', '-')}"

@@ -21,6 +21,7 @@ from attrs import define, evolve
 
 from actors.config import NodeConfig
 from actors.events.handlers import answers
+from actors.exposure import Access, api_access, console_access, is_closed, shuts_out_application
 from actors.gossip.actor import GossipActor
 from actors.gossip.config import gossip_config
 from actors.gossip.context import Wanted
@@ -103,6 +104,7 @@ class Wiring:
     server: the server as a whole.
     machine: makes the state machine; None for the key-value store.
     on_escalate: called with the reason when a supervisor gives up.
+    has_application: the server is that of `hosted` or `run`.
     """
 
     server: Server
@@ -116,6 +118,7 @@ class Wiring:
     backup_keys: Keys | None = None
     links: LinksActor | None = None
     replays: Replays | None = None
+    has_application: bool = False
 
     def root(self, *, found_cluster: bool) -> Supervisor:
         """The actors that a server cannot do without."""
@@ -278,7 +281,8 @@ class Wiring:
         from actors.console.actor import ConsoleActor
 
         config = self.server.config
-        return ConsoleActor(context, server=self.server.identity.name, first_port=config.monitor_port)
+        is_guarded = console_access(config) is Access.OWN_USER
+        return ConsoleActor(context, self.server.identity.name, config.monitor_port, is_for_own_user=is_guarded)
 
     def _gateway(self, context: Context) -> Actor:
         from actors.gateway.actor import Gateway
@@ -299,7 +303,15 @@ class Wiring:
 
         server, config = self.server, self.server.config
         rate = RateLimit(config.rate_limit, monotonic) if config.rate_limit else None
-        return Admission(server.tokens, rate, server.identity, self.keyring, is_closed=bool(config.closed))
+        return Admission(
+            server.tokens,
+            rate,
+            server.identity,
+            self.keyring,
+            is_closed=is_closed(config),
+            is_for_own_user=api_access(config) is Access.OWN_USER,
+            closes_http=self.has_application and shuts_out_application(config),
+        )
 
     @cached_property
     def _calls(self) -> ClientCalls:

@@ -92,7 +92,7 @@ def find_run(own: NodeConfig | str | PathLike[str] | None) -> Guest | None:
             f"{VARIABLE} has a value that `quorate run` did not set. Remove that variable from your environment"
         ) from None
     if own is not None:
-        config = own if isinstance(own, NodeConfig) else read_settings(own, warns=False)
+        config = own if isinstance(own, NodeConfig) else read_settings(own, warns=False, checks=False)
         if os.path.realpath(config.data_dir) == os.path.realpath(guest.config.data_dir):
             given.add("data_dir")
         _compare_settings(config, given)
@@ -101,7 +101,7 @@ def find_run(own: NodeConfig | str | PathLike[str] | None) -> Guest | None:
 
 def _note_beside(own: NodeConfig | str | PathLike[str] | None) -> str:
     """The note of a `run` that has not started this process, as with `docker exec`; "" if there is none."""
-    data_dir = read_settings(own, warns=False).data_dir
+    data_dir = read_settings(own, warns=False, checks=False).data_dir
     folder = Folder(data_dir)
     if _is_taken(folder, Flag.RUN):
         return folder.read(RUN)

@@ -20,8 +20,7 @@ from math import inf
 from typing import Final
 
 from actors.config import NodeConfig
-from actors.exposure import warn_if_left_open
-from actors.server.node import accepted_keys, on_recovery, why_it_gave_up
+from actors.server.node import accepted_keys, on_recovery, serve_application, why_it_gave_up
 from actors.server.process import Chore, ServerProcess, audit_stop
 from actors.server.systemd import Systemd
 from quorate.hosting.advice import advise, as_variables
@@ -118,14 +117,11 @@ class ApplicationServer(ServerProcess):
         self.comeback = Comeback(self.node)
         self._locks = locks
         on_recovery(self.node, self.folder.note_recovery)
+        serve_application(self.node)
 
     def announce_start(self) -> None:
         """Let the waiting workers go on."""
-        self._log_start()
         self._locks.take(Flag.SERVING)
-
-    def _log_start(self) -> None:
-        warn_if_left_open(self.node.config)
 
     def announce_stop(self) -> None:
         """Make `is_ready()` false."""
@@ -173,23 +169,22 @@ class _Hosted(ApplicationServer):
         # In a thread, so that a server whose loop hangs does not outlive its program.
         threading.Thread(target=self._watch_workers, args=(loop,), name="workers", daemon=True).start()
 
-    def _log_start(self) -> None:
+    def announce_start(self) -> None:
         for handler in logging.root.handlers:
             handler.removeFilter(_is_warning)
         config = self.node.config
         is_empty = self._is_new and not (config.peers or config.backup_to)  # Otherwise its data comes from there.
         serving = f"serving at {self.node.identity.address} as process {os.getpid()}"
         if _is_for_development(config):
-            page = f", with HTTP at {config.http_address}" if config.http_address else ""
             data = _NO_DATA % config.data_dir if is_empty else f"the data is in {config.data_dir}"
-            _log.info("%s%s, open to this machine's users; %s", serving, page, data)
+            _log.info("%s; `quorate page` opens its status page; %s", serving, data)
         else:
             _log.info("%s, from %s", serving, config.data_dir)
             if is_empty:
                 _log.warning(_NO_DATA, config.data_dir)
-            super()._log_start()
         if self._is_new:
             self.folder.remove(NEW)
+        super().announce_start()
 
     def announce_stop(self) -> None:
         if why := why_it_gave_up(self.node):

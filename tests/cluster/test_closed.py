@@ -62,6 +62,15 @@ def test_only_the_probes_answer_and_they_tell_no_details(cluster):
         assert server.name not in wait_until(path, lambda path=path: _if_ok(fetch(server.http, path)))
 
 
+@pytest.mark.usefixtures("terminal")
+def test_a_key_alone_closes_http(cluster):
+    """Its page says how to get in."""
+    (server,) = cluster.form(1).servers
+    assert [fetch(server.http, path)[0] for path in ("/v1/kv", "/metrics", "/ready")] == [401, 401, 200]
+    assert fetch(server.http, "/v1/kv/a", method="PUT")[0] == 401
+    assert "<code>quorate page</code>" in fetch(server.http, "/")[1]
+
+
 async def test_grpc_serves_only_its_health_check_and_a_login_without_a_token(tmp_path):
     """Every method is tried, on a connection of its own and on one that a token has used."""
     server = Secured(tmp_path)
@@ -141,7 +150,7 @@ async def test_a_wildcard_bind_lets_a_probe_in_at_another_address(wildcard, tmp_
         ("--key k --insecure-http", None),
         ("--closed", "needs --key"),
         ("--key k --closed --insecure-http", "contradict"),
-        ("--key k --monitor-port 5000", "cannot have a console"),
+        ("--key k --monitor-port 5000", True),
     ],
 )
 def test_a_key_closes_by_default_unless_a_setting_opens(line, outcome):

@@ -57,15 +57,13 @@ def test_a_key_in_a_variable_is_rotated(cluster, tmp_path):
         terminal.type(f"{KEY_TEXT}={old} quorate kv get a", code=3)
 
 
-@pytest.mark.parametrize(("closed", "warnings"), [("", 1), ("true", 0), ("false", 0)])
 @pytest.mark.slow_after(1)
-def test_hosted_takes_the_text_and_warns_once_if_it_is_left_open(closed, warnings, tmp_path):
+def test_hosted_takes_the_text(tmp_path):
     """Two workers share its server, and its notes do not have the key."""
     host, text = Host(tmp_path / "host"), one_line(keys.generate())
-    host.variables |= {KEY_TEXT: text, "QUORATE_HTTP": f"127.0.0.1:{host.port}", "QUORATE_CLOSED": closed}
+    host.variables |= {KEY_TEXT: text}
     program = "from quorate import hosted\nwith hosted(timeout_s=60), hosted(timeout_s=60) as c: c.kv.put('a', '1')"
     with host.running("-c", program) as process:
         assert process.wait(DEADLINE_S) == 0
-    assert host.log.count("every user of this machine") == warnings
     assert f"env:{KEY_TEXT}" in (host.data_dir / "hosted" / "settings").read_text()
     assert_hidden(text, *files_in(host.folder))

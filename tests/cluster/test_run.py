@@ -231,12 +231,13 @@ def test_a_dead_server_is_restarted_and_processes_beside_run_use_it(
 
 
 @pytest.mark.slow
-def test_a_server_without_a_key_warns_that_it_is_open(host: Host) -> None:
-    """A secret that the platform has left empty must not open the store without a word."""
+def test_an_application_without_a_key_cannot_fetch_its_data(host: Host) -> None:
+    """A secret that the platform has left empty does not open the store."""
     host.variables["QUORATE_KEY_TEXT"] = ""
     http = f"127.0.0.1:{host.port}"
+    curl = "curl", "--silent", "--noproxy", "*", f"http://{http}/v1/kv"
 
-    assert f"can read and write the store at {http}" in _typed(host, *RUN, *PATIENT, "--http", http, "true").stderr
+    assert "cannot be made to fetch its own data" in _typed(host, *RUN, *PATIENT, "--http", http, "--", *curl).stdout
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from tests.ports import free_ports
 from tests.support.cluster import Cluster
 from tests.support.server import Server
 from tests.support.waiting import wait_until
-from tests.unit.project.sources import ROOT
+from tests.unit.project.sources import ROOT, run
 
 pytestmark = [pytest.mark.page, pytest.mark.cluster, pytest.mark.timeout(120)]
 
@@ -86,10 +86,12 @@ def test_a_site_behind_nginx_hears_of_changes_and_writes(
 ) -> None:
     """Each event as it happens; a page of the site itself may write, though no TLS tells where it is from."""
     port = free_ports(1)
-    server = cluster.add("--http-host", f"{SITE}:{port}")
+    tokens = str(cluster.folder / "tokens.toml")
+    token = run("tokens", "generate", tokens, "--name", "site", "--role", "write").out.strip()
+    server = cluster.add("--http-host", f"{SITE}:{port}", "--http-tokens", tokens)
     server.start()
     cluster.agree()
-    nginx(server, port, line)
+    nginx(server, port, f'{line} proxy_set_header Authorization "Bearer {token}";')
     visit(browser, port)
     browser.log()  # it has complained while nginx was not there yet
 

@@ -64,7 +64,9 @@ def test_a_token_opens_http(terminal):
 def test_a_server_answers_to_the_name_of_its_proxy(terminal):
     """It refuses other names."""
     (start,) = commands("docs/operations/security.md", "Serve HTTP through a proxy")
+    token = terminal.type("quorate tokens generate tokens.toml --name site --role read").strip()
     status = "curl -o /dev/null -w '%{{http_code}}' -H 'Host: {}' http://127.0.0.1:7947/v1/status"
+    status += f" --oauth2-bearer '{token}'"
     with terminal.serving(start):
         assert terminal.succeeds(status.format("kv.example.org")) == "200"
         assert terminal.type(status.format("other.example.org")) == "421"

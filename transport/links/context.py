@@ -21,6 +21,7 @@ class LinkConfig:
     advertise: where others reach it; port 0 stands for the port that `bind` got.
     incarnation: counts the boots of this server id.
     ring: its keys; without them nothing is encrypted, and nobody is authenticated.
+    is_for_own_user: without keys, it lets in only the user of this process and root.
     """
 
     bind: str
@@ -29,6 +30,7 @@ class LinkConfig:
     incarnation: int
     ring: Ring | None = None
     limits: LinkLimits = field(factory=LinkLimits)
+    is_for_own_user: bool = False
 
 
 class Cuts:

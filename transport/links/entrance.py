@@ -258,16 +258,17 @@ class Entrance:
         self._stamp = stamp
         self._heard = heard
         ring = self._config.ring
+        if ring is not None or self._config.is_for_own_user:
+            self._zap = ZapHandler(self._ctx, self._drops, None if ring else self._listener(None).admit_only_own_user())
+            try:
+                self._zap.open(loop)
+            except LinkError:
+                self._port.close()
+                raise
         if ring is None:
             self._listener(None).bind(self._port)
-            return
-        self._zap = ZapHandler(self._ctx, self._drops)
-        try:
-            self._zap.open(loop)
-        except LinkError:
-            self._port.close()
-            raise
-        self.accept(ring.accepted)
+        else:
+            self.accept(ring.accepted)
 
     def close(self, linger_ms: int = 0) -> None:
         """Stop receiving and give the address back (a moment later: ZeroMQ closes in the background)."""

@@ -30,6 +30,7 @@ from transport.links.brake import Brake, prepare_close
 from transport.links.context import Cuts, Drops
 from transport.links.link import ACK_KIND, WHO_KIND
 from transport.links.local_listener import LocalListener
+from transport.links.own_user import OwnUser
 from transport.links.port import bound_address
 from transport.links.sockets import CLIENT_USER, LIMITED_USER, SERVER_USER, make_router
 from transport.links.unread import Connection, UnreadAnswers, UnreadRequests, peer_of, port_of
@@ -57,6 +58,7 @@ from transport.wire import (
 
 OTHER_CLUSTER = "other cluster"
 NO_GRANT = "limited client without its grant"
+_TO_SHARE = "To let other users in, start the server with --key FILE, and give them key files"
 GOSSIP = "gossip"
 JOIN_KINDS = frozenset({"gossip.join", "gossip.joined", "gossip.join_refused"})
 
@@ -198,6 +200,7 @@ class Listener:
         self._arrived: list[Arrival] = []
         self._sessions = Sessions(limits)
         self._secured = key is not None
+        self._own_user: OwnUser | None = None
         self._frame_bytes_max = limits.sent_bytes_max(is_secured=self._secured)
         self._curve_bytes = CURVE_BYTES * self._secured
         self._drain_due = False
@@ -230,6 +233,17 @@ class Listener:
     def local_requests(self) -> int:
         """How many requests came by the local socket."""
         return self.local.requests
+
+    def admit_only_own_user(self) -> Callable[[], bytes]:
+        """Refuse the frames of other users.  Returns what the ZAP handler calls for the user id of a connection."""
+        self._own_user = own_user = OwnUser()
+        self._socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
+
+        def number() -> bytes:
+            self._make_room_for_events()
+            return own_user.number()
+
+        return number
 
     def bind(self, listening: net.socket) -> None:
         """Accept on a copy of a listening socket."""
@@ -413,7 +427,7 @@ class Listener:
     def _read_batch(self) -> bool:
         """Read a batch; True when there is nothing more."""
         recv, readers = self._socket_recv, self.unread.readers
-        room, curve_bytes = _BATCH_BYTES, self._curve_bytes
+        room, curve_bytes, is_for_all = _BATCH_BYTES, self._curve_bytes, self._own_user is None
         try:
             for _ in range(self._limits.batch_frames):
                 routing_id = recv(_NOBLOCK)
@@ -425,7 +439,7 @@ class Listener:
                 connection.taken += sent + (_LONG_HEAD_BYTES if sent > _SHORT_BYTES_MAX else _SHORT_HEAD_BYTES)
                 if part.more:
                     self._skip_parts(connection)
-                elif not connection.is_dropped:
+                elif not connection.is_dropped and (is_for_all or self._is_own(routing_id, connection, part)):
                     # Asked of every frame: a client that chooses its own routing id could inherit a remembered user.
                     user = str(part.get("User-Id")) if self._secured else None
                     if size > LIMITED_BYTES_MAX and user == LIMITED_USER:
@@ -443,6 +457,22 @@ class Listener:
         except zmq.ZMQError as error:
             _log.error("cannot read from the listening socket: %s", error)
             return True
+        return False
+
+    def _is_own(self, routing_id: bytes, connection: Connection, part: zmq.Frame) -> bool:
+        """Whether a frame comes from the server's own user or from root.  Any other client is told why not."""
+        number = str(part.get("User-Id"))
+        if number == connection.admitted_as:
+            return True
+        assert self._own_user is not None
+        if not (why := self._own_user.refusal(int(part.get(_SOURCE_FD)), number)):
+            connection.admitted_as = number
+            return True
+        self._drops.count("another user", why, level=logging.WARNING if connection.is_open() else logging.DEBUG)
+        with suppress(WireError):
+            header, _ = unpack(bytes(part.buffer[:HEAD_BYTES_MAX]))
+            if header.kind in (REQUEST, LIMITED_REQUEST):
+                self._answer(routing_id, header, Response(header.ask, Code.REFUSED, b"", f"{why}. {_TO_SHARE}"))
         return False
 
     def _connection(self, fd: int) -> Connection:
@@ -549,6 +579,8 @@ class Listener:
     def _note(self, event: int, value: int) -> None:
         if event == zmq.EVENT_ACCEPTED:
             self._cannot_accept = False
+            if self._own_user is not None:
+                self._own_user.accepted(value)
             self._handshaking[value] = self._wrong_keys.accepted(self._connection(value))
         elif event == zmq.EVENT_DISCONNECTED:
             self._requests.ended(value)

@@ -27,7 +27,7 @@ each send within 50 ms. `zmq.asyncio` would read four times slower, and keep oth
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import zmq
 from zmq.utils import z85
@@ -120,9 +120,12 @@ class ZapHandler:
 
     Each listening socket has a key and that key's ZAP domain: during a rotation, the holders of one key are let in by
     the socket of that key only.
+
+    number: for a server without keys, gives each connection its user id (own_user.py).
     """
 
-    def __init__(self, ctx: zmq.SyncContext, drops: Drops) -> None:
+    def __init__(self, ctx: zmq.SyncContext, drops: Drops, number: Callable[[], bytes] | None = None) -> None:
+        self._number = number
         self._users: dict[tuple[bytes, bytes], bytes] = {}
         self._drops = drops
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -178,6 +181,8 @@ class ZapHandler:
         return [_VERSION, request_id, b"200", b"OK", user, b""]
 
     def _user(self, request: list[bytes]) -> bytes | None:
+        if self._number is not None:
+            return self._number()
         if len(request) != _FRAMES:
             return None
         version, _, domain, _, _, mechanism, key = request

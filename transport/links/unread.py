@@ -37,6 +37,7 @@ class Connection:
     taken: the bytes from it that have left ZeroMQ's queue.
     is_server: its own window bounds what it sends (link.py).
     is_dropped: frames that ZeroMQ still has of it are thrown away.
+    admitted_as: on a port for the server's own user, the number under which it was let in (own_user.py).
     """
 
     fd: int
@@ -45,6 +46,7 @@ class Connection:
     taken: int = 0
     is_server: bool = False
     is_dropped: bool = False
+    admitted_as: str = ""
 
     def is_open(self) -> bool:
         """Whether the descriptor is still this connection's."""
@@ -73,9 +75,14 @@ def peer_of(fd: int) -> tuple[str, int]:
     return _end_of(fd, SocketType.getpeername)
 
 
+def own_end_of(fd: int) -> tuple[str, int]:
+    """This end of a connection; its host is "" if it has ended."""
+    return _end_of(fd, SocketType.getsockname)
+
+
 def port_of(fd: int) -> int:
     """The port of this end of a connection; 0 if it has ended."""
-    return _end_of(fd, SocketType.getsockname)[1]
+    return own_end_of(fd)[1]
 
 
 def _end_of(fd: int, ask: Callable[[SocketType], Any]) -> tuple[str, int]:

@@ -16,7 +16,7 @@ for a system's name where they can, and fall back on what the standard library h
 - terminal.py: single keys from a terminal; spool.py: output that never blocks
 - disk.py: syncs and locks of files; processes.py: facts about processes, descendants and blocked signals
 - resources.py: limits of the process, and a file in memory; filters.py: discarding a connection's packets
-- users.py: users, and who may read a file
+- users.py: users, and who may read a file; owners.py: the user at the other end of a loopback connection
 """
 
 from __future__ import annotations

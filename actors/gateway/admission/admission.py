@@ -16,6 +16,7 @@ from functools import cached_property
 from os.path import commonprefix
 from time import monotonic
 from typing import TYPE_CHECKING, Final, Protocol, Self, TypeVar
+from weakref import WeakSet
 
 from actors.gateway.admission.budget import Pool, Slots
 from actors.gateway.admission.lease_rights import NoLeasesError, rights_of, with_rights
@@ -24,6 +25,7 @@ from actors.gateway.admission.pacing import UNPACED_BYTES_MAX, DecodeThrottle
 from actors.gateway.admission.permissions import why_refused
 from actors.keyring.keyring import Keyring
 from transport.links.port import peer_host
+from transport.system.owners import why_not_own
 from transport.telemetry.audit import ANONYMOUS
 from transport.util.text import shortened
 
@@ -49,6 +51,7 @@ class Reason(Enum):
     NO_TOKEN = auto()
     UNKNOWN_TOKEN = auto()
     FORBIDDEN = auto()
+    OTHER_USER = auto()
     OVER_RATE = auto()
     IN_DOUBT = auto()
     """The caller lost its rights while its write was on the way to the log."""
@@ -76,6 +79,8 @@ class Admission:
     """The rules that all ports of a server share.
 
     tokens: None if no call needs one.  is_closed: a caller without one gets only the verdicts of the probes.
+    is_for_own_user: there are no tokens, and the server is closed to all users but its own and root.
+    closes_http: there are no tokens, and HTTP is closed to all.
     """
 
     def __init__(
@@ -86,7 +91,12 @@ class Admission:
         keyring: Keyring | None = None,
         *,
         is_closed: bool = False,
+        is_for_own_user: bool = False,
+        closes_http: bool = False,
     ) -> None:
+        self.is_for_own_user = is_for_own_user
+        self.closes_http = closes_http
+        self._own_connections: WeakSet[asyncio.BaseTransport] = WeakSet()
         self.is_closed = is_closed
         self.tokens = tokens
         self.rate = rate
@@ -133,6 +143,17 @@ class Admission:
         """The name in the audit log of a client whose key file has this role."""
         return f"key:{role}" if self._keyring.ring else ANONYMOUS
 
+    def why_other_user(self, transport: asyncio.BaseTransport | None) -> str:
+        """Why the user of a connection is refused; "" if that user is let in."""
+        if not self.is_for_own_user or transport in self._own_connections:
+            return ""
+        if transport is None:
+            return "the connection has ended"
+        if why := why_not_own(transport.get_extra_info("peername"), transport.get_extra_info("sockname")):
+            return f"{why}. To let other users in, start the server with --http-tokens FILE, and give them tokens"
+        self._own_connections.add(transport)
+        return ""
+
     def _review(self) -> None:
         for caller, task in self.open_calls.items():
             # A second cancellation would interrupt a call that is leaving the queue of a lock.
@@ -174,8 +195,10 @@ class Caller:
 
     @property
     def is_shut_out(self) -> bool:
-        """Whether the server is closed to it, for want of a valid token."""
-        return self.admission.is_closed and self.admission.tokens is not None and self._find_grant() is None
+        """Whether the server is closed to it, for want of a valid token or because it is another user."""
+        if self.admission.tokens is None:
+            return bool(self.admission.why_other_user(self.transport))
+        return self.admission.is_closed and self._find_grant() is None
 
     @cached_property
     def body(self) -> Reservation:
@@ -208,8 +231,10 @@ class Caller:
         return self.admission.memory.send(self.client, reader, sending)
 
     def grant(self) -> TokenGrant | None:
-        """What its token allows now; None where no token is needed.  Raises without a valid token."""
+        """What its token allows now; None where no token is needed.  Raises if it is not let in."""
         if self.admission.tokens is None:
+            if self.admission.is_for_own_user and (why := self.admission.why_other_user(self.transport)):
+                raise self.error(Reason.OTHER_USER, why)
             return None
         if grant := self._find_grant():
             return grant

@@ -9,13 +9,14 @@ from typing import Any
 import pytest
 
 from actors.config import ConfigError, NodeConfig
-from actors.exposure import unprotected, warn_of_exposure
+from actors.exposure import Access, api_access, console_access, port_access, unprotected, warn_of_exposure
 from actors.identity import Identity
 from actors.server.process import banner
 from commands.start import start
 
 KEY: dict[str, Any] = {"key_file": Path("my key")}
 TOKENS: dict[str, Any] = {"http_tokens": Path("tokens")}
+OPEN: dict[str, Any] = {"insecure_http": True}
 PORT: dict[str, Any] = {"bind": "192.0.2.1:7946"}
 HTTP: dict[str, Any] = {"http": "192.0.2.1:80"}
 
@@ -30,6 +31,11 @@ HTTP: dict[str, Any] = {"http": "192.0.2.1:80"}
         (PORT | {"insecure_http": True}, "--insecure-port"),
         (HTTP, "--insecure-http"),
         (HTTP | KEY, "--insecure-http"),
+        (KEY | {"http": "127.0.0.1:80"}, "^--http is set"),
+        (KEY | {"etcd": "127.0.0.1:2379"}, "^--etcd is set"),
+        (KEY | {"http_hosts": ("kv.test",)}, "^--http-host is set"),
+        (KEY | {"http": "off", "monitor_port": 5000}, ""),
+        *((KEY | {"etcd": "127.0.0.1:2379"} | cure, "") for cure in (TOKENS, {"closed": True}, {"secure": True}, OPEN)),
         (HTTP | TOKENS, ""),
         (HTTP | {"insecure_http": True}, ""),
         (HTTP | {"insecure_port": True}, "--insecure-http"),
@@ -53,20 +59,12 @@ def test_what_a_start_refuses(settings: dict[str, Any], refused: str) -> None:
 @pytest.mark.parametrize(
     ("settings", "doors"),
     [
-        (
-            {},
-            [
-                "every user of this machine can control the server",
-                "every user of this machine can read and write through HTTP",
-            ],
-        ),
-        (KEY, ["every user of this machine can read and write through HTTP: use --http-tokens"]),
-        (TOKENS, ["every user of this machine can control the server at 127.0.0.1:7946: use --key"]),
-        (
-            KEY | {"http_hosts": ("kv.test", "kv")},
-            ["anyone who can reach kv.test or kv can read and write through HTTP"],
-        ),
-        ({"http": "off"}, ["can control the server at 127.0.0.1:7946"]),
+        ({}, []),
+        (KEY, []),
+        (KEY | OPEN, ["every user of this machine can read and write through HTTP: use --http-tokens"]),
+        ({"closed": False}, ["every user of this machine can read and write through HTTP"]),
+        ({"insecure_port": True}, ["every user of this machine can control the server at 127.0.0.1:7946: use --key"]),
+        (OPEN | {"http_hosts": ("kv.test", "kv")}, ["anyone who can reach kv.test or kv can read and write"]),
         (
             PORT | HTTP | {"insecure": True},
             ["anyone on the network can control", "anyone on the network can read"],
@@ -80,6 +78,26 @@ def test_what_a_start_says(settings: dict[str, Any], doors: list[str]) -> None:
     said = list(unprotected(NodeConfig("data", **settings)))
     assert len(said) == len(doors)
     assert all(door in line for door, line in zip(doors, said, strict=True))
+
+
+@pytest.mark.parametrize(
+    ("settings", "line"),
+    [
+        ({}, "can use the server."),
+        (KEY | {"monitor_port": 5000}, "console"),
+        ({"insecure_port": True}, "--http-tokens"),
+        (KEY, ""),
+    ],
+)
+def test_a_kernel_that_names_no_owner_is_warned_of(monkeypatch, caplog, settings, line):
+    """The ports that it leaves open are served to every user."""
+    monkeypatch.setattr("actors.exposure.can_name_owners", lambda: False)
+    config = NodeConfig("data", **settings)
+    warn_of_exposure(config)
+
+    assert Access.OWN_USER not in (port_access(config), api_access(config), console_access(config))
+    assert line in caplog.text
+    assert len(caplog.records) == bool(line)
 
 
 def test_one_more_server_is_secured_like_this_one() -> None:

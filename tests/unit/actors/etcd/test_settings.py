@@ -44,7 +44,7 @@ def test_what_a_start_refuses(settings, words):
 def test_the_first_lines_name_the_open_door_and_a_port_for_the_next_server(monkeypatch):
     """It is as far from this server's as the next --bind is."""
     monkeypatch.setattr("actors.server.process.why_not_free", lambda _: None)
-    config = NodeConfig("d", etcd="127.0.0.1:2379")
+    config = NodeConfig("d", etcd="127.0.0.1:2379", insecure_http=True)
 
     text = banner(config, Identity("1", "a", config.bind, 1))
 

@@ -1,0 +1,67 @@
+"""Who owns the other end of a loopback connection.  Linux tells that through `sock_diag`; gVisor and others do not."""
+
+from __future__ import annotations
+
+import os
+import socket as net
+import struct
+from functools import cache
+from typing import Any, Final
+
+from transport.system import IS_LINUX
+from transport.system.users import user_name
+
+End = tuple[Any, ...]
+"""One end of a connection, as `getsockname` returns it."""
+
+_NETLINK_SOCK_DIAG: Final = 4
+_BY_FAMILY: Final = 20
+_IS_REQUEST: Final = 1
+_LOOPBACK_INDEX: Final = 1
+_ANY: Final = 0xFFFF_FFFF
+_LISTENING: Final = 10
+_REQUEST: Final = struct.Struct("=IHH8xBB2xI4s16s16sIII")
+"""`nlmsghdr` and `inet_diag_req_v2`."""
+_ANSWER: Final = struct.Struct("=4xH10xxB62xII")
+"""Of `nlmsghdr` and `inet_diag_msg`: the type of the message, and the socket's state, user and inode."""
+
+
+def owner_of(peer: End, own: End) -> int | None:
+    """The user whose socket at `peer` is connected to `own`; None if no process has that socket.  Raises OSError."""
+    family = net.AF_INET6 if ":" in peer[0] else net.AF_INET
+    ports = struct.pack("!HH", peer[1], own[1])
+    hosts = (net.inet_pton(family, end[0]) for end in (peer, own))
+    head = _REQUEST.size, _BY_FAMILY, _IS_REQUEST
+    with net.socket(net.AF_NETLINK, net.SOCK_DGRAM | net.SOCK_NONBLOCK, _NETLINK_SOCK_DIAG) as kernel:
+        kernel.send(_REQUEST.pack(*head, family, net.IPPROTO_TCP, _ANY, ports, *hosts, _LOOPBACK_INDEX, _ANY, _ANY))
+        answer = kernel.recv(_ANSWER.size)
+    kind, state, user, inode = _ANSWER.unpack(answer.ljust(_ANSWER.size, b"\0"))
+    # A socket that its process has closed has no inode, and is reported as root's. If the socket is gone altogether,
+    # the kernel may answer with one that listens at its port.
+    return int(user) if kind == _BY_FAMILY and inode and state != _LISTENING else None
+
+
+@cache
+def can_name_owners() -> bool:
+    """Whether the kernel tells this process who owns a connection.  Only a trial shows it."""
+    if not IS_LINUX:
+        return False
+    try:
+        with net.create_server(("127.0.0.1", 0)) as listening, net.socket() as trial:
+            trial.settimeout(1.0)
+            trial.connect(listening.getsockname())
+            return owner_of(trial.getsockname(), trial.getpeername()) == os.geteuid()
+    except OSError:
+        return False
+
+
+def why_not_own(peer: End | None, own: End | None) -> str:
+    """Why a connection is not known to come from this process's user or from root; "" if it is."""
+    try:
+        user = owner_of(peer, own) if peer and peer[0] and own and own[0] else None
+    except OSError as error:
+        return f"this server cannot find out which user is calling ({error.strerror})"
+    if user in (0, os.geteuid()):
+        return ""
+    caller = "a caller whose user is unknown" if user is None else f"the user {user_name(user)}"
+    return f"this server lets in only its own user ({user_name(os.geteuid())}) and root, not {caller}"

@@ -74,8 +74,8 @@ class Mutant(NamedTuple):
 
 MUTANTS = {
     "overdue rows are shown": Mutant("expiry", overdue.view_of, "if cutoff_ms else", "if False else"),
-    "rows expire early": Mutant("expiry", commits._write, "wall_ms + in_ms", "wall_ms + in_ms // 2"),
-    "rows expire late": Mutant("expiry", commits._write, "wall_ms + in_ms", "wall_ms + 2 * in_ms"),
+    "rows expire early": Mutant("expiry", commits._put_all, "wall_ms + in_ms", "wall_ms + in_ms // 2"),
+    "rows expire late": Mutant("expiry", commits._put_all, "wall_ms + in_ms", "wall_ms + 2 * in_ms"),
     "a deleted row's expiry stays": Mutant("expiry", Transaction.delete, "self.expire(key, 0)", "pass"),
     "lookups are not validated": Mutant("indexes", commits._changed, ":= _lookups(commit)", ":= ()"),
     "a free value is not validated": Mutant("indexes", commits._changed, "if not holds(", "if one[2] and not holds("),

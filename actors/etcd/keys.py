@@ -86,18 +86,33 @@ class Keys:
             caller.check("read" if kv.is_read_only(request) else "write", request)
         if nested := sum(1 for _ in islice(kv.parts_of(request), _FLAT_PARTS_MAX, kv.NESTED_OPS_MAX)):
             caller.admission.throttle.charge(caller.client, nested * _PART_S)
+        answered = self._backend.revision
+        response = await self._store.call(request, caller.lease_rights())
+        if response.header.revision >= answered or not kv.is_read_only(request):
+            return response
+        del response
+        await self._backend.catch_up(answered)
         return await self._store.call(request, caller.lease_rights())
 
     async def _read_own_copy(self, request: kv.RangeRequest, reserving: Reserving | None = None) -> Any:
-        """Read locally, or from the leader if this follower has not yet applied what it has answered."""
+        """Read locally, but never behind an answer of this server.
+
+        A follower passes on the leader's answers before it has applied their writes.  It then asks the leader, or waits
+        for its own copy.
+        """
         answered = self._backend.revision
-        own = None if request.revision else await self._store.range(request, reserving)
-        if self._backend.has_leader and (own is None or own.header.revision < answered):
-            own = None  # the next read takes over its reservation
-            with suppress(TimeoutError):
+        if not request.revision:
+            own = await self._store.range(request, reserving)
+            if own.header.revision >= answered:
+                return own
+            del own  # the next read takes over its reservation
+        if self._backend.has_leader:
+            # The own copy gives the same error again if the request is at fault.
+            with suppress(TimeoutError, EtcdError):
                 async with asyncio.timeout(CATCH_UP_S):
                     return await self._store.range(replace(request, serializable=False), reserving)
-        return own or await self._store.range(request, reserving)
+        await self._backend.catch_up(answered)
+        return await self._store.range(request, reserving)
 
 
 def reserving_for(caller: EtcdCaller) -> Reserving:

@@ -6,7 +6,6 @@ page is read when the client has taken the one before.  The view is read twice, 
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -18,7 +17,7 @@ from msgspec import convert
 
 from actors.etcd import errors
 from actors.etcd import messages as m
-from actors.etcd.backend import TIMEOUT_S, Backend
+from actors.etcd.backend import Backend
 from actors.etcd.errors import EtcdError
 from actors.etcd.store_client import PAGE_BYTES_MAX
 from actors.gateway.operations.status import ServerStatus
@@ -36,7 +35,6 @@ PIECE_BYTES: Final = 32 << 10
 _LOWEST_KEY: Final = "\0"
 """Where the second reading starts: "" would begin another view."""
 _DIGEST_BYTES: Final = sha256().digest_size
-_BEHIND: Final = errors.UNAVAILABLE, "quorate: this server is behind its cluster: save the snapshot from another server"
 _VIEW_LOST: Final = (
     "quorate: this server has no read view of the store for the snapshot, so try saving it again. A server keeps at "
     f"most {VIEWS_MAX} views, drops a view after {UNREAD_S:g} s without a read, and keeps none while it repairs its "
@@ -88,14 +86,7 @@ class Snapshots:
 
     async def _catch_up(self) -> None:
         """Wait until this server's copy has all acknowledged writes.  A follower's may be late."""
-        store = self._backend.store
-        acknowledged = (await store.call(RevisionsRequest())).revision
-        try:
-            async with asyncio.timeout(TIMEOUT_S):
-                while (await store.call(RevisionsRequest(serializable=True))).revision < acknowledged:  # noqa: ASYNC110
-                    await asyncio.sleep(0.02)
-        except TimeoutError:
-            raise EtcdError(*_BEHIND) from None
+        await self._backend.catch_up((await self._backend.store.call(RevisionsRequest())).revision)
 
     async def _page(self, caller: EtcdCaller, view: int, start: str, *, keep: bool = False) -> BackupPage:
         caller.answer.release()  # so that the client's other calls can go on

@@ -203,6 +203,8 @@ SCHEMAS: Final[Json] = {
         # A closed server leaves these out for a caller without a token.
         {
             "node": _STRING,
+            "verdict": {"enum": ["healthy", "not ready", "unhealthy"], "description": "As `quorate health` gives it."},
+            "faults": _list(_object({"name": _STRING, "ok": _BOOLEAN, "detail": _STRING})),
             "alarms": _list(_STRING),
             "differences": _list(_STRING),
             "other_clusters": _list(_STRING),

@@ -221,6 +221,9 @@ def test_a_token(browser: Browser, cluster: Cluster, tmp_path: Path) -> None:
     browser.press("wrong", Keys.ENTER)
     browser.wait("that it is the wrong one", lambda seen: "does not recognize the bearer token" in seen["verdict"])
     browser.run("document.getElementById('token').focus()")
+    browser.press(f"\u201c{token}\u201d", Keys.ENTER)
+    browser.wait("that quotes make it invalid", lambda seen: "this token is invalid" in seen["verdict"])
+    browser.run("document.getElementById('token').focus()")
     browser.press(token, Keys.ENTER)
     browser.wait("a healthy cluster", lambda seen: seen["title"] == "Healthy")
     browser.wait("its server", lambda seen: len(seen["servers"]) == 1)
@@ -230,6 +233,30 @@ def test_a_token(browser: Browser, cluster: Cluster, tmp_path: Path) -> None:
     browser.wait("the keys of the token", lambda seen: [row[0] for row in seen["keys"]] == ["shop/a"])
     server.put("shop/c", "3")
     browser.wait("one more", lambda seen: [row[0] for row in seen["keys"]] == ["shop/a", "shop/c"])
+
+    browser.click("shop/a")
+    browser.wait("its value", lambda seen: seen["value"] == "1")
+    browser.click("Pause")
+    assert browser.seen()["paused"].startswith("Paused")
+    tokens.write_text("")
+    seen = browser.wait("that it was revoked", lambda seen: seen["title"] == "A token is needed")
+    assert (seen["keys"], seen["value"], seen["chosen"]) == ([], "", "No key chosen")
+
+
+def test_the_next_page_begins_at_the_top(browser: Browser, cluster: Cluster) -> None:
+    (server,) = cluster.form(1).servers
+    for number in range(100):
+        server.put(f"k{number:03}", "v")
+    browser.open(server)
+    browser.reveal()
+    browser.wait("the first page", lambda seen: len(seen["keys"]) == 50)
+    keys = "document.getElementById('keys-table').parentElement"
+    assert browser.run(f"{keys}.scrollTop = 10_000; return {keys}.scrollTop") > 0
+
+    browser.run("document.getElementById('keys-next').click()")
+
+    browser.wait("the second page", lambda seen: seen["keys"][0][0] == "k050")
+    assert browser.run(f"return {keys}.scrollTop") == 0
 
 
 def test_light_and_dark(browser: Browser, shared: Cluster) -> None:

@@ -51,6 +51,7 @@ from actors.gateway.operations.reports import (
     with_lease,
 )
 from actors.gateway.operations.status import ServerStatus
+from actors.gateway.operations.verdict import with_verdict
 from actors.gossip.messages import (
     ChangeTags,
     ForceLeave,
@@ -449,7 +450,7 @@ class Operations:
             report["warnings"].append(ownership.warning)
         if raft and (progress := self._progress(raft, ownership)):
             report["progress"] = progress
-        return with_lease(report, ownership.error, may_serve=ownership.may_serve)
+        return with_verdict(with_lease(report, ownership.error, may_serve=ownership.may_serve))
 
     async def _metrics(self, _arguments: NoArguments, _timeout_s: float) -> Samples:
         """What all actors of this server count; one that does not answer is left out."""

@@ -15,6 +15,19 @@ export class Refused extends Error {
   }
 }
 
+let tellUnauthorized = () => {};
+
+/** Call a function with the error whenever a request is refused for want of a valid token. */
+export function onUnauthorized(listener) {
+  tellUnauthorized = listener;
+}
+
+function refusal(status, message) {
+  const error = new Refused(status, message);
+  if (status === 401) tellUnauthorized(error);
+  return error;
+}
+
 let token = "";
 try {
   token = sessionStorage.getItem(TOKEN_KEY) ?? "";
@@ -48,7 +61,7 @@ export async function get(path, parameters = {}, accepted = []) {
   const body = await read(response);
   if (body?.error === "unreachable") throw new Gone(body.message); // from `quorate page`
   if (!response.ok && !accepted.includes(response.status)) {
-    throw new Refused(response.status, body?.message ?? `${response.status} ${response.statusText}`);
+    throw refusal(response.status, body?.message ?? `${response.status} ${response.statusText}`);
   }
   return body;
 }
@@ -57,7 +70,7 @@ export async function get(path, parameters = {}, accepted = []) {
 export async function* events(path, parameters, signal) {
   const response = await request(`${path}?${new URLSearchParams(parameters)}`, signal);
   if (!response.ok) {
-    throw new Refused(response.status, (await read(response))?.message ?? response.statusText);
+    throw refusal(response.status, (await read(response))?.message ?? response.statusText);
   }
   let rest = "";
   for await (const chunk of chunks(response.body.pipeThrough(new TextDecoderStream()))) {
@@ -71,6 +84,8 @@ export async function* events(path, parameters, signal) {
 }
 
 async function request(url, signal) {
+  // The browser would refuse to send such a header, with the same error as for a server that is gone.
+  if (/[^ -~]/.test(token)) throw refusal(401, "this token is invalid, because it contains curly quotes or other characters that no token has");
   const headers = token ? { Authorization: `Bearer ${token}` } : {};
   try {
     return await fetch(url, { headers, signal, cache: "no-store", redirect: "error" });

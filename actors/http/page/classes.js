@@ -57,6 +57,16 @@ export function reloadClasses() {
   void load();
 }
 
+/** Take instances and their data off the screen, also those that are on their way, and say why. */
+export function forgetClasses(why) {
+  asked += 1;
+  trail = [TOP];
+  chosen = null;
+  find.value = "";
+  show(TOP, { items: [] }, null, true);
+  sayOrEmpty(byId("data-said"), why);
+}
+
 async function poll() {
   await load();
   for (;;) {

@@ -40,6 +40,14 @@ function showPayload(item) {
 
 onShowsData(() => [...list.children].forEach(showPayload));
 
+/** Drop the payloads of the events so far. */
+export function forgetPayloads() {
+  for (const item of list.children) {
+    item.payload = "";
+    showPayload(item);
+  }
+}
+
 function described(event) {
   if (event.event === "user") return event.name;
   if (event.event === "query") return `${event.name} from ${event.from}`;

@@ -19,6 +19,7 @@ const next = byId("keys-next");
 
 let start = "";
 let following = ""; // Where the next page starts, "" if this is the last.
+let isMoved = false; // Whether the next answer is another page, which begins at the top.
 let shownRevision = 0;
 let chosen = null;
 let asked = 0; // Counts loads: of answers that overtake each other only the last one's is shown.
@@ -44,10 +45,21 @@ export function startKeys() {
 function reset() {
   set(byId("keys-panel"), "data-shown", String(showsData()));
   sayOrEmpty(byId("keys-said"), showsData() ? "" : "They are hidden, because they can be secrets.");
+  clear();
+  begin("");
+}
+
+function clear() {
   chosen = null;
   body.replaceChildren();
   showValue({ key: "No key chosen", missing: "Choose a key to see its whole value." });
-  begin("");
+}
+
+/** Take keys and values off the screen, also those that are on their way, and say why. */
+export function forgetKeys(why) {
+  asked += 1;
+  clear();
+  if (showsData()) sayOrEmpty(byId("keys-said"), why);
 }
 
 /** Load the keys again, when the server is back or has got a token. */
@@ -58,6 +70,7 @@ export function reloadKeys() {
 
 function begin(from) {
   start = from;
+  isMoved = true;
   void load();
   watch();
 }
@@ -71,6 +84,7 @@ async function load() {
     if (mine === asked) show(page);
   } catch (error) {
     if (mine !== asked || error instanceof Gone) return;
+    if (error.status === 401 || error.status === 403) clear();
     sayOrEmpty(byId("keys-said"), error.message);
   }
 }
@@ -95,6 +109,8 @@ function show(page) {
       set(row.cells[0].firstElementChild, "aria-pressed", String(item.key === chosen));
     },
   });
+  if (isMoved) table.parentElement.scrollTop = 0;
+  isMoved = false;
   rove(buttons().includes(document.activeElement) ? document.activeElement : buttons().find((button) => button.tabIndex === 0));
   if (wasHere && document.activeElement === document.body) (buttons()[0] ?? prefix).focus();
   const same = page.items.find((item) => item.key === chosen);
@@ -205,6 +221,7 @@ async function follow(signal) {
         if (event.event === "update" || (isFirst && Number(event.id) > shownRevision)) reloadSoon();
         isFirst = false;
       }
+      void load(); // The server ends a watch whose token has lost its rights.
     } catch (error) {
       // The server has no key-value store, or the token does not allow this.
       if (error instanceof Refused && error.status < 503 && error.status !== 429) return;

@@ -1,11 +1,11 @@
 // The page: it asks the server for everything once a second, and sums up how the cluster is.
 
 import { showActors } from "./actors.js";
-import { Gone, Refused, get, useToken, useTokenOfLink } from "./api.js";
-import { reloadClasses, startClasses } from "./classes.js";
+import { Gone, Refused, get, onUnauthorized, useToken, useTokenOfLink } from "./api.js";
+import { forgetClasses, reloadClasses, startClasses } from "./classes.js";
 import { byId, clock, count, counted, duration, make, milliseconds, reconcile, say, sayOrEmpty, set } from "./dom.js";
-import { add as addEvent, fetchEvents } from "./events.js";
-import { reloadKeys, startKeys } from "./keys.js";
+import { add as addEvent, fetchEvents, forgetPayloads } from "./events.js";
+import { forgetKeys, reloadKeys, startKeys } from "./keys.js";
 import { forgetMethods, refreshMethods } from "./methods.js";
 import { forgetJobs, showNoOverview, showOverview } from "./overview.js";
 import { sample, sampleNothing } from "./rates.js";
@@ -14,6 +14,7 @@ import { forgetSizes, refreshSizes } from "./sizes.js";
 
 const PERIOD_MS = 1000;
 const HIDDEN_PERIOD_MS = 10_000;
+const FAULT_TITLES = { replicas: "Replicas differ", cluster: "Two clusters", commits: "Writes are stalled" };
 
 const pause = byId("pause");
 let isPaused = false;
@@ -21,6 +22,7 @@ let answeredAt = new Date();
 let gone = null; // Since when there is no answer.
 const UNNAMED = "the server";
 let server = UNNAMED;
+let wasLetIn = false;
 let wake = () => {};
 
 async function run() {
@@ -79,37 +81,41 @@ const wantsToken = (error) => error.status === 401 || error.status === 403;
 
 // --- the summary ---
 
+const allChecks = (health) => [...health.checks, ...(health.faults ?? [])];
+
+/** The server's verdict decides whether the cluster is unhealthy or not ready.  The page only chooses the words. */
 function showVerdict(health, status) {
-  const failing = health.checks.filter((check) => !check.ok);
+  const failing = allChecks(health).filter((check) => !check.ok);
   const ill = ailing();
   const { alive, voters } = livingVoters();
   const needed = Math.floor(voters / 2) + 1;
-  let further = health.warnings ?? []; // A worse verdict must not hide these, because it may last for days.
-  if (status && !status.quorum) {
-    notice("bad", "No quorum", `${status.why_no_quorum}.`);
-  } else if (!health.healthy) {
-    notice("bad", "Unhealthy", sentence(failing));
-  } else if (health.commit_stall) {
-    notice("bad", "Writes are stalled", `${health.commit_stall}.`);
-  } else if (health.other_clusters?.length) {
-    notice("bad", "Two clusters", `${health.other_clusters.join("; ")}.`);
-  } else if (health.alarms?.length) {
-    notice("bad", "Alarm", `${health.alarms.join("; ")}.`);
-  } else if (!health.ready) {
+  // A worse verdict must not hide these, because it may last for days.
+  let alarms = health.alarms ?? [];
+  let warnings = health.warnings ?? [];
+  if (health.verdict === "unhealthy") {
+    const hasNoQuorum = failing.some((check) => check.name === "quorum") && status && !status.quorum;
+    if (hasNoQuorum) notice("bad", "No quorum", sentence([{ detail: status.why_no_quorum }, ...health.faults]));
+    else notice("bad", (health.healthy && FAULT_TITLES[health.faults[0].name]) || "Unhealthy", sentence(failing));
+  } else if (alarms.length) {
+    notice("bad", "Alarm", sentence([...alarms.map((detail) => ({ detail })), ...failing.filter((check) => !alarms.includes(check.detail))]));
+    alarms = [];
+  } else if (health.verdict !== "healthy") {
     notice("warn", "Not ready", sentence(failing));
   } else if (ill.length) {
     const who = ill.map((member) => `${member.name} is ${member.status}`).join(", ");
     notice("warn", "Degraded", `${who}. ${spare(alive - needed)}`);
-  } else if (health.warnings?.length) {
-    notice("warn", "Warning", `${health.warnings.join("; ")}.`);
-    further = [];
+  } else if (warnings.length) {
+    notice("warn", "Warning", `${warnings.join("; ")}.`);
+    warnings = [];
   } else {
-    notice("ok", "Healthy", `${status?.leader ?? "A leader"} leads in term ${count(status?.term)}. ${spare(alive - needed)}`);
+    notice("ok", "Healthy", `${status?.leader || "A leader"} leads in term ${count(status?.term)}. ${spare(alive - needed)}`);
   }
+  const further = [...alarms.map((alarm) => `Alarm: ${alarm}.`), ...warnings.map((warning) => `Warning: ${warning}.`)];
+  sayOrEmpty(byId("further"), further.length ? counted(further.length, "more warning") : "");
   reconcile(byId("warnings"), [...further.entries()], {
     key: ([position]) => String(position),
     build: () => make("li"),
-    update: (item, [, warning]) => say(item, `Warning: ${warning}.`),
+    update: (item, [, line]) => say(item, line),
   });
 }
 
@@ -149,6 +155,7 @@ function showGone() {
 
 function showBack() {
   answeredAt = new Date();
+  wasLetIn = true;
   byId("token-form").hidden = true;
   if (gone) {
     addEvent("back", `${server} answers again after ${duration((answeredAt - gone) / 1000)}`, answeredAt);
@@ -213,10 +220,11 @@ function showStatus(status, requests) {
 }
 
 function showHealth(health) {
-  const passed = health.checks.filter((check) => check.ok).length;
-  sayOrEmpty(byId("checks-title"), `${passed} of ${counted(health.checks.length, "check")} pass`);
-  reconcile(byId("checks-list"), health.checks, {
-    key: (check) => check.name,
+  const checks = allChecks(health).map((check, position) => ({ ...check, position }));
+  const passed = checks.filter((check) => check.ok).length;
+  sayOrEmpty(byId("checks-title"), `${passed} of ${counted(checks.length, "check")} pass`);
+  reconcile(byId("checks-list"), checks, {
+    key: (check) => String(check.position),
     build: () => {
       const item = make("li");
       item.append(make("strong"), " ", make("span"));
@@ -236,6 +244,7 @@ pause.addEventListener("click", () => {
   isPaused = !isPaused;
   set(pause, "aria-pressed", String(isPaused));
   sayOrEmpty(pause, isPaused ? "Resume" : "Pause");
+  sayOrEmpty(byId("paused"), isPaused ? `Paused: this is the state of ${clock(answeredAt)}.` : "");
   if (!isPaused) wake();
 });
 
@@ -248,9 +257,20 @@ function reloadWithNewRights() {
   reloadClasses();
 }
 
+// What a revoked token has shown must not stay, not even on a paused page.
+onUnauthorized((error) => {
+  if (!wasLetIn) return;
+  wasLetIn = false;
+  forgetKeys(error.message);
+  forgetClasses(error.message);
+  forgetPayloads();
+  forgetMethods();
+  showRefusal(error);
+});
+
 byId("token-form").addEventListener("submit", (event) => {
   event.preventDefault();
-  useToken(byId("token").value);
+  useToken(byId("token").value.trim());
   byId("token").value = "";
   reloadWithNewRights();
 });

@@ -39,7 +39,11 @@ def say_lines(text: str, *, err: bool = False) -> None:
 
 def say_json(value: Any, *, indent: int | None = None, err: bool = False) -> None:
     """Print a value as JSON."""
-    text = json.dumps(value, indent=indent, ensure_ascii=False)
+    say_encoded_json(json.dumps(value, indent=indent, ensure_ascii=False), err=err)
+
+
+def say_encoded_json(text: str, *, err: bool = False) -> None:
+    """Print JSON text.  What a terminal must not get is escaped in JSON's own way, so that the text stays valid."""
     if not text.isascii():
         text = text.translate(_JSON_LINE_ENDS)
     if is_terminal(err=err):

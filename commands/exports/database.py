@@ -19,7 +19,7 @@ from commands.exports.lines import time_text
 from commands.exports.rows import Declared, ExportRow, KeyPaths, Shapes
 from commands.exports.sql_values import Converter, Notes, Pitfall, Steps, items_of, members_of
 from quorate.replicated.encoding.layout import KeyCodec
-from storage.kv.messages.layout import KeyPath
+from storage.kv.messages.layout import ROOT, KeyPath, shape_keys
 from storage.kv.messages.row_keys import parse_str
 from transport.util.decoding import UNDECODABLE
 
@@ -287,15 +287,20 @@ class Database:
         except sqlite3.OperationalError as error:
             raise OSError(str(error)) from None
 
-    def warnings(self) -> Iterator[str]:
-        """What to know before querying the written file."""
+    def warnings(self, readable: tuple[str, ...] = ("",)) -> Iterator[str]:
+        """What to know before querying the written file.  readable: the prefixes of the export's key file."""
         for table in self._tables.values():
             yield from table.warnings()
-        if unknown := [f"{unquote(name)}.{field}" for (name, field, _), one in self._converters.items() if not one]:
+        unknown: dict[str, list[str]] = {}
+        for name, field, _ in (place for place, converter in self._converters.items() if not converter):
+            is_visible = shape_keys(f"{ROOT}{name}/")[0].startswith(readable)
+            why = "no shape is stored for them" if is_visible else "your key file may not read the shape of their class"
+            unknown.setdefault(why, []).append(f"{unquote(name)}.{field}")
+        for why, fields in unknown.items():
             yield (
-                f"the types of {', '.join(unknown)} are unknown, because no shape is stored for them. Write "
-                "CAST(COLUMN AS REAL) for a Decimal, julianday(COLUMN) for a time, and coalesce(COLUMN, DEFAULT) for "
-                "a field that is missing in old rows"
+                f"the types of {', '.join(fields)} are unknown, because {why}. Write CAST(COLUMN AS REAL) for a "
+                "Decimal, julianday(COLUMN) for a time, and coalesce(COLUMN, DEFAULT) for a field that is missing in "
+                "old rows"
             )
 
     def _create(self, database: sqlite3.Connection) -> None:

@@ -80,7 +80,7 @@ def attempt(server, *words, key=None):
 
 def counts(server, *words, key=None):
     done = attempt(server, *words, key=key)
-    assert done.code == 0, done
+    assert done.code == bool(done.json.get("taken")), done
     return {name: count for name, count in done.json.items() if count and type(count) is int}
 
 

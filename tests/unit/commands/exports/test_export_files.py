@@ -11,8 +11,9 @@ import msgspec
 import pytest
 
 from commands.exports import lines
+from commands.exports.database import Database
 from commands.exports.lines import LineError, line_of, rows_in
-from commands.exports.rows import ExportRow
+from commands.exports.rows import ExportRow, Shapes
 from storage.backup.file_format import BackupWriter, Head
 from tests.support.command import PROGRAM, environment, typed
 from tests.support.exports import AWKWARD, jq, sql
@@ -39,6 +40,41 @@ def exported(folder, pairs, name="all.sqlite", **more):
     assert done.code == 0, done
     assert (folder / name).stat().st_mode & 0o777 == 0o600
     return folder / name
+
+
+@pytest.mark.parametrize(
+    ("typed_value", "value"),
+    [
+        (b'{"team":"red"}\n', b'{"team":"red"}'),
+        (b'{"team": "r\\u0065d", "kg": 2.0, "price": 19.90}', b'{"team":"red","kg":2.0,"price":19.90}'),
+    ],
+)
+def test_a_filter_finds_a_row_that_was_corrected_by_hand(typed_value, value):
+    """An import knows it for the same row.  Other keys keep their bytes."""
+    row, other = ExportRow(f"{SHOP}users/ann", typed_value, 0), ExportRow("plain", typed_value, 0)
+
+    assert read(jq(line_of(row), 'select(.value.team == "red")')) == [row._replace(value=value)]
+    assert lines.respelled(row.key, typed_value) == value
+    assert read(line_of(other)) == [other]
+
+
+def test_lines_on_a_terminal_are_json(tmp_path, monkeypatch):
+    for module in ("commands.exports.command", "commands.common.printing"):
+        monkeypatch.setattr(f"{module}.is_terminal", lambda *, err=False: not err)
+    text = "a\x7f\xa0\u202e\U000e0001"
+    done = typed("export", "-", "--from", backup(tmp_path, {"note": text.encode()}))
+
+    assert done.out.rstrip("\n").isprintable()
+    assert json.loads(done.out) == {"key": "note", "text": text}
+
+
+@pytest.mark.parametrize(("readable", "why"), [("", "no shape is stored"), (SHOP, "your key file may not read")])
+def test_the_warning_about_unknown_types_gives_the_true_reason(tmp_path, readable, why):
+    database, rows = Database(Shapes()), [ExportRow(f"{SHOP}users/ann", b'{"team":"red"}', 0)]
+    database.survey(iter(rows), (SHOP,))
+    database.write(tmp_path / "shop.sqlite", iter(rows))
+
+    assert f"shop.users are unknown, because {why}" in " ".join(database.warnings((readable,)))
 
 
 @pytest.mark.parametrize("how", ["-c .", ".", "-s .", "-a --tab .", "{key,value,text,base64,floats,expires}"])

@@ -51,6 +51,17 @@ async def test_only_the_present_version_is_replaced(bucket, target):
     assert len(bucket.requests) == 1
 
 
+@pytest.mark.parametrize("foreign", ["app/saved//x", "app/saved/../x", "app/saved/./x"])
+async def test_a_foreign_name_in_a_folder_hides_nothing(bucket, target, foreign):
+    for name in ("a", "b", "z"):
+        await target.put(name, b"1", replaces=None)
+    bucket.objects[foreign] = bucket.objects["app/a"]
+
+    assert [entry.name for entry in await target.entries()] == ["a", "b", "z"]
+    assert [entry.name for entry in await target.entries(after="a")] == ["b", "z"]
+    assert await target.read("missing") is None
+
+
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("service", SERVICES)
 async def test_a_file_of_several_parts_is_stored_listed_and_deleted(target, monkeypatch):

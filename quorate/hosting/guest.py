@@ -20,7 +20,7 @@ from actors.config import ConfigError, NodeConfig
 from quorate.hosting.folder import ERROR, RUN, Flag, Folder
 from quorate.settings.environment import environment
 from quorate.settings.server_options import DEFAULTS, read_settings
-from storage.disk.data_dir import make_folder
+from storage.disk.data_dir import make_folder, unusable
 from transport.address import format_address, parse_address
 from transport.errors import QuorateError
 from transport.key_text import variable_of
@@ -52,9 +52,7 @@ def announce(config: NodeConfig, given: list[str]) -> tuple[int, dict[str, str]]
         make_folder(folder.path)
         locks = folder.open_locks()
     except OSError as error:
-        raise QuorateError(
-            f"cannot use data directory {data_dir}: {error.strerror}; choose another directory with --data-dir"
-        ) from None
+        raise unusable(data_dir, error) from None
     if not locks.take(Flag.RUN):
         raise QuorateError(
             f"another `quorate run` is already using {data_dir}. Stop it, or choose another --data-dir and --bind"

@@ -23,7 +23,7 @@ from quorate.hosting.advice import advise
 from quorate.hosting.folder import CHILD, ERROR, FAILED, MANAGER, RETURNING, SETTINGS, Flag, Folder, Locks
 from quorate.hosting.manager import find_manager, process_name
 from quorate.hosting.sigterm import call_at_sigterm, forget_at_sigterm
-from storage.disk.data_dir import make_folder
+from storage.disk.data_dir import make_folder, unusable
 from storage.errors import DataDirError
 from transport.errors import QuorateError
 from transport.frozen_texts import HOSTED_SERVER_LEFT
@@ -101,9 +101,7 @@ class Worker:
                 self._hold = self._folder.reopen_locks(locks)
                 self._locks = self._folder.reopen_locks(locks)
         except OSError as error:
-            advice = "choose another directory with --data-dir"
-            reason = f"cannot use data directory {config.data_dir}: {error.strerror}; {advice}"
-            raise QuorateError(advise(DataDirError(reason), config)) from None
+            raise QuorateError(advise(unusable(config.data_dir, error), config)) from None
         except DataDirError as error:
             raise DataDirError(advise(error, config)) from None
         self._settings = _as_json(self.config)

@@ -156,10 +156,7 @@ class DataDir:
             make_folder(path)
             lock = DirLock(path)
         except OSError as error:
-            reason = error.strerror or str(error)
-            raise DataDirError(
-                f"cannot use data directory {path}: {reason}; choose another directory with --data-dir"
-            ) from error
+            raise unusable(path, error) from error
         data_dir = DataDir(path, lock)
         try:
             data_dir._make_files()
@@ -342,6 +339,18 @@ def why_not_together(raft: RaftDb, serf: SerfDb) -> Iterator[str]:
             f"it belongs to cluster {raft.cluster_id} and serf.db to {me.cluster_id} (if a recovery was interrupted, "
             "`recover --undo` restores the earlier files)"
         )
+
+
+def unusable(path: Path, error: OSError) -> DataDirError:
+    """The error for a data directory that cannot be written to.  Another directory would start an empty store."""
+    may_have_data = os.path.exists(path / RAFT_DB) or (os.path.isdir(path) and not os.access(path, os.X_OK))
+    advice = (
+        "repair the disk or the directory's permissions, or move all its files to a writable disk and point "
+        "--data-dir at them"
+        if may_have_data
+        else "choose another directory with --data-dir"
+    )
+    return DataDirError(f"cannot use data directory {path}: {error.strerror or error}; {advice}")
 
 
 def make_folder(path: Path) -> None:

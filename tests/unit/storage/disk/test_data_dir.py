@@ -249,6 +249,17 @@ class TestUnusableDirectories:
         with pytest.raises(DataDirError, match="Permission denied; choose another directory with --data-dir"):
             DataDir.open(tmp_path)
 
+    def test_data_on_a_read_only_disk(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Another directory would start an empty store."""
+
+        def refused(*_: object) -> int:
+            raise OSError(30, "Read-only file system")
+
+        DataDir.open(tmp_path).close()
+        monkeypatch.setattr(os, "open", refused)
+        with pytest.raises(DataDirError, match=r"Read-only file system; repair the disk.* move all its files"):
+            DataDir.open(tmp_path)
+
     def test_a_database_that_is_a_directory(self, tmp_path: Path) -> None:
         (tmp_path / "raft.db").mkdir()
 

@@ -30,6 +30,7 @@ class Systemd:
         self.address = "\0" + address[1:] if address.startswith("@") else address
         self._watchdog_s = int(usec) / 1e6 if usec.isdecimal() and pid in ("", str(os.getpid())) else 0.0
         self._is_ready = False
+        self._told = ""
         # Made now: a server that has run out of file descriptors must not look hung.
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.setblocking(False)
@@ -57,14 +58,13 @@ class Systemd:
 
     async def report(self, health: Callable[[], Awaitable[Any]]) -> None:
         """Say when the server is ready, and keep the line of `systemctl status` up to date."""
-        told = ""
         while self.address:
             with suppress(ClientError):  # The gateway is being restarted.
                 checks = (await health())["checks"]
                 errors = "; ".join(escaped(check["detail"]) for check in checks if not check["ok"])
                 message = f"STATUS=not ready: {errors}" if errors else "READY=1\nSTATUS=serving"
-                if message != told and self.notify(message):
-                    told = message
+                if message != self._told and self.notify(message):
+                    self._told = message
                     self._is_ready |= not errors
             await asyncio.sleep(_SERVING_S if self._is_ready else _STARTING_S)
 
@@ -73,5 +73,5 @@ class Systemd:
         """Announce a reload and its end.  The end is READY=1, so a server that is not ready yet says nothing."""
         is_told = self._is_ready and self.notify("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
         yield
-        if is_told:
-            self.notify("READY=1")
+        if is_told and not self.notify("READY=1"):
+            self._told = ""  # `report` tries again.

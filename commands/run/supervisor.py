@@ -163,14 +163,17 @@ def _relay(supervisor: int, channel: Channel, below: Descendants) -> int:
     fcntl.fcntl(channel.socket, fcntl.F_SETOWN, os.getpid())
     fcntl.fcntl(channel.socket, fcntl.F_SETFL, os.O_ASYNC)
     keep_blocked_signals(HEARD)
+    unsent: list[str] = []
     while True:
         code = _reap().get(supervisor)
         for (text,) in channel.receive():
-            _notify_systemd(text)
+            unsent = [*(older for older in unsent if older != text), text]
+        while unsent and _notify_systemd(unsent[0]):
+            del unsent[0]
         if code is not None:
             return code
         below.look()
-        if (got := next_signal(HEARD, below.look_s)) is None:
+        if (got := next_signal(HEARD, _POLL_S if unsent else below.look_s)) is None:
             continue
         number, sender, is_from_terminal = got
         if number in PASSED:
@@ -182,11 +185,18 @@ def _relay(supervisor: int, channel: Channel, below: Descendants) -> int:
             signal.pthread_sigmask(signal.SIG_BLOCK, {number})
 
 
-def _notify_systemd(text: str) -> None:
-    """Send a notification from the front: by default systemd listens only to the process that it has started."""
+def _notify_systemd(text: str) -> bool:
+    """Send a notification from the front: by default systemd listens only to the process that it has started.
+
+    Returns False if systemd's socket is full, as it may be while the machine boots.
+    """
     if address := os.environ.get("NOTIFY_SOCKET"):
-        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
-            sender.sendto(text.encode(), socket.MSG_DONTWAIT, "\0" + address[1:] if address[0] == "@" else address)
+        try:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+                sender.sendto(text.encode(), socket.MSG_DONTWAIT, "\0" + address[1:] if address[0] == "@" else address)
+        except OSError as error:
+            return not isinstance(error, BlockingIOError)
+    return True
 
 
 # --- the supervisor ---

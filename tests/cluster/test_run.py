@@ -410,6 +410,24 @@ def test_systemd_hears_run_itself_and_may_signal_all_processes(host: Host) -> No
 
 
 @pytest.mark.slow
+def test_systemd_hears_that_it_is_ready_although_its_socket_was_full(host: Host) -> None:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind("")
+        with suppress(BlockingIOError):
+            while True:
+                with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as other_service:
+                    other_service.sendto(b"STATUS=busy", socket.MSG_DONTWAIT, manager.getsockname())
+        host.variables["NOTIFY_SOCKET"] = f"@{manager.getsockname()[1:].decode()}"
+        # The server reports to systemd every 0.2 s while it starts, so it has tried by then.
+        program = "import signal, time; time.sleep(1); print('it is up', flush=True); signal.pause()"
+        with host.running(*RUN, *PATIENT, sys.executable, "-c", program):
+            _logged(host, "it is up\n")
+            manager.settimeout(DEADLINE_S)
+            while b"READY=1" not in manager.recv(4096):
+                pass
+
+
+@pytest.mark.slow
 def test_a_key_as_text_closes_the_server_and_serves_the_application_and_commands(host: Host) -> None:
     """The image names a key file that the platform does not have."""
     http = f"127.0.0.1:{host.port}"

@@ -3,26 +3,19 @@
 from __future__ import annotations
 
 import socket as net
+from collections import defaultdict
 from contextlib import suppress
-from ipaddress import IPv6Address, ip_address
+from ipaddress import IPv4Network, IPv6Address, ip_address
+from operator import itemgetter
 from pathlib import Path
 
 
 def interface_hosts(*, with_ipv6: bool) -> dict[str, str]:
     """The addresses of IPv4, and those of IPv6 if asked for, each with its interface's name.
 
-    Loopback and link-local addresses are among them. An interface's primary IPv4 address, which is its first that is
-    neither link-local nor labelled, comes before its other addresses. The result is empty if the system cannot answer,
-    for example because no file descriptor is free.
+    Loopback and link-local addresses are among them. An interface's primary IPv4 address comes before its other
+    addresses. The result is empty if the system cannot answer, for example because no file descriptor is free.
     """
-    labels = _labels(with_ipv6=with_ipv6)
-    # The kernel lists addresses by scope and age, so avahi's or keepalived's may come before the host's own.
-    hosts = sorted(labels, key=lambda host: (ip_address(host).is_link_local, ":" in labels[host]))
-    return {host: labels[host].partition(":")[0] for host in hosts}
-
-
-def _labels(*, with_ipv6: bool) -> dict[str, str]:
-    """Each address with its label, which is the name of its interface unless it was given another."""
     import psutil
 
     try:
@@ -30,13 +23,19 @@ def _labels(*, with_ipv6: bool) -> dict[str, str]:
     except OSError:
         return _ipv6_hosts() if with_ipv6 else {}
     families = (net.AF_INET, net.AF_INET6) if with_ipv6 else (net.AF_INET,)
-    # A link-local address comes with its zone (fe80::1%eth0).
-    return {
-        one.address.partition("%")[0]: name
-        for name, found in interfaces.items()
-        for one in found
-        if one.family in families
-    }
+    ranked: list[tuple[tuple[bool, ...], str, str]] = []
+    subnets: defaultdict[str, list[IPv4Network]] = defaultdict(list)
+    for label, found in interfaces.items():
+        name, has_label, _ = label.partition(":")
+        for one in (one for one in found if one.family in families):
+            host = one.address.partition("%")[0]  # A link-local address comes with its zone (fe80::1%eth0).
+            # The kernel lists addresses by scope and age. So one in the subnet of an earlier one was added to that,
+            # but avahi's or keepalived's may also come before the host's own.
+            is_secondary = any(ip_address(host) in subnet for subnet in subnets[name])
+            ranked.append(((ip_address(host).is_link_local, is_secondary, bool(has_label)), host, name))
+            if one.family == net.AF_INET and one.netmask:
+                subnets[name].append(IPv4Network((host, one.netmask), strict=False))
+    return {host: name for _, host, name in sorted(ranked, key=itemgetter(0))}
 
 
 def _ipv6_hosts() -> dict[str, str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from ipaddress import ip_interface
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -106,7 +107,10 @@ def test_a_floating_address_does_not_make_the_choice_ambiguous(machine, monkeypa
 def give_interfaces(monkeypatch, listing):
     """The kernel lists these addresses under these labels, in this order."""
     found = {
-        label: [SimpleNamespace(family=socket.AF_INET, address=host) for host in hosts]
+        label: [
+            SimpleNamespace(family=socket.AF_INET, address=str(one.ip), netmask=str(one.netmask))
+            for one in map(ip_interface, hosts)
+        ]
         for label, hosts in listing.items()
     }
     monkeypatch.setattr("psutil.net_if_addrs", lambda: found)
@@ -125,6 +129,13 @@ def give_interfaces(monkeypatch, listing):
 )
 def test_a_labelled_address_is_the_last_choice(monkeypatch, listing):
     give_interfaces(monkeypatch, listing)
+
+    assert find(peers=()) == "10.0.0.1"
+
+
+@pytest.mark.parametrize("floating", ["10.0.0.200/24", "10.0.0.200/32"])
+def test_a_labelled_address_wins_over_a_later_one_in_its_subnet(monkeypatch, floating):
+    give_interfaces(monkeypatch, {"eth0:0": ["10.0.0.1/24"], "eth0": [floating]})
 
     assert find(peers=()) == "10.0.0.1"
 

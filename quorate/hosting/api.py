@@ -25,7 +25,7 @@ from quorate.hosting.host_key import HostKey
 from quorate.hosting.isolation import store_of_tests
 from quorate.hosting.manager import GunicornWorker, find_gunicorn_worker
 from quorate.hosting.worker import Worker
-from quorate.internals import HostedClient, SharingClient, async_client, hosted_sync_client
+from quorate.internals import HostedClient, SharingClient, async_client, has_to_move, hosted_sync_client
 from quorate.memory import AsyncMemoryClient, client_of
 from quorate.memory_store import MemoryStore
 from quorate.settings.destination import is_client_only
@@ -79,6 +79,7 @@ class Hosted:
         self._timeout_s = timeout_s
         self._worker: Worker | Guest | ClientOnly | None = None
         self._key: HostKey | None = None
+        self._client: Client | SyncClient | None = None
         self._is_in_memory = False
 
     def start(self) -> SyncClient:
@@ -100,17 +101,21 @@ class Hosted:
             atexit.register(self._end_with_process, find_gunicorn_worker())
         self._worker = self._worker or started.hosted._worker
         self._key = self._key or started.hosted._key
+        self._client = self._client or started.client
         return SharingClient(started.client, started.sharers)
 
     def is_ready(self) -> bool:
         """Return whether this host's server is ready for calls, without waiting.
 
-        The server is ready when it has a quorum, has caught up, and accepts the client's key. With QUORATE_CLIENT_ONLY,
-        this returns whether the client can reach its cluster and that cluster has a quorum.
+        The server is ready when it has a quorum, has caught up, and accepts the client's key. After a recovery, the
+        client must also have moved to the new cluster. With QUORATE_CLIENT_ONLY, this returns whether the client can
+        reach its cluster and that cluster has a quorum.
         """
         if self._key is not None and self._key.is_refused():
             return False
-        return self._is_in_memory or (self._worker is not None and self._worker.is_ready())
+        is_ready = self._is_in_memory or (self._worker is not None and self._worker.is_ready())
+        # The server notes a recovery before it is ready again, so the client is asked last.
+        return is_ready and not (self._client is not None and has_to_move(self._client))
 
     def __enter__(self) -> SyncClient:
         if memory := self._memory():
@@ -129,7 +134,7 @@ class Hosted:
                 client = hosted_sync_client(worker, local_address(config), key=self._key, timeout_s=self._timeout_s)
             stack.enter_context(client)
             async_client(client)  # It connects now, to know the other hosts before this one's server dies.
-            self._stack = stack.pop_all()
+            self._client, self._stack = client, stack.pop_all()
         return client
 
     def __exit__(self, *error: object) -> None:
@@ -153,7 +158,7 @@ class Hosted:
                 self._key = HostKey(config.key_file, config.data_dir)
                 client = HostedClient(worker, local_address(config), key=self._key, timeout_s=self._timeout_s)
                 await stack.enter_async_context(client)
-            self._async_stack = stack.pop_all()
+            self._client, self._async_stack = client, stack.pop_all()
         return client
 
     async def __aexit__(self, *error: object) -> None:
@@ -199,7 +204,7 @@ class Hosted:
             yield from self._worker.outlast_restore()
 
     def _leave(self) -> Iterator[float]:
-        worker, self._worker, self._key = self._worker, None, None
+        worker, self._worker, self._key, self._client = self._worker, None, None, None
         if worker is not None:
             yield from worker.leave()
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from quorate import ClientError, ClusterReplaced, Node, NodeConfig, NotFound, SyncClient, hosted
+from quorate import ClientError, Node, NodeConfig, NotFound, hosted
 from storage.disk.quarantine import QUARANTINE_FILE
 from storage.disk.serf_db import SerfDb, SerfWrite
 from storage.errors import WriteError
@@ -233,11 +233,6 @@ def test_hosted_programs_go_on_with_their_clients(cluster: Cluster) -> None:
     lost.start()
     first, second = (f"{HOST}:{cluster.port(index)}" for index in (1, 2))
 
-    def books(client: SyncClient, seat: str) -> bool:
-        with suppress(ClusterReplaced):
-            return client.kv.put(seat, "bob") > 0
-        return False
-
     host = hosted(NodeConfig(cluster.folder / "a", name="a", bind=first, peers=(lost.address,)), timeout_s=60)
     spare = hosted(NodeConfig(cluster.folder / "b", name="b", bind=second, peers=(first,)), timeout_s=60)
     with host as client:
@@ -251,7 +246,8 @@ def test_hosted_programs_go_on_with_their_clients(cluster: Cluster) -> None:
             assert recover(first).code == 0
 
             wait_until("both are ready", lambda: host.is_ready() and spare.is_ready())
-            wait_until("both write", lambda: books(client, "A8") and books(waiting, "A9"))
+            client.kv.put("A8", "bob")
+            waiting.kv.put("A9", "bob")
             assert [item.value for item in waiting.kv.list("A").items] == [b"ann", b"bob", b"bob"]
             with pytest.raises(NotFound, match="recovery"):
                 client.kv.renew(lease)

@@ -15,9 +15,10 @@ from tests.page.browser import SITE, Browser
 from tests.page.needs import PATH
 from tests.ports import free_ports
 from tests.support.cluster import Cluster
+from tests.support.command import run
 from tests.support.server import Server
 from tests.support.waiting import wait_until
-from tests.unit.project.sources import ROOT, run
+from tests.unit.project.sources import ROOT
 
 pytestmark = [pytest.mark.page, pytest.mark.cluster, pytest.mark.timeout(120)]
 

@@ -10,6 +10,7 @@
 - ownership.py, ownership_actor.py: the state machine that says who owns the target and who may serve, and its actor
 - lease.py: the format of the ownership lease, and who may take it
 - lease_io.py, lease_report.py: reading and writing the lease, and describing it to operators
+- fence.py: pauses a cluster before servers that are cut off from it can begin a successor
 - expiry.py: remembering across restarts how long the lease has been unchanged
 - remainder.py, auto_recovery.py: what a server without a quorum ships, and when it may give up its copy
 - uncommitted.py: how such a server ships the entries that it has only stored

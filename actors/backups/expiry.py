@@ -36,6 +36,8 @@ class Seen(Struct, frozen=True):
     silent_s: float = 0.0
     """How long this version has been watched in all."""
     succession: Succession | None = None
+    counted: frozenset[str] = frozenset()
+    """The servers that could begin a successor (fence.py)."""
 
 
 class ExpiryWatch(LeaseWatch):
@@ -97,6 +99,10 @@ class ExpiryWatch(LeaseWatch):
         """Keep which clusters this one has replaced, because it may meet them while the target is away."""
         self.kept = replace(self.kept, succession=succession)
 
+    def note_counted(self, counted: frozenset[str]) -> None:
+        """Keep which servers could begin a successor."""
+        self.kept = replace(self.kept, counted=counted)
+
     def failed(self) -> None:
         """Begin the count anew, also for the next process."""
         super().failed()
@@ -107,6 +113,11 @@ class ExpiryWatch(LeaseWatch):
         unchanged_s = min(self.unchanged_s, KEPT_SHARE * self.expiry_s) if self._version else 0.0
         version = self._version if unchanged_s else None
         silent_s = min(self.silent_s, _LONG_ENOUGH_S) if version else 0.0
-        self.kept = Seen(
-            self.location, version, unchanged_s, self._living, self.is_replaced, silent_s, self.kept.succession
+        self.kept = replace(
+            self.kept,
+            version=version,
+            unchanged_s=unchanged_s,
+            living=self._living,
+            is_replaced=self.is_replaced,
+            silent_s=silent_s,
         )

@@ -128,6 +128,10 @@ class LeaseStatus(Struct, frozen=True):
     """The clusters that this one has replaced. Followers learn them here, because only the leader reads the target."""
     progress: list[Progress] = []
     """How far the leader has come with the restore, while it restores."""
+    fenced_in_s: float | None = None
+    """How long the sender may still serve by the rule of fence.py; None if that rule does not apply there."""
+    counted: list[str] = []
+    """The servers that count for that rule."""
 
 
 @message("mark.sealed", retry=False)

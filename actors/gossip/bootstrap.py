@@ -137,6 +137,7 @@ class Bootstrap:
         """A line for each of those that may be meant."""
         self._other_list = -inf, ""
         """When a founder with another list of peers was last heard, and the line that says so."""
+        self._lease_lasts_s = 0.0
         self._owner: list[str] | None = None
         """The ids in the target's ownership lease; None until that has been read."""
         self._replaced: tuple[str, ...] = ()
@@ -282,7 +283,9 @@ class Bootstrap:
         since = now - (self._config.founder_silence_s if self._is_gated else 2 * self._config.join_retry_max_s)
         self._calls_heard = {address: one for address, one in self._calls_heard.items() if one.called_at > since}
         if self._is_gated:
-            # The caller's cluster may have ended since.  The backup target knows that.
+            # The caller's cluster may have ended since.  But a server that keeps restarting may have unshipped writes,
+            # and never runs long enough to write to the target.  So its call lasts as long as the ownership lease.
+            since = min(since, now - self._lease_lasts_s)
             self._callers = {address: one for address, one in self._callers.items() if one.called_at > since}
 
     # --- messages ---
@@ -334,6 +337,7 @@ class Bootstrap:
         self._joiner.begins_at = -inf
         if owner.ids is not None:
             self._owner, self._objection, self._replaced = owner.ids, owner.why_not, owner.replaced
+            self._lease_lasts_s = owner.lasts_s
             # The plan stands when another founder has taken the ownership lease for it.
             self._is_lease_free = owner.is_free or (self._is_lease_free and self._planned in owner.ids)
         if self._is_on:

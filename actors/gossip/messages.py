@@ -691,12 +691,14 @@ class LeaseOwner(Struct, frozen=True):
     is_free: the ownership lease is free, and the target lets only one cluster take it.
     why_not: why this server must found no cluster on that target, whatever other founders have seen.
     replaced: the earlier owners after which another cluster has served.
+    lasts_s: how long the ownership lease lasts without a renewal; 0 if it is released.
     """
 
     ids: list[str] | None = None
     is_free: bool = False
     why_not: str = ""
     replaced: tuple[str, ...] = ()
+    lasts_s: float = 0.0
 
 
 class Send(Effect, frozen=True):

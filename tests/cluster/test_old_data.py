@@ -300,8 +300,9 @@ def test_a_directory_without_a_quorum_leaves_the_target_alone_until_its_cluster_
 ) -> None:
     """Only a leader raises the level, so until then the server has old data and today's rules for the target."""
     (target := left.folder / "new.target").mkdir()
+    peers = [f"--peer={address}" for address in store.addresses]
     for server in store.servers:
-        server.options = (*server.options, "--backup-to", str(target), "--auto-recover", "--bootstrap-expect", "3")
+        server.options = (*peers, "--backup-to", str(target), "--auto-recover", "--bootstrap-expect", "3")
     alone, second, _ = store.servers
     alone.start()
     alone.wait_status("it has loaded its log", lambda status: status["store_keys"] and "backups" in status)

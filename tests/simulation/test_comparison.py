@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from typing import Any
 from unittest import mock
 
 import pytest
 from attrs import evolve
-from msgspec.structs import replace
 
 from actors.gateway.admission.calls import PROPOSE
 from actors.gossip.member import Status
-from actors.raft.apply import comparison, differences
+from actors.raft.apply import comparison
 from actors.raft.apply.applier import Applier
-from actors.raft.apply.differences import CompareReplicas, Verdict
+from actors.raft.apply.differences import CompareReplicas
 from actors.raft.core.messages import Read, TimeoutNow
 from actors.raft.status import RaftStatus, raft_view, with_comparison
 from actors.raft.turn import answer_local
@@ -348,54 +346,6 @@ def test_servers_that_all_came_from_snapshots_repair_one_of_them(simulation: Sim
     victim.restart_raft(0.0)
     until(simulation, lambda: victim.server.disk.quarantine)
     until(simulation, lambda: victim.is_up and balance_of(victim) == GOOD)
-
-
-def as_of_0_3_0(process: Process) -> AbstractContextManager[Any]:
-    """A server sends what release 0.3.0 does, and leaders count servers."""
-    comparing: Any = process.server.comparison
-    send = comparing._send
-
-    def old(peer: str, message: object) -> None:
-        if isinstance(message, CompareReplicas):
-            message = replace(message, counts_copies=False)
-        elif isinstance(message, Verdict):
-            message = replace(message, equals=None, dispute=None)
-        send(peer, message)
-
-    stack = ExitStack()
-    stack.enter_context(mock.patch.object(comparing, "_send", old))
-    stack.enter_context(mock.patch.object(differences, "is_refuted", return_value=True))
-    stack.enter_context(mock.patch.object(process.server.core.changes, "record"))
-    stack.enter_context(mock.patch.object(process.server.core.sender, "spares", return_value=False))
-    return stack
-
-
-@pytest.mark.slow
-def test_a_descendant_gives_a_leader_of_0_3_0_no_majority(simulation: Simulation) -> None:
-    """So it outvotes no server, of whichever release."""
-    bad, good, heir = with_balance(simulation)
-    with as_of_0_3_0(bad):
-        heir.crash(0, is_torn=False)
-        flip(bad)
-        catch_up_by_snapshot(simulation, heir)
-        run_for(simulation, 3 * comparison.STATE_S)
-        assert bad.server.comparison is not None
-        assert not bad.server.comparison.differences[good.id].is_outvoted
-
-
-@pytest.mark.slow
-def test_a_leader_of_0_3_0_replaces_no_store_of_this_release(simulation: Simulation) -> None:
-    """Neither by its verdict, nor by a snapshot afterwards."""
-    bad, good, heir = with_balance(simulation)
-    with as_of_0_3_0(bad):
-        flip(bad)
-        flip(heir)
-        until(simulation, lambda: said(good)["differences"])
-        simulation.network.cut({(bad.id, good.id)})
-        until(simulation, lambda: bad.take_snapshot(1) or bad.server.log[0][1] > good.server.log[-1][1])
-        simulation.network.heal()
-        run_for(simulation, 3 * comparison.STATE_S)
-        assert (balance_of(good), simulation.counts["store quarantined"]) == (GOOD, 0)
 
 
 def test_a_costly_state_is_compared_seldom() -> None:

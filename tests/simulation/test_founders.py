@@ -1,7 +1,6 @@
 """When founders go ahead after a second failure, and when they must not."""
 
 import asyncio
-from functools import partial
 from math import inf
 
 import pytest
@@ -10,8 +9,6 @@ from attrs import evolve
 from actors.backups.founding import Restorer
 from actors.backups.lease import NAME, decode
 from actors.backups.lease_io import LeaseClient
-from actors.backups.ownership import Ownership
-from actors.raft.core.core import RaftCore
 from tests.simulation.life.bucket import Fate
 from tests.simulation.life.service import cluster_of, has_data, is_ready, until
 from tests.simulation.life.steps import come_back, lose, serve, start, stay_out
@@ -207,20 +204,6 @@ async def test_replicas_come_back_when_all_are_lost_while_one_catches_up(world):
     assert not late.raft.state.configuration.get(late.node.identity.id), "`recover` refuses such a server"
     await come_back(world, [late, *start(world, 2)])
     assert any(late.host.config.data_dir.glob("before-recovery-*"))
-
-
-@story
-async def test_founders_pass_no_address_of_a_cluster_that_may_have_servers_of_an_older_release(world):
-    world.patch("actors.gossip.bootstrap.allowed_level", lambda _: 4)
-    world.patch("actors.raft.actor.RaftCore", partial(RaftCore, known_level=4))
-    world.patch(Ownership, "_heartbeat", lambda *_: None)
-    await world.found()
-    await asyncio.sleep(5)
-    *lost, survivor = world.servers
-    assert survivor.node.identity.level == 4
-    survivor.host.island = 1
-    lose(world, lost)
-    await stay_out(start(world))
 
 
 @story

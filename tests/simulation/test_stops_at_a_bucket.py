@@ -176,7 +176,7 @@ def test_a_stop_gets_over_a_mishap_at_any_of_its_requests(shop, fate, nth):
 @pytest.mark.parametrize(("fate", "is_large"), [(Fate.LOST, False), (Fate.ANSWER_LOST, True)])
 @pytest.mark.parametrize("nth", range(7))
 def test_a_stop_that_needs_a_base_gets_over_a_silence_at_any_request(shop, monkeypatch, fate, is_large, nth):
-    monkeypatch.setattr("actors.raft.backup_source.SHIPS_FROM_LEVEL", 99)
+    monkeypatch.setattr("actors.raft.backup_source.STORE", "an app that ships nothing")
     if is_large:
         monkeypatch.setattr("actors.backups.actor.SMALL_BYTES_MAX", 0)
 

@@ -97,7 +97,9 @@ class Cluster:
         ended = [server.name for server in chosen if not server.is_running]
         if ended:
             return f"{', '.join(ended)} ended"
-        return why_not_ready([server.look() for server in chosen], min(len(chosen), VOTERS_MAX))
+        # The first release, which makes old data for some tests, does not say whether it has caught up.
+        answers = [(status := server.look()) and {"caught_up": True} | status for server in chosen]
+        return why_not_ready(answers, min(len(chosen), VOTERS_MAX))
 
     def agree(self, servers: Iterable[Server] | None = None) -> float:
         """Wait until the servers (all that run if not given) agree; returns for how many seconds that took."""

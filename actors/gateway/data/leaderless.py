@@ -62,7 +62,7 @@ SEALED: Final = (
 )
 ASKS_TARGET: Final = (
     "after a start or a loss of contact, the leader must first check the backup target to see whether another "
-    "cluster has replaced this cluster"
+    "cluster has replaced this cluster. If this lasts, `health` at the leader says why"
 )
 
 

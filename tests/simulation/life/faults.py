@@ -380,7 +380,8 @@ async def a_majority_is_away_for_long(life):
 async def the_bucket_is_away(life):
     life.bucket.outage = life.rng.choice((Fate.REFUSED, Fate.LOST))
     await asyncio.sleep(life.rng.uniform(8.0, 16.0))
-    if life.first is the_bucket_is_away and life.second in _NEED_NO_BUCKET:
+    must_pause = life.habits.auto_recover and life.second is the_leader_is_lost
+    if life.first is the_bucket_is_away and life.second in _NEED_NO_BUCKET and not must_pause:
         await until(lambda: life.second in life.ended)
         since = life.now
         if not await until(lambda: life.serves_since(since), DESPITE_OUTAGE_S):

@@ -1,6 +1,7 @@
 """What must hold in a service's life.  The judge sees only clients' answers, exit codes and the bucket.
 
 1. No cluster takes a write after its successor has, unless it could ask neither the bucket nor that successor.
+   With `--auto-recover` it takes none then either, if one of its own voters has helped to begin the successor.
 2. Staging takes no write on production's target.
 3. An undisturbed leader ships a write within `SHIP_S`, and a committed write that was shipped is never lost.
 4. Any other acknowledged write is lost only if its cluster lost disks without an orderly stop, was silent, or
@@ -84,6 +85,8 @@ class Judge:
         """By cluster, when it has taken the ownership lease."""
         self._last_segment, self._previous_owners = (0, ""), {}
         self.has_only_passing_faults = True
+        self._given_up = set()
+        """The clusters of which a voter was in a successor at its first write."""
         self._could_meet_since = {}
         """By a process of a replaced cluster: since when its peers have led it to a server of the successor."""
 
@@ -145,6 +148,8 @@ class Judge:
         if process.host.service == STAGING:
             violated(Invariant.OWN_CLUSTER, f"{name} serves on production's target")
         self.writes[key] = Write(cluster, now)
+        if cluster not in self.served_from and process.host.config.auto_recover:
+            self._given_up.update(self._former_clusters(cluster))
         self.served_from.setdefault(cluster, now)
         self.served_at[cluster] = now
         if term := _term_led(process):
@@ -152,11 +157,17 @@ class Judge:
         if cluster != self.latest and any(now - one.troubled_at <= NOTICE_S for one in self._of(cluster)):
             self._beside_successor.add(key)
         if cluster != self.latest and sent_at > self.served_from[self.latest]:
+            if cluster in self._given_up:
+                violated(Invariant.ONE_CLUSTER, f"{name} takes a write, although a part of its cluster has gone on")
             if all(now - one.troubled_at > NOTICE_S for one in self._of(cluster)):
                 violated(Invariant.ONE_CLUSTER, f"{name} takes a write for {cluster}, which {self.latest} has replaced")
             if sent_at - self._could_meet_since.get(process, sent_at) > MEETS_S:
                 violated(Invariant.ONE_CLUSTER, f"{name} takes a write, although it reaches its successor")
             self._world.count("a replaced cluster that cannot ask the bucket takes a write")
+
+    def _former_clusters(self, successor):
+        hosts = {one.host for one in self._of(successor)}
+        return {self.survivors.voted_in[host] for host in hosts & self.survivors.voted_in.keys()} - {successor}
 
     def _check_shipped(self, key, process, term):
         # A recovered cluster may have to wait for the ownership lease, and then needs a base.

@@ -63,6 +63,8 @@ class Survivors:
         self.copies = {}
         """By host."""
         self._given_up = []
+        self.voted_in = {}
+        """By host, the cluster from which it has stepped aside before that had a successor."""
 
     async def watch(self):
         while True:
@@ -115,6 +117,8 @@ class Survivors:
         if not host.config.auto_recover:
             violated(Invariant.GOOD_COPY, f"{host.name} gives its copy up without --auto-recover")
         self._world.count("a survivor steps aside")
+        if copy.can_ship:
+            self.voted_in[host] = copy.cluster
         self._judge.must_keep(copy.keys, host)
         acknowledged = copy.unapplied & self._judge.writes.keys()
         self._given_up.append(GivenUp(host, acknowledged, max(host.config.data_dir.glob("before-recovery-*"))))

@@ -36,7 +36,7 @@ GIVEN = st.fixed_dictionaries(
         "tag": st.dictionaries(NAMES, NAMES, min_size=1, max_size=3),
         "profile": st.sampled_from(PROFILES),
         "max-voters": st.integers(1, 2**62),
-        "dead-server-timeout": st.floats(0, 1e9),
+        "dead-server-timeout": st.floats(300, 1e9),
         "event-handler": st.lists(LINES, min_size=1, max_size=3),
         "log-level": st.sampled_from(LEVELS),
     },

@@ -1,0 +1,79 @@
+"""With --auto-recover, stops a cluster before a part of it that is cut off can begin a successor. This is a pure core.
+
+A survivor steps aside only after it has watched the ownership lease stay unchanged for the lease's whole expiry, and
+has had no leader all that time (ownership.py). So no successor can begin within that time after either of these:
+
+- The leader has renewed the ownership lease.
+- The leader has heard from every server that could begin a successor.
+
+The cluster serves for a share of the expiry after the later of the two, and then pauses. So an outage of the target
+alone pauses nothing, and neither does the loss of a server alone.
+
+The servers that *count* are the voters and the standbys that answer. A server goes on counting when it loses its vote,
+because it cannot know that behind a partition. It stops counting when it is a silent standby while the leader renews
+the lease, since it has then been replaced, or when it leaves the cluster before the pause.
+
+The rule assumes that clocks run at about the same rate. A virtual machine that is paused, and whose clock stands still
+meanwhile, can serve for the rest of its time when it goes on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from math import inf
+from typing import Final
+
+from actors.raft.status import PeerStatus, RaftStatus
+
+SERVING_SHARE: Final = 0.75
+"""The rest of the expiry allows for late messages and for clocks that run at different rates."""
+
+
+class Fence:
+    """Until when one server may serve. The times are by the clock that goes on while a machine sleeps."""
+
+    def __init__(self, server_id: str, expiry_s: float, counted: Iterable[str]) -> None:
+        self._server_id, self._hold_s = server_id, SERVING_SHARE * expiry_s
+        self.until = -inf
+        self.counted = frozenset(counted)
+        """The ids of the servers that count. They outlast a restart, because a whole side may restart."""
+
+    def renewed(self, raft: RaftStatus, asked_at: float) -> None:
+        """The target has taken this leader's renewal."""
+        self.until = max(self.until, asked_at + self._hold_s)
+        if raft.established:
+            self.counted = self._present(raft)
+
+    def look(self, raft: RaftStatus, now: float) -> None:
+        """As the leader, note how long ago each server that counts was heard."""
+        peers = {peer.id: peer for peer in raft.peers}
+        if now < self.until:
+            self.counted &= peers.keys()
+        self.counted |= self._present(raft)
+        silent_s = max((self._silent_s(peers.get(one)) for one in self.counted), default=0.0)
+        self.until = max(self.until, now - silent_s + self._hold_s)
+
+    def told(self, left_s: float | None, counted: Iterable[str], asked_at: float) -> None:
+        """Take the word of the leader or of a voter. left_s: None if that server does not follow this rule."""
+        self.until = max(self.until, asked_at + (self._hold_s if left_s is None else min(left_s, self._hold_s)))
+        self.counted = frozenset(counted) or self.counted
+
+    def is_due(self, now: float) -> bool:
+        """Whether a follower should ask its leader, so that it has time to renew the lease if it has to take over."""
+        return self.until - now < SERVING_SHARE * self._hold_s
+
+    def missing(self, raft: RaftStatus) -> list[str]:
+        """The names of the servers that count and that this leader has not heard lately."""
+        peers = {peer.id: peer for peer in raft.peers}
+        silent = (one for one in self.counted if self._silent_s(peers.get(one)) >= self._hold_s / 2)
+        return sorted(peers[one].name if one in peers else one for one in silent)
+
+    def _present(self, raft: RaftStatus) -> frozenset[str]:
+        return frozenset(peer.id for peer in raft.peers if peer.voter or self._silent_s(peer) < self._hold_s / 2)
+
+    def _silent_s(self, peer: PeerStatus | None) -> float:
+        if peer and peer.id == self._server_id:
+            return 0.0
+        # A new leader takes all servers to be heard until they have had time to answer.
+        has_answered = peer and (peer.match_index or peer.snapshot)
+        return peer.heard_s_ago if peer and has_answered and peer.heard_s_ago is not None else inf

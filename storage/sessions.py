@@ -34,7 +34,14 @@ from storage.envelope import EXPIRED, MALFORMED, MANY, OPEN, OWNER_BYTES, RAW, S
 from storage.errors import BadSnapshotError
 from storage.kv.messages.protocol import asks_much, is_long
 from storage.kv.store import PUT_RESULT_BYTES, KeyValueStore
-from storage.levels import MORE_SESSIONS_LEVEL, PIECES_LEVEL, REFUSALS_LEVEL, SCHEDULER_LEVEL, SESSION_OWNERS_LEVEL
+from storage.levels import (
+    KEY_GAP_LEVEL,
+    MORE_SESSIONS_LEVEL,
+    PIECES_LEVEL,
+    REFUSALS_LEVEL,
+    SCHEDULER_LEVEL,
+    SESSION_OWNERS_LEVEL,
+)
 from storage.state_machine import (
     SNAPSHOT_CHUNK_BYTES_MAX,
     Levelled,
@@ -344,6 +351,8 @@ class SessionMachine(StateMachine):
             self._note_use()
             keys = self._inner.keyspace
             keys.begin_epoch(wall_us, keys.revision)
+            if self._level >= KEY_GAP_LEVEL:
+                keys.skip_lost_keys()
             keys.renumber_locks()
             for lease in keys.leases:
                 if lease.ends_ms > keys.time_ms:

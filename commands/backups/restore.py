@@ -86,7 +86,7 @@ def restore(
                 restore_state(remote, wanted, checked, force=force, replace=replace, owner=owner)
                 remote.show(report_of(file, checked), lambda done: f"restored {summary(done)}", err=file == STDIO)
                 return
-            survey = Survey(checked)
+            survey = Survey(checked, lacks_writes=not (checked.head.final or _is_own(checked.head, remote)))
             deleted = restore_keys(remote, wanted, survey, force=force, replace=replace, owner=owner)
             if deleted is None:
                 with closing(ClusterConnection(remote)) as cluster, cluster.shipping_around(is_atomic=False):
@@ -111,6 +111,12 @@ def _ship_to(location: str | Bucket, remote: Remote) -> Saved | None:
         cluster.find_others()
         cluster.ask(current_status, 0)  # Without a leader that is the error, and not the target.
         return cluster.ship()
+
+
+def _is_own(head: Head, remote: Remote) -> bool:
+    """Whether a backup is of this cluster, which still knows the keys that `Table.add` has given out since."""
+    with closing(ClusterConnection(remote)) as cluster:
+        return bool(cluster.ask(lambda client: client.call("status"), 0)["cluster_id"] == head.cluster_id)
 
 
 def _owner_of(location: str | Bucket) -> str:

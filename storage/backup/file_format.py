@@ -24,6 +24,9 @@ do not change how it is restored. So earlier releases may pass over them.
 A backup for etcd's clients begins with QUORATE BACKUP 3. It has the blocks of the first kind, and then what those
 clients look for: zeros up to a multiple of 512 bytes, and the SHA-256 of all bytes so far.
 
+From level 10 on, a backup of either kind begins with QUORATE BACKUP 4, and each payload is a zstd frame that states its
+size. The length and the CRC are those of the frame, so damage is found before anything is unpacked.
+
 The CRC of a block goes on from that of the block before it, so a block cannot be missing, repeated or moved unnoticed.
 A file without its end, or with anything after it, is refused.
 """
@@ -37,14 +40,17 @@ from typing import Annotated, BinaryIO, Final, Protocol, TypeAlias, TypeVar
 from zlib import crc32
 
 import msgspec
+from zstandard import ZstdCompressor, ZstdDecompressor, ZstdError, frame_content_size
 
 from storage.kv.state.records import REVISION_MAX, are_whole, deadline_of, deadlines_in
+from storage.levels import COMPRESSED_BACKUPS_LEVEL
 from transport.errors import QuorateError
 from transport.util.decoding import Decode, decoder
 
 MAGIC: Final = b"QUORATE BACKUP 1\n"
 STATE_MAGIC: Final = b"QUORATE BACKUP 2\n"
 DIGEST_MAGIC: Final = b"QUORATE BACKUP 3\n"
+COMPRESSED_MAGIC: Final = b"QUORATE BACKUP 4\n"
 ENCRYPTED_MAGIC: Final = b"QUORATE SECRET 1\n"
 FORGED: Final = b"QUORATE FORGED 1\n"
 """What an encrypted file reads as if it fails authentication (encrypted_target.py). It is never stored."""
@@ -52,7 +58,7 @@ WHY_FORGED: Final = "it fails authentication, so it was changed, cut short or re
 BLOCK_BYTES_MAX: Final = 8 << 20
 """A block has a page of the store, which is under 3 MiB; a longer one is damage."""
 
-_MAGICS: Final = MAGIC, STATE_MAGIC, DIGEST_MAGIC
+_MAGICS: Final = MAGIC, STATE_MAGIC, DIGEST_MAGIC, COMPRESSED_MAGIC
 _PREFIX: Final = Struct(">II")
 _SECTOR_BYTES: Final = 512
 _BOLT_BEGIN: Final = bytes(8) + b"\x04" + bytes(7) + b"\xed"
@@ -189,16 +195,22 @@ class _Digest:
 
 
 class BackupWriter:
-    """Writes one backup. What it raises is the file's OSError. with_digest: for etcd's clients; only of keys."""
+    """Writes one backup. What it raises is the file's OSError.
 
-    def __init__(self, file: Output, head: Head, *, with_digest: bool = False) -> None:
+    level: that of the cluster, if the file is to be kept; it decides the format. with_digest: for etcd's clients, and
+    only of keys.
+    """
+
+    def __init__(self, file: Output, head: Head, *, level: int = 0, with_digest: bool = False) -> None:
         self.head = head
         self.keys = 0
         self.bytes = 0
         self._file = file
         self._crc = 0
         self._digest = _Digest() if with_digest else None
-        self._write(DIGEST_MAGIC if with_digest else STATE_MAGIC if head.app else MAGIC)
+        self._zstd = ZstdCompressor(level=1) if level >= COMPRESSED_BACKUPS_LEVEL and not with_digest else None
+        plain = DIGEST_MAGIC if with_digest else STATE_MAGIC if head.app else MAGIC
+        self._write(COMPRESSED_MAGIC if self._zstd else plain)
         self._block(head)
 
     def add(
@@ -228,7 +240,7 @@ class BackupWriter:
             self._file.write(self._digest.trailer())
 
     def _block(self, block: Block) -> None:
-        payload = _encode(block)
+        payload = self._zstd.compress(_encode(block)) if self._zstd else _encode(block)
         self._crc = crc32(payload, self._crc)
         self._write(_PREFIX.pack(len(payload), self._crc))
         self._write(payload)
@@ -253,7 +265,11 @@ def _why_not_a_backup(begin: bytes) -> str:
         return "a program that expects text has changed it, such as > in PowerShell; copy it as binary data"
     if begin == _BOLT_BEGIN:
         return "it is a snapshot of etcd itself; restore it into an etcd, and copy the keys with `quorate move`"
-    return f"it does not begin with {MAGIC.decode().strip()!r}"
+    return (
+        "it is of a later release"
+        if begin.startswith(b"QUORATE BACKUP ") and begin.endswith(b"\n")
+        else "it does not begin with 'QUORATE BACKUP'"
+    )
 
 
 def _deadlines_in(block: Pairs) -> dict[str, int]:
@@ -289,10 +305,11 @@ class BackupReader:
         self._digest = _Digest() if magic == DIGEST_MAGIC else None
         if self._digest:
             self._digest.add(magic)
+        self._zstd = ZstdDecompressor() if magic == COMPRESSED_MAGIC else None
         head = self._block()
         if not isinstance(head, Head):
             raise self._damaged("it has no head")
-        if bool(head.app) != (magic == STATE_MAGIC):
+        if not self._zstd and bool(head.app) != (magic == STATE_MAGIC):
             raise self._damaged("its head is of another format")
         self.head: Head = head
 
@@ -340,8 +357,10 @@ class BackupReader:
         if crc != self._crc:
             raise self._damaged("a block does not match its checksum")
         try:
-            return _decode(payload)
-        except ValueError as error:
+            if self._zstd and not 0 < (size := frame_content_size(payload)) <= BLOCK_BYTES_MAX:
+                raise self._damaged(f"a block that unpacks to {size} bytes")
+            return _decode(self._zstd.decompress(payload) if self._zstd else payload)
+        except (ValueError, ZstdError) as error:
             raise self._damaged(f"a block does not decode: {error}") from None
 
     def _take(self, length: int) -> bytes:

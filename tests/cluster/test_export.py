@@ -136,10 +136,11 @@ def shop(client):
 def test_an_empty_store_gets_all_back_but_locks(server, client, shop, file):
     client.kv.put_many({f"odd/\0\ufffdxff{at}/": value for at, value in enumerate(AWKWARD)})
     client.kv.put("large", b"\xff" * VALUE_BYTES_MAX)
-    before = {key: value for key, (value, _) in server.state().items()}
+    whole = server.state().keys()
+    before = {key: value for key, (value, _) in server.state().items() if not key.endswith(".unique")}
     with client.lock("door", ttl_s=600):
         assert counts(server, "export", file)["leased"] == 1
-    for key in before:
+    for key in whole:
         client.kv.delete(key)
     file.write_bytes(jq(file.read_bytes(), "."))
     assert counts(server, "import", file, "--dry-run") == {"added": len(AWKWARD) + 5}
@@ -258,6 +259,8 @@ def test_without_a_shape_an_index_is_unique_unless_rows_share_a_value(server, cl
     client.kv.delete("replicated/~shape.shop")
     done = attempt(server, "import", file)
     assert (done.json["added"], done.json["taken"], "add --not-unique users.email" in done.err) == (3, 1, True)
+    assert "quorate index drop" in attempt(server, "import", file, "--not-unique", "users.email").err
+    client.kv.delete(next(key for key in server.state() if key.endswith(".unique")))  # as at level 9
     assert counts(server, "import", file, "--not-unique", "users.email") == {"added": 1, "unchanged": 3}
 
 

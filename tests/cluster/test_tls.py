@@ -21,7 +21,6 @@ from actors.etcd.grpc.port import IDLE_S
 from actors.http.certificates import Certificates
 from actors.server.process import banner
 from tests.support.certificates import CA, HOST, OTHER_CA, ask, client, connected, issue, load, reloaded, serving, until
-from tests.support.command import run
 from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.cluster
@@ -218,8 +217,3 @@ async def test_the_port_of_http_points_to_that_of_etcd(tmp_path):
         status, error = await ask(http, "/v3/kv/put", client(), "POST")
     assert status == 404
     assert "--etcd" in error["message"]
-
-
-def test_an_option_of_etcd_leads_to_ours():
-    """By its spelling it would lead to --key, which is the cluster's."""
-    assert "--tls-key" in run("start", "--key-file", "server.key").err

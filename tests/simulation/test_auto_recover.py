@@ -202,7 +202,7 @@ async def replace_a_majority_that_lives(world):
     for server in (leader, follower):
         server.host.island, server.host.reaches_bucket, server.host.listed_until = 1, False, world.now
     await come_back(world, [third, *start(world, 2, **AUTO)])
-    assert await takes_a_write(leader)
+    assert not await takes_a_write(leader)
     return leader, follower
 
 

@@ -9,8 +9,8 @@ import pytest
 from tests.simulation.life.bucket import Fate
 from tests.simulation.life.faults import _cut
 from tests.simulation.life.service import cluster_of, is_ready, until
+from tests.simulation.life.steps import cut_off, restart, serve, writes
 from tests.simulation.life.story import story
-from tests.simulation.test_replaced import cut_off, restart, serve, writes
 
 pytestmark = pytest.mark.slow
 
@@ -23,8 +23,9 @@ def add(world, count):
     return [world.add_host("app0", bootstrap_expect=3, **SETTINGS).start().host for _ in range(count)]
 
 
-def leader_first(world, hosts):
-    return sorted(hosts, key=lambda host: host.process is not world.leader)
+async def hosts_of(world):
+    """Found a cluster. Its leader's host comes first."""
+    return [server.host for server in await serve(world, **SETTINGS)]
 
 
 @pytest.mark.parametrize("twist", ["none", "the leader is the survivor", "a standby takes the vote", "and all restart"])
@@ -33,7 +34,7 @@ def test_the_old_side_stops_before_its_successor_begins(monkeypatch, twist):
 
 
 async def partition(world, twist):
-    hosts = leader_first(world, await serve(world, **SETTINGS))
+    hosts = await hosts_of(world)
     *old, survivor = reversed(hosts) if twist == "the leader is the survivor" else hosts
     if twist in ("a standby takes the vote", "and all restart"):
         old += add(world, 1)
@@ -56,7 +57,7 @@ async def partition(world, twist):
 
 @story
 async def test_the_pause_ends_when_the_server_or_the_bucket_is_back(world):
-    hosts = leader_first(world, await serve(world, **SETTINGS))
+    hosts = await hosts_of(world)
     for returns in ("the server", "the bucket"):
         world.bucket.outage, hosts[-1].island = Fate.REFUSED, 1
         await asyncio.sleep(LONG_S)
@@ -70,7 +71,7 @@ async def test_the_pause_ends_when_the_server_or_the_bucket_is_back(world):
 
 @story
 async def test_an_outage_of_the_bucket_pauses_nothing_beside_a_server_that_was_replaced(world):
-    *others, dead = leader_first(world, await serve(world, **SETTINGS))
+    *others, dead = await hosts_of(world)
     dead.switch_off()
     hosts = [*others, *add(world, 1)]
     await asyncio.sleep(LONG_S)
@@ -90,7 +91,7 @@ async def test_an_outage_of_the_bucket_pauses_nothing_beside_a_server_that_was_r
 @story
 async def test_founders_wait_for_an_old_server_that_calls_more_often_than_the_lease_lasts(world):
     """It never runs long enough to write to the target, and only its disk has the last write."""
-    old = await serve(world, **SETTINGS)
+    old = await hosts_of(world)
     for host in old:
         host.reaches_bucket = False
     await world.write("unshipped")

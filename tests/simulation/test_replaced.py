@@ -9,9 +9,10 @@ from attrs import evolve
 from actors.backups.lease import NAME
 from actors.backups.lease_io import FILE_NAME
 from actors.backups.ownership_actor import OwnershipActor
-from storage.kv.messages.protocol import list_keys, put
+from storage.kv.messages.protocol import list_keys
 from tests.simulation.life.bucket import Fate
 from tests.simulation.life.service import cluster_of, has_data, is_ready, leads, until
+from tests.simulation.life.steps import cut_off, restart, writes
 from tests.simulation.life.story import story
 
 pytestmark = pytest.mark.slow
@@ -32,26 +33,10 @@ async def replace(world, old, service="app0", **settings):
     return [server.host for server in world.servers]
 
 
-def cut_off(hosts):
-    for host in hosts:
-        host.island, host.reaches_bucket = 1, False
-
-
 async def reach_bucket(hosts):
     for host in hosts:
         host.reaches_bucket = True
     await asyncio.sleep(25)
-
-
-async def restart(hosts):
-    for host in hosts:
-        host.switch_off()
-        host.start()
-    await until(lambda: all(host.process.has_started for host in hosts))
-
-
-async def writes(host, within_s=12):
-    return await host.process.call(lambda node: node.propose(put("seat", b"x"), timeout_s=within_s), within_s)
 
 
 async def assert_stopped(hosts):

@@ -45,6 +45,7 @@ _INSTANCE: Final = f"{ROOT}[^/]+/[^/]+/"
 _FIELD: Final = re.compile(_NAMES + r"(?!\.keys/)([^/~][^/]*)(?:/(.*))?", re.DOTALL).fullmatch
 _WAITING: Final = re.compile(_NAMES + "~queue/([^/]+)/(delayed|claimed|failed|errors)/(.*)", re.DOTALL).fullmatch
 _IN_INSTANCE: Final = re.compile(_INSTANCE).match
+_IN_RAW_INSTANCE: Final = re.compile(_INSTANCE.encode()).match
 
 is_class_end: Final = re.compile(f"{ROOT}[^/]+0").fullmatch
 """Matches the end of the range that holds all instances of a class."""
@@ -103,6 +104,11 @@ def key_path_of(key: str) -> KeyPath | None:
     if found := _WAITING(key):
         return KeyPath(found[1], found[2], found[3], found[5], found[4])
     return None
+
+
+def instance_of(key: bytes) -> bytes:
+    """The prefix of the instance to which a key belongs; empty for a key outside of all instances."""
+    return found[0] if (found := _IN_RAW_INSTANCE(key)) else b""
 
 
 def within_instance(key: str) -> str:

@@ -14,8 +14,9 @@ from typing import Final, NamedTuple
 from attrs import define, field
 
 from storage.kv.messages.etcd_protocol import KeyValue
+from storage.kv.messages.key_counters import after_gap
 from storage.kv.messages.keys import Span, is_one_key, is_text, prefix_span
-from storage.kv.messages.layout import ROOT
+from storage.kv.messages.layout import KEY_BLOCKS, KEY_COUNTERS, ROOT, instance_of, is_counter
 from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX
 from storage.kv.state.claims import ReservedMs, make_ready
 from storage.kv.state.deadlines import LOG_TIME_BASE, TIME_LEFT_MAX_MS, is_waiting_item
@@ -377,6 +378,23 @@ class Keyspace:
             kv.create_revision = kv.mod_revision = revision
             kv.lease = self.leases.of_key[kv.key].id  # a record of level 1 does not name it
         self.load(self.revision + len(locks), locks)
+
+    def skip_lost_keys(self) -> None:
+        """Let the counters of `Table.add` jump, and remove its blocks, because a lost epoch may have used more keys."""
+        changed: list[KeyValue] = []
+        start, end = prefix_span(ROOT.encode())
+        # It leaps from one instance to the next, so that the pages with rows stay packed.
+        while first := next(self.records.pairs(start, end), None):
+            if not (instance := instance_of(first[0])):
+                start = first[0] + b"\0"
+                continue
+            for key, record in self.records.pairs(*prefix_span(instance + KEY_COUNTERS.encode())):
+                if is_counter(key):
+                    changed.append(counter := key_value(key, record))
+                    counter.value = after_gap(counter.value)
+            changed += [KeyValue(key) for key, _ in self.records.pairs(*prefix_span(instance + KEY_BLOCKS.encode()))]
+            start = prefix_span(instance)[1]
+        self.load(self.revision, changed)
 
     def note_step(self, step: Sweep) -> None:
         """Note a step of a large delete. The oldest ones are joined: a frozen view may be older than all of them."""

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from storage.kv.messages.protocol import put
 from tests.simulation.life.service import cluster_of, is_ready, until
 
 AUTO = {"auto_recover": True}
@@ -87,3 +88,19 @@ async def grow_to_six(world):
     await come_back(world, servers)
     voters = [one for one in servers if one.raft.state.is_voter][:3]
     return voters, [one for one in servers if one not in voters]
+
+
+def cut_off(hosts):
+    for host in hosts:
+        host.island, host.reaches_bucket = 1, False
+
+
+async def restart(hosts):
+    for host in hosts:
+        host.switch_off()
+        host.start()
+    await until(lambda: all(host.process.has_started for host in hosts))
+
+
+async def writes(host, within_s=12):
+    return await host.process.call(lambda node: node.propose(put("seat", b"x"), timeout_s=within_s), within_s)

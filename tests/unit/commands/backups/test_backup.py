@@ -56,7 +56,7 @@ def test_a_backup_that_loses_its_view_holds_no_half_of_a_large_delete(
 
     def call(op: str, asked: Any = None) -> object:
         if op != "backup":
-            return {"members": [], "status": {"cluster_id": "c", "doubt": ""}}[op]
+            return {"members": [], "status": {"cluster_id": "c", "doubt": "", "level": 10}}[op]
         if asked["start"]:
             raise Unreachable("the server has died")
         return to_builtins(backups.BackupView(store.keyspace).page(""), builtin_types=[bytes])

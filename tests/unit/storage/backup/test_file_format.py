@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import gzip
 import random
+import struct
 from hashlib import sha256
 from io import BytesIO
+from zlib import crc32
 
 import pytest
+from zstandard import ZstdCompressor
 
 from actors.raft.apply import backups
 from actors.raft.apply.backups import UNREAD_S, VIEWS_MAX, Views
-from storage.backup.file_format import BackupError, BackupReader, BackupWriter, Head, Pair
+from storage.backup.file_format import BLOCK_BYTES_MAX, BackupError, BackupReader, BackupWriter, Head, Pair
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.protocol import encode, put, put_many
 from storage.kv.state.keyspace import Keyspace
@@ -21,10 +24,10 @@ PAGES: list[list[Pair]] = [[("a", b"1"), ("ä/b", b"\xff\x00")], [("c", b"")], [
 HEAD = Head(17, "c1", 1.5, "1.0")
 
 
-def written(*, with_digest: bool = False) -> bytes:
+def written(*, with_digest: bool = False, level: int = 9) -> bytes:
     """A backup of three pages."""
     file = BytesIO()
-    writer = BackupWriter(file, HEAD, with_digest=with_digest)
+    writer = BackupWriter(file, HEAD, with_digest=with_digest, level=level)
     for page in PAGES:
         writer.add(page)
     writer.end()
@@ -55,10 +58,24 @@ def test_a_backup_for_etcds_clients_ends_with_its_digest() -> None:
             read(bytes(damaged))
 
 
-@pytest.mark.parametrize("with_digest", [False, True])
-def test_a_backup_cut_off_anywhere_is_refused(with_digest: bool) -> None:
+def test_a_backup_is_compressed_only_at_a_level_that_no_earlier_release_knows():
+    assert read(written(level=10)) == read(written())
+    assert len(written(level=10)) < 300 < 5_000 < len(written())
+    assert written().startswith(b"QUORATE BACKUP 1\n")
+    assert written(level=10, with_digest=True) == written(with_digest=True)
+
+
+@pytest.mark.parametrize("states_size", [True, False])
+def test_a_block_is_not_unpacked_unless_it_is_known_to_be_small(states_size):
+    frame = ZstdCompressor(write_content_size=states_size).compress(bytes(BLOCK_BYTES_MAX + 1))
+    with pytest.raises(BackupError, match="a block that unpacks to"):
+        read(b"QUORATE BACKUP 4\n" + struct.pack(">II", len(frame), crc32(frame)) + frame)
+
+
+@pytest.mark.parametrize(("with_digest", "level"), [(False, 9), (True, 9), (False, 10)])
+def test_a_backup_cut_off_anywhere_is_refused(with_digest: bool, level: int) -> None:
     """At every byte: the end alone says that nothing is missing."""
-    whole = written(with_digest=with_digest)
+    whole = written(with_digest=with_digest, level=level)
     for length in range(len(whole)):
         with pytest.raises(BackupError, match="file is"):
             read(whole[:length])
@@ -73,7 +90,8 @@ def test_a_backup_cut_off_anywhere_is_refused(with_digest: bool) -> None:
         (gzip.compress(written()), "it is compressed; unpack it with gunzip first"),
         (written().replace(b"\n", b"\r\n"), "a program that expects text has changed it"),
         (written().decode("latin-1").encode("utf-16"), "a program that expects text has changed it"),
-        (b"QUORATE BACKUP 9\n" + written()[17:], "it does not begin with 'QUORATE BACKUP 1'"),
+        (b"QUORATE BACKUP 9\n" + written()[17:], "it is of a later release"),
+        (b"hello", "it does not begin with 'QUORATE BACKUP'"),
     ],
 )
 def test_what_became_of_a_backup(data: bytes, why: str) -> None:
@@ -82,11 +100,12 @@ def test_what_became_of_a_backup(data: bytes, why: str) -> None:
         read(data)
 
 
-def test_a_changed_byte_is_found(seed: int) -> None:
+@pytest.mark.parametrize("level", [9, 10])
+def test_a_changed_byte_is_found(seed: int, level: int) -> None:
     """One bit of any byte, the first hundred and a thousand others."""
     rng = random.Random(seed)
-    whole = written()
-    for at in [*range(100), *rng.sample(range(len(whole)), 1_000)]:
+    whole = written(level=level)
+    for at in [*range(100), *rng.choices(range(len(whole)), k=1_000)]:
         damaged = bytearray(whole)
         damaged[at] ^= 1 << rng.randrange(8)
         with pytest.raises(BackupError):

@@ -253,6 +253,9 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Replicated classes": [REPLICATED],
         "Captured data": ["unit/quorate/replicated/test_captured.py::test_the_example_in_the_manual"],
         "A transaction that runs once": ["unit/quorate/replicated/test_blocks.py::test_the_example_in_the_manual"],
+        "Behind another project's storage interface": [
+            "unit/quorate/replicated/test_blocks.py::test_the_manuals_storage_writes_only_if_its_lock_ends_well"
+        ],
         "Savepoints": ["unit/quorate/replicated/test_savepoints.py::test_the_example_in_the_manual"],
     },
     "docs/applications/live-updates.md": {

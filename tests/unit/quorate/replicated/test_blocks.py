@@ -289,3 +289,15 @@ def test_the_example_in_the_manual():
     for heading in "Replicated classes", "A transaction that runs once":
         exec(blocks("docs/applications/classes.md", heading)[0].text, page)
     assert page["desk"].count() == 2
+
+
+def test_the_manuals_storage_writes_only_if_its_lock_ends_well():
+    page = {"__name__": __name__}
+    for heading in "Replicated classes", "A transaction that runs once", "Behind another project's storage interface":
+        exec(blocks("docs/applications/classes.md", heading)[0].text, page)
+    storage = page["storage"]
+    with suppress(KeyError), storage.acquire_lock():
+        storage.write("notes.txt", page["BytesIO"](b"coffee"))
+        raise KeyError
+    with storage.acquire_lock():
+        assert storage.read("notes.txt") == b"tea"

@@ -22,6 +22,7 @@ from transport.client.dealer import (
     handshake_error,
     make_client_socket,
     read_news,
+    silence_error,
     use_key,
 )
 from transport.client.frames import decode_answer
@@ -234,9 +235,9 @@ class ClientLink:
                 continue
             is_lost = bool(event & DISCONNECTED)
             if is_lost and not self.is_up:
-                self.last_error = handshake_error(self.where, self.key)
-                self._is_key_refused = True
                 has_hung_up = self._loop.time() - self._opened_at < HUNG_UP_WITHIN_S
+                self.last_error = handshake_error(self.where, self.key) if has_hung_up else silence_error(self.where)
+                self._is_key_refused = True
                 self.refusals = self.refusals + 1 if has_hung_up else 0
             self._set_up(is_up=not is_lost)
         if is_lost and not self._closed:

@@ -162,6 +162,14 @@ def key_error(address: Address, key: ClusterKey | None) -> str:
     )
 
 
+def silence_error(address: Address) -> str:
+    """The error of a client whose handshake gets no answer."""
+    return (
+        f"{address} accepts connections, but does not answer: the server is paused or very busy, or it is not a "
+        "Quorate server"
+    )
+
+
 def handshake_error(address: Address, key: ClusterKey | None) -> str:
     """The error of a client whose connections are accepted, but whose handshakes fail."""
     if key is None:

@@ -6,6 +6,7 @@ ZeroMQ itself never connects again after some of the handshakes that fail, and s
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
 
 import pytest
@@ -39,6 +40,14 @@ async def test_a_client_goes_on_when_its_server_has_its_key_again(key: ClusterKe
                 await until(lambda: "turned the connection away" in link.last_error)
             with FakeServer(script, port, key):
                 assert await client.kv.put("a", "1") == 1
+
+
+async def test_the_key_is_not_blamed_for_a_server_that_is_paused(key, monkeypatch):
+    monkeypatch.setattr("transport.client.dealer._HANDSHAKE_MS", 100)
+    monkeypatch.setattr("transport.client.connection.HUNG_UP_WITHIN_S", 0.05)
+    with socket.create_server(("127.0.0.1", 0)) as paused, pytest.raises(Unreachable, match="the server is paused"):
+        async with Client(f"127.0.0.1:{paused.getsockname()[1]}", key=key, timeout_s=0.5):
+            pass
 
 
 @pytest.mark.parametrize("is_secured", [False, True], ids=["no key", "key"])

@@ -7,8 +7,9 @@ loop with a savepoint for each row takes linear time.
 Reference counts tell the two cases apart. A row counts as held unless we can account for every reference to each of
 its mutable objects. A reference that we do not know about therefore costs time, but cannot make a rollback miss a row.
 
-The savepoint of a nested command can reach its caller's rows only through its arguments. So if the caller holds many
-rows, it copies those arguments instead, and a loop over a list of rows takes linear time too.
+The savepoint of a nested command can reach its caller's rows only through its arguments, among which the cached
+properties of its `self` count. So if the caller holds many rows, it copies those arguments instead, and a loop over a
+list of rows takes linear time too.
 """
 
 from __future__ import annotations

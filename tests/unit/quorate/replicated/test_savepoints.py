@@ -5,6 +5,7 @@ import collections
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, make_dataclass
+from functools import cached_property
 from random import Random
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -413,3 +414,26 @@ def test_a_loop_of_commands_over_held_rows_takes_linear_time(site, monkeypatch, 
     monkeypatch.setattr(Contents, "_save", lambda *given: (save(*given), real(*given))[1])
     save = Mock()
     assert copied(200) < 5 * copied(50)
+
+
+def test_a_nested_command_is_undone_in_a_row_that_a_cached_property_holds():
+    class Club(Site, name="club"):
+        @cached_property
+        def owner(self):
+            return self.users[1]
+
+        @command
+        def upgrade(self):
+            self.owner.plan += 1
+            raise UndoError
+
+        @command
+        def try_upgrade(self):
+            assert self.owner.plan == 0
+            with suppress(UndoError):
+                self.upgrade()
+
+    club = Club.in_memory()
+    run_command(club, lambda club: club.users.set(1, User(1)))
+    club.try_upgrade()
+    assert run_command(club, lambda club: club.users[1].plan) == 0

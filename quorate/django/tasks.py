@@ -39,6 +39,7 @@ from quorate.django.transactions import open_transaction
 from quorate.django.values import plain_json
 from quorate.internals import method_counts_of
 from quorate.replicated.calls.statistics import names_of
+from quorate.replicated.methods import is_method_running
 from quorate.replicated.workers.failures import UNLIMITED, is_from_exit
 from quorate.replicated.workers.handlers import causes_of, outside_time_limit
 from quorate.replicated.workers.stops import is_exiting
@@ -142,6 +143,11 @@ class TaskBackend(BaseTaskBackend):
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         self.validate_task(task)
+        if is_method_running():  # The outbox would get a task for each run, even if the call fails.
+            raise TypeError(
+                "the task was not enqueued, because it cannot be part of a replicated method or a `transaction` block. "
+                "Enqueue it afterwards, or append to a Queue of your class instead"
+            )
         _import_task(task.module_path)  # Otherwise only the worker would notice that it cannot find the task.
         arguments = json.dumps(plain_json([args, kwargs], "the arguments of a task"))
         connection = open_transaction()

@@ -16,7 +16,7 @@ from django.test import TestCase, TransactionTestCase, override_settings
 from django.utils.timezone import now
 from web import tasks
 
-from quorate import NoLeader, TooLarge, hosted
+from quorate import NoLeader, Replicated, TooLarge, command, hosted
 from quorate.django.models import OutboxTask
 from quorate.django.outbox import Outbox
 from quorate.django.task_store import Tasks
@@ -29,6 +29,12 @@ runs = []
 @tasks.task
 def note(value):
     runs.append(value)
+
+
+class Shop(Replicated, name="outbox-shop"):
+    @command
+    def buy(self):
+        note.enqueue(1)
 
 
 def run_tasks(seconds=0, queue_name="default"):
@@ -63,6 +69,11 @@ class Commits(TransactionTestCase):
         # Each test gets a new backend, which has seen no outage.
         backend = {"BACKEND": "quorate.django.tasks.TaskBackend", "QUEUES": ["default", "slow"]}
         self.enterContext(override_settings(TASKS={"default": backend | {"OPTIONS": {"keep_s": 60}}}))
+
+    def test_a_method_cannot_enqueue_a_task_for_each_of_its_runs(self):
+        with atomic(), pytest.raises(TypeError, match="cannot be part of a replicated method"):
+            Shop.on(client).buy()
+        assert run_tasks() == []
 
     def test_a_task_reaches_the_store_at_the_commit(self):
         with atomic():

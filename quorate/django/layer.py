@@ -30,7 +30,7 @@ _ECHO_WAIT_S: Final = 5
 _FLUSH_ROWS: Final = 1000
 
 
-class _Channels(Replicated, name="django-channels"):
+class _Channels(Replicated, name="django-channels", dropped=["operations.sent_at"]):
     operations: Topic[Operation] = Topic(keep_s=KEEP_MIN_S)
     waiting: Table[tuple[str, int], bytes]
     """The numbered messages of each named channel. The items of a Queue would not expire."""

@@ -11,6 +11,10 @@ The web application is Flask under gunicorn, with 2 workers of 4 threads on a ho
 the requests reach the leader or the primary without a delay. Among five servers, PostgreSQL waits for two standbys.
 The application that reads from PostgreSQL's local standby does not check that a visitor's writes have arrived there.
 
+The rows named ten-... have a page as real applications make it: nine requests in ten make ten queries, for nine single
+rows and a range of 20. FastAPI runs in 2 workers of uvicorn, with `.aio` and with psycopg's asyncio connections. With
+Zipf's keys, some rows are far more popular than others. With uniform keys, a worker seldom reads a row twice.
+
 A row's load and its baseline alternate in short runs. Every answer is checked, and after each row the shop's books
 must show every call once. Round trips are how much longer a call takes at 20 ms between hosts, divided by the delay
 that was added; replication is included.
@@ -68,6 +72,8 @@ class Row(NamedTuple):
     delay_ms: float = 0
     longer: int = 1
     hosts: int = HOSTS
+    warm_up_s: float = 1
+    """How long a web application is used before the first round. Every thread connects, and its caches fill."""
 
     @property
     def has_round_trips(self) -> bool:
@@ -97,6 +103,14 @@ def _web_rows(suffix: str, visitors: int, delay_ms: float) -> dict[str, Row]:
     return {f"web-{suffix}": plain, f"bookmarks-{suffix}": marked, f"standby-{suffix}": standby}
 
 
+def _ten_queries(framework: str, keys: str, visitors: int) -> Row:
+    load = Calls(
+        QUORATE, f"ten queries, {keys} keys", 1, visitors, web_hosts=1, reads_locally=True, framework=framework
+    )
+    title = f"{framework} with bookmarks, {load.kind}, {visitors} visitor{'s' * (visitors > 1)}"
+    return Row(title, load, STANDBY, load._replace(system=POSTGRES), delay_ms=2, longer=2, warm_up_s=5)
+
+
 ROWS: Final = {
     "booking-2ms": beside_postgres("a booking", "booking", 2),
     "transfer-2ms": beside_postgres("a transfer", "transfer", 2),
@@ -108,6 +122,11 @@ ROWS: Final = {
     **_web_rows("lone-2ms", 1, 2),
     **_web_rows("2ms", 8, 2),
     **_web_rows("20ms", 8, FAR_MS),
+    **{
+        f"ten-{framework.lower()}{suffix}": _ten_queries(framework, keys, visitors)
+        for framework in ("Flask", "FastAPI")
+        for suffix, keys, visitors in (("-lone", "Zipf's", 1), ("", "Zipf's", 8), ("-uniform", "uniform", 8))
+    },
     "web-all-2ms": _web(8, 2, HOSTS),
     "five-2ms": beside_postgres("a booking with five voters", "booking", 2)._replace(hosts=5),
     "booking": beside_postgres("a booking", "booking"),
@@ -139,8 +158,8 @@ class Site:
             self.shop = QuorateShop(stack, folder, self.network)
         self.books = Counter[str]()
         self._system, self._stack = system, stack
-        self._web_ports: dict[bool, list[int]] = {}
-        """The ports of the applications that read locally, and of those that do not."""
+        self._web_ports: dict[tuple[str, bool], list[int]] = {}
+        """The ports of the applications, by their framework and by whether they read locally."""
 
     def add_parts(self) -> None:
         """Fill the large table, and wait for its index."""
@@ -154,10 +173,10 @@ class Site:
             return self.shop.door
         if not self._web_ports:
             self.shop.fill("articles", ARTICLES)
-        ports = self._web_ports.setdefault(load.reads_locally, [])
+        ports = self._web_ports.setdefault((load.framework, load.reads_locally), [])
         for door in self.shop.doors[::-1][len(ports) : load.web_hosts]:
             ports.append(free_ports(1))
-            serve(self._stack, _folder(self._stack), door, ports[-1], reads_locally=load.reads_locally)
+            serve(self._stack, _folder(self._stack), door, ports[-1], load)
         return Visitors(ports[: load.web_hosts])
 
     def check(self) -> None:
@@ -193,7 +212,7 @@ class Testbed:
         }
         for load in loads:
             if load.web_hosts:
-                self._run(load._replace(tasks=16 * load.web_hosts), row.delay_ms, 1)  # Every thread connects.
+                self._run(load._replace(tasks=16 * load.web_hosts), row.delay_ms, row.warm_up_s)
         runs = dict(zip(loads, alternate(loads, rounds), strict=True))
         round_trips = []
         for load in runs if row.has_round_trips else ():

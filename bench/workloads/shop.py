@@ -11,7 +11,9 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import dataclass
-from random import randrange, sample
+from functools import cache
+from itertools import accumulate
+from random import choices, randrange, sample
 from threading import Barrier
 from time import monotonic
 from typing import Any, Final, NamedTuple, Protocol
@@ -28,6 +30,8 @@ ARTICLES: Final = 100_000
 """What the web application sells. There are so many that a worker has seldom seen the one that it is asked for."""
 SHELF: Final = 20
 """The articles of one page."""
+SINGLE_ROWS: Final = 9
+"""A page of ten queries reads so many single articles, and one shelf."""
 PARTS: Final = int(os.environ.get("ROWS_MAX", "1000000"))
 """The rows of the large table, which has an index by price."""
 _PRIME: Final = 2_654_435_761
@@ -204,6 +208,30 @@ def _visit() -> Call:
     return Call("buy", (uuid4().hex, key), price_of(key), {"orders": price_of(key)})
 
 
+@cache
+def _zipf_weights() -> list[float]:
+    return [*accumulate(1 / rank for rank in range(1, ARTICLES - SHELF + 1))]
+
+
+def _zipf_keys(count: int) -> list[int]:
+    """The second most popular article is read half as often as the first, and so on. The popular ones lie far apart."""
+    ranks = choices(range(ARTICLES - SHELF), cum_weights=_zipf_weights(), k=count)
+    return [rank * _PRIME % (ARTICLES - SHELF) for rank in ranks]
+
+
+def _uniform_keys(count: int) -> list[int]:
+    return choices(range(ARTICLES - SHELF), k=count)
+
+
+def _ten_queries(keys_of: Callable[[int], list[int]]) -> Call:
+    if randrange(10) == 0:
+        (key,) = keys_of(1)
+        return Call("buy", (uuid4().hex, key), price_of(key), {"orders": price_of(key)})
+    start, *keys = keys_of(1 + SINGLE_ROWS)
+    prices = [*map(price_of, keys), *range(price_of(start), price_of(start + SHELF))]
+    return Call("front", (start, ",".join(map(str, keys))), prices)
+
+
 def _part(key: int) -> Call:
     return Call("part", (key,), _part_price(key))
 
@@ -231,6 +259,8 @@ KINDS: Final[Mapping[str, Callable[[], Call]]] = {
     "hot row": lambda: _restock(0),
     "restock": lambda: _restock(randrange(WATCHED.start)),
     "visit": _visit,
+    "ten queries, Zipf's keys": lambda: _ten_queries(_zipf_keys),
+    "ten queries, uniform keys": lambda: _ten_queries(_uniform_keys),
     **PART_KINDS,
 }
 """What makes the next call of each kind."""
@@ -241,6 +271,7 @@ class Calls(NamedTuple):
 
     web_hosts: if not 0, the tasks are visitors of a web application on so many hosts.
     reads_locally: whether that application uses bookmarks on Quorate, or reads from its host's standby on PostgreSQL.
+    framework: that of the application, "Flask" or "FastAPI".
     """
 
     system: str
@@ -250,6 +281,7 @@ class Calls(NamedTuple):
     watches: int = 0
     web_hosts: int = 0
     reads_locally: bool = False
+    framework: str = "Flask"
 
 
 Caller = Callable[..., Any]

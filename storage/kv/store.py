@@ -29,6 +29,7 @@ from storage.kv.messages.commit_protocol import (
     Fetch,
     Fetched,
     IndexFetch,
+    KeptFetch,
     KeyedCommit,
     OffsetFetch,
     TimedCommit,
@@ -101,6 +102,7 @@ from storage.kv.state.read_views import LIST_VIEWS_MAX
 from storage.kv.state.records import found, revision_of, value_of
 from storage.kv.tables.catalog import browse
 from storage.kv.tables.commits import apply_commit, fetch
+from storage.kv.tables.kept_fetches import with_changes
 from storage.kv.tables.keyed_commits import replaced_jobs
 from storage.kv.tables.lookups import first_duplicates
 from storage.kv.tables.reservations import may_take_at, reserved_ms
@@ -179,6 +181,7 @@ class KeyValueStore(StateMachine):
             CountFetch: self._count_fetch,
             OffsetFetch: self._count_fetch,
             DuplicateFetch: lambda query: first_duplicates(self._keys, query),
+            KeptFetch: self._kept_fetch,
             CloseView: self._close_view,
             Grant: self._grant,
             Renew: self._renew,
@@ -373,6 +376,8 @@ class KeyValueStore(StateMachine):
             asked = decode_query(query)
         except UNDECODABLE:
             return 0
+        if type(asked) is KeptFetch:
+            asked = asked.fetch
         if isinstance(asked, Fetch):
             return LIST_BYTES_MAX if asked.pages else sum(len(self._record(key) or b"") for key in asked.keys)
         if type(asked) is etcd.RangeRequest:
@@ -677,6 +682,10 @@ class KeyValueStore(StateMachine):
         if self._level < INDEX_COUNTS_LEVEL:
             return Failed("bad_request", "servers count in an index from level 5 on: read its pages instead")
         return self._index_fetch(query)
+
+    def _kept_fetch(self, query: KeptFetch) -> KvResult | KeyChanges | etcd.Result:
+        answer = self._handlers[type(query.fetch)](query.fetch)
+        return with_changes(self._keys, query, answer) if type(answer) is Fetched else answer
 
     def _close_view(self, query: CloseView) -> KvResult:
         self._keys.history.call_views.close(query.reader)

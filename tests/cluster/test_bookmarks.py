@@ -12,10 +12,12 @@ from quorate import Bookmark, OutcomeUnknown, Refused, SyncClient, run_query
 from quorate.bookmarks import BLOCK, STRAYS, MarkedCall, parse
 from quorate.internals import has_local_socket, has_own_server
 from quorate.replicated.backends import LAST_WRITE
+from quorate.replicated.calls import kept_answers
 from quorate.replicated.calls.call import Invocation
 from quorate.replicated.calls.links import LocalLink, LoopLink
 from quorate.web import WSGIBookmarks
 from tests.cluster.harness import generate, lose, recover
+from tests.serializability.repeat_visitors import RepeatChecker, Wall
 from tests.serializability.visitors import Board, Checker, without_comparison
 from tests.support.fetches import record_fetches
 from tests.support.slow_links import SLOW_LINKS, slow_down
@@ -25,7 +27,15 @@ from transport.protocol import LINEARIZABLE, LOCAL
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
-PATHS = {("single fetch", True), ("direct", True), ("shared", True), ("long", True), ("shared", False), ("long", False)}
+PATHS = {
+    ("single fetch", True),
+    ("direct", True),
+    ("shared", True),
+    ("long", True),
+    ("single fetch", False),
+    ("shared", False),
+    ("long", False),
+}
 """Each path of a query, with whether the call blocks."""
 RESTORED, RECOVERED = 1_000_000, 2_000_000
 
@@ -48,6 +58,7 @@ def client(shared):
 def cost(monkeypatch):
     """Makes a call, and returns the consistencies of its fetches."""
     fetches = record_fetches(monkeypatch.setattr)
+    monkeypatch.setattr(kept_answers, "FRESH_S", 0)  # Otherwise, the time would decide whether a query asks.
 
     def cost_of(call):
         fetches.clear()
@@ -80,6 +91,55 @@ def test_a_bad_text_costs_one_ordinary_read(cost, client, way):
         with Bookmark(str(seen)):
             reached(cost, read)
     assert cost(read) == [LINEARIZABLE]
+
+
+def ask_by(way, method):
+    return method if way == "blocking" else lambda: asyncio.run(method.aio())
+
+
+@pytest.mark.parametrize("way", ["blocking", "aio"])
+def test_a_repeated_query_stays_in_its_process_until_the_client_writes(cost, client, monkeypatch, way):
+    board = Board.on(client)
+    read = ask_by(way, board.one)
+    text = reached(cost, read)
+    monkeypatch.setattr(kept_answers, "FRESH_S", DEADLINE_S)
+    with Bookmark(text):
+        assert [cost(read), cost(read)] == [[LOCAL], []]
+    assert cost(read) == [LINEARIZABLE]
+    board.write(7)
+    with Bookmark(text):
+        wait_until("the write is seen", lambda: read()[0] == {7}, DEADLINE_S / 2)
+
+
+@pytest.mark.parametrize("way", ["blocking", "aio"])
+def test_a_host_that_is_cut_off_stops_answering_from_what_is_kept(cluster, way):
+    server = cluster.form(3).followers()[0]
+    write(leader := cluster.leader(), 1)
+    with beside(server) as client, Bookmark():
+        read = ask_by(way, Board.on(client).one)
+        assert [read()[0] for _ in range(5)] == [{1}] * 5
+        cluster.isolate(server)
+        Context().run(write, leader, 2)
+        wait_until("the leader answers instead", lambda: read()[0] == {2})
+
+
+@pytest.mark.parametrize("way", ["blocking", "aio"])
+def test_the_client_of_a_single_server_keeps_answers_too(cost, cluster, monkeypatch, way):
+    with SyncClient(cluster.form(1).leader().address, timeout_s=DEADLINE_S) as client, Bookmark():
+        monkeypatch.setattr(kept_answers, "FRESH_S", DEADLINE_S)
+        Board.on(client).write(1)
+        wait_until("a query makes no request", lambda: not cost(ask_by(way, Board.on(client).one)))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("way", ["blocking", "aio"])
+def test_a_limited_key_reads_locally_at_a_server_of_the_previous_release(cost, cluster, previous, tmp_path, way):
+    cluster.program, cluster.key = previous, generate(tmp_path / "key")
+    key = generate(tmp_path / "limited", "--client-of", str(cluster.key), "--role", "write", "--prefix", "replicated/")
+    with beside(cluster.form(3).followers()[0], key=key) as client:
+        Board.on(client).write(1)
+        with Bookmark(reached(cost, read := ask_by(way, Board.on(client).one))):
+            assert read()[0] == {1}
 
 
 def test_a_thread_uses_a_bookmark_only_if_it_is_given_one(cost, client):
@@ -153,14 +213,14 @@ def test_a_limited_key_reads_locally_and_gains_no_right(cost, cluster, tmp_path)
 
 
 @contextmanager
-def replicas_on(servers):
+def replicas_on(servers, kind=Board):
     """Each host has threads with the local socket, threads without it, which share batches, and tasks."""
     with ExitStack() as stack:
         replicas = []
         for server in servers:
             near, far = (stack.enter_context(beside(server, timeout_s=3)) for _ in range(2))
             far._thread().has_local_socket = lambda: False
-            replicas += [(Board.on(near), True), (Board.on(far), True), (Board.on(near), False)]
+            replicas += [(kind.on(near), True), (kind.on(far), True), (kind.on(near), False)]
         yield replicas
 
 
@@ -175,9 +235,9 @@ def lose_answers(patch, link, rng):
     patch.setattr(link, "propose", propose)
 
 
-def write(server, version):
+def write(server, version, kind=Board):
     with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
-        wait_until("the version is written", lambda: Board.on(client).write(version))
+        wait_until("the version is written", lambda: kind.on(client).write(version))
 
 
 def lag(cluster, rng):
@@ -262,3 +322,64 @@ def test_the_checker_fails_without_the_comparison_of_revisions(cluster, monkeypa
     lag(cluster, Random(0))
     with replicas_on(cluster.servers) as replicas, pytest.raises(AssertionError, match="a promise was broken"):
         visit_until("a visitor goes back", Checker(Random(0)), replicas, lambda: False)
+
+
+@pytest.fixture
+def repeating(monkeypatch):
+    """A checker whose clients use their kept answers for a long time, on which no promise of order may depend."""
+    monkeypatch.setattr(kept_answers, "FRESH_S", 0.2)
+    return RepeatChecker(Random(0), monkeypatch)
+
+
+@pytest.mark.long
+def test_kept_answers_break_no_promise_during_faults(cluster, tmp_path, repeating):
+    def restore():
+        assert cluster.leader().cli("restore", backup, "--replace", "--force").code == 0
+
+    def kill(server):
+        server.kill()
+        cluster.leader()
+        server.start()
+        cluster.agree()
+
+    def cut_off(server):
+        others = [other for other in cluster.servers if other is not server]
+        cluster.isolate(server)
+        cluster.leader(others)
+
+    def has_tried_everything():
+        return len(+repeating.hits) == 6 and len(repeating.vanished) == 2
+
+    write(first := cluster.form(3).leader(), RESTORED, Wall)
+    assert first.cli("backup", backup := str(tmp_path / "backup")).code == 0
+    write(first, 1, Wall)
+    with replicas_on(cluster.servers, Wall) as replicas:
+        visit_until("each query was answered from what is kept", repeating, replicas, has_tried_everything)
+        for fault in (
+            lambda: kill(cluster.leader()),
+            lambda: cut_off(cluster.followers()[0]),
+            restore,
+            lambda: kill(cluster.followers()[0]),
+            lambda: cut_off(cluster.leader()),
+        ):
+            visit_during(fault, repeating, replicas)
+            cluster.heal()
+            cluster.agree()
+        repeating.hits.clear()
+        repeating.vanished.clear()
+        visit_until("answers are kept again", repeating, replicas, has_tried_everything)
+    assert repeating.latest >= RESTORED
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("overlooked", [b"/version", b"/notes/", b"/heap/"])
+def test_the_checker_fails_if_clients_overlook_changes(cluster, monkeypatch, repeating, overlooked):
+    def move_on(shelf, changed, revision):
+        original(shelf, [key for key in changed if overlooked not in key], revision)
+
+    original = kept_answers.Shelf.move_on
+    monkeypatch.setattr(kept_answers.Shelf, "move_on", move_on)
+    monkeypatch.setattr("tests.serializability.repeat_visitors.HEAP_ROWS", 100)  # The server can list so few changes.
+    write(cluster.form(3).leader(), 1, Wall)
+    with replicas_on(cluster.servers, Wall) as replicas, pytest.raises(AssertionError, match="a promise was broken"):
+        visit_until("a visitor goes back", repeating, replicas, lambda: False)

@@ -18,11 +18,13 @@ BOARD = """
 import asyncio, sys
 from quorate import Bookmark, SyncClient
 from quorate.internals import has_own_server
+from quorate.replicated.calls import kept_answers
 from tests.serializability.visitors import Board
 from tests.support.fetches import record_fetches
 from tests.support.waiting import DEADLINE_S, wait_until
 
 fetches = record_fetches()
+kept_answers.FRESH_S = 0  # Otherwise, the time would decide whether a query asks its server.
 leader, follower = (SyncClient(address, timeout_s=DEADLINE_S) for address in sys.argv[1:])
 writer, reader = Board.on(leader), Board.on(follower)
 writer.write(0)

@@ -18,7 +18,7 @@ import pytest
 from quorate import Client, NoLeader, OutcomeUnknown
 from quorate.replicated.backends import ClusterBackend
 from quorate.replicated.calls import call as calls
-from quorate.replicated.calls import runner
+from quorate.replicated.calls import kept_answers, kept_query, runner
 from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.batchers import LoopBatcher
 from quorate.replicated.calls.fetcher import Cache, OwnServerNotes
@@ -36,7 +36,7 @@ from tests.serializability.venue import CONSUMERS, Operation, Venue
 from tests.unit.actors.runtime.virtual_time import VirtualLoop
 from transport.client.own_reads import OWN
 from transport.client.requests import WATCH
-from transport.protocol import LINEARIZABLE
+from transport.protocol import LINEARIZABLE, LOCAL
 
 LAGS: Final = 0, 3, 12, 3, 6
 IN_BURSTS: Final = range(1, sys.maxsize, 4)
@@ -186,6 +186,9 @@ class _LockstepLink(LoopLink):
     async def _sleep(self, seconds: float) -> None:
         self._wait(asyncio.sleep(seconds))
 
+    async def _read_local(self, query: bytes) -> bytes | None:
+        return await self.read_own(query, LOCAL)
+
     def _wait(self, work: Awaitable[Any]) -> Any:
         self.asked.put(work)
         result, error = self.answered.get()
@@ -197,6 +200,10 @@ class _LockstepLink(LoopLink):
 async def _settle_long(owner: runner.Runner, call: calls.MethodCall, cache: Cache, _: object) -> None:
     link = _LockstepLink(owner._client, call)
     await _in_lockstep(link, Batch(link, cache, [call]).settle_long)
+
+
+async def _leave_to_thread(owner: runner.Runner, query: calls.Invocation[Any], *_: object) -> None:
+    query.kept = owner._batchers.kept
 
 
 async def _join_directly(batcher: Any, client: Any, call: calls.MethodCall) -> None:
@@ -216,7 +223,12 @@ async def _join_directly(batcher: Any, client: Any, call: calls.MethodCall) -> N
 
 
 def _run_short(link: _LockstepLink, call: Any) -> None:
-    short = SingleFetch(call.method, lambda *request: run_at_once(link.read_own(*request[:2])), call.pid)
+    def read(query: bytes, consistency: str, _: None) -> bytes | None:
+        return run_at_once(link.read_own(query, consistency))
+
+    short = SingleFetch(call.method, read, call.pid)
+    if call.method.kept and call.method.at_least is not None:
+        short = kept_query.KeptQuery(call.method, read, call.pid, call.method.kept, link._client)
     try:
         if outcome := call.context.run(short.run):
             call.value, call.transaction = outcome.value, outcome.transaction
@@ -274,11 +286,14 @@ def simulate(work: Coroutine[Any, Any, None], seed: int, *, is_direct: bool) -> 
         for name, module in [*sys.modules.items()]:
             if name.startswith("quorate.replicated.") and getattr(module, "monotonic", None) is time.monotonic:
                 patch.setattr(module, "monotonic", loop.get_loop().time)
+        for module in kept_answers, kept_query:
+            patch.setattr(module, "real_monotonic", loop.get_loop().time)
         patch.setattr(runner.Runner, "_settle_long", _settle_long)
         patch.setattr(ClusterBackend, "link_for", _BlockCaller.link_for)
         patch.setattr(ClusterBackend, "check_blocking", lambda *_: None)
         if is_direct:
             patch.setattr(LoopBatcher, "join", _join_directly)
+            patch.setattr(runner.Runner, "_run_kept", _leave_to_thread)
         patch.setattr(renewals.Watchdog, "add", lambda *_: None)
         patch.setattr(failures, "random", Random(seed))
         patch.setattr(keyspace, "EXPIRED_KEYS_MAX", 1)  # Overdue rows are left over, as in a mass expiry.

@@ -4,7 +4,8 @@ from quorate.replicated.calls import links
 from tests.support.waiting import DEADLINE_S
 from transport.client import own_server
 from transport.client.blocking import ClientThread
-from transport.protocol import LINEARIZABLE
+from transport.client.local_route import LocalRoute
+from transport.protocol import LINEARIZABLE, LOCAL
 
 
 def record_fetches(patch=setattr):
@@ -23,4 +24,5 @@ def record_fetches(patch=setattr):
     spy(links.Link, "read", lambda *_: LINEARIZABLE)
     spy(links, "read_own", lambda _, options: options["consistency"])
     spy(ClientThread, "read_own", lambda arguments, _: arguments[2])
+    spy(LocalRoute, "read_from_task", lambda *_: LOCAL)
     return fetches

@@ -1,4 +1,5 @@
 """The client's side of the local socket (transport/local_socket.py): a thread asks its host's server, and waits itself.
+A task uses the socket only for local reads, and its event loop waits.
 
 A request is sent only once. If it gets no result, it goes to the port, and a command keeps its number in the session.
 own_server.py then decides when the socket is used again.
@@ -9,6 +10,7 @@ leaves no answer for another call to find.
 
 from __future__ import annotations
 
+import asyncio
 import hmac
 import os
 from collections import deque
@@ -30,6 +32,7 @@ from transport.client.requests import STALL_S, Call, Calls
 from transport.local_socket import LENGTH, LOCAL_BYTES_MAX, NONCE_BYTES, READ_BYTES, TICKET, SocketTicket, framed, proof
 from transport.protocol import (
     LINEARIZABLE,
+    LOCAL,
     SESSION_PROPOSE,
     Code,
     Failure,
@@ -49,6 +52,8 @@ from transport.wire import encode_body
 CONNECTIONS_MAX: Final = 16
 """Of one client.  Further threads go to the port, where their calls share requests."""
 
+_TASK_BYTES_MAX: Final = 4 << 10
+"""An idle connection takes so much without a wait, so a task has to wait only for the answer."""
 _GRACE_S: Final = 0.1
 """A gateway refuses a request up to a tick after its deadline, and may then know that nothing was applied."""
 _TIMES_KEPT: Final = 8
@@ -85,22 +90,47 @@ class Pool:
         try:
             if (socket := self._take_idle()) is None:
                 socket = self._new_socket()
-                self._shake_hands(socket, until)
+                expected = self._greet(socket, _receive(socket, until), until)
+                _check_proof(_receive(socket, until), expected)
             _send(socket, body, until)
             is_sent = True
             answer = _receive(socket, until)
         except BaseException as error:
-            if socket is not None:
-                self._discard(socket)
-            # An OSError without a number is the program's, as from `gevent.Timeout(1, TimeoutError)`.
-            if not isinstance(error, OSError) or error.errno is None or is_from_signal(error):
+            if not self._has_failed(socket, error, is_sent=is_sent):
                 raise
-            if is_sent:
-                return _NO_ANSWER
-            self._grows_from = monotonic() + own_server.PROBE_S
-            raise NotSentError from (None if self._open else error)
+            return _NO_ANSWER
         self._idle.append(socket)
         return _decode_response(answer)
+
+    async def ask_from_task(self, body: bytes, until: float) -> Response:
+        """`ask` without blocking the running loop."""
+        socket, is_sent = None, False
+        try:
+            if (socket := self._take_idle()) is None:
+                socket = self._new_socket()
+                expected = self._greet(socket, await _receive_in_task(socket, until), 0.0)
+                _check_proof(await _receive_in_task(socket, until), expected)
+            _send(socket, body, 0.0)
+            is_sent = True
+            answer = await _receive_in_task(socket, until)
+        except BaseException as error:
+            if not self._has_failed(socket, error, is_sent=is_sent):
+                raise
+            return _NO_ANSWER
+        self._idle.append(socket)
+        return _decode_response(answer)
+
+    def _has_failed(self, socket: UnixSocket | None, error: BaseException, *, is_sent: bool) -> bool:
+        """Discard a connection; returns whether the error is its own.  Raises NotSentError if nothing was sent."""
+        if socket is not None:
+            self._discard(socket)
+        # An OSError without a number is the program's, as from `gevent.Timeout(1, TimeoutError)`.
+        if not isinstance(error, OSError) or error.errno is None or is_from_signal(error):
+            return False
+        if is_sent:
+            return True
+        self._grows_from = monotonic() + own_server.PROBE_S
+        raise NotSentError from (None if self._open else error)
 
     def _take_idle(self) -> UnixSocket | None:
         try:
@@ -125,16 +155,17 @@ class Pool:
         self._open.add(ref(socket, self._open.discard))
         return socket
 
-    def _shake_hands(self, socket: UnixSocket, until: float) -> None:
-        """Raises OSError, also if another process has taken the name after the server's end."""
+    def _greet(self, socket: UnixSocket, challenge: bytes, until: float) -> bytes:
+        """Answer the server's challenge, and return the proof that it must give.
+
+        Raises OSError, also if another process has taken the name after the server's end.
+        """
         ticket, nonce = self._ticket, os.urandom(NONCE_BYTES)
         # The proof alone would let another user relay the handshake into a container.
         if socket.listening_user(ticket.name) != ticket.user:
             raise _socket_error(EACCES)
-        nonces = _receive(socket, until) + nonce
-        _send(socket, nonce + proof(ticket.secret, b"client", nonces) + ticket.holder, until)
-        if not hmac.compare_digest(_receive(socket, until), proof(ticket.secret, b"server", nonces)):
-            raise _socket_error(EACCES)
+        _send(socket, nonce + proof(ticket.secret, b"client", challenge + nonce) + ticket.holder, until)
+        return proof(ticket.secret, b"server", challenge + nonce)
 
     def close(self) -> None:
         """End all connections.  A thread that waits on one wakes up, and closes it."""
@@ -160,6 +191,11 @@ class Pool:
 
 def _socket_error(number: int) -> OSError:
     return OSError(number, os.strerror(number))
+
+
+def _check_proof(given: bytes, expected: bytes) -> None:
+    if not hmac.compare_digest(given, expected):
+        raise _socket_error(EACCES)
 
 
 def _send(socket: UnixSocket, body: bytes, until: float) -> None:
@@ -189,6 +225,32 @@ def _receive_some(socket: UnixSocket, until: float) -> bytes:
     if not (data := socket.recv(READ_BYTES)):
         raise _socket_error(ECONNRESET)
     return data
+
+
+async def _receive_in_task(socket: UnixSocket, until: float) -> bytes:
+    loop, number, data = asyncio.get_running_loop(), socket.fileno(), bytearray()
+    while len(data) < LENGTH.size or len(data) - LENGTH.size < LENGTH.unpack_from(data)[0]:
+        ready = loop.create_future()
+        timer = loop.call_later(until - monotonic(), _wake, ready)
+        try:
+            loop.add_reader(number, _wake, ready)
+            await ready
+        finally:
+            timer.cancel()
+            loop.remove_reader(number)
+        try:
+            part = socket.recv(READ_BYTES)
+        except BlockingIOError:
+            raise _socket_error(ETIMEDOUT) from None
+        if not part:
+            raise _socket_error(ECONNRESET)
+        data += part
+    return bytes(data[LENGTH.size :])
+
+
+def _wake(ready: asyncio.Future[None]) -> None:
+    if not ready.done():
+        ready.set_result(None)
 
 
 class CommitTimes:
@@ -293,6 +355,21 @@ class LocalRoute:
             self._trip_s = monotonic() - began
         return _decode_read(response.payload)[0]
 
+    async def read_from_task(self, query: bytes, timeout_s: float) -> bytes | None:
+        """A local `read` that does not block the running loop."""
+        wait_s = min(own_server.PATIENCE_S, timeout_s / 4)
+        request = Request(0, "read", encode_payload((query, LOCAL)), int(wait_s * 1000), (), "", True)
+        pool, body = self._prepare(request, _TASK_BYTES_MAX)
+        try:
+            response = await pool.ask_from_task(body, monotonic() + wait_s)
+        except NotSentError as error:
+            self._note_unsent(error)
+            raise
+        if response.code == _OK:
+            return _decode_read(response.payload)[0]
+        self._note_refusal(response)
+        return None
+
     def propose(self, call: Call, payload: bytes) -> bytes | None:
         """The result of a numbered command; None if it has to go to the port.  Raises RequestFailed."""
         began = monotonic()
@@ -312,16 +389,27 @@ class LocalRoute:
         return outcome if isinstance(outcome, bytes) else None
 
     def _exchange(self, request: Request, until: float) -> Response:
-        pool, grant = self._pool, self._calls.grant
-        body = encode_body(request if grant is None else LimitedRequest(request, grant))
-        if pool is None or len(body) > LOCAL_BYTES_MAX:
-            raise NotSentError
+        pool, body = self._prepare(request, LOCAL_BYTES_MAX)
         try:
             response = pool.ask(body, until)
         except NotSentError as error:
-            if error.__cause__:
-                self.breaker.failed()
+            self._note_unsent(error)
             raise
-        if response.code != _OK and response.code not in CALLERS_FAULTS:
-            self.breaker.failed()
+        if response.code != _OK:
+            self._note_refusal(response)
         return response
+
+    def _prepare(self, request: Request, bytes_max: int) -> tuple[Pool, bytes]:
+        pool, grant = self._pool, self._calls.grant
+        body = encode_body(request if grant is None else LimitedRequest(request, grant))
+        if pool is None or len(body) > bytes_max:
+            raise NotSentError
+        return pool, body
+
+    def _note_unsent(self, error: NotSentError) -> None:
+        if error.__cause__:
+            self.breaker.failed()
+
+    def _note_refusal(self, response: Response) -> None:
+        if response.code not in CALLERS_FAULTS:
+            self.breaker.failed()

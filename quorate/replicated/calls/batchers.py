@@ -159,10 +159,12 @@ class ThreadBatcher(_Batcher):
         self._contested_until: dict[str, float] = {}
         """By the label of a method."""
 
-    def run_short(self, query: SingleFetch, now: float) -> Outcome[Any] | None:
-        """Run a query on the short path, unless so many threads call that they had better share a batch."""
-        if len(self._under_way) >= DIRECT_CALLS_MAX or now < self._crowded_until:
-            return None
+    def is_crowded(self, now: float) -> bool:
+        """Whether so many threads call that they had better share their fetches in a batch."""
+        return len(self._under_way) >= DIRECT_CALLS_MAX or now < self._crowded_until
+
+    def run_short(self, query: SingleFetch) -> Outcome[Any] | None:
+        """Run a query on the short path."""
         try:
             self._under_way.add(query)
             return query.run()
@@ -314,9 +316,16 @@ class LoopBatcher(_Batcher):
         self.long_calls = asyncio.Semaphore(LONG_CALLS_MAX)
         self.open_calls: dict[MethodCall, None] = {}
         """The calls whose tasks wait, oldest first."""
+        self.short_fetches = 0
+        """How many queries wait for a fetch of their own, without a batch."""
         self._loop = loop
         self._drivers: set[asyncio.Task[None]] = set()
         self._next_tick = 0.0
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether other tasks wait already, so that a query had better share its fetch with theirs."""
+        return bool(self.open_calls or self.short_fetches)
 
     def join(self, client: AnyClient, call: MethodCall) -> asyncio.Future[None]:
         """Queue a call; the future is done when it has an ending. Its task then takes it out of `open_calls`."""

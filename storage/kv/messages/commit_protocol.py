@@ -138,6 +138,30 @@ class Fetched(Struct, tag="fetched", array_like=True, frozen=True):
     revision: int
 
 
+class KeptFetch(Struct, tag="kept_list", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A fetch of the present by a client that keeps answers, which it knows to be true at the revision `since`.
+
+    history: the id of the history that has told it so. prefixes: of the keys whose changes it wants to know.
+    """
+
+    fetch: Fetch | IndexFetch | CountFetch | OffsetFetch
+    history: int
+    since: int
+    prefixes: Annotated[tuple[str, ...], Meta(max_length=RANGES_MAX)]
+
+
+class KeptFetched(Struct, tag="kept", array_like=True, frozen=True):
+    """The answer to a `KeptFetch`.
+
+    history: the id of this server's history, or 0 if the answer must not be kept.
+    changed: the keys that have changed since the client's revision, or None if it has to drop all that it has kept.
+    """
+
+    fetched: Fetched
+    history: int
+    changed: list[bytes] | None
+
+
 class Ticket(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """Makes a commit respect the reservations in a key (storage/kv/tables/reservations.py)."""
 

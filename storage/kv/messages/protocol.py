@@ -26,6 +26,8 @@ from storage.kv.messages.commit_protocol import (
     Fetch,
     Fetched,
     IndexFetch,
+    KeptFetch,
+    KeptFetched,
     KeyedCommit,
     OffsetFetch,
     Retry,
@@ -386,10 +388,23 @@ Query: TypeAlias = (
     | CountFetch
     | OffsetFetch
     | DuplicateFetch
+    | KeptFetch
     | CloseView
 )
 KvResult: TypeAlias = (
-    Changed | Found | Leased | Answered | Page | Catalog | Changes | Fetched | Unindexed | Claimed | Retry | Failed
+    Changed
+    | Found
+    | Leased
+    | Answered
+    | Page
+    | Catalog
+    | Changes
+    | Fetched
+    | KeptFetched
+    | Unindexed
+    | Claimed
+    | Retry
+    | Failed
 )
 
 encode = msgspec.msgpack.Encoder().encode
@@ -427,6 +442,8 @@ def is_long(query: bytes) -> bool:
         asked = decode_query(query)
     except UNDECODABLE:
         return False
+    if type(asked) is KeptFetch:
+        asked = asked.fetch
     match asked:
         case Fetch():
             rows = len(asked.keys) + _FEW_KEYS * len(asked.counts)

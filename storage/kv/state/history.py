@@ -21,9 +21,11 @@ from array import array
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from functools import cached_property
 from heapq import merge
 from itertools import chain, compress, groupby
 from operator import not_
+from secrets import randbits
 from sys import maxsize
 from typing import Final, NamedTuple
 
@@ -120,6 +122,11 @@ class History:
 
     def __len__(self) -> int:
         return self._full_count + len(self._keys)
+
+    @cached_property
+    def id(self) -> int:
+        """Tells it from the history of another server, and from this server's before a restart or a new state."""
+        return 1 + randbits(62)
 
     @property
     def size(self) -> int:
@@ -248,6 +255,15 @@ class History:
         """The changes after a revision, in order. A record after one may be ELSEWHERE."""
         for block, first in self._since(revision):
             yield from map(block.change, range(first, len(block.keys)))
+
+    def keys_after(self, revision: int, most: int) -> list[bytes] | None:
+        """The key of each change after a revision, or None if there are more than `most` changes."""
+        keys: list[bytes] = []
+        for block, first in self._since(revision):
+            if len(keys) + len(block.keys) - first > most:
+                return None
+            keys += block.keys[first:]
+        return keys
 
     def within(self, span: Span, revision: int, records: SortedMap | None = None) -> Iterator[KeyChange]:
         """As `after`, for the keys of a span. With the store's records, no record is ELSEWHERE."""

@@ -18,7 +18,7 @@ from tests.serializability.visitors import Board, Checker, without_comparison
 from transport.client.frames import of_cluster
 from transport.protocol import LINEARIZABLE
 
-PATHS = {False: {"shared", "long"}, True: {"single fetch", "direct"}}
+PATHS = {False: {"single fetch", "shared", "long"}, True: {"single fetch", "direct"}}
 
 
 def check(seed, is_direct):

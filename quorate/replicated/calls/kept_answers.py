@@ -1,0 +1,196 @@
+"""`KeptAnswers`: the rows, pages and counts that a client's bookmarked queries have read, for the next such queries.
+
+Each fetch of such a query names the revision of what is kept, and this host's server adds the keys that have changed
+since then (storage/kv/tables/kept_fetches.py). These rules keep the promises of a bookmark:
+
+1. A kept answer is true from its own revision up to that of its `Shelf`. Outdated answers are removed before the shelf
+   moves on, and a shelf never moves back. So a reader needs no lock, and an interrupt leaves nothing wrong behind.
+2. A run reads at one revision, which must have reached its bookmark and the client's own last write.
+3. A shelf serves only for FRESH_S after the start of a request that the server has answered. So a server that is cut
+   off, or that has stopped accepting the client's key, ends the use of the shelf too.
+4. A shelf belongs to one history of one server, and to one list of rights. After a restart, a restore or a recovery,
+   or if the server cannot list the changes, the client begins a new shelf.
+
+Only bytes are kept, and each run decodes its own objects, so a caller may change what it gets.
+"""
+
+from __future__ import annotations
+
+from _thread import RLock
+from collections import OrderedDict
+from itertools import chain
+from typing import Any, Final
+
+from msgspec import Struct
+
+from quorate.replicated.transactions.working_set import Question
+from storage.kv.messages.commit_protocol import Fetch, Fetched, KeptFetch, KeptFetched, OffsetPage, guarded
+from storage.kv.messages.index_entries import is_lookup
+from storage.kv.messages.keys import Span, key_bytes, key_text
+from storage.kv.messages.protocol import Failed, decode_result, encode
+from transport.system.clock import real_monotonic
+
+FRESH_S = 0.01
+"""For so long after it has asked its server, a client answers from what it has kept."""
+KEPT_BYTES_MAX = 16 << 20
+"""About how much memory one client's answers may take. Those that were used least recently go first."""
+_ANSWER_BYTES_MAX: Final = 256 << 10
+_ENTRY_BYTES: Final = 350
+_RANGE_BYTES: Final = 900
+_PAGED_ROW_BYTES: Final = 150
+"""About what Python needs for a row, for a page or a count, and for a row in a page, besides their keys and values."""
+_PAUSE_MIN_S: Final = 0.05
+_PAUSE_MAX_S: Final = 10.0
+
+
+class Shelf:
+    """The answers that are true at one revision of a history."""
+
+    def __init__(self, history: int = 0, prefixes: tuple[str, ...] = (), revision: int = 0) -> None:
+        self.history, self.prefixes, self.revision = history, prefixes, revision
+        self.fresh_until = 0.0
+        self.size = 0
+        self._entries: OrderedDict[Question, tuple[Any, int, int, bytes]] = OrderedDict()
+        """Each is an answer, the revision at which it was read, its size, and for a range its place in `_spans`."""
+        self._spans: dict[bytes, dict[Question, Span]] = {}
+        """The keys that each page or count depends on, under the prefix that all those keys share."""
+        self._prefix_lengths: set[int] = set()
+
+    def answer(self, question: Question, revision: int) -> Any:
+        """The answer at a revision that the shelf has already reached, or None if it is not known."""
+        try:
+            self._entries.move_to_end(question)
+            entry = self._entries[question]
+        except KeyError:
+            return None
+        return entry[0] if entry[1] <= revision else None
+
+    def move_on(self, changed: list[bytes], revision: int) -> None:
+        """Go to a later revision, at which only these keys are different."""
+        for key in changed:
+            self._drop(key_text(key))
+            for length in self._prefix_lengths:
+                if spans := self._spans.get(key[:length]):
+                    for question in [one for one, (start, end) in spans.items() if start <= key < end]:
+                        self._drop(question)
+        self.revision = revision
+
+    def add(self, query: Fetch, answer: Fetched) -> None:
+        """Keep what a fetch has found at the shelf's revision."""
+        for at, row in enumerate(answer.rows):
+            key = query.keys[at]
+            self._put(key, row, _ENTRY_BYTES + len(key) + len(row[0] or b""), b"")
+        if answer.pages or answer.counts:
+            for page, rows in zip(query.pages, answer.pages, strict=False):
+                found = rows[0]
+                size = _PAGED_ROW_BYTES * len(found) + sum(map(len, chain.from_iterable(found)))
+                self._put_range(page, rows, size, found[-1][0] if found and rows[1] else None)
+            for span, count in zip(query.counts, answer.counts, strict=False):
+                self._put_range(span, count, 0, None)
+        while self.size > KEPT_BYTES_MAX and self._entries:
+            self._forget(*self._entries.popitem(last=False))
+
+    def _put_range(self, question: Any, answer: Any, size: int, last: str | None) -> None:
+        """last: the key at which a page ends before the end of its range."""
+        start, end = question[:2]
+        size += _RANGE_BYTES + 3 * (len(start) + len(end))
+        if question in self._entries or size > _ANSWER_BYTES_MAX:
+            return
+        if is_lookup(start):
+            start, end = guarded(start, end)  # Any row of the table may enter the range of an index.
+            last = None
+        low, high = key_bytes(start), key_bytes(end)
+        if last is not None and type(question) is not OffsetPage:
+            # If all later rows go, the page still says that more follow, and the next page is then empty.
+            low, high = (key_bytes(last), high) if question[2] else (low, key_bytes(last) + b"\0")
+        prefix = _common_prefix(low, high)
+        self._prefix_lengths.add(len(prefix))
+        self._spans.setdefault(prefix, {})[question] = low, high
+        self._put(question, answer, size, prefix)
+
+    def _put(self, question: Question, answer: Any, size: int, prefix: bytes) -> None:
+        if size <= _ANSWER_BYTES_MAX and question not in self._entries:
+            self._entries[question] = answer, self.revision, size, prefix
+            self.size += size
+
+    def _drop(self, question: Question) -> None:
+        if entry := self._entries.pop(question, None):
+            self._forget(question, entry)
+
+    def _forget(self, question: Question, entry: tuple[Any, int, int, bytes]) -> None:
+        self.size -= entry[2]
+        if not isinstance(question, str):
+            spans = self._spans[entry[3]]
+            del spans[question]
+            if not spans:
+                del self._spans[entry[3]]
+
+
+def _common_prefix(one: bytes, other: bytes) -> bytes:
+    """Every key between two keys begins with this."""
+    length = min(len(one), len(other))
+    difference = int.from_bytes(one[:length]) ^ int.from_bytes(other[:length])
+    return one[: length - (difference.bit_length() + 7) // 8]
+
+
+class Asked(Struct, frozen=True):
+    """A fetch that is on its way to this host's server. body: the request."""
+
+    body: bytes
+    query: Fetch
+    shelf: Shelf
+    prefixes: tuple[str, ...]
+    began: float
+
+
+class KeptAnswers:
+    """What one client keeps in one process. Threads, tasks and signal handlers share it."""
+
+    def __init__(self) -> None:
+        self.shelf = Shelf()
+        self.written = 0
+        """The revision of the client's last write."""
+        self._lock = RLock()
+        self._is_learning = False
+        """A signal's handler may make a call while its thread holds the lock."""
+        self._paused_until, self._pause_s = 0.0, _PAUSE_MIN_S
+
+    def ask(self, query: Fetch, prefixes: tuple[str, ...]) -> Asked:
+        """Prepare a local read of the present. prefixes: those of the keys that the client may read."""
+        shelf, now = self.shelf, real_monotonic()
+        if now < self._paused_until:
+            return Asked(encode(query), query, shelf, prefixes, now)
+        history = shelf.history if shelf.prefixes == prefixes else 0
+        return Asked(encode(KeptFetch(query, history, shelf.revision, prefixes)), query, shelf, prefixes, now)
+
+    def learn(self, asked: Asked, result: bytes | None) -> Fetched | None:
+        """Take in the server's result, and return the answer to the fetch; None if there is none."""
+        answer = decode_result(result) if result else None
+        if type(answer) is not KeptFetched:
+            is_refused = answer is None or (type(answer) is Failed and answer.code == "bad_request")
+            if is_refused and asked.began >= self._paused_until:
+                # The server may be of the previous release, which knows only plain fetches.
+                self._paused_until = real_monotonic() + self._pause_s
+                self._pause_s = min(2 * self._pause_s, _PAUSE_MAX_S)
+            return answer if type(answer) is Fetched else None
+        self._pause_s = _PAUSE_MIN_S
+        with self._lock:
+            if not self._is_learning:
+                try:
+                    self._is_learning = True
+                    self._update(asked, answer)
+                finally:
+                    self._is_learning = False
+        return answer.fetched
+
+    def _update(self, asked: Asked, answer: KeptFetched) -> None:
+        shelf, revision = asked.shelf, answer.fetched.revision
+        if shelf is not self.shelf:
+            return
+        if answer.changed is None:
+            shelf = self.shelf = Shelf(answer.history, asked.prefixes, revision)
+        elif revision > shelf.revision:  # The list may begin before the shelf's revision, which only drops more.
+            shelf.move_on(answer.changed, revision)
+        if answer.history and revision == shelf.revision:
+            shelf.add(asked.query, answer.fetched)
+            shelf.fresh_until = asked.began + FRESH_S

@@ -1,0 +1,100 @@
+"""`KeptQuery`: the short path of a query with a bookmark, which reads what its client has kept (kept_answers.py).
+
+What is missing comes from this host's server. A thread waits for it inside the method, while a task's method is stopped
+and runs again. If the server has moved on meanwhile, the query moves along, provided that all its answers so far still
+hold. Whatever else happens, the run is discarded and a batch runs the query.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from quorate.client import Client
+from quorate.internals import granted_prefixes
+from quorate.replicated.calls.call import Invocation
+from quorate.replicated.calls.kept_answers import Asked, KeptAnswers
+from quorate.replicated.calls.single_fetch import Reader, SingleFetch
+from quorate.replicated.transactions.transaction import Restart
+from quorate.replicated.transactions.working_set import Question, fetch_of, is_long_scan
+from transport.protocol import LOCAL
+from transport.system.clock import real_monotonic
+
+FETCHES_MAX: Final = 4
+UNKEPT_CALLS: Final = 32
+"""After a query has needed more fetches, so many of its calls go straight to a batch, which can fetch ahead."""
+
+
+class KeptQuery(SingleFetch):
+    """One call of a query with a bookmark, and the source of its rows.
+
+    read: None if the method cannot wait. Its caller may then use `ask` and `take`.
+    """
+
+    missed: list[Question] | None = None
+    """What the stopped run has lacked, if a fetch can help."""
+
+    def __init__(
+        self, query: Invocation[Any], read: Reader | None, pid: int, kept: KeptAnswers, client: Client
+    ) -> None:
+        self._query, self._waiting_read, self._pid, self.label = query, read, pid, query.label
+        self._answers = {}
+        self._kept, self._client = kept, client
+        self._shelf = shelf = kept.shelf
+        # A shelf sets its time after its revision, so the revision is at least as new as the time says.
+        if real_monotonic() < shelf.fresh_until:
+            revision, at_least = shelf.revision, query.at_least
+            if at_least is not None and revision >= at_least and revision >= kept.written:
+                self._revision = revision
+
+    @property
+    def has_state(self) -> bool:
+        """Whether the query has a revision to read at, so that it may do without a fetch."""
+        return self._revision is not None
+
+    def _miss(self, questions: list[Question]) -> None:
+        if (revision := self._revision) is not None and revision <= self._shelf.revision:
+            missing = []
+            for question in questions:
+                if (answer := self._shelf.answer(question, revision)) is None:
+                    missing.append(question)
+                else:
+                    self._answers[question] = answer
+            if not (questions := missing):
+                return
+        if self._has_failed or not self._fetch(questions):
+            self._has_failed = True
+            raise Restart
+
+    def _fetch(self, questions: list[Question]) -> bool:
+        if self.fetches >= FETCHES_MAX or (questions and is_long_scan(questions[0])):
+            self._query.habits.unkept_calls = UNKEPT_CALLS
+            return False
+        self.missed = questions
+        return self._waiting_read is not None and SingleFetch._fetch(self, questions)
+
+    def _exchange(self, questions: list[Question]) -> bool:
+        assert self._waiting_read, "only a method that can wait fetches by itself"
+        asked = self.ask()
+        return self.take(asked, self._waiting_read(asked.body, LOCAL, None))
+
+    def ask(self) -> Asked:
+        """The local read for what the method has missed."""
+        questions, self.missed = self.missed or [], None
+        self.fetches += 1
+        return self._kept.ask(fetch_of(questions, None), granted_prefixes(self._client))
+
+    def take(self, asked: Asked, result: bytes | None) -> bool:
+        """Take the server's result, and return whether the query can go on."""
+        answer = self._kept.learn(asked, result)
+        if answer is None or not self._query.may_read_at(revision := answer.revision):
+            return False
+        shelf = self._kept.shelf
+        if self._answers and revision != self._revision:
+            # A run must see one state, so what it has read has to be the same at the new revision.
+            if shelf.revision < revision:
+                return False
+            if any(shelf.answer(question, revision) != old for question, old in self._answers.items()):
+                return False
+        self._shelf, self._has_failed = shelf, False
+        self.note(asked.query, answer)
+        return True

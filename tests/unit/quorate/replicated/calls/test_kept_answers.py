@@ -1,0 +1,291 @@
+"""Queries that read what their client has kept, checked against every state that a store has had."""
+
+import os
+from contextlib import suppress
+from contextvars import Context
+from dataclasses import dataclass
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+from attrs import evolve
+
+from actors.gateway.admission.permissions import keys_in
+from quorate import Replicated, Table, command, query
+from quorate.replicated.calls import kept_answers, kept_query
+from quorate.replicated.calls.kept_answers import KeptAnswers, Shelf
+from quorate.replicated.calls.kept_query import KeptQuery
+from quorate.replicated.methods import call_of
+from quorate.replicated.transactions.store_source import StoreSource
+from quorate.replicated.transactions.transaction import Transaction
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages.commit_protocol import Fetch, KeptFetch
+from storage.kv.messages.keys import prefix_span
+from storage.kv.messages.protocol import Failed, Put, decode_query, decode_result, encode
+from storage.kv.state import keyspace
+from storage.kv.store import KeyValueStore, Work
+from storage.kv.tables import kept_fetches
+
+KEYS = 12
+ROWS = b"replicated/stall/default/fruits/"
+
+
+@dataclass
+class Fruit:
+    price: int
+
+
+class Stall(Replicated, name="stall"):
+    fruits: Table[int, Fruit] = Table(index=["price"])
+
+    @command
+    def put(self, keys, price, ttl_s=None):
+        for key in keys:
+            self.fruits.set(key, Fruit(price), ttl_s=ttl_s)
+
+    @command
+    def remove(self, key):
+        self.fruits.pop(key, None)
+
+    @query
+    def rows(self, *keys):
+        return [self.fruits.get(key) for key in keys]
+
+    @query
+    def page(self, start, stop, reverse, limit, offset):
+        return [*self.fruits.range(start, stop, reverse=reverse, limit=limit, offset=offset)]
+
+    @query
+    def count(self, start, stop):
+        return self.fruits.count(start=start, stop=stop)
+
+    @query
+    def cheapest(self, price):
+        return [*self.fruits.by("price").range(price, limit=2)], self.fruits.by("price").count(price)
+
+
+STALL = Stall.in_memory()
+QUERIES = [
+    *((STALL.rows, keys) for keys in [(0,), (5,), (11,), (0, 5), (11, 3, 5)]),
+    *((STALL.page, (2, 10, reverse, limit, 0)) for reverse in (False, True) for limit in (2, None)),
+    (STALL.page, (None, None, False, 2, 3)),
+    (STALL.count, (3, 8)),
+    (STALL.cheapest, (1,)),
+]
+
+
+class World:
+    """A store, a client's kept answers, and the clock between them."""
+
+    def __init__(self, monkeypatch):
+        self.store, self.kept, self.now, self.requests = KeyValueStore(), KeptAnswers(), 1.0, 0
+        self.source, self.client = StoreSource(self.store), SimpleNamespace(_key=None)
+        self.store.has_scheduler = True
+        self.store.advance_wall(1_000)
+        for module in kept_answers, kept_query:
+            monkeypatch.setattr(module, "real_monotonic", lambda: self.now)
+
+    def run(self, method, *arguments):
+        value = call_of(method, arguments, {})(transaction := Transaction(self.source))
+        self.source.commit(transaction)
+        return value
+
+    def read(self, request, *_):
+        self.requests += 1
+        return self.store.read(request)
+
+    def ask(self, method, *arguments, at_least=0, read=None):
+        call = call_of(method, arguments, {})
+        call.at_least = at_least
+        return KeptQuery(call, read or self.read, os.getpid(), self.kept, self.client).run()
+
+
+@pytest.fixture
+def world(monkeypatch):
+    world = World(monkeypatch)
+    world.run(STALL.put, range(KEYS), 1)
+    world.run(STALL.cheapest, 1)
+    return world
+
+
+class Story:
+    """Random changes and queries. Others go on while a request is under way, so answers also arrive out of order."""
+
+    def __init__(self, world, seed):
+        self.world, self.rng, self.truth, self.hits = world, Random(seed), {}, 0
+        self.backup = [*world.store.snapshot()]
+        self.note_truth()
+
+    def note_truth(self):
+        world = self.world
+        # From the first step of a large delete on, the table has to look as empty as that of STALL.
+        run = (lambda method, *arguments: method(*arguments)) if world.store.keyspace.sweeps else world.run
+        self.truth[world.store.revision] = [run(method, *arguments) for method, arguments in QUERIES]
+
+    def change(self):
+        rng, world, store = self.rng, self.world, self.world.store
+        kind = rng.choices(["put", "remove", "fill", "time", "delete", "restore", "restart"], [9, 5, 3, 5, 1, 1, 1])[0]
+        if store.keyspace.sweeps or (store.has_overdue and rng.random() < 0.3):
+            store.take_background_step(Work.EXPIRY if store.has_overdue else Work.DELETE)
+        elif kind == "put":
+            world.run(STALL.put, [rng.randrange(KEYS)], rng.randrange(3))
+        elif kind == "remove":
+            world.run(STALL.remove, rng.randrange(KEYS))
+        elif kind == "fill":
+            world.run(STALL.put, rng.sample(range(KEYS), 8), rng.randrange(3), rng.choice([None, 1]))
+        elif kind == "time":
+            store.advance_wall(store.wall_ms + 600)
+        elif kind == "delete":
+            store.apply(encode(etcd.DeleteRangeRequest(*prefix_span(ROWS))))
+        elif kind == "restore":
+            reached = store.revision
+            store.restore(self.backup)
+            store.keyspace.begin_epoch(0, reached)
+        else:
+            store.restore([*store.snapshot()])
+        self.note_truth()
+
+    def read(self, request, *_):
+        result = self.world.read(request)
+        while self.rng.random() < 0.2:
+            Context().run(self.step)
+        return result
+
+    def step(self):
+        rng, world = self.rng, self.world
+        if rng.random() < 0.2:
+            self.change()
+            return
+        world.now += rng.choice([0, 0, 0, kept_answers.FRESH_S])
+        number, at_least, requests = rng.randrange(len(QUERIES)), rng.choice([0, world.store.revision]), world.requests
+        method, arguments = QUERIES[number]
+        if outcome := world.ask(method, *arguments, at_least=at_least, read=self.read):
+            assert outcome.revision >= at_least, "a wrong answer: it is behind its bookmark"
+            assert outcome.value == self.truth[outcome.revision][number], "a wrong answer"
+            self.hits += world.requests == requests
+
+
+def tell(world, monkeypatch, seed, steps):
+    monkeypatch.setattr(keyspace, "EXPIRED_KEYS_MAX", 2)
+    monkeypatch.setattr(etcd, "VISITS_MAX", 3)
+    monkeypatch.setattr(kept_fetches, "CHANGED_KEYS_MAX", 12)
+    story = Story(world, seed)
+    for _ in range(steps):
+        story.step()
+    return story
+
+
+@pytest.mark.parametrize(("seed", "room"), [(0, 1 << 20), (1, 1 << 20), (2, 6_000)])
+def test_every_answer_is_that_of_its_revision(world, monkeypatch, seed, room):
+    monkeypatch.setattr(kept_answers, "KEPT_BYTES_MAX", room)
+    assert tell(world, monkeypatch, seed, 2_000).hits > 20
+    assert world.kept.shelf.size <= room
+
+
+def ignore_ranges(shelf, changed, revision):
+    for key in changed:
+        shelf._drop(key.decode())
+    shelf.revision = revision
+
+
+def ignoring(name):
+    def with_changes(keys, request, answer):
+        return kept_fetches.with_changes(evolve(keys, **{name: 0}), request, answer)
+
+    return with_changes
+
+
+@pytest.mark.parametrize(
+    ("name", "fault"),
+    [
+        ("quorate.replicated.calls.kept_answers.Shelf.move_on", ignore_ranges),
+        ("quorate.replicated.calls.kept_answers.guarded", lambda *span: span),
+        ("storage.kv.store.with_changes", ignoring("overdue_ms")),
+        ("storage.kv.store.with_changes", ignoring("sweeps")),
+        ("storage.kv.state.history.History.keys_after", lambda *_: []),
+    ],
+)
+def test_the_story_finds_a_fault_in_the_invalidation(world, monkeypatch, name, fault):
+    monkeypatch.setattr(name, fault)
+    with pytest.raises(AssertionError, match="a wrong answer"):
+        tell(world, monkeypatch, 0, 2_000)
+
+
+def test_a_repeated_query_asks_again_only_when_its_time_is_over(world):
+    for method, arguments in 2 * QUERIES:
+        world.ask(method, *arguments)
+    before = world.requests
+    world.now += kept_answers.FRESH_S
+    assert all(world.ask(method, *arguments) for method, arguments in QUERIES)
+    assert world.requests == before + 1
+    world.now += kept_answers.FRESH_S
+    assert world.ask(STALL.rows, 0, read=lambda *_: None) is None
+
+
+def test_a_slow_answer_gives_no_more_time_than_a_quick_one(world):
+    def slow(request, *_):
+        world.now += kept_answers.FRESH_S
+        return world.read(request)
+
+    assert world.ask(STALL.rows, 0, read=slow)
+    assert world.ask(STALL.rows, 0, read=lambda *_: None) is None
+
+
+def test_a_write_outdates_only_the_pages_that_reach_its_key(world):
+    pages = [(0, None, False, 2, 0), (6, None, False, 2, 0)]
+    for page in pages:
+        world.ask(STALL.page, *page)
+    world.run(STALL.put, [7], 2)
+    world.ask(STALL.rows, 3, at_least=world.store.revision)
+    assert [bool(world.ask(STALL.page, *page, read=lambda *_: None)) for page in pages] == [True, False]
+
+
+def test_a_caller_may_change_its_result(world):
+    world.ask(STALL.rows, 0).value[0].price = 99
+    world.ask(STALL.page, 0, None, False, 1, 0).value[0][1].price = 99
+    assert world.ask(STALL.rows, 0).value == [Fruit(1)]
+    assert world.ask(STALL.page, 0, None, False, 1, 0).value == [(0, Fruit(1))]
+    assert world.requests == 2
+
+
+def test_a_client_hears_only_of_the_keys_that_it_needs_a_right_to(world):
+    store, since = world.store, world.store.revision
+    for key in "mine/1", "theirs/1":
+        store.apply(encode(Put(key, b"")))
+    request = KeptFetch(Fetch(["mine/2"], [], []), store.keyspace.history.id, since, ("mine/", "ours/"))
+    assert decode_result(store.read(encode(request))).changed == [b"mine/1"]
+    assert [*keys_in(request)] == ["mine/2", "mine/", "ours/"]
+
+
+def test_other_rights_begin_a_new_shelf(world):
+    world.ask(STALL.rows, 0)
+    world.client._key = SimpleNamespace(grant=SimpleNamespace(prefixes=("other/",)))
+    world.ask(STALL.rows, 1)
+    assert world.ask(STALL.rows, 0, read=lambda *_: None) is None
+
+
+@pytest.mark.parametrize("refusal", [None, encode(Failed("bad_request", "unknown"))])
+def test_a_server_that_knows_only_plain_fetches_gets_those(world, refusal):
+    def old(request, *_):
+        return refusal if type(decode_query(request)) is KeptFetch else world.read(request)
+
+    assert world.ask(STALL.rows, 0, read=old) is None
+    assert [world.ask(STALL.rows, 0, read=old).value for _ in range(2)] == [[Fruit(1)]] * 2
+    world.now += 10
+    assert all(world.ask(STALL.rows, 0) for _ in range(2))
+    assert world.requests == 3
+
+
+def test_an_interrupt_in_the_middle_of_an_update_leaves_nothing_wrong(world, monkeypatch):
+    def interrupted(shelf, question):
+        drop(shelf, question)
+        raise KeyboardInterrupt
+
+    world.ask(STALL.rows, 0, 1)
+    world.run(STALL.put, [0, 1], 2)
+    drop, revision = Shelf._drop, world.store.revision
+    with monkeypatch.context() as patch, suppress(KeyboardInterrupt):
+        patch.setattr(Shelf, "_drop", interrupted)
+        world.ask(STALL.rows, 5, at_least=revision)
+    assert world.ask(STALL.rows, 5, 0, 1, at_least=revision).value == [Fruit(1), Fruit(2), Fruit(2)]
+    assert world.kept.shelf.revision == revision

@@ -64,6 +64,14 @@ class StoredDuplicate(Duplicate, BadRequest):
 
 
 @public
+class HarmfulChange(QuorateError, TypeError):  # noqa: N818 - as above
+    """This version of a replicated class is refused, because it would misread or endanger the stored data.
+
+    The call has done nothing. The message names each change, and says what to write instead.
+    """
+
+
+@public
 class LockBusy(ClientError, TimeoutError):  # noqa: N818 - as above
     """The lock did not become free within the timeout, because another client was holding it."""
 

@@ -28,6 +28,7 @@ from quorate.hosting.worker import Worker
 from quorate.internals import HostedClient, SharingClient, async_client, has_to_move, hosted_sync_client
 from quorate.memory import AsyncMemoryClient, client_of
 from quorate.memory_store import MemoryStore
+from quorate.replicated.admission import are_classes_admitted
 from quorate.settings.destination import is_client_only
 from quorate.settings.environment import PREFIX
 from quorate.settings.server_options import read_settings
@@ -110,12 +111,17 @@ class Hosted:
         The server is ready when it has a quorum, has caught up, and accepts the client's key. After a recovery, the
         client must also have moved to the new cluster. With QUORATE_CLIENT_ONLY, this returns whether the client can
         reach its cluster and that cluster has a quorum.
+
+        It is also false until your replicated classes have been compared with the stored data, and while one of them is
+        refused with HarmfulChange.
         """
         if self._key is not None and self._key.is_refused():
             return False
         is_ready = self._is_in_memory or (self._worker is not None and self._worker.is_ready())
         # The server notes a recovery before it is ready again, so the client is asked last.
-        return is_ready and not (self._client is not None and has_to_move(self._client))
+        if not is_ready or self._client is None:
+            return is_ready
+        return not has_to_move(self._client) and are_classes_admitted(self._client)
 
     def __enter__(self) -> SyncClient:
         if memory := self._memory():

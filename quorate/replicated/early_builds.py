@@ -5,14 +5,15 @@ tables with indexes, and defines what a large table lacks. A small table gets no
 as soon as a lookup defines it, and a scan of it costs little. The release that brings an index also looks for the large
 instances of its class. A look also marks the unique indexes that lack their marks (storage/kv/tables/unique.py).
 
-All of this runs in the background on the client's loop. If it fails, a lookup still defines the index that it needs.
+All of this runs on the client's loop, once the class is admitted. If it fails, a lookup still defines the
+index that it needs.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
@@ -28,7 +29,6 @@ from quorate.replicated.calls.client_loop import submit
 from quorate.replicated.calls.index_builds import has_changing_default
 from quorate.replicated.calls.links import IndexUnready, decoded
 from quorate.replicated.encoding.index_layout import IndexLayout
-from quorate.replicated.transactions.index_checks import Check, check_entries, check_first_rows
 from quorate.replicated.transactions.index_reads import StoredIndex, stored_index
 from quorate.replicated.transactions.transaction import prefix_end
 from quorate.sync_client import AnyClient
@@ -88,7 +88,7 @@ class EarlyBuilds:
 
     def note_writes(self, caller: AnyClient, prefix: str, written: Collection[str]) -> None:
         """`note_use` for each instance of the class that has one of these keys. prefix: that of any instance."""
-        of_class, instances = _class_prefix(prefix), dict[str, list[str]]()
+        of_class, instances = class_prefix(prefix), dict[str, list[str]]()
         for key in written if self.tables else ():
             if key.startswith(of_class):
                 instances.setdefault(_instance_prefix(key), []).append(key)
@@ -97,7 +97,7 @@ class EarlyBuilds:
 
     def begin_everywhere(self, client: Client, prefix: str) -> None:
         """Look at all large instances of the class, once. Call this on the client's loop."""
-        builder, of_class = self._builder(client), _class_prefix(prefix)
+        builder, of_class = self._builder(client), class_prefix(prefix)
         if not builder.has_listed and may_write(client, of_class):
             builder.has_listed = True
             spawn(client, builder.look_everywhere(client, of_class))
@@ -223,36 +223,35 @@ async def _lacking(client: Client, indexes: list[StoredIndex]) -> list[StoredInd
 
 
 async def _build_together(client: Client, indexes: list[StoredIndex], lacking: list[StoredIndex]) -> None:
-    """Define what is lacking, and wait for all. The process that defines an index checks it, as a call would."""
-    defined = [one for one in indexes if one in lacking and await _define(client, one)]
-    unchecked = [one for one in defined if await _check(client, check_first_rows(one))]
+    """Define what is lacking, and wait for all."""
     for index in indexes:
-        if await _becomes_ready(client, index) and index in unchecked:
-            await _check(client, check_entries(index))
+        if index in lacking:
+            await _define(client, index)
+    for index in indexes:
+        await becomes_ready(partial(_fetch, client), index)
 
 
-async def _define(client: Client, index: StoredIndex) -> bool:
-    """Returns False if another process was first, the table's first row has gone, or the index would crowd the store.
+async def _define(client: Client, index: StoredIndex) -> None:
+    """This does nothing if another process was first, the table's first row has gone, or it would crowd the store.
 
     The leader tells from the form of this commit that no call needs the index yet (storage/index_growth.py).
     """
     answer = await _fetch(client, Fetch([], [(index.table, prefix_end(index.table), False, 1)], []))
     if not (rows := answer.pages[0][0]):
-        return False
+        return
     first = rows[0][0]
     commit = Commit(answer.revision, absent=[index.key], writes={**index.writes})
     commit.counts.append((first, first + "\0", 1))
-    try:
-        return isinstance(decoded(await Client.propose(client, ForStore(encode(commit))), Changed | Retry), Changed)
-    except StoreFull:
-        return False  # The table's other indexes may still fit.
+    with suppress(StoreFull):  # The table's other indexes may still fit.
+        decoded(await Client.propose(client, ForStore(encode(commit))), Changed | Retry)
 
 
-async def _becomes_ready(client: Client, index: StoredIndex) -> bool:
+async def becomes_ready(fetch: Callable[[Fetch], Awaitable[Fetched]], index: StoredIndex) -> bool:
+    """Wait for an index's build. Returns False if the servers are not building it."""
     pause_s = _POLL_S
     while True:
         try:
-            await _fetch(client, index.probe())
+            await fetch(index.probe())
         except IndexUnready as unready:
             if unready.answer.state != "building":
                 return False
@@ -262,24 +261,14 @@ async def _becomes_ready(client: Client, index: StoredIndex) -> bool:
         pause_s = min(2 * pause_s, _SLOWEST_POLL_S)
 
 
-async def _check(client: Client, check: Check) -> bool:
-    answer = None
-    while True:
-        try:
-            answer = await _fetch(client, check.send(answer))
-        except (ClientError, IndexUnready):
-            answer = None
-        except StopIteration as end:
-            return bool(end.value)
-
-
 async def _fetch(client: Client, query: Fetch) -> Fetched:
     """As with `plain_store`, a test that wraps the client's `read` sees only its own requests."""
     answer: Fetched = decoded(await Client.read(client, ForStore(encode(query))), Fetched)
     return answer
 
 
-def _class_prefix(prefix: str) -> str:
+def class_prefix(prefix: str) -> str:
+    """The prefix of all instances of the class to which one instance belongs."""
     return prefix[: prefix.rindex("/", 0, -1) + 1]
 
 

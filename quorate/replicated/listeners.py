@@ -80,6 +80,10 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
             raise RuntimeError("another task or thread is waiting on this listener. Call listen once for each of them")
         try:
             self._is_waiting = True
+            if blocks:
+                self._topic.backend.admit()
+            else:
+                await self._topic.backend.admit_async()
             while not self._taken:
                 await self._advance(blocks=blocks)
         finally:

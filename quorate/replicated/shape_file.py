@@ -50,14 +50,14 @@ def check_shape(cls: type[Replicated], path: str | os.PathLike[str], *, accept: 
     and the test fails if the file is missing or out of date.
 
     accept: The ids of the findings that you want to allow, copied from the error message. An id accepts only that one
-        change, so a later change to the same field is reported again.
+        change, so a later change to the same field is reported again. The ids in the `accept` of the class count too.
     """
     __tracebackhide__ = True
     if Replicated not in getattr(cls, "__mro__", ()):
         raise TypeError(f"check_shape takes a class that derives from Replicated, not {cls!r:.80}")
     if isinstance(accept, str):
         raise TypeError(f"accept must be a list, as in [{accept!r:.80}]")
-    file, shape, accepted = Path(path).resolve(), shape_of(cls), set(accept)
+    file, shape, accepted = Path(path).resolve(), shape_of(cls), {*accept, *cls._quorate_declared.accepted}
     saved = file.read_bytes() if file.exists() else None
     old, past = (shape, _Past(samples={})) if saved is None else _decoded(saved, file)
     changes = [] if old == shape else [*misspelled_drops(old, shape, past.removed), *compare(old, shape)]

@@ -1,44 +1,33 @@
-"""Warns once if a class does not fit the shapes that have written before it.
+"""The list of the versions of a class that have written, oldest first. Its JSON is a stored format.
 
-The store has a list of the shapes that have written, oldest first.  A shape is compared only with those before it, so
-old code stays quiet beside new code.  The check runs in the background after a call, and no call waits for it.
+admission.py compares a class with that list, and the commands read it to understand the rows.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
-from concurrent.futures import Future
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from functools import partial
-from typing import Final, TypeAlias
-from weakref import WeakKeyDictionary, WeakSet
+from functools import cached_property
+from typing import Any, Final, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
 
 from quorate.client import Client
 from quorate.errors import Conflict
-from quorate.internals import async_client, finish_before_close, granted_prefixes, plain_store
-from quorate.replicated.calls.client_loop import submit
+from quorate.internals import plain_store
 from quorate.replicated.early_builds import EarlyBuilds
-from quorate.replicated.encoding.index_layout import IndexLayout
-from quorate.replicated.encoding.leeway import ShapeNote
-from quorate.replicated.encoding.shape_changes import Finding, Harm, compare
-from quorate.replicated.encoding.shapes import Shape
-from quorate.sync_client import AnyClient
+from quorate.replicated.encoding.leeway import ShapeNote, leeway_of
+from quorate.replicated.encoding.misreadings import Rename, Version
+from quorate.replicated.encoding.shape_changes import Finding
+from quorate.replicated.encoding.shapes import Renames, Shape
+from quorate.replicated.encoding.traits import Traits, traits_of
+from quorate.replicated.encoding.unenforced import unenforced_in
+from quorate.replicated.encoding.values import ValueCodec
 from storage.kv.messages.index_entries import Definition
-from storage.kv.messages.layout import shape_keys
-from transport.client.errors import NoLeader, OutcomeUnknown, Unreachable
-from transport.system.forks import is_uwsgi_master
-from transport.telemetry.logs import logger
-from transport.util.interrupts import is_from_signal
 
 _KEPT_BYTES: Final = 256 << 10
 """A longer list loses its oldest shapes."""
-
-_log = logger("quorate.calls")
-_classes: Final[WeakSet[ShapeCheck]] = WeakSet()
-
 
 IndexParts: TypeAlias = tuple[tuple[str | int, str], ...]
 
@@ -60,148 +49,120 @@ class StoredShape(msgspec.Struct):
     """The name in Python.  Only it tells the next version of a class from another class with the same `name=`."""
     shape: Shape
     indexes: dict[str, list[_IndexShape]] = {}
-    """For `quorate import`: no other key says that an index is unique."""
 
 
 class AnnotatedShape(StoredShape):
-    """An entry with the leeway of all classes that have written it.  Those of 0.5.0 have None."""
+    """An entry with all that has been added to it."""
 
     leeway: list[ShapeNote] | None = None
+    """That of all classes that have written it.  Those of 0.5.0 have None."""
+    traits: Traits | None = None
+    """None until a program later than 0.10.0 has used it."""
+    is_script: bool = False
+    renames: list[Rename] = []
+    """The renames that it has made while no row had the old name."""
+    turn: int = 0
+    """Puts the entries in the order in which they last began to serve, which shows a rollback."""
+
+    @property
+    def version(self) -> Version:
+        """What encoding/misreadings.py needs of it."""
+        return Version(self.by, self.shape, self.traits, self.is_script)
+
+    def stands_for(self, own: AnnotatedShape) -> bool:
+        """Whether a class is the one that has left this entry, as far as the entry can tell."""
+        is_alike = (self.by, self.shape, self.indexes) == (own.by, own.shape, own.indexes)
+        return is_alike and self.traits in (None, own.traits)
+
+    def has_index(self, table: str, parts: IndexParts, *, is_unique: bool = False) -> bool:
+        """Whether it declares such an index."""
+        return any(one.parts == parts and one.unique >= is_unique for one in self.indexes.get(table, ()))
 
 
-class ShapeProgress(msgspec.Struct):
-    """What a client has begun for one class and one list of shapes."""
+def is_rolled_back_to(known: AnnotatedShape, entries: list[AnnotatedShape]) -> bool:
+    """Whether another version of an entry's class has begun to serve since that entry last did."""
+    rivals = [one for one in in_turns(entries) if (one.by, one.is_script) == (known.by, known.is_script)]
+    return rivals[-1] is not known
 
-    has_read: bool = False
-    has_written: bool = False
+
+def in_turns(entries: list[AnnotatedShape]) -> list[AnnotatedShape]:
+    """The entries, with the one that has last begun to serve at the end."""
+    return sorted(entries, key=lambda one: one.turn)
 
 
-class ShapeCheck:
-    """The check of one class in this process.  label: its name in Python.  fields: their indexes, by stored name."""
+def entries_in(value: bytes | None) -> list[AnnotatedShape]:
+    """Raises msgspec.DecodeError for a list in the format of a later release."""
+    return msgspec.json.decode(value, type=list[AnnotatedShape]) if value else []
+
+
+class Declaration:
+    """What one class of this process declares. Its mappings have the stored names of its fields as their keys.
+
+    defaults: those of the plain fields and the counters. accepted: the ids of the findings that the class allows.
+    """
 
     def __init__(
         self,
-        label: str,
-        name: str | None,
-        fields: Mapping[str, Iterable[IndexLayout]],
+        cls: type,
         shape: Callable[[], Shape],
-        leeway: Callable[[], set[ShapeNote]],
+        forms: Mapping[str, tuple[str, tuple[Any, ...]]],
+        renames: Renames,
+        codecs: Mapping[str, ValueCodec],
+        defaults: Mapping[str, Any],
+        accepted: Iterable[str],
     ) -> None:
-        self._label, self._name, self._fields, self.shape = label, name, fields, shape
-        self._leeway = leeway
-        self.early_builds = EarlyBuilds(fields)
-        self._progress: WeakKeyDictionary[Client, dict[str, ShapeProgress]] = WeakKeyDictionary()
-        self._told: set[Finding] = set()
-        _classes.add(self)
+        self.cls, self.shape, self.codecs, self.accepted = cls, shape, codecs, frozenset(accepted)
+        self.name: str = vars(cls)["_quorate_name"] or ""
+        self._forms, self._renames, self._defaults = forms, renames, defaults
+        self.early_builds = EarlyBuilds({name: codec.indexes for name, codec in codecs.items()})
+        self.factories: dict[str, Callable[[], Any]] = {}
+        """As `traits_of` returns them, once `entry` has been used."""
+        self.is_bound = False
+        """Whether the program has made an object of the class."""
 
-    def after_call(self, caller: AnyClient, prefix: str, written: Collection[str]) -> ShapeProgress:
-        """Begin what is still to do for an instance.  A call that has written nothing leaves no key."""
-        try:
-            client = async_client(caller)
-            if not (key := _key_for(client, prefix)):
-                return ShapeProgress(has_read=True, has_written=True)
-            progress = self._progress.setdefault(client, {}).setdefault(key, ShapeProgress())
-            has_written = not progress.has_written and any(row.startswith(prefix) for row in written)
-            # uWSGI's master must have no thread when it forks.  Its workers do the check.
-            if (progress.has_read and not has_written) or is_uwsgi_master():
-                return progress
-            future = submit(client, partial(self._check, client, prefix, key, stores=has_written))
-        except Exception as error:  # The call may have committed, so nothing here may make it fail.
-            if is_from_signal(error):
-                raise
-            _log.debug("could not check the shape of %s: %r", self._label, error)
-            return ShapeProgress()
-        progress.has_read = True
-        progress.has_written |= has_written
-        future.add_done_callback(partial(self._end, progress))
-        finish_before_close(client, future)
-        return progress
+    @cached_property
+    def unenforced(self) -> list[Finding]:
+        """The unique values that it declares in vain."""
+        tables = ((name, types[1]) for name, (kind, types) in self._forms.items() if kind == "Table")
+        return [one for name, rows in tables for one in unenforced_in(name, rows, self.codecs[name].indexes)]
 
-    def _end(self, progress: ShapeProgress, future: Future[None]) -> None:
-        if future.cancelled() or isinstance(error := future.exception(), NoLeader | OutcomeUnknown | Unreachable):
-            progress.has_read = progress.has_written = False
-        elif error:  # Such as a full store, or a list in the format of a later release.
-            _log.debug("could not check or store the shape of %s: %r", self._label, error)
+    @cached_property
+    def entry(self) -> AnnotatedShape:
+        """Its entry in the list."""
+        traits, self.factories = traits_of(self._forms, self._renames, self._defaults, self.cls)
+        traits.unenforced = sorted(one.path for one in self.unenforced)
+        own = AnnotatedShape(self.cls.__name__, self.shape(), traits=traits)
+        own.is_script = self.cls.__module__ == "__main__"
+        for table, codec in self.codecs.items():
+            for layout in sorted(codec.indexes, key=lambda one: one.names):
+                own.indexes.setdefault(table, []).append(_IndexShape(parts_of(layout.definition), layout.is_unique))
+        return own
 
-    async def _check(self, client: Client, prefix: str, key: str, *, stores: bool) -> None:
-        store, own = plain_store(client), StoredShape(self._label, self.shape())
-        for table, layouts in self._fields.items():
-            for layout in sorted(layouts, key=lambda one: one.names):
-                index = _IndexShape(parts_of(layout.definition), layout.is_unique)
-                own.indexes.setdefault(table, []).append(index)
+    def added_to(self, value: bytes | None, renames: list[Rename], *, is_starting: bool = False) -> bytes | None:
+        """A list with its entry; None if the list has that. A new validator makes no new entry, but adds leeway."""
+        own, leeway = self.entry, leeway_of(self._forms, self._renames)
+        stored, entries = msgspec.json.decode(value or b"[]", type=list[msgspec.Raw]), entries_in(value)
+        at = next((at for at, one in enumerate(entries) if one.stands_for(own)), None)
+        turn = 1 + max((one.turn for one in entries), default=0)
+        if at is None:
+            while stored and sum(map(len, stored)) > _KEPT_BYTES:
+                del stored[0]
+            return msgspec.json.encode([*stored, replace(own, leeway=sorted(leeway), renames=renames, turn=turn)])
+        known = entries[at]
+        is_back = is_starting and is_rolled_back_to(known, entries)
+        if known.traits and known.leeway is not None and leeway.issubset(known.leeway) and not is_back:
+            return None
+        more: dict[str, object] = {"turn": turn} if is_back else {}
+        more |= {"leeway": sorted(leeway.union(known.leeway or ())), "traits": own.traits, "is_script": own.is_script}
+        return msgspec.json.encode([*stored[:at], msgspec.json.decode(stored[at]) | more, *stored[at + 1 :]])
+
+    async def store(self, client: Client, key: str, renames: list[Rename]) -> None:
+        """Add its entry to the list at a key."""
+        store = plain_store(client)
         while True:
             found = await store.get(key)
-            stored = msgspec.json.decode(found.value, type=list[msgspec.Raw]) if found else []
-            entries = [msgspec.json.decode(one, type=StoredShape) for one in stored]
-            self._warn(_findings(entries, own))
-            if _brings_index(entries, own):
-                self.early_builds.begin_everywhere(client, prefix)
-            if not stores:
+            if not (value := self.added_to(found.value if found else None, renames)):
                 return
-            if own not in entries:
-                while stored and sum(map(len, stored)) > _KEPT_BYTES:
-                    del stored[0]
-                stored.append(msgspec.Raw(msgspec.json.encode(own)))
-            at = entries.index(own) if own in entries else -1
-            if not (annotated := _annotated(stored[at], self._leeway())):
-                return
-            stored[at] = annotated
             with suppress(Conflict):
-                await store.put(key, msgspec.json.encode(stored), revision=found.revision if found else 0)
+                await store.put(key, value, revision=found.revision if found else 0)
                 return
-
-    def _warn(self, findings: list[Finding]) -> None:
-        if not findings:
-            return
-        siblings = [one for one in _classes.copy() if one._name == self._name and one._label != self._label]
-        moved = {field for one in siblings for field in one._fields}
-        if news := [one for one in findings if one not in self._told and not (one.is_removal and one.path in moved)]:
-            self._told.update(news)
-            form = "%s differs from the code that wrote its data. %s. This is logged once"
-            _log.warning(form, self._label, ". ".join(map(str, news)))
-
-
-def _brings_index(entries: list[StoredShape], own: StoredShape) -> bool:
-    """Whether a class has an index that no class has had when it wrote. That is so only for a moment after a deploy."""
-    known = {(table, one.parts) for entry in entries for table, some in entry.indexes.items() for one in some}
-    return any((table, one.parts) not in known for table, some in own.indexes.items() for one in some)
-
-
-def _annotated(entry: msgspec.Raw, leeway: set[ShapeNote]) -> msgspec.Raw | None:
-    """The entry with these notes too; None if it has them.  A new validator makes no new version of a shape."""
-    known = msgspec.json.decode(entry, type=AnnotatedShape).leeway
-    if known is not None and leeway.issubset(known):
-        return None
-    return msgspec.Raw(msgspec.json.encode(msgspec.json.decode(entry) | {"leeway": sorted(leeway.union(known or ()))}))
-
-
-def _key_for(client: Client, prefix: str) -> str:
-    """The key of the shapes, as far from the rows as the client's rights allow; "" if they allow none.
-
-    A program may list or watch the prefix of its class.
-    """
-    granted = granted_prefixes(client)
-    return next((key for key in shape_keys(prefix) if key.startswith(granted)), "")
-
-
-def _findings(entries: list[StoredShape], own: StoredShape) -> list[Finding]:
-    """What a process says of its shape.
-
-    Hidden data shows in no other way, so each process reports it.  The other harms raise errors if they come true, and
-    may have been accepted, so they are reported only until the shape has written.
-    """
-    is_new = own not in entries
-    earlier = entries if is_new else entries[: entries.index(own)]
-    versions = [one.shape for one in earlier if one.by == own.by]
-    if not versions:
-        # Another class may have other fields, but must agree on where the rows of a shared one are.
-        found = compare(earlier[-1].shape, own.shape) if earlier and is_new else []
-        return [one for one in found if one.harm is Harm.HIDES and not one.is_removal]
-    # A field stays ended after a release has taken it out of `dropped=` again.
-    ended = (path for one in (own, *entries[len(earlier) :]) for path in one.shape.dropped)
-    shape = replace(own.shape, dropped=tuple(ended))
-    found = [one for one in compare(versions[-1], shape) if is_new or one.harm is Harm.HIDES]
-    for version in reversed(versions):
-        found += [one for one in compare(version, shape) if one.is_removal]
-        shape = replace(shape, dropped=(*shape.dropped, *version.dropped))
-    return [*{one.id: one for one in found}.values()]

@@ -65,12 +65,10 @@ def test_a_key_that_only_reads_gets_the_index_of_a_table_that_has_grown(
         wait_until("the reader uses the index", is_one_fetch)
 
 
-def test_making_the_object_builds_and_checks_the_indexes(client: SyncClient, caplog: pytest.LogCaptureFixture) -> None:
-    """The duplicate is beyond the first page, so only the check after the build finds it."""
-    release("bound").on(client).change(fill, people(1_100) | {1_100: User("7@x")})
+def test_making_the_object_builds_the_indexes(client: SyncClient) -> None:
+    release("bound").on(client).change(fill, people(1_100))
     release("bound", unique=["email"], index=["age"]).on(client)
     wait_until("both are defined", lambda: defined(client, "bound") == 2)
-    assert "by('email') is unique, but has duplicates" in caplog.text
 
 
 def test_making_the_object_connects_no_client() -> None:

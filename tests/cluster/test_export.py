@@ -527,7 +527,7 @@ def test_a_wrong_value_is_refused_once_this_release_has_written(server, client, 
     assert "`$.email`; the class may convert it" in attempt(server, "import", file, "--dry-run").err
     with connected(server) as upgraded:
         set_emails(Shop.on(upgraded), {9: "eve"})
-        wait_until("the same entry has its leeway", lambda: server.get(key) == marked)
+        wait_until("the same entry has its leeway", lambda: json.loads(server.get(key)) == json.loads(marked))
 
 
 def test_an_export_that_marks_no_unreadable_row_comes_back_whole(server, client, shop, file):

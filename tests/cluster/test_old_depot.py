@@ -1,15 +1,18 @@
 """What 0.5.0 first left with its users is opened whole: a shipped log, shapes, an export, a bookmark and claims."""
 
+import json
+
 import pytest
 
 from actors.backups import lease
-from quorate import Queue, Replicated, SyncClient, change_rows, query
+from quorate import HarmfulChange, Queue, Replicated, SyncClient, Table, change_rows, query
 from quorate.testing import check_shape
+from storage.kv.messages.layout import is_unique_mark
 from tests.releases.depot import Depot, raise_fee
 from tests.support.command import typed
 from tests.support.fixtures import made
 from tests.support.releases import LEVEL_5, unpack
-from tests.support.waiting import DEADLINE_S, wait_until
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -19,9 +22,10 @@ def expected(tmp_path):
     return unpack(tmp_path, LEVEL_5)["depot"]
 
 
-def without_parcels():
+def with_renamed_parcels():
     class Depot(Replicated, name="depot"):
         jobs: Queue[str]
+        boxes: Table[int, str]
 
         @query
         def waiting(self) -> int:
@@ -51,12 +55,15 @@ def test_a_killed_cluster_goes_on_from_its_disk_or_its_encrypted_log(disks, expe
             assert depot.content() == expected["content"]
             assert server.status()["cluster_name"] == name
             # An index that this code defined in another way would be a further key.
-            assert {key: value.decode() for key, (value, _) in server.state().items()} == expected["state"]
+            state = {key: value.decode() for key, (value, _) in server.state().items() if not is_unique_mark(key)}
+            shapes = [json.loads(one.pop("replicated/~shape.depot")) for one in (state, expected["state"])]
+            assert state == expected["state"]
+            assert [one["shape"] for one in shapes[0]] == [one["shape"] for one in shapes[1]]
             assert_change_resumes(depot)
             assert depot.content()["ready"] == expected["content"]["ready"]
-            assert "differs from the code" not in caplog.text
-            without_parcels().on(client).waiting()
-            wait_until("the stored shape shows the loss", lambda: "wrote its data. parcels" in caplog.text)
+            assert "is refused" not in caplog.text
+            with pytest.raises(HarmfulChange, match="parcels hides data"):
+                with_renamed_parcels().on(client).waiting()
 
 
 def test_the_export_is_imported_and_the_log_leads_to_an_earlier_moment(cluster, expected, tmp_path):
@@ -81,4 +88,4 @@ def test_the_shape_file_passes_unchanged_and_finds_a_removed_table(tmp_path, mon
     monkeypatch.setenv("CI", "true")
     check_shape(Depot, tmp_path / "depot.shape.json")
     with pytest.raises(AssertionError, match="parcels"):
-        check_shape(without_parcels(), tmp_path / "depot.shape.json")
+        check_shape(with_renamed_parcels(), tmp_path / "depot.shape.json")

@@ -33,6 +33,7 @@ from storage.levels import LEVEL
 from tests.serializability.callers import CLAIM_TTL_S, Caller, consuming
 from tests.serializability.checker import Call, check
 from tests.serializability.venue import CONSUMERS, Operation, Venue
+from tests.support.fake_clients import pretend_open
 from tests.unit.actors.runtime.virtual_time import VirtualLoop
 from transport.client.own_reads import OWN
 from transport.client.requests import WATCH
@@ -132,7 +133,8 @@ class TimedClient(FlakyClient):
 
     def __init__(self, store: LoggedStore, rng: Random, loss: float, lag: int | None = None) -> None:
         super().__init__(store, rng, loss, lag)
-        self._loop, self.is_open = asyncio.get_running_loop(), True
+        self._loop = asyncio.get_running_loop()
+        pretend_open(self)
         self._paused_until = 0.0
 
     def _ask(self, op: str, body: Any, timeout_s: float | None) -> Any:

@@ -41,6 +41,8 @@ class Invariant(StrEnum):
     """What is sent again joins the entry that is on its way: a second one would have to travel as well."""
     ATOMIC = "a batch is one change"
     """All keys of a batch get their values at one revision, or none does; who lists keys sees no state between."""
+    UNIQUE = "a unique index stays unique"
+    """No writer gives a row a value that another row has, although it knows nothing of the index."""
     LINEARIZABLE = "reads linearizable"
     """A read sees every write that was acknowledged, and what every read saw, before it began."""
     WATCHES = "watches tell everything"

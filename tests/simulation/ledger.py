@@ -19,6 +19,7 @@ from storage.kv.messages.protocol import Answered, Changed, KvResult, Leased, Pa
 from tests.simulation.etcd_book import EtcdBook, is_of_etcd
 from tests.simulation.invariants import Invariant, violated
 from tests.simulation.lease_book import LeaseBook
+from tests.simulation.unique_book import UniqueBook
 
 Effect = tuple[bytes, bytes]
 """A command that reached the application's state machine, or the end of a lease (ENDED), and its result."""
@@ -47,6 +48,7 @@ class Ledger:
     """
     leases: LeaseBook = field(factory=LeaseBook)
     etcd: EtcdBook = field(factory=EtcdBook)
+    users: UniqueBook = field(factory=UniqueBook)
     states: dict[int, int] = field(factory=dict)
     """By index: a checksum of the state there, as far as somebody made a snapshot."""
     has_damage: bool = False
@@ -136,6 +138,7 @@ class Ledger:
         if revision in self.revisions:
             violated(Invariant.STATE_MACHINE_SAFETY, f"revision {revision} was given to {self.revisions[revision]} too")
         self.revisions[revision] = changes
+        self.users.note(changes)
 
     def snapshot(self, server_id: str, index: int, state: int) -> None:
         """A server has frozen or restored the state at an index."""

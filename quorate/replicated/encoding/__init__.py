@@ -4,12 +4,14 @@
 - values.py: encodes a row as JSON, and decodes it
 - contents.py: remembers what rows hold, for a savepoint
 - index_layout.py: turns an index's attributes into its definition
-- sql_indexes.py: finds the indexes that a SQLModel class declares in vain
+- unenforced.py: finds the unique values that a table declares in vain
 - missed_rows.py: finds the indexes that miss a row which was read
 - stored_forms.py: finds out what a Pydantic serializer makes of an indexed field
 - unknown_fields.py: keeps the fields of newer code
 - shapes.py: describes what a class stores
 - shape_changes.py: says what a change of that does to the data
+- traits.py: the defaults and the names of members, which a shape lacks
+- misreadings.py: says which stored values a new version of a class would read wrongly
 - leeway.py: says where a class reads more than its shape
 - dropped_fields.py: takes dropped fields out of a row
 - stored_names.py: finds the fields that `stored_as=` renames in records

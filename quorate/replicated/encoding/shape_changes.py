@@ -32,18 +32,20 @@ class Harm(StrEnum):
     UNREADABLE = "cannot read old rows"
     MEANING = "changes old rows"
     INDEX = "breaks an index"
+    UNENFORCED = "would not be kept unique"
     ROLLBACK = "breaks a rollback"
     MISSPELLED = "drops nothing"
 
 
 class Finding(NamedTuple):
-    """One harm of one change.  is_removal: `dropped=` ends it."""
+    """One harm of one change.  is_removal: `dropped=` ends it.  is_silent: a read would not raise."""
 
     path: str
     harm: Harm
     change: str
     advice: str
     is_removal: bool = False
+    is_silent: bool = False
 
     def __str__(self) -> str:
         return f"{self.path} {self.harm}: {self.change}; {self.advice}"
@@ -72,6 +74,16 @@ def compare(old: Shape, new: Shape) -> list[Finding]:
     for name in sorted(new.fields.keys() & old.dropped):
         found.append(Finding(name, Harm.UNREADABLE, "a dropped field may have left rows here", "choose another name"))
     return [*dict.fromkeys(found)]
+
+
+def paired_records(old: Shape, new: Shape, field: str) -> dict[tuple[str, str], str]:
+    """Each record in a field of the class, with the record that now reads it, and the path that leads there."""
+    if field not in old.fields or old.fields[field].kind != new.fields[field].kind:
+        return {}
+    check = _ReadCheck(old, new, field, Harm.UNREADABLE)
+    for _ in check.findings():
+        pass
+    return check.seen
 
 
 def misspelled_drops(old: Shape, new: Shape, removed: list[str]) -> Iterator[Finding]:
@@ -123,7 +135,7 @@ class _ReadCheck:
         self._writer, self._reader, self._field, self._harm = writer, reader, field, harm
         self._is_upgrade = harm is Harm.UNREADABLE
         self._dropped = reader.dropped_in(field)
-        self._seen: set[tuple[str, str]] = set()
+        self.seen: dict[tuple[str, str], str] = {}
 
     def findings(self) -> Iterator[Finding]:
         field = self._field
@@ -151,7 +163,9 @@ class _ReadCheck:
                 return Finding(path, self._harm, f"{what} is gone", "keep it until no stored row uses it")
             return Finding(path, self._harm, f"{what} is new", _TWO_RELEASES)
         if self._is_upgrade:
-            return Finding(path, self._harm, f"{written} became {read}", _MIGRATE)
+            # Bytes are stored as text, so each of the two may be read as the other.
+            is_silent = (option.kind == "bytes") != any(one.kind == "bytes" for one in read.options())
+            return Finding(path, self._harm, f"{written} became {read}", _MIGRATE, is_silent=is_silent)
         is_wider = all(_is_kind_read(old, written.options()) for old in read.options())
         return Finding(path, self._harm, f"{read} became {written}", _TWO_RELEASES if is_wider else _MIGRATE)
 
@@ -180,8 +194,8 @@ class _ReadCheck:
 
     def _parts(self, written: Type, read: Type, path: str) -> Iterator[Finding]:
         if read.kind == "record":
-            if (written.name, read.name) not in self._seen:
-                self._seen.add((written.name, read.name))
+            if (written.name, read.name) not in self.seen:
+                self.seen[written.name, read.name] = path
                 yield from self._records(self._writer.records[written.name], read.name, path)
         elif written.kind == "record":
             for name, one in sorted(self._writer.records[written.name].fields.items()):
@@ -221,7 +235,7 @@ class _ReadCheck:
             if not is_dropped:
                 harm = self._harm if read.forbids_unknown else Harm.HIDES
                 advice = f'keep its name, or remove it for good with dropped=["{path}"]'
-                if heir := _heir(name, written, read):
+                if heir := heir_of(name, written, read):
                     advice = (
                         f'if you renamed it, add stored_as={{"{outer}.{heir}": "{name}"}}; if you removed it, add '
                         f'dropped=["{path}"]'
@@ -233,7 +247,7 @@ class _ReadCheck:
             yield Finding(path, self._harm, "old code forbids unknown fields here", "put the value in a new table")
 
 
-def _heir(name: str, old: Record, new: Record) -> str | None:
+def heir_of(name: str, old: Record, new: Record) -> str | None:
     """The likely new name of a field that is gone; "NEW_NAME" if that is unclear; None if no new field is similar."""
     kind, added = str(old.fields[name]), sorted(new.fields.keys() - old.fields)
     heirs = [one for one in added if str(new.fields[one]) == kind]

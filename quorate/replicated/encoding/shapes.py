@@ -145,6 +145,8 @@ class Describer:
         self.records: dict[str, Record] = {}
         self.names: list[tuple[Any, str]] = []
         """The name of each record's annotation, which need not be hashable."""
+        self.members: dict[str, set[tuple[str, str]]] = {}
+        """The name and the JSON of the members of the enums at each path."""
         self.recursive_aliases: list[Type] = []
         """The types that have "any" where they contain themselves."""
         self.json_texts: list[Type] = []
@@ -184,6 +186,9 @@ class Describer:
 
     def _class(self, annotation: Any, cls: Any, path: str) -> Type:
         if issubclass(cls, Enum):
+            self.members.setdefault(path, set()).update(
+                (name, _member(one).name) for name, one in cls.__members__.items()
+            )
             return _union(map(_member, cls.__members__.values()))
         if getattr(cls, "__pydantic_root_model__", False):
             return self._alias(cls, _model_fields(cls)["root"][0], path)

@@ -118,8 +118,21 @@ def has_entry(order: Kind, stored: Any) -> bool:
     return _index_by(order).entry_of_tree([stored]) is not None
 
 
+def takes_samples(form: Form, kind: Any) -> bool:
+    """Whether a serializer shows its form for some sample. If not, it may need other fields."""
+    for sample in (_sample(kind), *_spares(kind)):
+        with suppress(ValueError):
+            form(sample)
+            return True
+    return False
+
+
+def _spares(kind: Any) -> list[Any]:
+    return [*kind] if issubclass(kind, Enum) else [one for one in _SPARE_SAMPLES if type(one) is kind]
+
+
 def _order_by_spares(form: Form, kind: Any, usual: Kind) -> Kind:
-    for sample in kind if issubclass(kind, Enum) else (one for one in _SPARE_SAMPLES if type(one) is kind):
+    for sample in _spares(kind):
         with suppress(ValueError):
             stored = form(sample)
             return next((order for order in (usual, "plain", "json") if has_entry(order, stored)), usual)

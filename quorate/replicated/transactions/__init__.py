@@ -3,7 +3,6 @@
 - transaction.py: the reads and writes of one run
 - index_reads.py: its lookups in an index
 - offsets.py: skips the first rows of a range without fetching them
-- index_checks.py: looks for duplicates and missed rows in a new index
 - working_set.py: cached rows of one revision
 - prefetch.py: predicts the keys and ranges that a run reads next
 - loops.py: predicts the arguments of a lookup, a range or a count in a loop

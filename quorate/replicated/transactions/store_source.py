@@ -5,7 +5,6 @@ from __future__ import annotations
 from itertools import islice
 
 from quorate.replicated.encoding.index_layout import Scanned
-from quorate.replicated.transactions.index_checks import Check, check_entries, check_first_rows
 from quorate.replicated.transactions.index_reads import StoredIndex, definition_put
 from quorate.replicated.transactions.transaction import Transaction, encode_commit, prefix_end
 from quorate.results import result_of
@@ -86,19 +85,8 @@ class StoreSource:
             if answer.state == "missing":
                 self.store.apply(definition_put(index))
             finish_builds(self.store)
-            if self._check(check_first_rows(index)):
-                self._check(check_entries(index))
             answer = decode_result(self.store.read(query))
         return answer if isinstance(answer, Fetched) else None
-
-    def _check(self, check: Check) -> bool:
-        answer = None
-        try:
-            while True:
-                query = check.send(answer if isinstance(answer, Fetched) else None)
-                answer = decode_result(self.store.read(encode(query)))
-        except StopIteration as end:
-            return bool(end.value)
 
     def commit(self, transaction: Transaction) -> int:
         """Make the writes of a transaction; returns the store's revision."""

@@ -19,10 +19,11 @@ from time import monotonic
 from typing import Any, Final, TypeVar
 
 from quorate.client import Client
-from quorate.errors import Compacted, StoreFull
+from quorate.errors import Compacted, HarmfulChange, StoreFull
 from quorate.internals import loop_of, next_changes, spawn
 from quorate.key_value import check_ttl
 from quorate.memory import AsyncMemoryClient, note_consumer
+from quorate.replicated.admission import has_refusal, until_admitted
 from quorate.replicated.calls.client_loop import submit
 from quorate.replicated.calls.fence import FENCE
 from quorate.replicated.queues import Queue, QueueReference, delay_ms_of
@@ -188,7 +189,7 @@ class _Consumer:
         self._has_room = asyncio.Event()
         self._taking: list[str] = []
         """The tokens of the request that is to start new slots."""
-        self._is_stopping = self._owes_slot = False
+        self._is_stopping = self._owes_slot = self._is_admitted = False
         self._handover = threading.Lock()
         """A thread holds it while it goes on to its next job, so that the loop cannot give that item back."""
         self._refused = RefusedJobs(self._claims, self._start_chore)
@@ -263,6 +264,8 @@ class _Consumer:
                 if self._has_offered:
                     self._has_offered = False
                     await asyncio.sleep(_OFFER_S)
+            if not self._is_admitted:
+                await self._until_admitted()
             is_too_late = self.stop.is_announced and not await self._late_jobs.may_take(was_empty=was_empty)
             if is_too_late or not self._may_take():
                 await asyncio.sleep(LOOK_S)
@@ -272,9 +275,22 @@ class _Consumer:
                     self._start_slot(self._work([job]))
                 self._taking = []
 
+    async def _until_admitted(self) -> None:
+        """A refused release would use up the attempts of the items."""
+        while not self._is_admitted:
+            try:
+                await self._settings.queue.backend.admit_async()
+            except (ClientError, HarmfulChange) as error:
+                if isinstance(error, ClientError):
+                    self._claims.sender.report(error)
+                await asyncio.sleep(RESEND_MAX_S)
+            else:
+                await until_admitted(self._client)
+                self._is_admitted = True
+
     def _may_take(self) -> bool:
         is_crowded = self._refused.is_full() or self._overdue.is_full()
-        return not (self._is_stopping or self._owes_slot or is_crowded or quarantine.is_closed())
+        return self._is_admitted and not (self._is_stopping or self._owes_slot or is_crowded or quarantine.is_closed())
 
     def _room(self) -> int:
         """How many more slots it may have."""
@@ -479,7 +495,6 @@ class _Consumer:
     def _decode(self, job: Job) -> str:
         """Returns the text of the error, if there is one."""
         queue = self._settings.queue
-        queue.backend.check_shape()
         try:
             job.item = queue.codec.decode(job.value, self._queue + job.item_name.place)
             job.kept = queue.codec.from_stored(job.value)
@@ -490,6 +505,9 @@ class _Consumer:
     # --- items that are not to blame, or may not be -------------------------------------------------------------------
 
     def _after_error(self, job: Job, error: BaseException) -> Ending:
+        if isinstance(error, HarmfulChange) and has_refusal(self._client):  # The handler was the first to use it.
+            self._is_admitted = False
+            return Ending(job.claim, "give_back")
         if ending := self._retries.after_error(job, error, is_stopping=self._is_stopping):
             return ending
         if not self._is_stopping:

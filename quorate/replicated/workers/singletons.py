@@ -22,6 +22,7 @@ from quorate.errors import LeaseLost
 from quorate.internals import awaits_founders, loop_of, release
 from quorate.key_value import check_key, check_ttl
 from quorate.lock import check_name
+from quorate.replicated.admission import until_admitted
 from quorate.replicated.calls.client_loop import call_soon, is_on_loop, submit, wait_for
 from quorate.replicated.calls.fence import FENCE, ClaimFence, Fence
 from quorate.replicated.workers.background import Background, until_stop
@@ -144,6 +145,7 @@ class singleton(Background):  # noqa: N801 - it is used like a function, as cont
         assert task is not None
         while client.is_open:
             run = None
+            await until_admitted(client)
             try:
                 async with client.lock(self._name, ttl_s=self._ttl_s, value=holder) as lock:
                     run = _WorkThread(Fence(self._name, lock))

@@ -112,6 +112,8 @@ class Indexes:
         """The keys of all definitions without an index. Their tables have INDEXES_MAX."""
         self.unsearched: dict[bytes, bytes] = {}
         """The indexes that may have duplicates, each with the sort key at which this server's search goes on."""
+        self.checked_row: tuple[bytes | None, object, dict[TableIndex, Sequence[str]]] = None, None, {}
+        """The last value that was checked for duplicates, decoded and with its entries. It is usually written next."""
 
     def get(self, key: bytes) -> TableIndex | None:
         """The index of the definition with this key, ready or not."""
@@ -264,17 +266,24 @@ class Indexes:
         return {indexes: [*rows.values()] for indexes, rows in tables.items()}
 
     def _follow(self, indexes: Iterable[TableIndex], key: bytes, before: bytes | None, after: bytes | None) -> None:
-        old, new = before and tree_of(value_of(before)), after and tree_of(value_of(after))
-        old_stub, new_stub = stub_of(before) if before else b"", stub_of(after) if after else b""
+        old, old_stub = (tree_of(value_of(before)), stub_of(before)) if before else (None, b"")
+        value, new_stub = (value_of(after), stub_of(after)) if after else (None, b"")
+        checked, new, known = self.checked_row
+        if value != checked:
+            new, known = None if value is None else tree_of(value), {}
         for index in indexes:
             if index.sorter:
                 index.owed_rows += index.weight(before) + (index.weight(after) if index.definition.has_list else 0)
                 if index.unread is not None and key >= index.unread:
                     continue
-            left, came = index.sort_keys_of(key, old) if before else [], index.sort_keys_of(key, new) if after else []
+            left = index.sort_keys_of(key, old) if before else []
+            if len(entries := known.get(index, ())) == 1:
+                came = [entries[0].encode() + key[len(index.table) :]]
+            else:
+                came = index.sort_keys_of(key, new) if after else []
             if left != came or old_stub != new_stub:
                 self.size -= index.size
-                index.exchange(dict.fromkeys(left, old_stub), dict.fromkeys(came, new_stub))
+                index.exchange(dict.fromkeys(left, old_stub) if left else {}, dict.fromkeys(came, new_stub))
                 self.size += index.size
 
     def _follow_all(self, indexes: Sequence[TableIndex], rows: list[RecordChange], large: LargeChange | None) -> None:

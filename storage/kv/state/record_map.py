@@ -11,6 +11,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import repeat
+from operator import itemgetter
 from typing import Final, Self
 
 from storage.kv.state.deadlines import as_time_left
@@ -21,6 +22,7 @@ from storage.kv.state.sorted_map import SortedMap
 from storage.kv.state.timers import Timers
 
 _NO_DEADLINES: Final = array("Q")
+_first_byte: Final = itemgetter(0)
 
 
 class RecordMap(SortedMap):
@@ -68,7 +70,7 @@ class RecordMap(SortedMap):
         if self.timed_count:
             for key, record in removed.items():
                 self._change_deadline(key, deadline_of(record), 0)
-        if not deadlines_in(added.values()):
+        if IS_TIMED not in map(_first_byte, added.values()):
             super().exchange(removed, added)
             return
         super().exchange(removed, {})

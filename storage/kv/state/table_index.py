@@ -115,7 +115,7 @@ class TableIndex(Struct, eq=False, gc=False):
 
     def exchange(self, old: dict[bytes, bytes], new: dict[bytes, bytes]) -> None:
         """Replace the entries that some rows had by those that they have now."""
-        if not old.keys().isdisjoint(new):
+        if old and not old.keys().isdisjoint(new):
             kept = {sort_key for sort_key, _ in old.items() & new.items()}
             old, new = ({key: stub for key, stub in some.items() if key not in kept} for some in (old, new))
         if self.sorter:

@@ -300,17 +300,14 @@ def _write(keys: Keyspace, commit: Commit, writes: dict[str, Write], revision: i
             return error
         values[raw] = value
     deleted = [key_bytes(key) for key, write in writes.items() if write is None] if len(values) < len(writes) else []
-    if keys.indexes.of_table and (why := why_duplicate(keys, values | dict.fromkeys(deleted), _free_entries(commit))):
-        return Failed("bad_request", why)
+    if keys.indexes.of_table:
+        changes = values | dict.fromkeys(deleted) if deleted else values
+        if why := why_duplicate(keys, changes, {*commit.lookups} if isinstance(commit, TimedCommit) else ()):
+            return Failed("bad_request", why)
     _put_all(keys, revision, values, commit.expiries if isinstance(commit, TimedCommit) else {})
     if deleted:
         keys.remove_all(revision, dict.fromkeys(deleted))
     return None
-
-
-def _free_entries(commit: Commit) -> set[str]:
-    """The virtual keys of the entries that a commit, which has been validated, has found no row to have."""
-    return {start for start, end, count in _lookups(commit) if not count and end == start[:-1] + "$"}
 
 
 def _put_all(keys: Keyspace, revision: int, values: dict[bytes, bytes], expiries: dict[str, int]) -> None:
@@ -351,7 +348,8 @@ def commit_error(commit: Commit) -> Failed | None:
         return _over_limit(frozen_texts.READ_ROWS_LIMIT.format(ROWS_READ_MAX))
     if len(commit.scans) + len(commit.counts) > RANGES_MAX:
         return _over_limit(frozen_texts.READ_RANGES_LIMIT.format(RANGES_MAX))
-    if isinstance(commit, TimedCommit) and not all(0 <= in_ms <= EXPIRY_MAX_MS for in_ms in commit.expiries.values()):
+    expiries = commit.expiries if isinstance(commit, TimedCommit) else None
+    if expiries and not all(0 <= in_ms <= EXPIRY_MAX_MS for in_ms in expiries.values()):
         return Failed("bad_request", frozen_texts.BAD_EXPIRY.format(EXPIRY_MAX_MS))
     if isinstance(commit, TimedCommit) and commit.claims and (error := claims_error(commit.claims)):
         return error
@@ -416,15 +414,18 @@ def _changed(keys: Keyspace, commit: Commit) -> list[Range]:
         changed += [key for key, record in present if not 0 < revision_of(record) <= revision]
     if commit.absent:
         changed += compress(commit.absent, records.get_all(all_key_bytes(commit.absent)))
-    lost = [(key, key + "\0") for key in changed]
+    lost = [(key, key + "\0") for key in changed] if changed else []
     for start, end, count in commit.scans:
         pairs = [*islice(records.pairs(key_bytes(start), key_bytes(end)), abs(count) + 1)]
         if len(pairs) != count or any(revision_of(record) > revision for _, record in pairs):
             lost.append((start, end))
     # In key order, so that neighbouring lookups share the unpacking of a page.
     if lookups := _lookups(commit):
-        outdated = {one for one in sorted(lookups) if not holds(keys, *one, revision)}
-        lost += [one[:2] for one in lookups if one in outdated]
+        outdated = set()
+        for start, end, count in sorted(lookups):
+            if not holds(keys, start, end, count, revision):
+                outdated.add((start, end, count))
+        lost += [one[:2] for one in lookups if one in outdated] if outdated else []
     for start, end, count in commit.counts:
         if isinstance(commit, CountedCommit) and is_lookup(start):
             if Lookups(keys, keys.revision, None).count(start, end) != count:

@@ -152,7 +152,10 @@ def holds(keys: Keyspace, start: str, end: str, count: int, revision: int) -> bo
     index = keys.indexes.get(key_bytes(index_of(start)))
     if index is None or index.next_row is not None:
         return False
-    pairs = [*islice(view_of(index.entries, keys.overdue_ms).pairs(*_span(index.key, start, end)), abs(count) + 1)]
+    found = view_of(index.entries, keys.overdue_ms).pairs(*_span(index.key, start, end))
+    if not count:  # as for each new unique value
+        return next(found, None) is None
+    pairs = [*islice(found, abs(count) + 1)]
     rows = _with_records(index, keys.records, pairs)
     return len(pairs) == count and all(revision_of(record) <= revision for _, record in rows)
 

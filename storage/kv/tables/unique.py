@@ -32,27 +32,28 @@ _OPENING_ENTRIES: Final = 32
 """Beginning with an index counts as so many entries."""
 
 
-def why_duplicate(keys: Keyspace, writes: Mapping[bytes, bytes | None], free: Collection[str] = ()) -> str:
+def why_duplicate(
+    keys: Keyspace, writes: Mapping[bytes, bytes | None], lookups: Collection[tuple[str, str, int]] = ()
+) -> str:
     """Why a command must not write these values, or "". A value of None deletes its key.
 
-    free: the virtual keys of entries that the command has just found no row to have.
+    lookups: ranges of virtual keys, each with the number of rows that the command has just found there.
     """
     if keys.level < UNIQUE_LEVEL:
         return ""
     taken: set[str] = set()
-    of_row = keys.indexes.of_row
+    indexes = keys.indexes
     for key, value in writes.items():
-        tree = None
-        for index in () if value is None else of_row(key):
+        row = None
+        for index in () if value is None else indexes.of_row(key):
             if index.next_row is not None or keys.records.get(index.key + RAW_UNIQUE_MARK) is None:
                 continue
-            tree = tree or tree_of(value or b"")
-            for entry in index.definition.entries_of_tree(tree) or ():
-                if has_none(entry):
-                    continue
-                virtual = f"{key_text(index.key)}/{entry}"
-                is_free = virtual in free
-                if not is_free and _has(keys, index, entry, key):
+            row = indexes.checked_row = row or (value, tree_of(value or b""), {})
+            entries = row[2][index] = index.definition.entries_of_tree(row[1]) or ()
+            for entry in entries:
+                virtual = f"{index.key.decode('ascii', 'surrogateescape')}/{entry}"  # Any other key is never free.
+                is_free = (virtual, virtual[:-1] + "$", 0) in lookups
+                if (not is_free or virtual in taken) and (has_none(entry) or _has(keys, index, entry, key)):
                     continue
                 if virtual in taken or not (is_free or _is_given_up(keys, index, entry, writes)):
                     return frozen_texts.DUPLICATE.format(shown(key_text(key)), attributes_of(index))

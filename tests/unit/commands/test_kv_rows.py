@@ -12,13 +12,14 @@ from uuid import UUID
 import pytest
 from pydantic import BaseModel
 
-from quorate import Replicated, Table, command, query
+from quorate import Replicated, Table, command, query, run_query
 from quorate.memory import memory_of
+from quorate.replicated.classes import shape_of
 from quorate.replicated.encoding.leeway import leeway_of
 from quorate.replicated.encoding.shapes import describe
 from quorate.replicated.encoding.values import to_json
 from quorate.testing import MemoryClient
-from tests.support.pages import commands
+from tests.support.pages import commands, programs
 
 ROWS = "replicated/shop/default/rows/"
 SEVEN = f"{ROWS}{7:020}"
@@ -82,13 +83,16 @@ def test_a_row_is_read_and_corrected_by_its_usual_key(play, client, kind, key, t
 
 
 def test_the_manuals_commands_correct_row_7(play, client):
-    shop = shop_of(client)
-    shop.put(7, Item(price=5))
+    page = {"__name__": __name__}
+    exec(programs("docs/applications/change-a-class.md#Change many rows")[0].partition("shop = Shop")[0], page)
+    shop = page["Shop"].on(client)
+    shop.add(range(5, 9))
+    client.kv.put("replicated/~shape.shop", to_json([{"by": "Shop", "shape": shape_of(page["Shop"])}]))
     outputs = [
         play.text(*shlex.split(line)[1:])
         for line in commands("docs/applications/change-a-class.md#Look at one row, and correct it")
     ]
-    assert (outputs[0], shop.all()) == ('{"price":"5"}', {7: Item(price="19.90")})
+    assert (outputs[0], run_query(shop, lambda shop: shop.items[7].cents)) == ('{"cents":7}', 1990)
 
 
 def test_every_way_to_write_warns_of_an_unreadable_value_and_writes_it(play, client):

@@ -238,7 +238,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Ask or repair from Python": [INDEXES],
         "Change many rows": [MANY_ROWS],
         "Purge, move or rewrite": [MANY_ROWS],
-        "Change a class": [VERSIONS],
+        "Catch it in a test": [VERSIONS],
         "Rename a table": [VERSIONS],
         "Rename a field of a row": [VERSIONS],
         "Split a field": [VERSIONS],
@@ -272,7 +272,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     },
     "docs/applications/indexes.md": {
         "Indexes": [INDEXES],
-        "Old duplicates": [INDEXES],
+        "Unique indexes": [INDEXES],
     },
     "docs/applications/speed.md": {
         "Make a method fast": [FAST],

@@ -16,6 +16,7 @@ from quorate import Client, Counter, Queue, Replicated, Table, command
 from storage.kv.state.records import value_of
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
+from tests.support.fake_clients import pretend_open
 
 HOP_S = 0.0012
 """One way between two hosts, with the work on a message. A commit takes four hops, and a read two."""
@@ -85,7 +86,8 @@ class Process(Client):
 
     def open_for_consumers(self) -> None:
         """Have it run background tasks, although it has no connection."""
-        self._loop, self.is_open = asyncio.get_running_loop(), True
+        self._loop = asyncio.get_running_loop()
+        pretend_open(self)
 
     async def call(self, method: Callable[[Bank], Awaitable[object]]) -> None:
         """Make one call, and note how long it takes."""

@@ -41,7 +41,7 @@ def test_accents_still_count_in_values_and_prefixes() -> None:
     ]
 
 
-async def test_rows_that_collide_after_the_rise_stay_usable_and_are_reported(caplog: pytest.LogCaptureFixture) -> None:
+async def test_rows_that_collide_after_the_rise_stay_usable() -> None:
     """An index of level 6 told these rows apart."""
     client = Local()
     await OldSite.on(client).change.aio(fill, {1: User(COMPOSED), 2: User(DECOMPOSED)})
@@ -50,7 +50,6 @@ async def test_rows_that_collide_after_the_rise_stay_usable_and_are_reported(cap
     finish_builds(client.store)
     assert await site.ask.aio(found, "email", COMPOSED) == [1, 2]
     assert await site.ask.aio(duplicates) == [[1, 2]]
-    assert "by('email') is unique, but has duplicates" in caplog.text
     await site.change.aio(lambda self: put(self, 1, replace(self.users[1], note="assigned")))
     await site.change.aio(lambda self: setattr(self.users[2], "note", "in place"))
     with pytest.raises(Duplicate):

@@ -1,6 +1,5 @@
-"""A lookup yields no row with another value. Duplicates and missed rows are reported where they are met."""
+"""A lookup yields no row with another value. Missed rows are reported where they are met."""
 
-import asyncio
 from dataclasses import dataclass, field, make_dataclass
 from enum import Enum
 from uuid import UUID, uuid4
@@ -11,13 +10,9 @@ import pytest
 
 from quorate import Duplicate, change_rows
 from quorate.replicated.tables import rows
-from quorate.replicated.transactions import index_checks
-from quorate.testing import MemoryClient
-from storage.kv.messages import protocol as kv
 from tests.unit.quorate.replicated.sites import Local, User, fill, found, people, put, ranged, site_of
 
 MISSES = "misses rows, because the class reads a different value"
-DUPLICATES = "is unique, but has duplicates"
 
 
 @dataclass
@@ -40,12 +35,6 @@ class Packed(msgspec.Struct, array_like=True, tag="user"):
 class PackedLowered(Packed, tag="user"):
     def __post_init__(self):
         self.email = self.email.lower()
-
-
-@pytest.fixture
-def small_pages(monkeypatch):
-    monkeypatch.setattr(index_checks, "FULL_PAGE_ROWS", 4)
-    monkeypatch.setattr(index_checks, "ROWS_READ_MAX", 2)
 
 
 async def next_release(row, emails, old_row=User):
@@ -84,7 +73,7 @@ async def test_a_read_names_the_step_that_repairs_a_missed_row(read, caplog):
     assert "change_rows(instance, Made.users, name=None)" in caplog.text
     await change_rows.aio(site, type(site).users, name=None)
 
-    assert (caplog.text.count(MISSES), caplog.text.count(DUPLICATES)) == (1, 1)
+    assert caplog.text.count(MISSES) == 1
     assert await site.ask.aio(found, "email", "ann") == [1, 2]
 
 
@@ -133,58 +122,14 @@ async def test_a_value_that_a_row_is_no_longer_read_with_is_free():
         await site.change.aio(put, 2, Copied("", "moved"))
 
 
-@pytest.mark.parametrize("method", ["ask", "change"])
-async def test_a_lookup_reports_duplicates_even_if_it_takes_one_row(method, caplog):
-    def swap(state):
-        state.users[2].email = "cy"
-        assert found(state, "email", "cy") == [2, 3]
-        state.users[3].email = "bob"
-
-    site = await next_release(User, [None, None, "bob", "cy", "ann", "ann"])
-    await site.change.aio(swap)
-    assert await getattr(site, method).aio(found, "email", None) == [0, 1]
-    assert DUPLICATES not in caplog.text
-
-    await getattr(site, method).aio(lambda state: next(state.users.by("email").find("ann")))
-    assert DUPLICATES in caplog.text
-
-
-@pytest.mark.usefixtures("small_pages")
-@pytest.mark.parametrize("connect", [Local, MemoryClient])
-@pytest.mark.parametrize("size", [1, 30, 201])
-@pytest.mark.parametrize("shared", [None, "5#x"])
-async def test_a_build_reports_duplicates_that_no_call_asks_for(connect, size, shared, caplog):
-    client = connect()
-    await site_of(User).on(client).change.aio(fill, people(size) | {900: User(shared), 901: User(shared)})
-    site = site_of(User, unique=["email"]).on(client)
-
-    await asyncio.gather(*(site.change.aio(put, key, User(f"new {key}")) for key in (1_000, 1_001)))
-
-    assert (DUPLICATES in caplog.text, MISSES in caplog.text) == (shared is not None, False)
-
-
-@pytest.mark.usefixtures("small_pages")
-@pytest.mark.parametrize(("level", "old_key"), [(3, 9), (4, 0), (5, 9)])
-async def test_a_build_reports_a_row_without_an_entry(level, old_key, caplog):
+async def test_a_row_without_an_entry_is_found_once_it_is_saved_again():
     row = make_dataclass("Row", [("email", str), ("token", UUID, field(default_factory=uuid4))])
-    client = Local(level=level)
+    client = Local()
     site = site_of(row, index=["token"]).on(client)
     await site.change.aio(fill, {key: row("") for key in range(1, 9)})
-    await site_of(User).on(client).change.aio(put, old_key, User("ann"))
+    await site_of(User).on(client).change.aio(put, 9, User("ann"))
 
     assert len(await site.ask.aio(ranged, "token", {})) == 8
-    assert MISSES in caplog.text
+    assert await site.ask.aio(lambda state: [*state.users.by("token").missing()]) == [9]
     await change_rows.aio(site, type(site).users, name=None)
     assert len(await site.ask.aio(ranged, "token", {})) == 9
-
-
-@pytest.mark.usefixtures("small_pages")
-async def test_a_build_ends_despite_an_unreadable_row_and_a_server_that_refuses_the_search():
-    class Older(Local):
-        async def read(self, query, *, timeout_s=None):
-            return await super().read(query.replace(b"duplicate_list", b"unheardof_list"))
-
-    client = Older(level=5)
-    await site_of(User).on(client).change.aio(fill, people(9))
-    client.store.apply(kv.put(f"replicated/site/default/users/{0:020}", b"no JSON"))
-    assert await site_of(Lowered, unique=["email"]).on(client).ask.aio(found, "email", "3@x") == [3]

@@ -649,7 +649,7 @@ def test_the_manuals_site_works() -> None:
     assert [site.sign_up(number, email, "red") for number, email in enumerate("aba")] == [True, True, False]
     assert (site.id_of("b"), site.id_of("c"), site.newest("red")) == (1, None, ["b", "a"])
     for other in (
-        "docs/applications/indexes.md#Rare cases",
+        "docs/applications/indexes.md#Unique indexes",
         "docs/applications/change-a-class.md#Ask or repair from Python",
     ):
         exec("".join(programs(other)), page)

@@ -27,6 +27,7 @@ from quorate import (
 )
 from quorate.replicated import many_rows
 from quorate.testing import MemoryClient, count_requests
+from tests.support.fake_clients import pretend_open
 from tests.support.pages import programs
 from tests.unit.quorate.replicated.sites import Local
 
@@ -251,7 +252,7 @@ async def test_commits_without_an_answer_change_no_row_twice(is_applied):
     club = Club.on(client := Local())
     await club.join.aio(range(100))
     deaf = Deaf(client.store)
-    deaf.is_open = True
+    pretend_open(deaf)
     assert await change_rows.aio(Club.on(deaf), Club.users, Club.reward, name="gift") == 100
     assert await club.points.aio() == [1] * 100
 
@@ -303,7 +304,7 @@ async def test_moved_rows_are_skipped_after_any_commit_has_failed(name, error, i
     await club.do.aio(lambda club: club.logins.update(TOKENS))
     while done is None:
         failing = Failing(client.store)
-        failing.is_open = True
+        pretend_open(failing)
         with suppress(EOFError):
             done = await change_rows.aio(Club.on(failing), Club.logins, store_by_hash, name=name)
     assert await club.do.aio(lambda club: dict(club.logins.items())) == HASHED
@@ -371,7 +372,7 @@ async def test_a_lasting_outage_ends_it():
             raise NoLeader("no quorum")
 
     away = Away()
-    away.is_open = True
+    pretend_open(away)
     with pytest.raises(NoLeader, match="with this name will continue"):
         await change_rows.aio(Club.on(away), Club.users, Club.reward, name="gift")
     assert away.commits == 10

@@ -1,8 +1,9 @@
-"""A table warns if it lacks an index that its rows' class declares for SQL."""
+"""Which unique values a table declares in vain. tests/cluster/test_stored_shapes.py has the refusal."""
 
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Annotated, Any, ClassVar
+from uuid import uuid4
 
 import pydantic
 import pytest
@@ -43,27 +44,36 @@ class Account(pydantic.BaseModel):
 UNIQUE: list[Any] = ["email", "phone", ("team", "nick")]
 
 
+def in_vain(cls: Any) -> list[str]:
+    return [one.path for one in cls._quorate_declared.unenforced]
+
+
 @pytest.mark.parametrize(
-    ("declared", "advice"),
+    ("declared", "paths"),
     [
-        ({}, "Table(unique=['email', 'phone', ('team', 'nick')], index=['age'])"),
-        ({"unique": UNIQUE[1:], "index": ["email", ("age", "nick")]}, "Table(unique=['email'])"),
-        ({"unique": UNIQUE}, "Table(index=['age'])"),
+        ({}, ["users.email", "users.phone", "users.team+nick"]),
+        ({"unique": UNIQUE[1:], "index": ["email", ("age", "nick")]}, ["users.email"]),
+        ({"unique": ["email", "phone", ("nick", "team")]}, []),
     ],
 )
-def test_one_warning_names_the_missing_arguments(
-    declared: dict[str, Any], advice: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    kind = site_of(Account, **declared)
-    kind.in_memory(), kind.in_memory()
-    (message,) = caplog.messages
-    assert message.startswith("Made.users ignores")
-    assert message.endswith(advice)
+def test_what_is_unique_for_sql_must_be_unique_in_the_table(declared: dict[str, Any], paths: list[str]) -> None:
+    assert in_vain(site_of(Account, **declared)) == paths
 
 
-def test_a_subclass_that_declares_all_gets_no_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_subclass_may_declare_it() -> None:
     class Site(site_of(Account), name="site"):  # type: ignore[misc]
-        users: Table[int, Account] = Table(unique=UNIQUE, index=["age"])
+        users: Table[int, Account] = Table(unique=UNIQUE)
 
-    Site.in_memory()
-    assert not caplog.messages
+    assert not in_vain(Site)
+
+
+@pytest.mark.parametrize(
+    ("serializer", "paths"),
+    [(str.upper, []), (lambda text: f"{text} {uuid4()}", ["users.code"]), (lambda text: text[99], ["users.code"])],
+)
+def test_a_unique_value_needs_a_stored_form_that_follows_from_it(serializer: Any, paths: list[str]) -> None:
+    class Row(pydantic.BaseModel):
+        code: Annotated[str, pydantic.PlainSerializer(lambda text: serializer(text))] | None  # noqa: PLW0108
+
+    assert in_vain(site_of(Row, unique=["code"])) == paths
+    assert not in_vain(site_of(Row, index=["code"]))

@@ -98,7 +98,7 @@ class Login:
     token: UUID = field(default_factory=uuid4)
 
 
-class Site(Replicated, name="site"):
+class Site(Replicated, name="logins"):
     """Reads rows from before that field."""
 
     logins: Table[str, Login]
@@ -116,7 +116,7 @@ class Site(Replicated, name="site"):
 def test_a_random_default_that_a_command_has_read_is_stored(address, more) -> None:
     """Otherwise each call would see another one.  A field of still newer code stays."""
     with SyncClient(address, timeout_s=60) as client:
-        site, key = Site.on(client), "replicated/site/default/logins/a"
+        site, key = Site.on(client), "replicated/logins/default/logins/a"
         client.kv.put(key, f'{{"who":"ann"{more}}}')
 
         token = site.hand_out("a")

@@ -1,0 +1,240 @@
+"""Lets a class serve only once inspection.py has found that it fits the stored data.
+
+A client inspects each class once, before its first call. Only a refusal is checked again, so that a process recovers
+when the rows have been repaired. An outage gives no verdict: the call fails as any call would, and the next one asks
+again. The work is done on the client's loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Collection
+from concurrent.futures import Future
+from contextlib import suppress
+from copy import copy
+from functools import partial
+from time import monotonic
+from typing import Final
+from weakref import WeakKeyDictionary, WeakSet
+
+from quorate.client import Client
+from quorate.errors import HarmfulChange
+from quorate.internals import async_client, finish_before_close, granted_prefixes, spawn, timeout_of
+from quorate.memory import AsyncMemoryClient
+from quorate.replicated.calls.client_loop import submit
+from quorate.replicated.encoding.layout import instance_prefix
+from quorate.replicated.encoding.misreadings import Rename
+from quorate.replicated.inspection import Inspection
+from quorate.replicated.stored_shapes import Declaration
+from quorate.sync_client import AnyClient
+from storage.kv.messages.layout import shape_keys
+from transport.client.errors import ClientError, NoLeader, OutcomeUnknown, Unreachable
+from transport.system.forks import is_uwsgi_master
+from transport.telemetry.logs import logger
+
+_AGAIN_S: Final = 1.0
+_AGAIN_FACTOR: Final = 10
+"""A refusal holds for `_AGAIN_S`, and for so many times as long as it took."""
+_GRACE_S: Final = 0.15
+"""A caller waits this much past its time, since the error of the request itself says more than its own would."""
+_POLL_S: Final = 0.01
+
+_log = logger("quorate.calls")
+
+
+class Admission:
+    """Whether one client may use one class. It must not refer to that client, which would then never be freed.
+
+    key: where the class's shapes are; "" if the client may read none, and so cannot check.
+    is_stale: whether it admits only the queries that need no quorum.
+    """
+
+    def __init__(self, declared: Declaration, prefix: str, key: str, *, is_stale: bool = False) -> None:
+        self._declared, self._prefix, self._key, self._is_stale = declared, prefix, key, is_stale
+        self.is_open = self.has_verdict = not key
+        self.is_stored = self.is_stored_for_good = not key
+        """Whether storing the shape has begun, and whether it has ended."""
+        self.refusal: HarmfulChange | None = None
+        self.of_stale = self if is_stale else Admission(declared, prefix, key, is_stale=True)
+        self._task: asyncio.Task[Exception | None] | None = None
+        self._inspection: Inspection | None = None
+        self._again_at, self._is_used = 0.0, False
+        self._renames: list[Rename] = []
+
+    def begin(self, client: Client) -> None:
+        """Begin an inspection if one is due, from any thread."""
+        if self._is_due():
+            submit(client, partial(self._begin, client))
+
+    def _is_due(self) -> bool:
+        return not self.is_open and (self._task is None or self._task.done()) and monotonic() >= self._again_at
+
+    async def _begin(self, client: Client) -> None:
+        if self._is_due():
+            self._inspection = Inspection(client, self._declared, self._prefix, is_stale=self._is_stale)
+            self._task = spawn(client, self._inspect(client, self._inspection))
+            self._task.add_done_callback(self._forget)
+
+    def _forget(self, task: asyncio.Task[Exception | None]) -> None:
+        if self._task is task:
+            self._task = self._inspection = None
+
+    async def wait(self, client: Client) -> None:
+        """Return once the class may serve. Time counts towards the timeout only while the servers do not answer."""
+        began, self._is_used = monotonic(), True
+        while not self.is_open:
+            is_own = self._is_due()
+            await self._begin(client)
+            task, inspection = self._task, self._inspection
+            if self.refusal and not is_own:
+                raise copy(self.refusal)
+            assert task, "only a refusal delays the next inspection"
+            assert inspection
+            while not task.done():
+                left_s = max(began, inspection.heard_at) + timeout_of(client) + _GRACE_S - monotonic()
+                if left_s <= 0:
+                    raise NoLeader(self._why_late(client))
+                await asyncio.wait([task], timeout=left_s)
+            if task.cancelled():
+                raise Unreachable("the client is not connected, or was closed")
+            if (error := task.result()) and is_own:
+                raise NoLeader(self._why_late(client)) if isinstance(error, OutcomeUnknown) else copy(error)
+
+    def _why_late(self, client: Client) -> str:
+        return (
+            f"the first call of {self._declared.cls.__name__} timed out after timeout_s={timeout_of(client):g} while "
+            "waiting for the cluster. Try again; nothing was written"
+        )
+
+    async def _inspect(self, client: Client, inspection: Inspection) -> Exception | None:
+        began, label = monotonic(), self._declared.cls.__name__
+        try:
+            if not (self._is_used or await inspection.has_shapes()):
+                self.has_verdict = True  # The program may never use this class.
+                return None
+            await inspection.run()
+        except HarmfulChange as error:
+            if str(error) != str(self.refusal):
+                _log.error("%s", error)
+            self.refusal, self.has_verdict = error.with_traceback(None), True
+            self._again_at = monotonic() + _AGAIN_S + _AGAIN_FACTOR * (monotonic() - began)
+            return None
+        except ClientError as error:
+            return error.with_traceback(None)
+        except Exception as error:  # Such as a list in the format of a later release. It is no reason to refuse.
+            _log.warning("could not compare %s with the stored data: %r", label, error)
+        self.refusal, self._renames = None, inspection.renames
+        self.is_open = self.has_verdict = self.of_stale.is_open = True
+        if inspection.brings_index and not self._is_stale:
+            self._declared.early_builds.begin_everywhere(client, self._prefix)
+        return None
+
+    def note_writes(self, client: Client, prefix: str, written: Collection[str]) -> None:
+        """Store the class's shape in the background, if a call has changed its instance."""
+        # uWSGI's master must have no thread when it forks.
+        if self.is_stored or is_uwsgi_master() or not any(key.startswith(prefix) for key in written):
+            return
+        with suppress(ClientError):  # The call has committed, so nothing here may make it fail.
+            future = submit(client, partial(self._declared.store, client, self._key, self._renames))
+            self.is_stored = True
+            future.add_done_callback(self._end_storing)
+            finish_before_close(client, future)
+
+    def _end_storing(self, future: Future[None]) -> None:
+        if future.cancelled() or isinstance(error := future.exception(), NoLeader | OutcomeUnknown | Unreachable):
+            self.is_stored = False
+            return
+        self.is_stored_for_good = True
+        if error:  # Such as a full store.
+            _log.debug("could not store the shape of %s: %r", self._declared.cls.__name__, error)
+
+
+class Unadmitted(BaseException):
+    """Stops a method that calls into a class without a verdict. Its caller waits for that, and runs it again."""
+
+    def __init__(self, admission: Admission) -> None:
+        self.admission = admission
+
+
+class _OfClient:
+    """The admissions of one client."""
+
+    def __init__(self) -> None:
+        self.by_class: dict[Declaration, dict[str, Admission]] = {}
+        self.has_been_ready = False
+
+
+_clients: Final[WeakKeyDictionary[Client, _OfClient]] = WeakKeyDictionary()
+DECLARED: Final[WeakSet[Declaration]] = WeakSet()
+"""The classes of this process that have a name."""
+
+
+def _of(client: Client) -> _OfClient:
+    return _clients.get(client) or _clients.setdefault(client, _OfClient())
+
+
+def admission_of(client: Client, declared: Declaration, prefix: str) -> Admission:
+    """The admission for an instance. The instances share one, unless the client's key is limited to some of them."""
+    granted = granted_prefixes(client)
+    # The shapes are as far from the rows as the rights allow, because a program may list or watch its class's prefix.
+    key = next((key for key in shape_keys(prefix) if key.startswith(granted)), "")
+    admissions = _of(client).by_class.setdefault(declared, {})
+    return admissions.get(key) or admissions.setdefault(key, Admission(declared, prefix, key))
+
+
+def are_classes_admitted(caller: AnyClient) -> bool:
+    """Whether the program may serve with this client. It begins the inspections that are due, and does not wait.
+
+    A program may make its objects only in its requests, so a class without any object counts too.
+    """
+    try:
+        client = async_client(caller)
+        if isinstance(client, AsyncMemoryClient):
+            return True
+        own = _of(client)
+        if not own.has_been_ready:
+            for name, declared in _classes_to_expect({one.name for one in own.by_class.copy()}).items():
+                admission_of(client, declared, instance_prefix(name, "default"))
+        waiting = _begin_all(client)
+    except Unreachable:
+        return False
+    # A class that is imported later must not take a replica out of service for the moment of its inspection.
+    own.has_been_ready = own.has_been_ready or not waiting
+    return own.has_been_ready and not any(one.refusal for one in waiting)
+
+
+def _classes_to_expect(used_names: set[str]) -> dict[str, Declaration]:
+    """The one class of each other name. Among several, some may be there only for a migration or a test."""
+    by_name, found = defaultdict[str, list[Declaration]](list), {}
+    for declared in DECLARED.copy():
+        by_name[declared.name].append(declared)
+    for name in by_name.keys() - used_names:
+        some = [one for one in by_name[name] if one.is_bound] or by_name[name]
+        leaves = [one for one in some if not any(one.cls in other.cls.__mro__[1:] for other in some)]
+        if len(leaves) == 1:
+            found[name] = leaves[0]
+    return found
+
+
+def _begin_all(client: Client) -> list[Admission]:
+    """Begin the inspections that are due. Returns the admissions that are refused or have no verdict."""
+    admissions = (one for some in _of(client).by_class.copy().values() for one in some.copy().values())
+    waiting = [one for one in admissions if one.refusal or not one.has_verdict]
+    for one in waiting:
+        one.begin(client)
+    return waiting
+
+
+def has_refusal(client: Client) -> bool:
+    """Whether a class of a client is refused."""
+    return any(one.refusal for one in _begin_all(client))
+
+
+async def until_admitted(client: Client) -> None:
+    """Wait until no class of a client is in doubt. A refused release must leave the background work to the old one."""
+    pause_s = _POLL_S
+    with suppress(Unreachable):
+        while client.is_open and _begin_all(client):
+            await asyncio.sleep(pause_s)
+            pause_s = min(1.5 * pause_s, _AGAIN_S / 4)

@@ -1,0 +1,58 @@
+"""Finds the unique values that a table declares in vain, such as those that a SQLModel class declares for SQL.
+
+This imports neither SQLModel nor SQLAlchemy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from types import UnionType
+from typing import Annotated, Any, Union, get_args, get_origin
+
+from quorate.replicated.encoding.index_layout import IndexLayout
+from quorate.replicated.encoding.shape_changes import Finding, Harm
+
+
+def unenforced_in(table: str, row_type: Any, layouts: Iterable[IndexLayout]) -> Iterator[Finding]:
+    """A finding for each unique value that Quorate ignores or cannot enforce."""
+    unique = {one.names: one for one in layouts if one.is_unique}
+    for names in dict.fromkeys(_unique_in_sql(row_type)):
+        if not any({*declared} <= {*names} for declared in unique):
+            advice = f"declare it with Table(unique={[names[0] if len(names) == 1 else names]})"
+            yield Finding(f"{table}.{'+'.join(names)}", Harm.UNENFORCED, "it is unique only for SQL", advice)
+    for names, layout in unique.items():
+        if not layout.is_enforceable:
+            change = "the servers cannot index the form in which it is stored"
+            advice = "copy the value into a plain field, and make that field unique instead"
+            yield Finding(f"{table}.{'+'.join(names)}", Harm.UNENFORCED, change, advice)
+
+
+def _unique_in_sql(row_type: Any) -> Iterator[tuple[str, ...]]:
+    """The attributes of each unique value. A primary key is left out, as it is the row's key."""
+    if get_origin(row_type) in (Annotated, Union, UnionType):
+        for member in get_args(row_type):
+            yield from _unique_in_sql(member)
+        return
+    fields = getattr(row_type, "model_fields", None) if isinstance(row_type, type) else None
+    if not isinstance(fields, dict):
+        return
+    for name, field in fields.items():
+        if _options(field) == {"unique"}:
+            yield (name,)
+    for one in args if isinstance(args := getattr(row_type, "__table_args__", ()), tuple) else ():
+        if type(one).__name__ in ("UniqueConstraint", "Index"):
+            names = tuple(column.name for column in one.columns)
+            if names and fields.keys() >= {*names} and getattr(one, "unique", True):
+                yield names
+
+
+def _options(field: Any) -> set[str]:
+    """Which of the options that make a value unique are set. Versions of SQLModel keep them in different places."""
+    holders = [one for one in (field, *field.metadata) if hasattr(one, "sa_column")]
+    holders += [one.sa_column for one in holders]
+    keywords = [one for holder in holders if isinstance(one := getattr(holder, "sa_column_kwargs", None), Mapping)]
+    return {
+        option
+        for option in ("unique", "primary_key")
+        if any(getattr(one, option, None) is True for one in holders) or any(one.get(option) for one in keywords)
+    }

@@ -59,7 +59,7 @@ def thread_starter() -> Callable[[Callable[[], object]], object]:
 
 def hub_of_caller() -> Any:
     """gevent's hub of this thread, or None if threads are real ones."""
-    return sys.modules["gevent"].get_hub() if _are_threads_green() else None
+    return sys.modules["gevent"].get_hub() if "gevent" in sys.modules and _are_threads_green() else None
 
 
 def stay_in_process(pid: int) -> None:

@@ -18,14 +18,12 @@ from __future__ import annotations
 
 from _thread import RLock
 from collections import OrderedDict
-from itertools import chain
 from typing import Any, Final
 
-from msgspec import Struct
+from msgspec import Struct, msgpack
 
 from quorate.replicated.transactions.working_set import Question
-from storage.kv.messages.commit_protocol import Fetch, Fetched, KeptFetch, KeptFetched, OffsetPage, guarded
-from storage.kv.messages.index_entries import is_lookup
+from storage.kv.messages.commit_protocol import Fetch, Fetched, KeptFetch, KeptFetched, OffsetPage, Rows, guarded
 from storage.kv.messages.keys import Span, key_bytes, key_text
 from storage.kv.messages.protocol import Failed, decode_result, encode
 from transport.system.clock import real_monotonic
@@ -37,10 +35,12 @@ KEPT_BYTES_MAX = 16 << 20
 _ANSWER_BYTES_MAX: Final = 256 << 10
 _ENTRY_BYTES: Final = 350
 _RANGE_BYTES: Final = 900
-_PAGED_ROW_BYTES: Final = 150
-"""About what Python needs for a row, for a page or a count, and for a row in a page, besides their keys and values."""
+"""About what Python needs for a row, and for a page or a count, besides their keys and values."""
+_CANDIDATES_MAX: Final = 8_192
 _PAUSE_MIN_S: Final = 0.05
 _PAUSE_MAX_S: Final = 10.0
+
+_decode_page: Final = msgpack.Decoder(Rows).decode
 
 
 class Shelf:
@@ -55,15 +55,19 @@ class Shelf:
         self._spans: dict[bytes, dict[Question, Span]] = {}
         """The keys that each page or count depends on, under the prefix that all those keys share."""
         self._prefix_lengths: set[int] = set()
+        self._candidates: set[int] | None = None
+        """Once the shelf has been full, the hashes of the latest questions whose answers it has not kept."""
 
     def answer(self, question: Question, revision: int) -> Any:
         """The answer at a revision that the shelf has already reached, or None if it is not known."""
+        entry = self._entries.get(question)
+        if entry is None or entry[1] > revision:
+            return None
         try:
             self._entries.move_to_end(question)
-            entry = self._entries[question]
-        except KeyError:
+        except KeyError:  # Another thread has just dropped it.
             return None
-        return entry[0] if entry[1] <= revision else None
+        return _decode_page(entry[0]) if type(entry[0]) is bytes else entry[0]
 
     def move_on(self, changed: list[bytes], revision: int) -> None:
         """Go to a later revision, at which only these keys are different."""
@@ -78,27 +82,38 @@ class Shelf:
     def add(self, query: Fetch, answer: Fetched) -> None:
         """Keep what a fetch has found at the shelf's revision."""
         for at, row in enumerate(answer.rows):
-            key = query.keys[at]
-            self._put(key, row, _ENTRY_BYTES + len(key) + len(row[0] or b""), b"")
+            if self._admits(key := query.keys[at]):
+                self._put(key, row, _ENTRY_BYTES + len(key) + len(row[0] or b""), b"")
         if answer.pages or answer.counts:
             for page, rows in zip(query.pages, answer.pages, strict=False):
-                found = rows[0]
-                size = _PAGED_ROW_BYTES * len(found) + sum(map(len, chain.from_iterable(found)))
-                self._put_range(page, rows, size, found[-1][0] if found and rows[1] else None)
+                if self._admits(page):
+                    # One object for a whole page takes half the memory, and spares the garbage collector.
+                    found, packed = rows[0], encode(rows)
+                    self._put_range(page, packed, len(packed), found[-1][0] if found and rows[1] else None)
             for span, count in zip(query.counts, answer.counts, strict=False):
-                self._put_range(span, count, 0, None)
+                if self._admits(span):
+                    self._put_range(span, count, 0, None)
         while self.size > KEPT_BYTES_MAX and self._entries:
+            self._candidates = self._candidates or set()
             self._forget(*self._entries.popitem(last=False))
+
+    def _admits(self, question: Question) -> bool:
+        """A full shelf takes only what is asked for again, so that rows which are read once push nothing out."""
+        if (candidates := self._candidates) is None or hash(question) in candidates:
+            return question not in self._entries
+        if len(candidates) >= _CANDIDATES_MAX:
+            candidates.clear()
+        candidates.add(hash(question))
+        return False
 
     def _put_range(self, question: Any, answer: Any, size: int, last: str | None) -> None:
         """last: the key at which a page ends before the end of its range."""
         start, end = question[:2]
         size += _RANGE_BYTES + 3 * (len(start) + len(end))
-        if question in self._entries or size > _ANSWER_BYTES_MAX:
+        if size > _ANSWER_BYTES_MAX:
             return
-        if is_lookup(start):
-            start, end = guarded(start, end)  # Any row of the table may enter the range of an index.
-            last = None
+        if (table := guarded(start, end))[0] != start:  # Any row of the table may enter the range of an index.
+            (start, end), last = table, None
         low, high = key_bytes(start), key_bytes(end)
         if last is not None and type(question) is not OffsetPage:
             # If all later rows go, the page still says that more follow, and the next page is then empty.
@@ -109,7 +124,7 @@ class Shelf:
         self._put(question, answer, size, prefix)
 
     def _put(self, question: Question, answer: Any, size: int, prefix: bytes) -> None:
-        if size <= _ANSWER_BYTES_MAX and question not in self._entries:
+        if size <= _ANSWER_BYTES_MAX:
             self._entries[question] = answer, self.revision, size, prefix
             self.size += size
 

@@ -61,19 +61,17 @@ class KeptQuery(SingleFetch):
                     self._answers[question] = answer
             if not (questions := missing):
                 return
-        if self._has_failed or not self._fetch(questions):
-            self._has_failed = True
-            raise Restart
-
-    def _fetch(self, questions: list[Question]) -> bool:
-        if self.fetches >= FETCHES_MAX or (questions and is_long_scan(questions[0])):
+        if self.fetches >= FETCHES_MAX or (type(questions[0]) is tuple and is_long_scan(questions[0])):
             self._query.habits.unkept_calls = UNKEPT_CALLS
-            return False
-        self.missed = questions
-        return self._waiting_read is not None and SingleFetch._fetch(self, questions)
+        elif not self._has_failed and self.fetch(questions):
+            return
+        self._has_failed = True
+        raise Restart
 
     def _exchange(self, questions: list[Question]) -> bool:
-        assert self._waiting_read, "only a method that can wait fetches by itself"
+        self.missed = questions
+        if self._waiting_read is None:
+            return False
         asked = self.ask()
         return self.take(asked, self._waiting_read(asked.body, LOCAL, None))
 

@@ -240,6 +240,18 @@ def test_a_write_outdates_only_the_pages_that_reach_its_key(world):
     assert [bool(world.ask(STALL.page, *page, read=lambda *_: None)) for page in pages] == [True, False]
 
 
+def test_a_full_shelf_keeps_only_what_is_asked_for_again(world, monkeypatch):
+    def is_kept(key):
+        return bool(world.ask(STALL.rows, key, read=lambda *_: None))
+
+    world.ask(STALL.rows, 0)
+    monkeypatch.setattr(kept_answers, "KEPT_BYTES_MAX", 2 * world.kept.shelf.size)
+    for key in range(1, KEYS):
+        world.ask(STALL.rows, key)
+    world.ask(STALL.rows, 5)
+    assert [*filter(is_kept, [2, 5, 6])] == [2, 5]
+
+
 def test_a_caller_may_change_its_result(world):
     world.ask(STALL.rows, 0).value[0].price = 99
     world.ask(STALL.page, 0, None, False, 1, 0).value[0][1].price = 99

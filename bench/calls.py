@@ -108,7 +108,7 @@ def _ten_queries(framework: str, keys: str, visitors: int) -> Row:
         QUORATE, f"ten queries, {keys} keys", 1, visitors, web_hosts=1, reads_locally=True, framework=framework
     )
     title = f"{framework} with bookmarks, {load.kind}, {visitors} visitor{'s' * (visitors > 1)}"
-    return Row(title, load, STANDBY, load._replace(system=POSTGRES), delay_ms=2, longer=2, warm_up_s=5)
+    return Row(title, load, STANDBY, load._replace(system=POSTGRES), delay_ms=2, longer=2, warm_up_s=10)
 
 
 ROWS: Final = {

@@ -38,11 +38,9 @@ def is_socket(descriptor: int) -> bool:
         return False
 
 
-def socket_of(descriptor: int, family: int = net.AF_INET) -> SocketType:
-    """An object for a socket, which goes on blocking if it does.  Detach it after use.  Raises OSError.
-
-    family: -1 to ask the system.
-    """
+def socket_of(descriptor: int) -> SocketType:
+    """An object for a socket, which goes on blocking if it does.  Detach it after use.  Raises OSError."""
+    family = -1  # The system is asked for it, because a wrong family would cut IPv6 addresses short.
     # It may be any socket of the program. gevent's class, or a default timeout without this flag, would unblock it.
     flag = getattr(net, "SOCK_NONBLOCK", 0)
     if flag or net.getdefaulttimeout() is None or not hasattr(os, "get_blocking"):

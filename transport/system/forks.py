@@ -143,7 +143,7 @@ def _tcp(descriptor: int) -> Iterator[SocketType | None]:
     if not is_socket(descriptor):
         yield None
         return
-    found = socket_of(descriptor, family=-1)
+    found = socket_of(descriptor)
     try:
         is_tcp = found.family in (AF_INET, AF_INET6) and found.getsockopt(SOL_SOCKET, SO_TYPE) == SOCK_STREAM
         yield found if is_tcp else None

@@ -24,6 +24,18 @@ def test_a_connection_has_an_owner_until_it_is_closed(host, family):
             assert "unknown" in why_not_own(*ends)
 
 
+@pytest.mark.parametrize(("host", "family"), [("127.0.0.1", socket.AF_INET), ("::1", socket.AF_INET6)])
+def test_the_port_lets_its_own_user_in(host, family):
+    guard = OwnUser()
+    with (
+        socket.create_server((host, 0), family=family) as listening,
+        socket.create_connection(listening.getsockname()[:2]),
+        listening.accept()[0] as accepted,
+    ):
+        guard.accepted(accepted.fileno())
+        assert guard.refusal(accepted.fileno(), guard.number().decode()) == ""
+
+
 def test_a_listening_socket_owns_no_connection():
     with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as other:
         assert owner_of(one.getsockname(), other.getsockname()) is None

@@ -86,7 +86,8 @@ def restore(
                 restore_state(remote, wanted, checked, force=force, replace=replace, owner=owner)
                 remote.show(report_of(file, checked), lambda done: f"restored {summary(done)}", err=file == STDIO)
                 return
-            survey = Survey(checked, lacks_writes=not (checked.head.final or _is_own(checked.head, remote)))
+            # Even a final backup may lack writes, because its servers can have started again.
+            survey = Survey(checked, lacks_writes=not _is_own(checked.head, remote))
             deleted = restore_keys(remote, wanted, survey, force=force, replace=replace, owner=owner)
             if deleted is None:
                 with closing(ClusterConnection(remote)) as cluster, cluster.shipping_around(is_atomic=False):

@@ -67,6 +67,19 @@ def test_a_restore_skips_keys_only_in_another_cluster(cluster, tmp_path, monkeyp
     assert (order(first), order(other)) == (33, 1_000_036)
 
 
+def test_a_restore_of_a_final_backup_skips_the_keys_that_its_cluster_gave_out_after_a_restart(cluster, tmp_path):
+    (target := tmp_path / "target").mkdir()
+    first, other = alone(cluster, "--backup-to", str(target)), alone(cluster)
+    assert order(first) == 1
+    assert first.stop() == 0
+    (final,) = target.glob("*-final.backup")
+    first.start()
+    given = [order(first) for _ in range(40)]
+
+    assert typed("restore", str(final), "--address", other.address).code == 0
+    assert order(other) > max(given)
+
+
 def test_a_recovered_survivor_skips_the_keys_of_every_instance(cluster, tmp_path):
     """This process still has blocks of keys in the survivor's copy."""
     server = alone(cluster)

@@ -31,7 +31,7 @@ from attrs import define, field, frozen
 from msgspec import Struct
 from msgspec.structs import replace
 
-from actors.config import NodeConfig
+from actors.config import OWNERSHIP_S, NodeConfig
 from actors.gossip.member import GossipMember, Status
 from actors.raft.core.configuration import SERVERS_MAX
 from actors.raft.core.messages import Configure, RaftView, ServerView
@@ -95,12 +95,14 @@ class Policy:
     def of(cls, config: NodeConfig) -> "Policy":
         """The policy in a server's settings."""
         timing = config.raft_timing
+        # A server that is cut off may begin a successor, so the cluster must pause before it forgets that server.
+        kept_s = OWNERSHIP_S[config.timing_profile] if config.auto_recover else 0.0
         return cls(
             voters_max=config.max_voters,
             stable_s=timing.stable_s,
             voters_min=config.min_voters,
             lost_s=timing.lost_s,
-            dead_s=config.dead_server_timeout or inf,
+            dead_s=max(config.dead_server_timeout or inf, kept_s),
             heard_s=timing.election_max_s,
             backs_up=bool(config.backup_to),
         )

@@ -7,10 +7,10 @@ import signal
 import time
 from math import inf
 
-from actors.backups.ownership import STALE_S
+from actors.config import OWNERSHIP_S
 from tests.replicas.service import REPLICAS, pause, until
 
-PATIENCE_S = 3 * STALE_S["lan"]
+PATIENCE_S = 3 * OWNERSHIP_S["lan"]
 """A fault that waits for new replicas to serve goes on after this time: the other fault may hold them back."""
 
 

@@ -9,7 +9,7 @@ import signal
 import time
 from contextlib import contextmanager
 
-from actors.backups.ownership import STALE_S
+from actors.config import OWNERSHIP_S
 from storage.levels import LEVEL
 from tests.replicas.bucket import KEY_TEXT
 from tests.replicas.fleet import READY_S, ZONES
@@ -21,7 +21,7 @@ FAILS_AT_IMPORT = {"PYTHONPATH": "/nonexistent"}
 LIGHT = {"WEB_CONCURRENCY": "1"}
 """For stages with many containers: most of a start is the imports of gunicorn's workers."""
 LOSS_S = 2.0
-CUT_OFF_S = 2 * STALE_S["lan"] + 10
+CUT_OFF_S = 2 * OWNERSHIP_S["lan"] + 10
 
 
 class Trial:

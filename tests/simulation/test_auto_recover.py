@@ -10,7 +10,7 @@ from attrs import evolve
 from actors.backups.lease_io import LeaseClient
 from actors.backups.lease_messages import ProspectRequest
 from actors.backups.messages import Mistrust
-from actors.backups.ownership import STALE_S
+from actors.config import OWNERSHIP_S
 from actors.raft.backup_source import BackupSource
 from actors.raft.core.messages import StoreRequest
 from actors.server.survivor import Survivor
@@ -440,7 +440,7 @@ async def test_health_says_at_once_that_the_settings_rule_it_out(world):
 @story
 async def test_founders_of_a_faster_profile_wait_for_the_owners_expiry(world):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(STALE_S, "local", 40.0)
+        patch.setitem(OWNERSHIP_S, "local", 40.0)
         lose(world, await serve(world))
     await stay_out(new := start(world))
     await come_back(world, new)

@@ -6,6 +6,7 @@ from itertools import product
 
 import pytest
 
+from actors.config import OWNERSHIP_S
 from tests.simulation.life.bucket import Fate
 from tests.simulation.life.faults import _cut
 from tests.simulation.life.service import cluster_of, is_ready, until
@@ -53,6 +54,26 @@ async def partition(world, twist):
     await asyncio.sleep(LONG_S)
     assert not any([await writes(host) or await is_ready(host) for host in old])
     assert "reaches neither its backup target" in str([await host.process.ask("health") for host in old])
+
+
+def test_a_short_dead_server_timeout_does_not_forget_a_server_that_is_cut_off(monkeypatch):
+    monkeypatch.setitem(OWNERSHIP_S, "local", OWNERSHIP_S["lan"])  # so that gossip sees the failure before the pause
+    story(partition_with_a_short_timeout)(monkeypatch)
+
+
+async def partition_with_a_short_timeout(world):
+    *old, survivor = [server.host for server in await serve(world, dead_server_timeout=1, **SETTINGS)]
+    old.append(world.add_host("app0", bootstrap_expect=3, dead_server_timeout=1, **SETTINGS).start().host)
+    await asyncio.sleep(5)
+    former = cluster_of(survivor)
+    cut_off(old)
+    for host in old:
+        host.listed_until = world.now
+    new = add(world, 2)
+
+    await until(lambda: all(host.process and cluster_of(host) not in ("", former) for host in (survivor, *new)), 60)
+    assert await writes(survivor)
+    assert not await writes(old[0], within_s=1)
 
 
 @story

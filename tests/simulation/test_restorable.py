@@ -6,8 +6,8 @@ import io
 import pytest
 
 from actors.backups.lease import NAME, decode
-from actors.backups.ownership import STALE_S
 from actors.backups.restorable import why_not_restorable
+from actors.config import OWNERSHIP_S
 from actors.gateway.operations.reports import with_backups
 from storage.backup.retention import DAY_S
 from storage.backup.target import Target
@@ -138,7 +138,7 @@ async def test_a_state_is_restorable_once_it_is_shipped(world):
 @story
 async def test_an_idle_hour_takes_under_800_requests(world):
     """With the default settings, and the renewals of the profiles `lan` and `wan`."""
-    world.patch("actors.backups.ownership_actor.STALE_S", {"local": STALE_S["lan"]})
+    world.patch("actors.backups.ownership_actor.OWNERSHIP_S", {"local": OWNERSHIP_S["lan"]})
     await world.found(1)
     await asyncio.sleep(10)
     before = world.bucket.fates.total()

@@ -14,7 +14,7 @@ from zlib import crc32
 from attrs import evolve
 
 from actors.backups.auto_recovery import RESTART_S
-from actors.backups.ownership import STALE_S
+from actors.config import OWNERSHIP_S
 from actors.raft.core.entries import CONFIGURATION
 from actors.server.survivor import FOLLOW_S
 from storage.backup.target import PATIENCE_S
@@ -28,7 +28,7 @@ from transport import keys
 
 SETTLE_S = 75.0
 """After the last fault one cluster serves within this time, and all replicas are ready in it."""
-RETURN_S = 60.0 - STALE_S["lan"] + STALE_S["local"]
+RETURN_S = 60.0 - OWNERSHIP_S["lan"] + OWNERSHIP_S["local"]
 """With `--auto-recover` it serves within 60 s, less what this profile saves at the ownership lease."""
 SHIP_S = 40.0
 """Then the target has all within this time.  A recovered cluster may have to wait for the ownership lease."""
@@ -169,7 +169,7 @@ class LifeRun(World):
             return 0.0
         if self.habits.has_list:  # The operator may have to wait for the advice, too.
             return RESTART_S["local"]
-        return RESTART_S["local"] - STALE_S["local"] if self.has_shrunk else 0.0
+        return RESTART_S["local"] - OWNERSHIP_S["local"] if self.has_shrunk else 0.0
 
     async def _is_at_rest(self, since):
         latest = self.judge.latest

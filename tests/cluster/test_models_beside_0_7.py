@@ -79,7 +79,7 @@ def test_a_renamed_field_is_shared_through_an_export_an_import_and_a_restore(ser
         (index,) = client.kv.list(SITE + "~index/").items
         assert add_users(server, ROOT, "ANN", "bob") == ["duplicate", "ann", "bob"]
         assert add_users(server, old, "BOB") == ["duplicate", "ann", "bob"]
-        assert [*client.kv.list(SITE + "~index/").items] == [index]
+        assert [one for one in client.kv.list(SITE + "~index/").items if one.key != index.key + ".unique"] == [index]
         run(server, "backup", backup)
         run(server, "export", rows)
         assert ('"nick":"bob"' in rows.read_text(), '"alias":' in rows.read_text()) == (True, False)

@@ -225,7 +225,8 @@ def _ready(keys: Keyspace, name: str) -> TableIndex | Unindexed:
 
 def _span(key: bytes, start: str, end: str) -> Span:
     """The sort keys of an index that lie in a range, which begins in that index."""
-    prefix, first, last = key + b"/", key_bytes(start), key_bytes(end)
+    spell = str.encode if start.isascii() and end.isascii() else key_bytes
+    prefix, first, last = key + b"/", spell(start), spell(end)
     if last.startswith(prefix):
         return first[len(prefix) :], last[len(prefix) :]
     return first[len(prefix) :], b"\xff" if last > prefix else b""

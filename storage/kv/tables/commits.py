@@ -339,19 +339,18 @@ def commit_error(commit: Commit) -> Failed | None:
     """Why the store refuses a commit, whatever its state; None if it does not."""
     if len(commit.writes) + len(commit.appends) > ROWS_WRITTEN_MAX:
         return _over_limit(frozen_texts.WRITE_ROWS_LIMIT.format(ROWS_WRITTEN_MAX))
-    rows = 0
+    rows, timed = 0, commit if isinstance(commit, TimedCommit) else None
     for _, _, count in commit.scans:
         rows += abs(count)
-    for _, _, count in _lookups(commit):
+    for _, _, count in timed.lookups if timed else ():
         rows += abs(count) or 1
     if len(commit.present) + len(commit.absent) + rows > ROWS_READ_MAX:
         return _over_limit(frozen_texts.READ_ROWS_LIMIT.format(ROWS_READ_MAX))
     if len(commit.scans) + len(commit.counts) > RANGES_MAX:
         return _over_limit(frozen_texts.READ_RANGES_LIMIT.format(RANGES_MAX))
-    expiries = commit.expiries if isinstance(commit, TimedCommit) else None
-    if expiries and not all(0 <= in_ms <= EXPIRY_MAX_MS for in_ms in expiries.values()):
+    if timed and timed.expiries and not all(0 <= in_ms <= EXPIRY_MAX_MS for in_ms in timed.expiries.values()):
         return Failed("bad_request", frozen_texts.BAD_EXPIRY.format(EXPIRY_MAX_MS))
-    if isinstance(commit, TimedCommit) and commit.claims and (error := claims_error(commit.claims)):
+    if timed and timed.claims and (error := claims_error(timed.claims)):
         return error
     if type(commit) is KeyedCommit and (error := jobs_error(commit)):
         return error

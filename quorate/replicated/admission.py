@@ -52,9 +52,7 @@ class Admission:
 
     def __init__(self, declared: Declaration, prefix: str, key: str, *, is_stale: bool = False) -> None:
         self._declared, self._prefix, self._key, self._is_stale = declared, prefix, key, is_stale
-        self.is_open = self.has_verdict = not key
-        self.is_stored = self.is_stored_for_good = not key
-        """Whether storing the shape has begun, and whether it has ended."""
+        self.is_open = self.has_verdict = self.is_stored = not key
         self.refusal: HarmfulChange | None = None
         self.of_stale = self if is_stale else Admission(declared, prefix, key, is_stale=True)
         self._task: asyncio.Task[Exception | None] | None = None
@@ -144,9 +142,7 @@ class Admission:
     def _end_storing(self, future: Future[None]) -> None:
         if future.cancelled() or isinstance(error := future.exception(), NoLeader | OutcomeUnknown | Unreachable):
             self.is_stored = False
-            return
-        self.is_stored_for_good = True
-        if error:  # Such as a full store.
+        elif error:  # Such as a full store.
             _log.debug("could not store the shape of %s: %r", self._declared.cls.__name__, error)
 
 

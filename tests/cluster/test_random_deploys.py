@@ -4,6 +4,7 @@ The oracle reads a copy of the rows in memory, where nothing is refused. `pytest
 Validators are left out, because changing what a row reads is their purpose.
 """
 
+import linecache
 from collections import Counter
 from contextlib import suppress
 from copy import copy
@@ -39,6 +40,9 @@ class Release:
         self.program, self.name = copy(program), name
         self.program.columns = [replace(one) for one in program.columns]
         self.module = self.program.load(name)
+        # As for a real program, the source shows which defaults are spelled out.
+        self.module.__file__ = file = f"<{self.module.__name__}>"
+        linecache.cache[file] = 0, None, f"{self.program.source}\n".splitlines(keepends=True), file
 
     def read(self, client):
         """The values of each row by the first names of their fields."""
@@ -75,11 +79,17 @@ def has_lost(before, after):
     return any(after[key] == UNREADABLE != row for key, row in before.items())
 
 
+def delete_unreadable(client, name, rows):
+    for key in (key for key, row in rows.items() if row == UNREADABLE):
+        client.kv.delete(f"replicated/{name}/default/rows/{key:020}")
+
+
 def outcomes(seed, client):
     rng, name = Random(seed), uuid4().hex
     program = random_classes.Program(rng, [*KINDS][seed % len(KINDS)])
     old = Release(program, name)
     old.write(client, range(20))
+    have_run = {old.program.source}
     for step in range(1, 7):
         program.kind, program.columns = old.program.kind, [replace(one) for one in old.program.columns]
         while (change := rng.choice(CHANGES))(program, rng.choice(program.columns)) is None:
@@ -94,17 +104,21 @@ def outcomes(seed, client):
                 print(f"seed {seed}, {change.__name__}: {error}")
             yield "harmful and refused" if is_harmful else "HARMLESS BUT REFUSED"
             continue
-        if is_harmful:
-            print(f"seed {seed}, {program.kind}, {change.__name__}: {program.columns}")
-        yield "HARMFUL BUT SERVED" if is_harmful else "harmless and served"
+        if new.program.source in have_run:  # The change has undone an earlier one.
+            yield "MISREAD AFTER A ROLLBACK" if differs(before, after) else "rolled back"
+            delete_unreadable(client, name, after)
+        else:
+            if is_harmful:
+                print(f"seed {seed}, {change.__name__}: {old.program.source} {new.program.source}")
+            yield "HARMFUL BUT SERVED" if is_harmful else "harmless and served"
+        have_run.add(new.program.source)
         assert is_harmful or after == unchecked
         new.write(client, range(20 * step, 20 * step + 20))
         if rng.random() < 0.4:
             written, old = new.read(client), Release(old.program, name)
             back = old.read(client)
             yield "MISREAD AFTER A ROLLBACK" if differs(written, back) or differs(before, back) else "rolled back"
-            for key in (key for key, row in back.items() if row == UNREADABLE):
-                client.kv.delete(f"replicated/{name}/default/rows/{key:020}")
+            delete_unreadable(client, name, back)
         else:
             old = new
 

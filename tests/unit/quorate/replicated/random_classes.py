@@ -99,7 +99,8 @@ class Program:
         indexes = [one.name for one in self.columns if one.is_indexed]
         lines += ["@dataclass\nclass Outer:\n    inner: list[Account]", f'class Bank(Base, name="{name}"):']
         lines += [f"    rows: Table[int, {'Outer' if self.is_nested else 'Account'}] = Table(index={indexes})"]
-        return release(kind=self.kind, source="\n".join(lines))
+        self.source = "\n".join(lines)
+        return release(kind=self.kind, source=self.source)
 
     def _line(self, column):
         kind = column.type if column.type in VALUES else column.name.upper()

@@ -123,6 +123,21 @@ def test_a_host_that_is_cut_off_stops_answering_from_what_is_kept(cluster, way):
         wait_until("the leader answers instead", lambda: read()[0] == {2})
 
 
+async def test_a_task_that_is_cancelled_leaves_its_answer_to_no_other_query(client, monkeypatch):
+    monkeypatch.setattr(kept_answers, "FRESH_S", 0)
+    board, other = Board.on(client), Board.on(client, "other")
+    await other.write.aio(5)
+    with Bookmark():
+        for steps in range(40):
+            await board.write.aio(1)
+            task = asyncio.create_task(board.one.aio())
+            for _ in range(steps % 4):
+                await asyncio.sleep(0)
+            task.cancel()
+            await asyncio.wait([task])
+            assert (await other.one.aio())[0] == {5}
+
+
 @pytest.mark.parametrize("way", ["blocking", "aio"])
 def test_the_client_of_a_single_server_keeps_answers_too(cost, cluster, monkeypatch, way):
     with SyncClient(cluster.form(1).leader().address, timeout_s=DEADLINE_S) as client, Bookmark():
@@ -198,7 +213,7 @@ def test_the_first_query_after_taking_a_lock_is_linearizable(cost, client):
         assert cost(board.one) == [LINEARIZABLE]
 
 
-def test_a_limited_key_reads_locally_and_gains_no_right(cost, cluster, tmp_path):
+def test_a_limited_key_reads_locally_and_gains_no_right(cost, cluster, tmp_path, monkeypatch):
     cluster.key = generate(tmp_path / "key")
     rights = "--role", "read", "--prefix", "replicated/board/default/"
     key = generate(tmp_path / "reader", "--client-of", str(cluster.key), *rights)
@@ -207,7 +222,9 @@ def test_a_limited_key_reads_locally_and_gains_no_right(cost, cluster, tmp_path)
         Board.on(owner).write(1)
         Board.on(owner, "secret").write(2)
         with Bookmark(reached(cost, Board.on(reader).one)):
+            monkeypatch.setattr(kept_answers, "FRESH_S", DEADLINE_S)
             assert Board.on(reader).one()[0] == {1}
+            wait_until("its answers are kept", lambda: not cost(Board.on(reader).one))
             with pytest.raises(Refused):
                 Board.on(reader, "secret").one()
 

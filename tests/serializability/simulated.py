@@ -204,8 +204,9 @@ async def _settle_long(owner: runner.Runner, call: calls.MethodCall, cache: Cach
     await _in_lockstep(link, Batch(link, cache, [call]).settle_long)
 
 
-async def _leave_to_thread(owner: runner.Runner, query: calls.Invocation[Any], *_: object) -> None:
+async def _leave_to_thread(owner: runner.Runner, query: calls.Invocation[Any], *_: object) -> float:
     query.kept = owner._batchers.kept
+    return 0.0
 
 
 async def _join_directly(batcher: Any, client: Any, call: calls.MethodCall) -> None:

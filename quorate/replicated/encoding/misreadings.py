@@ -254,10 +254,19 @@ def _lacks(key: str, record: dict[str, Any]) -> bool:
 
 def _is_unreadable(codec: ValueCodec, raw: bytes) -> bool:
     try:
-        codec.decode(raw, "")
+        return _has_lost_flags(tree_of(raw), tree_of(codec.rewritten(raw)))
     except Exception:  # A record's own code may raise anything.
         return True
-    return False
+
+
+def _has_lost_flags(stored: Any, read: Any) -> bool:
+    """A `Flag` may drop the bits that it does not know, where any other enum raises."""
+    if isinstance(stored, dict) and isinstance(read, dict):
+        return any(_has_lost_flags(stored[key], read[key]) for key in stored.keys() & read)
+    if isinstance(stored, list) and isinstance(read, list):
+        # A set may have changed its order.
+        return sorted(map(repr, stored)) != sorted(map(repr, read)) and any(map(_has_lost_flags, stored, read))
+    return type(stored) is type(read) is int and stored != read == stored & read
 
 
 def _varies(factory: Callable[[], Any]) -> bool:

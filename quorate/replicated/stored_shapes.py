@@ -98,7 +98,8 @@ def entries_in(value: bytes | None) -> list[AnnotatedShape]:
 class Declaration:
     """What one class of this process declares. Its mappings have the stored names of its fields as their keys.
 
-    defaults: those of the plain fields and the counters. accepted: the ids of the findings that the class allows.
+    defaults: those of the plain fields and the counters, each with its name in Python.
+    accepted: the ids of the findings that the class allows.
     """
 
     def __init__(
@@ -108,7 +109,7 @@ class Declaration:
         forms: Mapping[str, tuple[str, tuple[Any, ...]]],
         renames: Renames,
         codecs: Mapping[str, ValueCodec],
-        defaults: Mapping[str, Any],
+        defaults: Mapping[str, tuple[str, Any]],
         accepted: Iterable[str],
     ) -> None:
         self.cls, self.shape, self.codecs, self.accepted = cls, shape, codecs, frozenset(accepted)

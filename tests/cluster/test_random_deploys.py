@@ -17,7 +17,7 @@ import pytest
 from quorate import HarmfulChange, SyncClient
 from quorate.testing import MemoryClient, Servers
 from tests.unit.quorate.replicated import random_classes
-from tests.unit.quorate.replicated.releases import KINDS
+from tests.unit.quorate.replicated.releases import IMPORTS, KINDS
 
 pytestmark = pytest.mark.cluster
 
@@ -43,7 +43,8 @@ class Release:
         self.module = self.program.load(name)
         # As for a real program, the source shows which defaults are spelled out.
         self.module.__file__ = file = f"<{self.module.__name__}>"
-        linecache.cache[file] = 0, None, f"{self.program.source}\n".splitlines(keepends=True), file
+        source = IMPORTS + self.program.source.replace("RECORD", KINDS[self.program.kind].format("Account"))
+        linecache.cache[file] = 0, None, source.splitlines(keepends=True), file
 
     def read(self, client):
         """The values of each row by the first names of their fields."""

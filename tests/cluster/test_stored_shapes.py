@@ -479,3 +479,14 @@ def test_a_full_store_refuses_no_class_and_takes_deletes(program, cluster):
                 any(not client.kv.put(f"fill/{size}/{number}", "x" * size) for number in range(1_000))
         assert not program.run(table | UNIQUE, lambda bank: bank.do(lambda state: state.rates.pop("a")))
         assert len(json.loads(client.kv.get(f"replicated/~shape.{program.name}").value)) == 1
+
+
+def test_a_script_with_a_part_of_the_class_hides_no_changed_default(program):
+    program.fill()
+    assert not program.run({"    cap: int = 0\n": "", "class Bank": "__name__ = '__main__'\nclass Bank"})
+    assert "its default 0 became 9" in program.run({"cap: int = 0": "cap: int = 9"})
+
+
+def test_another_application_may_keep_a_field_of_its_own_in_shared_rows(program):
+    program.fill()
+    assert not program.run({"Bank": "Audit", "    state: State\n": "", 'phone: str = ""': "is_seen: bool = False"})

@@ -11,6 +11,7 @@
 - shapes.py: describes what a class stores
 - shape_changes.py: says what a change of that does to the data
 - traits.py: the defaults and the names of members, which a shape lacks
+- spelled_defaults.py: tells from the source whether a default is the same at each start
 - misreadings.py: says which stored values a new version of a class would read wrongly
 - leeway.py: says where a class reads more than its shape
 - dropped_fields.py: takes dropped fields out of a row

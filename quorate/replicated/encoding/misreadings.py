@@ -114,12 +114,12 @@ class Suspicions:
         if added := {key: one for key, one in record.fields.items() if key not in known}:
             for gone in sorted(known - record.fields.keys()):
                 yield from self._of_rename(field, name, path, pasts, gone, added)
-        latest = max(pasts[::-1], key=lambda one: one.version.by == self._own.by)
+        latest = max(pasts[::-1], key=self._kinship)
         for key in record.fields:
             place, its_path = (f"{name}.{key}", f"{path}.{key}") if name else (key, key)
             lacks = partial(self._any_record, field, name, partial(_lacks, key)) if name else None
             described = [one for one in pasts if key in one.record.fields and one.version.traits]
-            past = max(described[::-1], key=lambda one: one.version.by == self._own.by, default=None)
+            past = max(described[::-1], key=self._kinship, default=None)
             if past and (moved := self._moved_member(past, described, key, place)):
                 yield Suspicion(
                     Finding(its_path, Harm.MEANING, moved, "give each member its old value"), field or key, _always
@@ -135,6 +135,10 @@ class Suspicions:
                 change = "each query would give an old row another default"
                 yield Suspicion(Finding(its_path, Harm.MEANING, change, _FILL_FIRST), field, lacks)
 
+    def _kinship(self, past: _Past) -> tuple[bool, bool]:
+        """Is greatest for the earlier releases of this program. A script may use the same name for a part of it."""
+        return past.version.by == self._own.by, past.version.is_script == self._own.is_script
+
     def _of_rename(
         self, field: str, name: str, path: str, pasts: list[_Past], gone: str, added: dict[str, Type]
     ) -> Iterator[Suspicion]:
@@ -147,7 +151,9 @@ class Suspicions:
         lost = {key: one for key, one in holder.record.fields.items() if key not in kept}
         heir = heir_of(gone, Record(lost), Record(added))
         # Several classes can share a name, each with the fields that it needs.
-        if not name and holder.version.by != self._own.by and (heir is None or len(lost) > len(added)):
+        signs = heir is None, len(lost) > len(added)
+        was_own = any(one.version.by == self._own.by and gone in one.record.fields for one in pasts)
+        if not was_own and (all(signs) if name else any(signs)):
             return
         renamed = f'stored_as={{"{path}{"." * bool(name)}{heir or "NEW_NAME"}": "{gone}"}}'
         advice = f'if you renamed it, add {renamed}; if you removed it, add dropped=["{its_path}"]'

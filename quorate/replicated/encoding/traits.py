@@ -6,27 +6,26 @@ Their JSON is a stored format. They are kept apart from the shape, so that a sha
 from __future__ import annotations
 
 import dataclasses
-import linecache
-import re
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from copy import copy
+from decimal import Decimal
+from functools import partial
 from typing import Any, Final, get_origin
 
 import attrs
 import msgspec
 
 from quorate.replicated.encoding.shapes import Describer, Renames
+from quorate.replicated.encoding.spelled_defaults import Computed, Sources, has_set
 from quorate.replicated.encoding.values import COLLECTIONS, SCALARS, to_json
 
 COMPUTED: Final = "<computed>"
-"""Stands for the default of a factory. Calling one may have an effect, such as using up a number."""
+"""Stands for a number or a factory that the source does not spell out. Calling that may have an effect."""
 
 _DEFAULT_BYTES_MAX: Final = 1_000
 _CLOCK_MIN: Final = 10**9
 """A number from here on may be a time, or random."""
-_IS_AMOUNT: Final = re.compile(r"-?\d{1,9}\.\d{1,6}|-?P[\dDTHMS.]+").fullmatch
-"""Matches a `Decimal` or a `timedelta`."""
 
 
 class Traits(msgspec.Struct, omit_defaults=True):
@@ -41,31 +40,47 @@ class Traits(msgspec.Struct, omit_defaults=True):
 
 
 def traits_of(
-    fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Renames, defaults: Mapping[str, Any], owner: type
+    fields: Mapping[str, tuple[str, tuple[Any, ...]]],
+    renames: Renames,
+    defaults: Mapping[str, tuple[str, Any]],
+    owner: type,
 ) -> tuple[Traits, dict[str, Callable[[], Any]]]:
-    """The traits of a class, and the factory at each place whose default is COMPUTED. defaults: of its plain fields."""
+    """The traits of a class, and the factory at each place whose default is COMPUTED.
+
+    defaults: the name in Python and the default of each plain field.
+    """
     describer = Describer(renames)
     shape = describer.shape("", fields, ())
-    found: dict[str, tuple[Any, Any, type]] = {place: (default, None, owner) for place, default in defaults.items()}
+    found: dict[str, tuple[type, str, Any, Any]]
+    found = {place: (owner, name, default, None) for place, (name, default) in defaults.items()}
     for annotation, name in describer.names:
         cls, record = get_origin(annotation) or annotation, shape.records[name]
+        structs = msgspec.structs.fields(cls) if issubclass(cls, msgspec.Struct) else ()
+        encoded = {one.name: one.encode_name for one in structs}
         stored = next((names for renamed, names in renames if renamed == annotation), {})
-        for field, default, factory in _defaults_of(cls):
+        for attribute, default, factory in _defaults_of(cls):
+            field = encoded.get(attribute, attribute)
             if (key := record.place_of(stored.get(field, field))) in record.fields:
-                found[f"{name}.{key}"] = default, factory, cls
+                found[f"{name}.{key}"] = cls, attribute, default, factory
     traits = Traits({place: sorted(some) for place, some in describer.members.items()})
     factories: dict[str, Callable[[], Any]] = {}
-    for place, (default, factory, cls) in found.items():
-        if factory and not _is_constant(factory):
-            traits.defaults[place], factories[place] = COMPUTED, factory
+    sources = Sources()
+    for place, (cls, name, default, factory) in found.items():
+        try:
+            spelling = sources.spelling(cls, name)
+            if factory and not (spelling or _is_constant(factory)):
+                raise Computed
+        except Computed:
+            # A number may have been spelled out in the release before, and can then be compared with that.
+            if factory or (isinstance(default, int | float | Decimal) and _is_small(float(default))):
+                traits.defaults[place], factories[place] = COMPUTED, factory or partial(copy, default)
             continue
-        with suppress(TypeError, ValueError):
+        with suppress(Exception):  # A record's own code may raise anything.
             default = factory() if factory else default
-            raw = to_json(sorted(default, key=to_json) if isinstance(default, set | frozenset) else default)
-            members = {value for _, value in traits.members.get(place, ())}
-            tree = msgspec.json.decode(raw)
-            if raw.decode() in members or (len(raw) <= _DEFAULT_BYTES_MAX and _is_steady(tree, cls)):
-                traits.defaults[place] = tree
+            tree = msgspec.json.decode(raw := to_json(default))
+            is_member = raw.decode() in {value for _, value in traits.members.get(place, ())}
+            if len(raw) <= _DEFAULT_BYTES_MAX and (spelling or is_member or _is_small(tree)):
+                traits.defaults[place] = _in_order(tree) if spelling and has_set(spelling) else tree
     return traits, factories
 
 
@@ -78,7 +93,7 @@ def _defaults_of(cls: Any) -> Iterator[tuple[str, Any, Any]]:
         for one in msgspec.structs.fields(cls):
             if not one.required:
                 factory = None if one.default_factory is msgspec.NODEFAULT else one.default_factory
-                yield one.encode_name, one.default, factory
+                yield one.name, one.default, factory
     elif attrs.has(cls):
         given = [(one.name, one.default, getattr(one.default, "factory", None)) for one in attrs.fields(cls)]
         yield from (one for one in given if one[1] is not attrs.NOTHING)
@@ -98,12 +113,14 @@ def _is_constant(factory: Any) -> bool:
     return (get_origin(factory) or factory) in (*COLLECTIONS, *SCALARS)
 
 
-def _is_steady(tree: Any, cls: type) -> bool:
-    """Whether each start has this default. A text that the source does not spell out may be a token or a secret."""
+def _is_small(tree: Any) -> bool:
+    """Whether a default is unlikely to be a time, a token or a secret. Without a source, nothing else tells that."""
     if isinstance(tree, dict | list):
-        return all(_is_steady(one, cls) for one in (tree.values() if isinstance(tree, dict) else tree))
-    if not tree or (_IS_AMOUNT(tree) if isinstance(tree, str) else abs(tree) < _CLOCK_MIN):
-        return True
-    files = {getattr(sys.modules.get(base.__module__), "__file__", None) or "" for base in cls.__mro__}
-    spelled = re.compile(rf"""["'\s=]{re.escape(str(tree))}["'\s,)]""").search
-    return any(map(spelled, (line for file in files for line in linecache.getlines(file))))
+        return all(map(_is_small, tree.values() if isinstance(tree, dict) else tree))
+    return not tree or (not isinstance(tree, str) and abs(tree) < _CLOCK_MIN)
+
+
+def _in_order(tree: Any) -> Any:
+    if isinstance(tree, dict):
+        return {key: _in_order(tree[key]) for key in sorted(tree)}
+    return sorted(map(_in_order, tree), key=to_json) if isinstance(tree, list) else tree

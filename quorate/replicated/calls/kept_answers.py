@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from _thread import RLock
 from collections import OrderedDict
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from msgspec import Struct, msgpack
 
@@ -34,11 +34,18 @@ KEPT_BYTES_MAX = 16 << 20
 """About how much memory one client's answers may take. Those that were used least recently go first."""
 _ANSWER_BYTES_MAX: Final = 256 << 10
 _ENTRY_BYTES: Final = 350
-_RANGE_BYTES: Final = 900
+_RANGE_BYTES: Final = 1_100
 """About what Python needs for a row, and for a page or a count, besides their keys and values."""
 _CANDIDATES_MAX: Final = 8_192
+_SPANS_MAX: Final = 256
+"""Under one prefix, because each changed key is compared with all of them. A query that counts the rows up to the
+present time, for example, has a new span in each call."""
 _PAUSE_MIN_S: Final = 0.05
 _PAUSE_MAX_S: Final = 10.0
+
+_Place: TypeAlias = tuple[bytes, Span]
+_Entry: TypeAlias = tuple[Any, int, int, _Place | None]
+"""An answer, the revision at which it was read, its size, and for a range its place in `Shelf._spans`."""
 
 _decode_page: Final = msgpack.Decoder(Rows).decode
 
@@ -50,10 +57,9 @@ class Shelf:
         self.history, self.prefixes, self.revision = history, prefixes, revision
         self.fresh_until = 0.0
         self.size = 0
-        self._entries: OrderedDict[Question, tuple[Any, int, int, bytes]] = OrderedDict()
-        """Each is an answer, the revision at which it was read, its size, and for a range its place in `_spans`."""
-        self._spans: dict[bytes, dict[Question, Span]] = {}
-        """The keys that each page or count depends on, under the prefix that all those keys share."""
+        self._entries: OrderedDict[Question, _Entry] = OrderedDict()
+        self._spans: dict[bytes, dict[Span, set[Question]]] = {}
+        """The pages and counts that depend on each span of keys, under the prefix that all those keys share."""
         self._prefix_lengths: set[int] = set()
         self._candidates: set[int] | None = None
         """Once the shelf has been full, the hashes of the latest questions whose answers it has not kept."""
@@ -75,7 +81,7 @@ class Shelf:
             self._drop(key_text(key))
             for length in self._prefix_lengths:
                 if spans := self._spans.get(key[:length]):
-                    for question in [one for one, (start, end) in spans.items() if start <= key < end]:
+                    for question in [one for span in spans if span[0] <= key < span[1] for one in spans[span]]:
                         self._drop(question)
         self.revision = revision
 
@@ -83,7 +89,7 @@ class Shelf:
         """Keep what a fetch has found at the shelf's revision."""
         for at, row in enumerate(answer.rows):
             if self._admits(key := query.keys[at]):
-                self._put(key, row, _ENTRY_BYTES + len(key) + len(row[0] or b""), b"")
+                self._put(key, row, _ENTRY_BYTES + len(key) + len(row[0] or b""), None)
         if answer.pages or answer.counts:
             for page, rows in zip(query.pages, answer.pages, strict=False):
                 if self._admits(page):
@@ -120,25 +126,33 @@ class Shelf:
             low, high = (key_bytes(last), high) if question[2] else (low, key_bytes(last) + b"\0")
         prefix = _common_prefix(low, high)
         self._prefix_lengths.add(len(prefix))
-        self._spans.setdefault(prefix, {})[question] = low, high
-        self._put(question, answer, size, prefix)
+        spans = self._spans.setdefault(prefix, {})
+        spans.setdefault((low, high), set()).add(question)
+        self._put(question, answer, size, (prefix, (low, high)))
+        if len(spans) > _SPANS_MAX:
+            for old in [*spans[oldest := next(iter(spans))]]:
+                self._drop(old)
+            spans.pop(oldest, None)  # An interrupt may have left it without its answers.
 
-    def _put(self, question: Question, answer: Any, size: int, prefix: bytes) -> None:
+    def _put(self, question: Question, answer: Any, size: int, place: _Place | None) -> None:
         if size <= _ANSWER_BYTES_MAX:
-            self._entries[question] = answer, self.revision, size, prefix
+            self._entries[question] = answer, self.revision, size, place
             self.size += size
 
     def _drop(self, question: Question) -> None:
         if entry := self._entries.pop(question, None):
             self._forget(question, entry)
 
-    def _forget(self, question: Question, entry: tuple[Any, int, int, bytes]) -> None:
+    def _forget(self, question: Question, entry: _Entry) -> None:
         self.size -= entry[2]
-        if not isinstance(question, str):
-            spans = self._spans[entry[3]]
-            del spans[question]
+        if entry[3]:
+            prefix, span = entry[3]
+            spans = self._spans[prefix]
+            spans[span].discard(question)
+            if not spans[span]:
+                del spans[span]
             if not spans:
-                del self._spans[entry[3]]
+                del self._spans[prefix]
 
 
 def _common_prefix(one: bytes, other: bytes) -> bytes:

@@ -169,6 +169,7 @@ def tell(world, monkeypatch, seed, steps):
     monkeypatch.setattr(keyspace, "EXPIRED_KEYS_MAX", 2)
     monkeypatch.setattr(etcd, "VISITS_MAX", 3)
     monkeypatch.setattr(kept_fetches, "CHANGED_KEYS_MAX", 12)
+    monkeypatch.setattr(kept_answers, "_SPANS_MAX", 2 + seed)
     story = Story(world, seed)
     for _ in range(steps):
         story.step()
@@ -250,6 +251,21 @@ def test_a_full_shelf_keeps_only_what_is_asked_for_again(world, monkeypatch):
         world.ask(STALL.rows, key)
     world.ask(STALL.rows, 5)
     assert [*filter(is_kept, [2, 5, 6])] == [2, 5]
+
+
+def test_ranges_with_ever_new_bounds_do_not_pile_up(world, monkeypatch):
+    """Each write to the table would have to be compared with all of them."""
+
+    def is_kept(method, *arguments):
+        return bool(world.ask(method, *arguments, read=lambda *_: None))
+
+    monkeypatch.setattr(kept_answers, "_SPANS_MAX", 3)
+    for price in range(8):
+        world.ask(STALL.cheapest, price)
+    for now in range(100, 108):
+        world.ask(STALL.count, None, now)
+    assert [now for now in range(100, 108) if is_kept(STALL.count, None, now)] == [105, 106, 107]
+    assert all(is_kept(STALL.cheapest, price) for price in range(8)), "the lookups of a table share one span"
 
 
 def test_a_caller_may_change_its_result(world):

@@ -14,6 +14,7 @@ one for weekends.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import suppress
 from datetime import UTC, datetime
 from hashlib import sha256
@@ -52,13 +53,25 @@ class LastRun(msgspec.Struct, frozen=True):
     siblings: frozenset[str] = frozenset()
     """The other schedules of the item in the same process, by their `Cron.text`."""
 
+    def planned(self, cron: Cron) -> int:
+        """The time of another schedule that is nearest to the planned next run."""
+        return max(cron.nearest(self.next_s), cron.next_after(self.due_s))
+
+    def is_of_another(self, cron: Cron, siblings: Collection[Cron]) -> bool:
+        """Whether it belongs to a sibling of a schedule. If a release has moved several, that is the nearest one."""
+        if cron.text in self.siblings or any(one.text == self.cron for one in siblings):
+            return True
+        own, *others = (
+            abs(one.nearest(self.due_s) - self.due_s) for one in (cron, *siblings) if one.text not in self.siblings
+        )
+        return any(one < own for one in others)
+
     def next_due(self, cron: Cron) -> int:
-        """When the next period's run is due by another schedule: at its time that is nearest to the planned one.
+        """When the next period's run is due by another schedule.
 
         A schedule with shorter periods does not wait that long. It goes on as if the last run had been its own.
         """
-        planned_s = max(cron.nearest(self.next_s), cron.next_after(self.due_s))
-        return min(planned_s, cron.next_after(cron.nearest(self.due_s)))
+        return min(self.planned(cron), cron.next_after(cron.nearest(self.due_s)))
 
 
 _decode_last_run: Final = msgspec.json.Decoder(LastRun).decode
@@ -104,21 +117,24 @@ class Timetable:
         if record and record.isdigit():
             self.idle = range(last_s := max(self.idle.start, int(record)), last_s)
 
-    def plan(self, fetched: Fetched, now_s: int, siblings: frozenset[str] = frozenset()) -> Commit | None:
+    def plan(self, fetched: Fetched, now_s: int, siblings: Collection[Cron] = ()) -> Commit | None:
         """The commit to try before the next call; None once the records are up to date, which also sets `idle`.
 
         now_s: it must be read after the fetch. An older time would look like a clock that was set back.
-        siblings: as in a `LastRun`.
+        siblings: the other schedules of the item in this process.
         """
         (record, _), (stored_run, _) = fetched.rows
-        not_before_s = self._not_before(stored_run, now_s, siblings)
+        previous = self._previous(stored_run, now_s, siblings)
+        not_before_s = previous.next_due(self.cron) if previous else 0
         # This process's last look stands in for a record that was deleted, or that a full store has refused.
         last_s = min(self.idle.start or now_s, now_s)
         self.idle = range(last_s, last_s)
         if is_recorded := bool(record and record.isdigit() and int(record) <= now_s + SET_BACK_S):
             last_s = int(record or 0)
-        elif record is None and not_before_s:
-            last_s = min(last_s, not_before_s - 1)  # The job was moved to a time that has already passed.
+        elif record is None and previous:
+            last_s = min(
+                last_s, previous.planned(self.cron) - 1
+            )  # The job was moved to a time that has already passed.
         due_s, self.skipped = self.cron.last_between(last_s, now_s), ""
         # A worker of 0.10.0 notes its runs only in the schedule's own record.
         is_unnoted = is_recorded and last_s >= not_before_s and self._is_later_run(last_s, stored_run)
@@ -128,7 +144,7 @@ class Timetable:
         # A skipped time is recorded too, so that no other process makes it up later.
         writes: dict[str, Write] = {self.key: b"%d" % (due_s or last_s)}
         if (run_s := due_s or (last_s if is_unnoted else 0)) and run_s >= not_before_s:
-            run = LastRun(run_s, self.cron.next_after(run_s), self.cron.text, siblings)
+            run = LastRun(run_s, self.cron.next_after(run_s), self.cron.text, frozenset(one.text for one in siblings))
             writes[self.last_run_key] = _sorted_json(run)
         self.skipped = self._why_skipped(due_s, not_before_s, now_s) if due_s else ""
         read = {self.key: record, self.last_run_key: stored_run}
@@ -143,12 +159,12 @@ class Timetable:
             commit.jobs[self._locator] = 0
         return commit
 
-    def _not_before(self, stored_run: bytes | None, now_s: int, siblings: frozenset[str]) -> int:
-        """The first due time that is not in the period of the item's last run; 0 if that run does not matter."""
+    def _previous(self, stored_run: bytes | None, now_s: int, siblings: Collection[Cron]) -> LastRun | None:
+        """The item's last run, if it matters to this schedule."""
         run = _last_run_in(stored_run)
-        if run is None or run.due_s > now_s + SET_BACK_S or run.cron in siblings or self.cron.text in run.siblings:
-            return 0
-        return run.next_due(self.cron)
+        if run is None or run.due_s > now_s + SET_BACK_S or run.is_of_another(self.cron, siblings):
+            return None
+        return run
 
     def _is_later_run(self, time_s: int, stored_run: bytes | None) -> bool:
         run = _last_run_in(stored_run)

@@ -293,11 +293,21 @@ AT_3, AT_4 = "0 3 * * *", "0 4 * * *"
         ([(24, AT_3), (72, AT_4, AT_3), (96, AT_4)], [15, 39, 63, 88]),
         ([(39, AT_4), (72, AT_3)], [16, 40, 63]),
         ([(15, AT_3), (48, AT_4)], [15, 40]),
-        ([(24, AT_3), (27, "@hourly")], [15, 25, 26, 27]),
+        ([(24, AT_3), (27, "@hourly")], [15, 26, 27]),
         ([(8, "@hourly"), (48, AT_3)], [*range(2, 9), 15, 39]),
         ([(24, AT_3), (100,), (120, AT_4)], [15, 101, 112]),
+        ([(100, "0 3 2 1 *"), (120, AT_4)], [15, 112]),
     ],
-    ids=["rolled back", "both releases", "to a past hour", "just after a run", "faster", "slower", "after an outage"],
+    ids=[
+        "rolled back",
+        "both releases",
+        "to a past hour",
+        "just after a run",
+        "faster",
+        "slower",
+        "after an outage",
+        "yearly to daily",
+    ],
 )
 def test_a_moved_job_runs_once_in_each_period(client, reports, phases, hours):
     assert due_times(client, reports, *phases) == hours
@@ -316,3 +326,12 @@ def test_schedules_of_one_process_each_append_their_item(client, reports, first,
         for hour in range(1, 14 * 24 + 1):
             set_clock(client, NOON + hour * HOUR)
     assert reports.count() == count
+
+
+def test_a_release_may_move_both_schedules_of_an_item(client, reports):
+    """It comes on a Friday, between the old time and the new one. Saturday's run is not of Friday's period."""
+    for hour, first, last, count in (3, 1, 63, 3), (4, 64, 6 * 24, 6):
+        with nightly(reports, cron=f"0 {hour} * * MON-FRI"), nightly(reports, cron=f"0 {hour} * * SAT,SUN"):
+            for passed in range(first, last + 1):
+                set_clock(client, NOON + passed * HOUR)
+            assert reports.count() == count

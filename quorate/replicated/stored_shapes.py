@@ -98,7 +98,7 @@ def entries_in(value: bytes | None) -> list[AnnotatedShape]:
 class Declaration:
     """What one class of this process declares. Its mappings have the stored names of its fields as their keys.
 
-    defaults: those of the plain fields and the counters, each with its name in Python.
+    defaults: those of the plain fields, each with its name in Python.
     accepted: the ids of the findings that the class allows.
     """
 

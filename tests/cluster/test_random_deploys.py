@@ -4,7 +4,6 @@ The oracle reads a copy of the rows in memory, where nothing is refused. `pytest
 Validators are left out, because changing what a row reads is their purpose.
 """
 
-import linecache
 from collections import Counter
 from contextlib import suppress
 from copy import copy
@@ -17,7 +16,7 @@ import pytest
 from quorate import HarmfulChange, SyncClient
 from quorate.testing import MemoryClient, Servers
 from tests.unit.quorate.replicated import random_classes
-from tests.unit.quorate.replicated.releases import IMPORTS, KINDS
+from tests.unit.quorate.replicated.releases import KINDS, with_source
 
 pytestmark = pytest.mark.cluster
 
@@ -40,11 +39,7 @@ class Release:
     def __init__(self, program, name):
         self.program, self.name = copy(program), name
         self.program.columns = [replace(one) for one in program.columns]
-        self.module = self.program.load(name)
-        # As for a real program, the source shows which defaults are spelled out.
-        self.module.__file__ = file = f"<{self.module.__name__}>"
-        source = IMPORTS + self.program.source.replace("RECORD", KINDS[self.program.kind].format("Account"))
-        linecache.cache[file] = 0, None, source.splitlines(keepends=True), file
+        self.module = with_source(self.program.load(name))
 
     def read(self, client):
         """The values of each row by the first names of their fields."""

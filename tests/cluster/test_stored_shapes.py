@@ -30,7 +30,16 @@ from quorate.replicated.inspection import Inspection
 from quorate.testing import Servers, count_requests
 from tests.cluster.harness import generate
 from tests.support.waiting import wait_until
-from tests.unit.quorate.replicated.releases import ADDED, CHANGES, KINDS, MEMBER, NO_PHONE, options, release
+from tests.unit.quorate.replicated.releases import (
+    ADDED,
+    CHANGES,
+    KINDS,
+    MEMBER,
+    NO_PHONE,
+    options,
+    release,
+    with_source,
+)
 
 RENAMED = {"accounts": "wallets"}
 MOBILE = {"phone": "mobile"}
@@ -64,7 +73,7 @@ class Program:
         module = release(
             (edits or {}) | {'"bank"': f'"{self.name}"', "    rates": "    runs: Counter\n    rates"}, kind
         )
-        return getattr(module, (edits or {}).get("Bank", "Bank"))
+        return getattr(with_source(module), (edits or {}).get("Bank", "Bank"))
 
     def client(self):
         return SyncClient(self.address, key=self.key, timeout_s=60)

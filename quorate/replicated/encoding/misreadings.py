@@ -17,7 +17,7 @@ import msgspec
 
 from quorate.replicated.encoding.shape_changes import Finding, Harm, compare, heir_of, paired_records
 from quorate.replicated.encoding.shapes import Record, Shape, Type
-from quorate.replicated.encoding.traits import COMPUTED, Traits
+from quorate.replicated.encoding.traits import COMPUTED, Traits, in_order
 from quorate.replicated.encoding.values import ValueCodec, to_json
 from storage.kv.messages.index_entries import tree_of
 
@@ -198,7 +198,7 @@ class Suspicions:
         if ... in (old, new) or _is_same(old, new, has_records=any(kind.record_names())):
             return ""
         if new == COMPUTED and not _varies(factory := self._factories[place]):
-            new = msgspec.json.decode(to_json(factory()))
+            old, new = in_order(old), in_order(msgspec.json.decode(to_json(factory())))
         if old == COMPUTED or _is_same(old, new, has_records=any(kind.record_names())):
             return ""
         return f"its default {to_json(old).decode():.80} became {to_json(new).decode():.80}"

@@ -11,6 +11,7 @@ import builtins
 import linecache
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum
@@ -29,7 +30,7 @@ _Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 class Computed(Exception):  # noqa: N818 - it is a finding, not a fault
-    """A default depends on more than the source, such as the clock or the environment."""
+    """A default may depend on more than the source, such as the clock or the environment."""
 
 
 class Sources:
@@ -38,12 +39,12 @@ class Sources:
     def __init__(self) -> None:
         self._nodes: dict[ModuleType, list[ast.AST]] = {}
 
-    def spelling(self, cls: type, name: str) -> list[object] | None:
-        """All the nodes and types that a field's default is made of; None without a source. Raises Computed."""
-        try:
-            return [*self._of_attribute(cls, name)] or None
-        except RecursionError:
-            raise Computed from None
+    def spelling(self, cls: type, name: str) -> list[object]:
+        """All the nodes and types that a field's default is made of. Raises Computed, also if there is no source."""
+        with suppress(RecursionError):
+            if found := [*self._of_attribute(cls, name)]:
+                return found
+        raise Computed
 
     def _nodes_of(self, module: ModuleType) -> list[ast.AST]:
         if module not in self._nodes:
@@ -90,9 +91,7 @@ class Sources:
         elif not isinstance(holder, type):
             raise Computed
         elif not (isinstance(value, holder) and (holder in _PLAIN or isinstance(value, Enum))):
-            if not (found := self.spelling(holder, node.attr)):
-                raise Computed
-            yield from found
+            yield from self.spelling(holder, node.attr)
 
     def _of_constant(self, module: ModuleType, name: str) -> Iterator[object]:
         """A constant is bound once, so that no `if` chooses its value."""

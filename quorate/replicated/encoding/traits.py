@@ -18,7 +18,7 @@ import msgspec
 
 from quorate.replicated.encoding.shapes import Describer, Renames
 from quorate.replicated.encoding.spelled_defaults import Computed, Sources, has_set
-from quorate.replicated.encoding.values import COLLECTIONS, SCALARS, to_json
+from quorate.replicated.encoding.values import to_json
 
 COMPUTED: Final = "<computed>"
 """Stands for a number or a factory that the source does not spell out. Calling that may have an effect."""
@@ -63,24 +63,22 @@ def traits_of(
             if (key := record.place_of(stored.get(field, field))) in record.fields:
                 found[f"{name}.{key}"] = cls, attribute, default, factory
     traits = Traits({place: sorted(some) for place, some in describer.members.items()})
+    traits.defaults = {place: 0 for place, (kind, _) in fields.items() if kind == "Counter"}
     factories: dict[str, Callable[[], Any]] = {}
     sources = Sources()
     for place, (cls, name, default, factory) in found.items():
         try:
             spelling = sources.spelling(cls, name)
-            if factory and not (spelling or _is_constant(factory)):
-                raise Computed
         except Computed:
             # A number may have been spelled out in the release before, and can then be compared with that.
-            if factory or (isinstance(default, int | float | Decimal) and _is_small(float(default))):
+            if factory or (isinstance(default, int | float | Decimal) and abs(float(default)) < _CLOCK_MIN):
                 traits.defaults[place], factories[place] = COMPUTED, factory or partial(copy, default)
             continue
         with suppress(Exception):  # A record's own code may raise anything.
             default = factory() if factory else default
             tree = msgspec.json.decode(raw := to_json(default))
-            is_member = raw.decode() in {value for _, value in traits.members.get(place, ())}
-            if len(raw) <= _DEFAULT_BYTES_MAX and (spelling or is_member or _is_small(tree)):
-                traits.defaults[place] = _in_order(tree) if spelling and has_set(spelling) else tree
+            if len(raw) <= _DEFAULT_BYTES_MAX:
+                traits.defaults[place] = in_order(tree) if has_set(spelling) else tree
     return traits, factories
 
 
@@ -106,21 +104,8 @@ def _defaults_of(cls: Any) -> Iterator[tuple[str, Any, Any]]:
         yield from ((name, default, None) for name, default in getattr(cls, "_field_defaults", {}).items())
 
 
-def _is_constant(factory: Any) -> bool:
-    """Whether a factory is a built-in type, or a function that names nothing outside itself, such as `lambda: [1]`."""
-    if code := getattr(factory, "__code__", None):
-        return not (code.co_names or code.co_freevars or code.co_argcount)
-    return (get_origin(factory) or factory) in (*COLLECTIONS, *SCALARS)
-
-
-def _is_small(tree: Any) -> bool:
-    """Whether a default is unlikely to be a time, a token or a secret. Without a source, nothing else tells that."""
-    if isinstance(tree, dict | list):
-        return all(map(_is_small, tree.values() if isinstance(tree, dict) else tree))
-    return not tree or (not isinstance(tree, str) and abs(tree) < _CLOCK_MIN)
-
-
-def _in_order(tree: Any) -> Any:
+def in_order(tree: Any) -> Any:
+    """Sorts decoded JSON at every depth, because any of its lists may have been a set."""
     if isinstance(tree, dict):
-        return {key: _in_order(tree[key]) for key in sorted(tree)}
-    return sorted(map(_in_order, tree), key=to_json) if isinstance(tree, list) else tree
+        return {key: in_order(tree[key]) for key in sorted(tree)}
+    return sorted(map(in_order, tree), key=to_json) if isinstance(tree, list) else tree

@@ -1,5 +1,6 @@
 """Releases of one small program, for each kind of record.  A release is the first one's source with some edits."""
 
+import linecache
 import sys
 from itertools import count
 from types import ModuleType
@@ -85,5 +86,13 @@ def release(edits=None, kind="dataclass", source=FIRST):
         source = source.replace('str = ""', "NotRequired[str]")
     module = ModuleType(f"release_{next(_numbers)}")
     sys.modules[module.__name__] = module
-    exec(IMPORTS + source.replace("RECORD", KINDS[kind].format("Account")), vars(module))
+    module.SOURCE = IMPORTS + source.replace("RECORD", KINDS[kind].format("Account"))
+    exec(module.SOURCE, vars(module))
+    return module
+
+
+def with_source(module):
+    """As for a real program, the source shows which defaults are spelled out."""
+    module.__file__ = file = f"<{module.__name__}>"
+    linecache.cache[file] = 0, None, module.SOURCE.splitlines(keepends=True), file
     return module

@@ -7,7 +7,7 @@ import pytest
 
 from quorate.replicated.encoding.misreadings import Suspicions
 from quorate.replicated.encoding.traits import COMPUTED
-from tests.unit.quorate.replicated.releases import IMPORTS, KINDS
+from tests.unit.quorate.replicated.releases import IMPORTS, KINDS, release, with_source
 
 SETTINGS = """
 import os
@@ -118,3 +118,30 @@ def test_a_records_default(declare, kind, default, recorded):
 def test_a_number_that_moves_into_the_environment_is_compared_once(declare, number, suspicions):
     old, new = declare(number), declare("FROM_ENVIRONMENT")
     assert len(Suspicions([old.entry.version], new.entry.version, new.codecs, new.factories).all()) == suspicions
+
+
+def suspected(old, new):
+    old, new = old.Bank._quorate_declared, new.Bank._quorate_declared
+    return [one.field for one in Suspicions([old.entry.version], new.entry.version, new.codecs, new.factories).all()]
+
+
+def test_a_program_without_its_source_restarts_in_another_environment(monkeypatch):
+    def started(cap):
+        monkeypatch.setenv("CAP", cap)
+        return release({"cap: int = 0": "cap: int = int(__import__('os').environ['CAP'])"})
+
+    assert not suspected(started("1"), started("2"))
+
+
+def test_a_set_that_moves_into_a_function_is_no_change():
+    def having(factory):
+        line = f"    rights: dict[str, list[str]] = field(default_factory={factory})\n    phone"
+        head = "from dataclasses import field\ndef rights(): return {'all': list('cab')}\nclass State"
+        return with_source(release({"    phone": line, "class State": head}))
+
+    assert not suspected(having("lambda: {'all': list({'a', 'b', 'c'})}"), having("rights"))
+    assert suspected(having("lambda: {'all': list({'a', 'b'})}"), having("rights")) == ["accounts"]
+
+
+def test_a_counter_starts_at_zero_also_without_a_source():
+    assert release({"cap: int = 0": "cap: Counter"}).Bank._quorate_declared.entry.traits.defaults["cap"] == 0

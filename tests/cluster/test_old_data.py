@@ -315,9 +315,10 @@ def test_a_directory_without_a_quorum_leaves_the_target_alone_until_its_cluster_
         server.start()
     wait_until("a put is acknowledged", lambda: alone.cli("kv", "put", "after", "1").code == 0)
     wait_until("the target has a backup", lambda: [*target.glob("*.backup")])
+    wait_until("this server has applied the put", lambda: "after" in alone.state())
     kept = {key: value for key, (value, _) in alone.state().items()}
     assert kept.keys() == {*left.state, "after"}
-    wait_until("all is shipped", lambda: not alone.status()["backups"]["unshipped_s"])
+    wait_until("all is shipped", lambda: (saved := alone.ask("backup.ship")) and not saved["why_not"])
     for other in made(left.folder / "other"):
         (server,) = other.form(1).servers
         assert server.cli("restore", str(target)).code == 0

@@ -24,11 +24,7 @@ pytestmark = pytest.mark.cluster
 
 @pytest.fixture
 def address() -> Iterator[str]:
-    """A server for one test.
-
-    Each story stores two versions of the same class, and a client compares each new version with all stored versions.
-    On a shared server, those comparisons would grow from test to test, until they delayed a call for minutes.
-    """
+    """A server for one test, because the stories of different tests may have the same seed, and so the same class."""
     with Servers() as servers:
         yield servers.addresses[0]
 

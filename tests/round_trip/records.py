@@ -202,8 +202,8 @@ class Schema:
         shop = SHOP.format(row=self.row.annotation, spare=Holder("optional", self.row).annotation)
         return "\n".join([IMPORTS, *(record.source(version) for record in self.records.values()), shop])
 
-    def load(self, version: str) -> dict[str, Any]:
-        return load(self.source(version))
+    def load(self, version: str, name: str) -> dict[str, Any]:
+        return load(self.source(version).replace('name="shop"', f"name={name!r}"))
 
     def _part(self, depth: int, in_model: bool, parent: str = "") -> Any:
         """A type with records in it."""

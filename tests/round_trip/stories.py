@@ -52,15 +52,15 @@ class Failure(NamedTuple):
 
 
 class Story:
-    """The types and commands of one seed, in an instance of their own."""
+    """The types and commands of one seed, in a class of their own."""
 
     def __init__(self, client: SyncClient, seed: int, instance: str) -> None:
         self.seed = seed
         self.schema = Schema(Random(seed))
         self.counts: Counter[str] = Counter()
         self._client = client
-        self._prefix = f"replicated/shop/{instance}-{seed}/"
-        self._names = {version: self.schema.load(version) for version in VERSIONS}
+        self._prefix = f"replicated/shop-{seed}/{instance}-{seed}/"
+        self._names = {version: self.schema.load(version, f"shop-{seed}") for version in VERSIONS}
         self._shops = {one: names["Shop"].on(client, f"{instance}-{seed}") for one, names in self._names.items()}
         self._oracle = Oracle(self.schema, self._names["new"])
 

@@ -26,7 +26,8 @@ class UniqueBook:
 
     def note(self, changes: Mapping[str, bytes | None]) -> None:
         """Follow one revision. Rows that shared an email before the mark may keep it."""
-        rows = {key: value and json.loads(value)["email"] for key, value in changes.items() if key.startswith(USERS)}
+        users = [key for key in changes if isinstance(key, str) and key.startswith(USERS)]  # A commit names no key.
+        rows = {key: (value := changes[key]) and json.loads(value)["email"] for key in users}
         new = {key: email for key, email in rows.items() if email and email != self.emails.get(key)}
         self.emails |= rows
         for key, email in new.items() if self.is_unique else ():

@@ -22,7 +22,6 @@ from storage.kv.messages.protocol import (
     Failed,
     Found,
     KvResult,
-    ListDown,
     Page,
     Put,
     Revoke,
@@ -47,16 +46,16 @@ _decode = msgspec.msgpack.Decoder(KvResult | RangePage).decode
 class Shop:
     """A store as a client sees it, which counts what it tells and wakes who waits for a change.
 
-    is_old: it answers as the first release does, which knows no falling order.
+    is_own: it answers as a store that a program's state machine keeps, which knows none of etcd's queries.
     """
 
-    def __init__(self, *, is_old: bool = False) -> None:
+    def __init__(self, *, is_own: bool = False) -> None:
         self.store = KeyValueStore()
-        self.store.at_cluster_level(1 if is_old else 2)
+        self.store.at_cluster_level(2)
         self.outage: Exception | None = None
         self.refused: list[type] = []
         self.is_open = True
-        self.is_old = is_old
+        self.is_own = is_own
         self.told = 0
         self.reads = 0
         self.waiting = 0
@@ -76,8 +75,8 @@ class Shop:
         """Ask the store."""
         await asyncio.sleep(0)
         self.reads += 1
-        if self.is_old and isinstance(decode_query(query), ListDown | RangeFrom):
-            return encode(Failed("bad_request", "not a command of the key-value store: Invalid value 'list_down'"))
+        if self.is_own and isinstance(decode_query(query), RangeFrom):
+            return encode(Failed("bad_request", "not a command of the key-value store: Invalid value 'range_from'"))
         answer = self.store.read(query)
         result = _decode(answer)
         self.told += len(result.kvs) if isinstance(result, RangePage) else 0
@@ -107,10 +106,10 @@ def _changes(answer: bytes) -> bool:
 
 
 @pytest.mark.slow_after(1)
-@pytest.mark.parametrize("is_old", [False, True])
-async def test_all_get_the_lock_in_the_order_of_their_tokens(*, is_old: bool) -> None:
-    """And who waits is told of a few keys, however many wait; only a server of the first release has to tell all."""
-    shop = Shop(is_old=is_old)
+@pytest.mark.parametrize("is_own", [False, True])
+async def test_all_get_the_lock_in_the_order_of_their_tokens(*, is_own: bool) -> None:
+    """And who waits is told of a few keys, however many wait; only a program's own store has to tell all."""
+    shop = Shop(is_own=is_own)
     kv = KeyValue(shop)
     first = Lock(kv, "shared", ttl_s=60, value=b"first")
     held: list[int] = []
@@ -126,7 +125,7 @@ async def test_all_get_the_lock_in_the_order_of_their_tokens(*, is_old: bool) ->
     async with first:
         tasks = [asyncio.create_task(hold()) for _ in range(MANY)]
         await until(lambda: shop.waiting == MANY + 1)  # The holder watches its own key.
-        assert is_old or shop.told <= MANY * TOLD_MAX
+        assert is_own or shop.told <= MANY * TOLD_MAX
         before, shop.reads = shop.reads, 0
         holder = await holder_of(kv, "shared")
         assert holder is not None

@@ -22,6 +22,8 @@ import click
 import pytest
 
 from commands.root import root
+from storage.kv.messages.index_entries import Definition, IndexPart
+from storage.kv.messages.layout import INDEXES, ROOT
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM
 from tests.support.server import Server
@@ -49,6 +51,7 @@ READ_BY_COMMANDS = {
     "state",
     "stage",
     "node_id",
+    "verdict",
 }
 """Fields that a command works with, besides showing them."""
 
@@ -95,12 +98,14 @@ ARGUMENTS = {
     "restore": ["kept"],
     "export": ["-"],
     "import": ["rows.jsonl"],
+    "index list": ["shop"],
+    "index drop": ["shop", "items", "nothing"],
     "debug bundle": ["bundle.tar.gz"],
 }
 ENDLESS = (["kv", "watch"], ["members", "--watch"], ["top", "--address"])
 """What goes on until it is interrupted."""
 
-DIRECT = {"kv watch", "lock", "elect", "export", "import"}
+DIRECT = {"kv watch", "lock", "elect", "export", "import", "index list", "index drop"}
 """What finds its servers by itself, and so needs true addresses."""
 
 
@@ -155,6 +160,8 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
         cluster.form(1)
         one = cluster.servers[0]
         one.put(f"k{HOSTILE}", f"v{HOSTILE}")
+        index = Definition([IndexPart(f"name{HOSTILE}", "plain", None)])
+        one.put(f"{ROOT}shop/default/{INDEXES}items/{index.digest}", index.value.decode())
         yield one
     finally:
         cluster.close()
@@ -234,6 +241,7 @@ def test_no_command_obeys_what_others_wrote(
     piped = written(line, to_terminal=False)
 
     assert "Usage:" not in shown, "say in ARGUMENTS how it is called"
+    assert "FORGED" in shown or not command.startswith("index"), "the command has not met the hostile index"
     assert "Traceback" not in shown + piped
     assert [obeyed for obeyed in ("\x1b]", "\x07", "\x9b", "\u2028") if obeyed in shown] == []
     if command != "kv get":  # The lines of the one value are all that it prints.

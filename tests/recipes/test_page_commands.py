@@ -102,7 +102,7 @@ def test_handlers_get_an_event_and_answer_a_query(terminal):
         assert re.search(r"Response from '.+': \d+\.\d\d .*\n+Total Acks: 1 of 1", terminal.type(query))
 
 
-def test_commands_under_a_lock_and_keys_with_a_lease(terminal, cluster):
+def test_commands_under_a_lock(terminal, cluster):
     """With the limited key file, only the locks of its prefix can be taken."""
     terminal.type("quorate keys generate cluster.key", "export QUORATE_KEY=cluster.key")
     cluster.key = terminal.folder / "cluster.key"
@@ -117,6 +117,11 @@ def test_commands_under_a_lock_and_keys_with_a_lease(terminal, cluster):
     terminal.type(*commands("docs/applications/locks.md", "Locks with a limited key file"))
     terminal.type("quorate lock shop-report --key shop.key -- true")
     terminal.type("quorate lock report --key shop.key -- true", code=1)
+
+
+def test_a_shell_and_http_attach_keys_to_a_lease(terminal, cluster):
+    """The server has no key, because the page's `curl` sends no token."""
+    (server,) = cluster.form(1).servers
 
     assert "revision" in json.loads(terminal.type(*commands("docs/applications/locks.md", "Leases")))
     terminal.type('quorate lease revoke "$lease"')

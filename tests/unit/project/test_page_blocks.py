@@ -42,7 +42,7 @@ DOCKERFILE = "unit/project/test_replica_recipes.py::test_the_page_shows_the_last
 SHIPPING = "cluster/test_shipping_pages.py::test_a_booking_outlasts_its_disk_and_reaches_a_worker_and_staging"
 KUBERNETES = TOOLS + "test_a_server_for_kubernetes_is_backed_up_and_restored"
 EVENTS = COMMANDS + "test_handlers_get_an_event_and_answer_a_query"
-LOCKS = COMMANDS + "test_commands_under_a_lock_and_keys_with_a_lease"
+LOCKS = COMMANDS + "test_commands_under_a_lock"
 SURVIVOR = "cluster/test_recover_running.py::test_the_commands_of_the_pages_save_a_survivor"
 RECOVERY = COMMANDS + "test_a_recovery_is_undone_and_made_again_with_two_survivors"
 VERSIONS = "unit/quorate/replicated/test_versions.py::test_the_releases_of_the_page_follow_each_other"
@@ -188,7 +188,10 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Singletons": [REPLICATED],
         "Work with threads of its own": ["recipes/test_schedulers.py::test_a_paused_scheduler_does_not_go_on"] * 2,
         "Locks with a limited key file": [LOCKS],
-        "Leases": [PROGRAMS + "test_the_lock_gives_a_token_and_the_lease_ends_with_the_program", LOCKS],
+        "Leases": [
+            PROGRAMS + "test_the_lock_gives_a_token_and_the_lease_ends_with_the_program",
+            COMMANDS + "test_a_shell_and_http_attach_keys_to_a_lease",
+        ],
     },
     "docs/applications/store.md": {
         "A blocking client": [PROGRAMS + "test_the_script_works_although_one_server_is_missing"],

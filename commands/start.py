@@ -92,7 +92,7 @@ def start(**options: Any) -> None:
     level in the --config file. Under systemd, SIGHUP also reloads them instead of stopping the server.
     """
     config = config_of(**options)
-    warnings = environment_warnings(config)
+    warnings = environment_warnings()
     configure_logs(config.log_level, config.log_format)
     for line in warnings:
         _log.warning("%s", line)

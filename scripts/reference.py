@@ -127,14 +127,13 @@ These options also refuse three digits after a point, because `1.500MB` is 1500 
 
 Write a server's settings above the first table, because in TOML every key below a table's heading belongs to that
 table. To catch this mistake, a server refuses to start if it finds one of its settings under `[client]`, unless client
-commands have the same option. It also refuses `peer`, `bootstrap-expect`, `data-dir` and `backup-to` under `[tag]`, and
-warns about other settings there, except for `name`, `app` and `profile`. If you really want a tag with such a name,
+commands have the same option. Even then it refuses a `backup-key` that is only there, if the file has `backup-to`. It
+also refuses a setting under `[tag]`, except for `name`, `app` and `profile`. If you really want a tag with such a name,
 write `tag = ["peer=VALUE"]`.
 
-The server logs a warning for any unknown variable that begins with `QUORATE_`. If the variable looks like a misspelt
-`QUORATE_PEER` or `QUORATE_CONFIG`, a server that has neither peers nor data refuses to start, because it would create a
-second cluster. If you do want a new cluster, add `--bootstrap-expect 1`. The variables that Kubernetes sets for a
-service named `quorate` are ignored."""
+A server refuses to start if a variable resembles a setting, as `QUORATE_PEERS` or `QUORATE_KEY_FILE` does, because it
+would run without that setting. Other commands do the same for their own settings. The server logs any other unknown
+variable that begins with `QUORATE_`, except those that Kubernetes sets for a service named `quorate`."""
 CLIENT_HEAD: Final = f"""\
 ## Client settings
 

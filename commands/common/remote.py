@@ -134,13 +134,11 @@ format_option = click.option(
 )
 
 
-def _warn_of_misspelt_variables() -> None:
-    """Warn of misspelt variables: without its intended address, a command would ask another server."""
+def _refuse_misspelt_variables() -> None:
+    """Without its intended address, a command would ask another server."""
     # Only near ones: the variables of `start` may be set as well, and to import it takes as long as a short command.
     like_a_key = "--backup-key", "--old-backup-key", "--backup-keep", "--backup-every"
-    for variable, near in unknown_variables([*CLIENT_OPTIONS, *like_a_key], likeness=0.8).items():
-        if near:
-            say(f"{variable} is not a setting, and is ignored. Did you mean {near}?", err=True)
+    unknown_variables([*CLIENT_OPTIONS, *like_a_key], likeness=0.8)
 
 
 def _among_peers(remote: Remote, context: click.Context) -> Remote:
@@ -199,7 +197,7 @@ def remote_command(*, timeout_s: float = DEFAULT_TIMEOUT_S) -> Callable[[Command
         @config_option(table=CLIENT_TABLE)
         @wraps(command)
         def run(address: str, key_file: Path | None, timeout: float, form: str, **arguments: Any) -> Any:
-            _warn_of_misspelt_variables()
+            _refuse_misspelt_variables()
             remote, context = Remote(address, key_file, timeout, form), click.get_current_context()
             if context.get_parameter_source("address") is ParameterSource.DEFAULT and is_client_only():
                 remote = _among_peers(remote, context)

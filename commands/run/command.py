@@ -90,7 +90,7 @@ def run(command: tuple[str, ...], grace: float, **options: Any) -> None:
     context = click.get_current_context()
     given = [name for name in options if context.get_parameter_source(name) is not ParameterSource.DEFAULT]
     config = config_of(**closed_by_default(options))
-    environment_warnings(config)  # It raises for a misspelt peer.  The server logs the warnings.
+    environment_warnings()  # It raises for a misspelt variable.  The server logs the warnings.
     application_s = _application_share(grace, config.stop_timeout if "stop_timeout" in given else None)
     _check_command(command[0])
     lock, variables = announce(config, given)

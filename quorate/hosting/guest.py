@@ -25,18 +25,11 @@ from transport.address import format_address, parse_address
 from transport.errors import QuorateError
 from transport.key_text import variable_of
 from transport.system.processes import container_variable
-from transport.telemetry.logs import logger
 
 VARIABLE: Final = "QUORATE_RUN"
-_CHOOSE_THE_STORE: Final = frozenset(
-    {"data_dir", "bind", "peers", "bootstrap_expect", "key_file", "app", "backup_to", "backup_key", "cluster_name"}
-)
-"""The settings without which a program would work on other data than it means, or store it in the clear."""
 _POLL_S: Final = 0.05
 _JOIN_S: Final = 20.0
 """How long a new guest waits for a server that is being restarted.  gunicorn gives a worker 30 s to boot."""
-
-_log = logger("quorate.hosted")
 
 
 def announce(config: NodeConfig, given: list[str]) -> tuple[int, dict[str, str]]:
@@ -110,17 +103,13 @@ def _note_beside(own: NodeConfig | str | PathLike[str] | None) -> str:
 
 
 def _compare_settings(own: NodeConfig, given: set[str]) -> None:
-    """Warn of settings that the program has and `run` lacks.  Raises ConfigError if they choose the store."""
+    """Raise ConfigError for settings that the program has and `run` lacks, because they would have no effect."""
     names = [one.name for one in fields(NodeConfig) if one.name not in given]
-    missing = [name for name in names if getattr(own, name) != getattr(DEFAULTS, name)]
-    line = (
-        f"hosted() was given settings that the server of `quorate run` does not have ({', '.join(missing)}). Pass "
-        "them to `run` instead, as options, as QUORATE_… variables or with --config"
-    )
-    if _CHOOSE_THE_STORE.intersection(missing):
-        raise ConfigError(line)
-    if missing:
-        _log.warning("%s", line)
+    if missing := [name for name in names if getattr(own, name) != getattr(DEFAULTS, name)]:
+        raise ConfigError(
+            f"hosted() was given settings that the server of `quorate run` does not have ({', '.join(missing)}). Pass "
+            "them to `run` instead, as options, as QUORATE_… variables or with --config"
+        )
 
 
 def _is_taken(folder: Folder, flag: Flag) -> bool:

@@ -202,13 +202,15 @@ def test_a_server_that_is_down_at_the_stop_is_started_to_ship(host: Host, tmp_pa
 
 @pytest.mark.slow
 def test_a_dead_server_is_restarted_and_processes_beside_run_use_it(
-    host: Host, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Their own settings do not count, and those that would choose another store are refused."""
+    """Settings of their own would have no effect, and are refused."""
     with _listener(host) as run:
         application = _pid(host, "listening")
-        with hosted(NodeConfig(host.data_dir, max_voters=7), timeout_s=60):
-            assert "does not have (max_voters)" in caplog.text
+        with hosted(NodeConfig(host.data_dir), timeout_s=60) as client:
+            assert client.call("status")["cluster_id"]
+        with pytest.raises(ConfigError, match=r"does not have \(tls_cert, tls_key\)"):
+            hosted(NodeConfig(host.data_dir, tls_cert="server.crt", tls_key="server.key")).start()
         with pytest.raises(ConfigError, match=r"does not have \(peers\)"):
             hosted(NodeConfig(host.data_dir, peers=host.address)).start()
         with pytest.raises(ConfigError, match=r"does not have \(cluster_name\)"):

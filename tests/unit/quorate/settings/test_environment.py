@@ -6,14 +6,17 @@ from unittest import mock
 import click
 import pytest
 
-from quorate.settings.environment import Setting, unknown_variables
+from quorate.settings.environment import MisspeltError, Setting, unknown_variables
 
 
-def test_only_a_typo_is_unknown():
+def test_only_a_typo_is_refused():
     """It is reported with the closest valid name."""
-    names = ("QUORATE_DATA_DIR", "QUORATE_DATADIR", "QUORATE_SERVICE_HOST", "QUORATE_LOCK_NAME", "EDITOR")
+    names = ("QUORATE_DATA_DIR", "QUORATE_XYZ", "QUORATE_SERVICE_HOST", "QUORATE_LOCK_NAME", "EDITOR")
     with mock.patch.dict(os.environ, dict.fromkeys(names, "x"), clear=True):
-        assert unknown_variables(["--data-dir"]) == {"QUORATE_DATADIR": "QUORATE_DATA_DIR"}
+        assert unknown_variables(["--data-dir"]) == ["QUORATE_XYZ"]
+        os.environ["QUORATE_DATADIR"] = "x"
+        with pytest.raises(MisspeltError, match=r"QUORATE_DATADIR .* QUORATE_DATA_DIR"):
+            unknown_variables(["--data-dir"])
 
 
 @pytest.mark.parametrize(("value", "taken"), [("7000", "7000"), ("tcp://127.0.0.1:7000", None)])

@@ -15,7 +15,9 @@ from actors.config import NodeConfig
 from actors.server import process
 from commands import start as start_module
 from commands.root import root
+from quorate.settings.environment import CLIENT_OPTIONS, environment
 from quorate.settings.option_types import Size
+from quorate.settings.server_options import SERVER
 from quorate.version import __version__
 from tests.support.command import run as run_command
 from tests.unit.commands.fakes import Play
@@ -123,34 +125,32 @@ def test_a_tilde_is_refused_without_a_home_folder(
         ("QUORATE_PEER_LIST", "QUORATE_PEER"),
         ("QUORATE_Peer", "QUORATE_PEER"),
         ("QUORATE_CONFIG_FILE", "QUORATE_CONFIG"),
+        ("QUORATE_BACKUPKEY", "QUORATE_BACKUP_KEY"),
+        ("QUORATE_BACKUP_URL", "QUORATE_BACKUP_TO"),
+        ("QUORATE_DATADIR", "QUORATE_DATA_DIR"),
+        ("QUORATE_KEY_FILE", "QUORATE_KEY"),
+        ("QUORATE_CLIENTONLY", "QUORATE_CLIENT_ONLY"),
     ],
 )
-def test_a_misspelt_peer_founds_no_cluster(play: Play, started: list[NodeConfig], variable: str, meant: str) -> None:
-    """Two clusters never merge, so it would have to be emptied.  The peers may be in the file."""
-    result = play.run("start", env={variable: "127.0.0.1:1"})
+@pytest.mark.parametrize("arguments", [(), ("--peer", "127.0.0.1:1")])
+def test_a_misspelt_variable_starts_no_server(
+    play: Play, started: list[NodeConfig], variable: str, meant: str, arguments: tuple[str, ...]
+) -> None:
+    """It would found a second cluster, keep its data elsewhere, or make no backups or unencrypted ones."""
+    result = play.run("start", *arguments, env={variable: "127.0.0.1:1"})
 
     assert (result.exit_code, started) == (2, [])
     assert f"{variable} is not a setting: did you mean {meant}?" in result.stderr
 
 
-@pytest.mark.parametrize("arguments", [("--peer", "127.0.0.1:1"), ("--bootstrap-expect", "1"), ("--data-dir", "old")])
-def test_a_server_with_a_cluster_starts_despite_a_misspelt_variable(
-    play: Play, started: list[NodeConfig], caplog: pytest.LogCaptureFixture, arguments: tuple[str, ...]
+def test_a_server_starts_despite_a_variable_that_resembles_no_setting(
+    play: Play, started: list[NodeConfig], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It starts, as before, and the log names the variables."""
-    Path("old").mkdir()
-    Path("old/raft.db").touch()
     with caplog.at_level(logging.WARNING, "quorate"):
-        play.run(
-            "start", *arguments, env={"QUORATE_PEERS": "127.0.0.1:1", "QUORATE_MAX_VOTER": "7", "QUORATE_XYZ": "1"}
-        )
+        play.run("start", env={"QUORATE_VERSION": "1", "QUORATE_SEED": "1"})
 
     assert len(started) == 1
-    assert [record.getMessage() for record in caplog.records] == [
-        "QUORATE_MAX_VOTER is not a setting: did you mean QUORATE_MAX_VOTERS?",
-        "QUORATE_PEERS is not a setting: did you mean QUORATE_PEER?",
-        "QUORATE_XYZ is not a setting",
-    ]
+    assert caplog.messages == ["QUORATE_SEED is not a setting", "QUORATE_VERSION is not a setting"]
 
 
 def test_variables_of_kubernetes_are_ignored(
@@ -180,22 +180,22 @@ def test_variables_of_kubernetes_are_ignored(
     assert "has no console" in play.run("console", env=told).stderr
 
 
-def test_a_client_warns_of_a_misspelt_variable(play: Play) -> None:
+def test_a_client_refuses_a_misspelt_variable(play: Play) -> None:
     """The command would ask another server; those of `start` are no business of it."""
     play.answers["members"] = []
     result = play.run(
         "members", env={"QUORATE_ADRESS": "127.0.0.1:1", "QUORATE_LOG_FORMAT": "json", "QUORATE_TAG": "a"}
     )
 
-    assert result.exit_code == 0
-    assert result.stderr == "QUORATE_ADRESS is not a setting, and is ignored. Did you mean QUORATE_ADDRESS?\n"
+    assert result.exit_code == 2
+    assert "QUORATE_ADRESS is not a setting: did you mean QUORATE_ADDRESS?" in result.stderr
 
 
-def test_a_client_takes_no_variable_of_backups_for_a_misspelt_one(play: Play) -> None:
+def test_a_client_takes_no_variable_of_a_server_for_a_misspelt_one(play: Play) -> None:
     play.answers["members"] = []
-    names = "BACKUP_TO", "BACKUP_KEY", "OLD_BACKUP_KEY", "BACKUP_KEEP", "BACKUP_EVERY", "BACKUP_RETAIN", "SHIP_EVERY"
+    names = {environment(option) for one in SERVER.params for option in one.opts if option not in CLIENT_OPTIONS}
 
-    assert play.run("members", env={f"QUORATE_{name}": "1" for name in names}).stderr == ""
+    assert play.run("members", env=dict.fromkeys(names, "1")).stderr == ""
 
 
 def test_a_folder_with_quotes_in_its_name_is_used_and_reported(

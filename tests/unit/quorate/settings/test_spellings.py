@@ -146,18 +146,23 @@ def test_a_text_without_one_meaning_is_refused_by_name(variables, line):
 
 
 @pytest.mark.parametrize("table", ["client", "tag"])
-@pytest.mark.parametrize("key", ["backup-to", "backup_to", "peers", "data-dir"])
+@pytest.mark.parametrize("key", ["backup-to", "backup_to", "peers", "data-dir", "tls-cert", "quota"])
 def test_a_setting_in_the_wrong_table_is_refused(table, key):
     """A line at the end of a file lands in its last table."""
     with pytest.raises(ConfigError, match=rf"{key} is under \[{table}\].*above the first table"):
         from_file(f"[{table}]\n{key} = 'x'")
 
 
-def test_a_tag_that_may_be_a_setting_stays_a_tag_with_a_warning(caplog):
-    """Usual tags, and the keys for other commands, cause none."""
-    config = from_file("grace = 25\n[client]\nkey = 'k'\n[tag]\napp = 'shop'\nquota = '1GB'")
-    assert config.tags == {"app": "shop", "quota": "1GB"}
-    assert [line.partition(",")[0] for line in caplog.messages] == ["q.toml: quota is under [tag]"]
+@pytest.mark.parametrize("table", ["client", "tag"])
+def test_a_backup_key_in_the_wrong_table_gives_no_unencrypted_backups(table):
+    with pytest.raises(ConfigError, match=rf"backup-key is under \[{table}\].*above the first table"):
+        from_file(f"backup-to = 'backups'\n[{table}]\nbackup-key = 'k'")
+
+
+def test_usual_tags_and_the_keys_for_other_commands_are_accepted(caplog):
+    config = from_file("grace = 25\n[client]\nkey = 'k'\nbackup-key = 'b'\n[tag]\napp = 'shop'")
+    assert (config.tags, caplog.messages) == ({"app": "shop"}, [])
+    assert from_file("tag = ['quota=1GB']").tags == {"quota": "1GB"}
 
 
 def test_run_takes_its_grace_from_the_file_that_its_server_reads_too():

@@ -110,7 +110,7 @@ async def test_the_bucket_gets_only_its_own_credentials(bucket, target, token, m
     assert sent["x-amz-security-token"] == (token or None)
     assert [*bucket.objects] == ["app/mark"]
     assert not target.why_no_first_start()
-    assert not unknown_variables([]).keys() & bucket.environment.keys()
+    assert not {*unknown_variables([])} & bucket.environment.keys()
 
 
 async def test_the_applications_endpoint_does_not_get_them(bucket, monkeypatch):

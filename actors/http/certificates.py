@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 from operator import attrgetter
 from pathlib import Path
 from typing import Final, NamedTuple, NoReturn
+from weakref import WeakKeyDictionary
 
 from actors.config import ConfigError
 from actors.http.x509 import Certificate, Crl, certificate_of, certificates_in, crls_in
@@ -47,6 +48,13 @@ class Validity(NamedTuple):
         return f"{self.what} expired at {self.expires}: renew it" if now > self.expires else ""
 
 
+class Admitted(NamedTuple):
+    """A client's certificate, with the earliest end of its chain, and the keys of the CAs that it may rest on."""
+
+    certificate: Certificate
+    anchors: frozenset[bytes]
+
+
 class Certificates:
     """The certificates of one server.  Raises ConfigError, with one line about the file that cannot be used.
 
@@ -59,8 +67,9 @@ class Certificates:
         """Called at each look: one for each open connection that has a client certificate."""
         self._files = cert, key, client_ca
         self._read = self._seen = [*map(state_of, self._files)]
-        self.context, self.http2_context, self._validities, self._crls = _load_both(*self._files)
+        self.context, self.http2_context, self._validities, self._crls, self._ca_keys = _load_both(*self._files)
         self._issuer_expires: dict[str, datetime] = {}
+        self._anchors: WeakKeyDictionary[ssl.SSLContext, dict[str, set[bytes]]] = WeakKeyDictionary()
         self._refusal = self._logged = ""
 
     @property
@@ -78,34 +87,40 @@ class Certificates:
         """Why the present files are not used, or handshakes will fail; "" if all is well."""
         return self._refusal or next((one.error for one in self._validities if one.error), "")
 
-    def admit(self, tls: ssl.SSLObject) -> Certificate | None:
-        """The client's certificate after a handshake, with the earliest end of its chain.  Raises ValueError."""
+    def admit(self, tls: ssl.SSLObject) -> Admitted | None:
+        """What a handshake has shown of the client.  Raises ValueError."""
         if (der := tls.getpeercert(binary_form=True)) is None:
             return None
         client = certificate_of(der)
-        # A resumed session has no chain, so the end of the chain is kept from the full handshake.
-        if not tls.session_reused and (issuers := _verified_chain(tls)[1:]):
-            ends = min(one.expires for one in issuers)
-            self._issuer_expires[client.issuer] = max(ends, self._issuer_expires.get(client.issuer, ends))
+        # A resumed session has no chain, so its end and its CAs are kept from the full handshakes.
+        anchors = self._anchors.setdefault(tls.context, {}).setdefault(client.issuer, set())
+        if not tls.session_reused:
+            chain = _verified_chain(tls)
+            anchors.add(chain[-1].key)
+            anchors = {chain[-1].key}
+            if issuers := chain[1:]:
+                ends = min(one.expires for one in issuers)
+                self._issuer_expires[client.issuer] = max(ends, self._issuer_expires.get(client.issuer, ends))
         client = client._replace(expires=min(client.expires, self._issuer_expires.get(client.issuer, client.expires)))
-        error = self.client_error(client, tls.context)
+        admitted = Admitted(client, frozenset(anchors))
+        error = self.client_error(admitted, tls.context)
         # OpenSSL verifies nothing when it resumes a session.
         if tls.session_reused and (crl := self._crls.get(client.issuer)) and datetime.now(UTC) > crl.expires:
             error = "CRL has expired"
         if not error:
-            return client
+            return admitted
         if self._is_present(tls.context) and not self._refusal:
             self._read = []  # A new context knows no sessions, so the client gets to show a renewed certificate.
         raise ValueError(error)
 
-    def client_error(self, client: Certificate, verified_by: ssl.SSLContext) -> str:
+    def client_error(self, admitted: Admitted, verified_by: ssl.SSLContext) -> str:
         """Why an admitted certificate is no longer valid; "" if it is."""
-        if (
-            not self._is_present(verified_by)
-            and (crl := self._crls.get(client.issuer))
-            and client.serial in crl.serials
-        ):
-            return "certificate revoked"
+        client = admitted.certificate
+        if not self._is_present(verified_by):
+            if (crl := self._crls.get(client.issuer)) and client.serial in crl.serials:
+                return "certificate revoked"
+            if not admitted.anchors <= self._ca_keys:
+                return "its CA was removed"
         return "certificate has expired" if datetime.now(UTC) > client.expires else ""
 
     def _is_present(self, context: ssl.SSLContext) -> bool:
@@ -133,7 +148,7 @@ class Certificates:
     async def _renew(self) -> str:
         """Take the present files, or return why not."""
         try:
-            context, http2_context, validities, crls = await asyncio.to_thread(_load_both, *self._files)
+            context, http2_context, validities, crls, ca_keys = await asyncio.to_thread(_load_both, *self._files)
         except ConfigError as error:
             return str(error)
         own = validities[0]
@@ -142,6 +157,7 @@ class Certificates:
                 self._read = []  # each look tries again, until it is valid
             return reason
         self.context, self.http2_context, self._validities, self._crls = context, http2_context, validities, crls
+        self._ca_keys = ca_keys
         log.info("reloaded the certificates: %s expires at %s", self.earliest.what, self.expires)
         return ""
 
@@ -156,17 +172,19 @@ def reason_of(error: BaseException) -> str:
 
 def _load_both(
     cert: Path, key: Path, client_ca: Path | None
-) -> tuple[ssl.SSLContext, ssl.SSLContext, list[Validity], dict[str, Crl]]:
+) -> tuple[ssl.SSLContext, ssl.SSLContext, list[Validity], dict[str, Crl], set[bytes]]:
     """A context that prefers HTTP/1.1, and one that prefers HTTP/2.  Python cannot choose for each connection."""
-    context, validities, crls = _load(cert, key, client_ca)
-    http2_context, _, _ = _load(cert, key, client_ca)
+    context, validities, crls, ca_keys = _load(cert, key, client_ca)
+    http2_context, *_ = _load(cert, key, client_ca)
     context.set_alpn_protocols(["http/1.1", "h2"])  # a server without the extra `grpc` says so by HTTP/2
     http2_context.set_alpn_protocols(["h2", "http/1.1"])
-    return context, http2_context, validities, crls
+    return context, http2_context, validities, crls, ca_keys
 
 
-def _load(cert: Path, key: Path, client_ca: Path | None) -> tuple[ssl.SSLContext, list[Validity], dict[str, Crl]]:
-    """The context, the validities with that of the server's certificate first, and the CRL of each issuer."""
+def _load(
+    cert: Path, key: Path, client_ca: Path | None
+) -> tuple[ssl.SSLContext, list[Validity], dict[str, Crl], set[bytes]]:
+    """The context, the validities with the server's own first, the CRL of each issuer, and the client CAs' keys."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_ciphers("@SECLEVEL=2:ECDHE+AESGCM:ECDHE+CHACHA20")
@@ -190,10 +208,11 @@ def _load(cert: Path, key: Path, client_ca: Path | None) -> tuple[ssl.SSLContext
             f"--tls-key {key} cannot be used for a TLS handshake: create an RSA, P-256, P-384 or Ed25519 key"
         )
     crls: dict[str, Crl] = {}
+    cas: list[Certificate] = []
     if client_ca is not None:
         with _reading("--tls-client-ca", client_ca, _CERTIFICATE) as pem:
             context.load_verify_locations(client_ca)
-            validities += _ca_validities(certificates_in(pem), f"--tls-client-ca {client_ca}")
+            validities += _ca_validities(cas := certificates_in(pem), f"--tls-client-ca {client_ca}")
             crls = {crl.issuer: crl for crl in sorted(crls_in(pem), key=_preference)}
         validities += [
             Validity(f"the CRL of {shortened(issuer)} in --tls-client-ca {client_ca}", crl.begins, crl.expires)
@@ -204,7 +223,7 @@ def _load(cert: Path, key: Path, client_ca: Path | None) -> tuple[ssl.SSLContext
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         if context.cert_store_stats()["crl"]:
             context.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
-    return context, validities, crls
+    return context, validities, crls, {ca.key for ca in cas}
 
 
 def _ca_validities(cas: list[Certificate], file: str) -> list[Validity]:

@@ -16,9 +16,8 @@ from concurrent.futures import Executor
 from contextlib import suppress
 from typing import Any, Final, cast
 
-from actors.http.certificates import Certificates, reason_of
+from actors.http.certificates import Admitted, Certificates, reason_of
 from actors.http.checks import request_log
-from actors.http.x509 import Certificate
 
 _RECORD_BYTES: Final = 16 << 10
 _REPLY_BYTES_MAX: Final = 2 << 10
@@ -43,7 +42,7 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
         self._certificates = certificates
         self._context = certificates.http2_context if prefers_http2 else certificates.context
         self._tls = self._context.wrap_bio(self._incoming, self._outgoing, server_side=True)
-        self._client: Certificate | None = None
+        self._client: Admitted | None = None
         self._extra: dict[str, object] = {"sslcontext": self._context}
         self._reply_bytes = 0
         self._step: asyncio.Future[None] | None = None

@@ -12,6 +12,7 @@ from hashlib import sha256
 from threading import Event
 
 import pytest
+import trustme
 from aiohttp import web
 from cryptography.hazmat.primitives import serialization
 
@@ -20,7 +21,20 @@ from actors.console.views import status_view
 from actors.etcd.grpc.port import IDLE_S
 from actors.http.certificates import Certificates
 from actors.server.process import banner
-from tests.support.certificates import CA, HOST, OTHER_CA, ask, client, connected, issue, load, reloaded, serving, until
+from tests.support.certificates import (
+    CA,
+    HOST,
+    OTHER_CA,
+    append,
+    ask,
+    client,
+    connected,
+    issue,
+    load,
+    reloaded,
+    serving,
+    until,
+)
 from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.cluster
@@ -78,11 +92,14 @@ async def test_a_swapped_link_renews_all_files_and_connections_stay(tmp_path):
     """As Kubernetes and certbot do it.  Without HTTP, etcd's actor has to watch the files."""
     live = tmp_path / "live"
     live.symlink_to(issue(tmp_path / "1"))
+    kept = trustme.CA()
+    for folder in live, issue(tmp_path / "2", OTHER_CA, expires=2091):
+        append(folder / "ca", kept.cert_pem.bytes())
     async with (
         serving(tmp_path, live, tls_client_ca=live / "ca", http="off") as (node, _, port),
-        connected(port, client(issuer=CA)) as (reader, writer),
+        connected(port, client(issuer=kept)) as (reader, writer),
     ):
-        (tmp_path / "next").symlink_to(issue(tmp_path / "2", OTHER_CA, expires=2091))
+        (tmp_path / "next").symlink_to(tmp_path / "2")
         (tmp_path / "next").replace(live)
         await until(lambda: node.tls.expires.year == 2091)
 

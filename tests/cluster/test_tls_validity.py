@@ -41,6 +41,8 @@ from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.cluster
 
+REQUEST = b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n"
+
 
 def intermediate(expires, curve=ec.SECP256R1):
     """The certificate and the key of a CA below ours."""
@@ -100,6 +102,35 @@ async def test_connections_end_with_their_certificate(tmp_path, monkeypatch, rea
                 await ended.read()
         writer.write(b"GET /version HTTP/1.0\r\n\r\n")
         assert b"200 OK" in await reader.read()
+
+
+@pytest.mark.slow_after(1)
+@pytest.mark.parametrize("is_resumed", [False, True])
+async def test_connections_end_with_their_ca(tmp_path, caplog, is_resumed):
+    """That of another CA's client stays."""
+    retired, kept = trustme.CA(), (issue(tmp_path) / "ca").read_bytes()
+    append(tmp_path / "ca", retired.cert_pem.bytes())
+    context = client(issuer=retired)
+    async with (
+        serving(tmp_path, tmp_path, tls_client_ca=tmp_path / "ca") as (node, _, port),
+        connected(port, client(issuer=CA)) as (reader, writer),
+    ):
+        _, session = await asyncio.to_thread(visit, port, context)
+        plain = socket.create_connection((HOST, port), DEADLINE_S)
+        with await asyncio.to_thread(
+            context.wrap_socket, plain, server_hostname=HOST, session=session if is_resumed else None
+        ) as link:
+            link.sendall(REQUEST)
+            assert await asyncio.to_thread(link.recv, 65_536)
+            assert link.session_reused == is_resumed
+            (tmp_path / "ca").write_bytes(kept)
+            await reloaded(node.tls)
+            assert "its CA was removed" in caplog.text
+            with suppress(ConnectionError):
+                while await asyncio.to_thread(link.recv, 65_536):
+                    pass
+        writer.write(REQUEST)
+        assert b"200 OK" in await reader.readline()
 
 
 def visit(port, context, session=None):

@@ -484,8 +484,8 @@ class _Consumer:
         if not await self._renewer.may_begin(job):
             job.ending = Ending(job.claim, "give_back")
         elif error := self._decode(job):
-            log.error("%s does not fit the queue's type, and is dead-lettered", self._claims.label(job))
-            job.ending = Ending(job.claim, "set_aside", error=error)
+            # During a rollout, a consumer of the next release may be able to read it.
+            job.ending = self._retries.failure(job, "it does not fit the queue's type", stored=error)
         return job.ending is None
 
     def _may_follow(self, job: Job) -> bool:

@@ -75,8 +75,8 @@ class Retries:
         finally:
             drop_frames(error)
 
-    def failure(self, job: Job, why: BaseException | str) -> Ending:
-        """Count an attempt."""
+    def failure(self, job: Job, why: BaseException | str, *, stored: str = "") -> Ending:
+        """Count an attempt. stored: the error for `failed()`, if it may show the item, which the log must not."""
         failures = job.item_name.failures + 1
         error, text = (None, why) if isinstance(why, str) else (why, text_of(why))
         limit = "" if self._attempts == UNLIMITED else f" of {self._attempts}"
@@ -84,7 +84,7 @@ class Retries:
         cause = "" if error else f": {text}{job.hung_at}"
         if failures >= self._attempts:
             log.error("%s, and is dead-lettered%s", what, cause, exc_info=error)
-            return Ending(job.claim, "set_aside", error=text)
+            return Ending(job.claim, "set_aside", error=stored or text)
         pause_s = self.pause_s(job)
         log.warning("%s, and will be retried in %.3g s%s%s", what, pause_s, unless_replaced(job), cause, exc_info=error)
         return Ending(job.claim, "retry", ceil(pause_s * 1_000))

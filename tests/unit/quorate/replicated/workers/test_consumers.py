@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator
 from functools import partial
 from queue import SimpleQueue
-from typing import Any
+from typing import Any, Literal
 from unittest.mock import AsyncMock, patch
 
 import pytest
@@ -26,6 +26,7 @@ from quorate import (
     command,
     consume,
     query,
+    run_command,
 )
 from quorate.replicated.calls import batch
 from quorate.replicated.workers import claims, consumers, handlers, renewals, stops
@@ -454,6 +455,27 @@ def test_a_delayed_item_is_unseen_until_its_time_and_keeps_its_order(memory: Mem
     assert work.state() == ([99, *range(20)], 0)
 
 
+def test_an_item_of_a_newer_release_waits_for_a_consumer_that_can_read_it(
+    memory: MemoryClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    class Old(Replicated, name="mails"):
+        due: Queue[Literal["welcome"]]
+
+    class New(Replicated, name="mails"):
+        due: Queue[Literal["welcome", "secret"]]
+
+    old, new, sent = Old.on(memory), New.on(memory), list[str]()
+    run_command(new, lambda new: new.due.append("secret"))
+    run_command(new, lambda new: new.due.append("welcome"))
+    with consume(old.due, sent.append):
+        memory.drain(60)
+    with consume(new.due, sent.append):
+        memory.drain(600)
+    assert sent == ["welcome", "secret"]
+    assert "does not fit the queue's type" in caplog.text
+    assert "secret" not in caplog.text
+
+
 def test_a_failing_item_comes_after_growing_pauses_and_is_then_dead_lettered(memory: MemoryClient) -> None:
     def waits(failures: int) -> bool:
         return any(key.endswith(f"={failures}") for key in keys(memory, "default", "delayed"))
@@ -520,8 +542,10 @@ def test_an_item_that_does_not_decode_is_dead_lettered_and_blocks_nothing(memory
     work.add(3)
     with consume(work.jobs, work.count):
         wait_until("the next is done", lambda: memory.kv.get("replicated/work/default/total"))
+        memory.drain(3_600)
     (failed,) = work.failed()
-    assert failed.item is None
+    assert (failed.item, failed.attempts) == (None, 10)
+    assert "cannot read" in failed.error
     assert failed.error.startswith("TypeError: Work.jobs")
     work.settle(failed.id, again=False)
     assert [one.key for one in memory.kv.list("").items] == ["replicated/work/default/total"]

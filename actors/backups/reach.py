@@ -25,7 +25,8 @@ WAYS_ON: Final = (
     "up the writes instead, add --force"
 )
 GIVEN_UP: Final = f"{OUTRUN}, and the recovery gives them up"
-MAY_BE_OUTRUN: Final = "the backup target may have later writes, which the recovery gives up"
+MAY_BE_OUTRUN: Final = "the backup target may have later writes"
+WAYS_TO_KNOW: Final = "If the target fails, repair it or raise --timeout. To give up any such writes, add --force"
 NOT_COMPARABLE: Final = "the target's last changes do not record their position in this server's log"
 
 _Scratch: TypeAlias = Callable[[], AbstractAsyncContextManager[BinaryIO]]

@@ -283,7 +283,12 @@ def test_a_stopped_server_that_is_behind_its_target_is_recovered_only_by_force(c
     for done, code, words in [
         (recover(behind, target), 2, "add --force"),
         (recover(behind, target, "--force"), 0, "warning: the backup target has later writes"),
-        (recover(also_behind, tmp_path / "unmounted"), 0, "warning: the backup target may have later writes"),
+        (recover(also_behind, tmp_path / "unmounted"), 2, "add --force"),
+        (
+            recover(also_behind, tmp_path / "unmounted", "--force"),
+            0,
+            "warning: the backup target may have later writes",
+        ),
     ]:
         assert (done.code, words in done.err) == (code, True), done
     done = recover(server.data_dir, target)

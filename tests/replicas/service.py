@@ -157,6 +157,8 @@ class Service:
             for one in self.hosts:
                 if self._is_survivor(one) and "`recover --address" in self.health_of(one):
                     done = self.fleet.command("recover", "--address", one.server, "--yes")
+                    if "the backup target may have later writes" in done.stdout:
+                        done = self.fleet.command("recover", "--address", one.server, "--yes", "--force")
                     self.note(f"recover at {one.name}: {done.stdout}")
                     if "the backup target has later writes" in done.stdout:
                         yield from self.retire([one])

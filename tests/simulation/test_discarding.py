@@ -5,7 +5,7 @@ import tempfile
 import time
 
 from actors.backups.messages import ShipTail
-from actors.backups.reach import GIVEN_UP, MAY_BE_OUTRUN, OUTRUN
+from actors.backups.reach import GIVEN_UP, MAY_BE_OUTRUN, OUTRUN, WAYS_TO_KNOW
 from actors.raft.core.messages import TransferLeadership
 from actors.raft.recovery import RecoveryError
 from storage.backup.replay import fetched
@@ -75,7 +75,7 @@ async def test_a_leader_tells_since_when_the_target_lacks_writes_and_whether_wai
 
 
 @story
-async def test_a_survivor_behind_the_target_waits_for_a_slow_one_and_warns_of_an_unreachable_one(world):
+async def test_a_survivor_behind_the_target_waits_for_a_slow_one_and_is_not_recovered_without_an_answer(world):
     survivor = await follower_of(world)
     survivor.host.island = 1
     await world.write("shipped")
@@ -95,8 +95,9 @@ async def test_a_survivor_behind_the_target_waits_for_a_slow_one_and_warns_of_an
         return await survivor.call(examine, 30)
 
     assert f": {OUTRUN}. Stop this server" in await said(Fate.SLOW)
-    assert (await said(Fate.REFUSED)).startswith(MAY_BE_OUTRUN)
-    assert (await said(Fate.LOST)).startswith(MAY_BE_OUTRUN)
+    for outage in Fate.REFUSED, Fate.LOST:
+        assert (await said(outage)).endswith(WAYS_TO_KNOW)
+        assert (await said(outage, force=True)).startswith(MAY_BE_OUTRUN)
     assert await said(None, force=True) == GIVEN_UP
     before = survivor.node.identity.cluster_id
     last_index = (await survivor.ask("status"))["last_index"]

@@ -17,12 +17,12 @@ from tests.simulation.life.story import story
 pytestmark = pytest.mark.slow
 
 
-async def recover(server):
+async def recover(server, *, force=False):
     before = cluster_of(server.host)
     for _ in range(30):
         await asyncio.sleep(1)
-        if plan := await server.ask("recover.plan"):
-            await server.ask("recover.begin", cluster_id=before, last_index=plan["own"]["last_index"])
+        if plan := await server.ask("recover.plan", force=force):
+            await server.ask("recover.begin", cluster_id=before, last_index=plan["own"]["last_index"], force=force)
             break
     assert await until(lambda: cluster_of(server.host) != before, 10)
 
@@ -106,7 +106,7 @@ async def test_a_cluster_that_was_recovered_twice_takes_the_lease_without_any_of
     world.bucket.outage = Fate.REFUSED
     for _ in range(2):
         lose(world, lost)
-        await recover(survivor)
+        await recover(survivor, force=True)
         servers = [survivor, *start(world, 2)]
         await asyncio.sleep(20)
         *lost, survivor = servers

@@ -12,6 +12,7 @@ from math import inf
 
 from attrs import evolve, frozen
 
+from actors.backups.reach import MAY_BE_OUTRUN
 from actors.raft.recovery import RecoveryError
 
 GRACE_S = 10.0
@@ -280,9 +281,12 @@ class Service:
         if command not in str(await process.ask("health")):
             return
         plan = await process.call(_plan_recovery, timeout_s=10.0)
+        if force := MAY_BE_OUTRUN in str(plan):
+            plan = await process.call(lambda node: _plan_recovery(node, force=True), timeout_s=10.0)
         if isinstance(plan, dict):
             self.world.count("the operator runs recover")
-            await process.ask("recover.begin", cluster_id=plan["own"].cluster_id, last_index=plan["own"].last_index)
+            own = plan["own"]
+            await process.ask("recover.begin", cluster_id=own.cluster_id, last_index=own.last_index, force=force)
             self.world.judge.recovers(process)
             self._has_recovered = True
             # The command names the servers that keep the old log, and have to start with empty disks.
@@ -292,8 +296,8 @@ class Service:
             await self.retire([process.host])
 
 
-async def _plan_recovery(node):
+async def _plan_recovery(node, *, force=False):
     try:
-        return await node.survivor.examine()
+        return await node.survivor.examine(force=force)
     except RecoveryError as refusal:
         return refusal

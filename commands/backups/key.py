@@ -25,7 +25,7 @@ from storage.backup.encryption import (
     load_backup_key,
     wrong_key,
 )
-from storage.backup.file_format import WHY_FORGED, BackupError
+from storage.backup.file_format import WHY_FORGED, BackupError, BackupKeyError
 from storage.backup.target import PIECE_BYTES, Target, TargetError
 from transport.util.text import escaped
 
@@ -52,11 +52,16 @@ def backup_key_file() -> Path | None:
     return context.meta.get(__name__) if context else None
 
 
-def with_key(target: Target, key: BackupKey | None) -> EncryptedTarget:
-    """The target as a command sees it. It warns of the first plain file that is read."""
+def with_key(target: Target, key: BackupKey | None, *, takes_plain: bool = True) -> EncryptedTarget:
+    """The target as a command sees it. It warns of the first plain file that is read, or refuses that file."""
     plain: list[str] = []
 
     def on_plain(place: str) -> None:
+        if not takes_plain:
+            raise BackupKeyError(
+                f"{place} is not encrypted, so anyone who can write to the target could have made it. If it was "
+                "written before you added the backup key, add --restore-plain"
+            )
         plain.append(place)
         if plain[0] is place:
             _warn_of_plain(place)

@@ -53,9 +53,16 @@ from transport.system.disk import temporary_file
     help="Restore the state that DIR or URL has for this time, such as '10min ago' or '2026-03-01 14:05 UTC'.",
 )
 @backup_key_option
+@click.option("--restore-plain", is_flag=True, help="Use unencrypted files in DIR or URL even though you have a key.")
 @remote_command()
 def restore(
-    remote: Remote, location: str | Bucket, force: bool, replace: bool, at: float | None, backup_key: BackupKey | None
+    remote: Remote,
+    location: str | Bucket,
+    force: bool,
+    replace: bool,
+    at: float | None,
+    backup_key: BackupKey | None,
+    restore_plain: bool,
 ) -> None:
     """Restore a backup into a running cluster.
 
@@ -75,7 +82,7 @@ def restore(
     If such a restore is interrupted, run it again with --force.
     """
     saved = _ship_to(location, remote) if force or replace else None
-    with backup_at(location, at, backup_key, saved) as (file, wanted):
+    with backup_at(location, at, backup_key, saved, takes_plain=restore_plain) as (file, wanted):
         owner = _owner_of(location) if replace and at is not None and not force else ""
         try:
             checked = BackupReader(wanted, _shown(file))
@@ -136,12 +143,17 @@ def _say_if_final(head: Head, *, is_of_series: bool) -> None:
 
 @contextmanager
 def backup_at(
-    location: str | Bucket, at: float | None, key: BackupKey | None, saved: Saved | None = None
+    location: str | Bucket,
+    at: float | None,
+    key: BackupKey | None,
+    saved: Saved | None = None,
+    *,
+    takes_plain: bool = True,
 ) -> Iterator[tuple[str, BinaryIO]]:
     """The name of the backup that is meant, and its content.  saved: as for `state_at`."""
     with ExitStack() as opened:
         if target := target_at(location):
-            target = with_key(target, key)
+            target = with_key(target, key, takes_plain=takes_plain)
             name, file = opened.enter_context(state_at(target, at, saved))
             path = os.path.join(location, name) if isinstance(location, str) else f"{target}/{name}"
             is_plain_file = isinstance(location, str) and not key

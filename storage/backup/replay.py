@@ -346,8 +346,8 @@ def _lacks(walk: Walk) -> str:
         return f"the log breaks off at {moment_text(walk.broken_at)}, and the changes from then on need a later base"
     if walk.next_at is not None and walk.is_next_undated:
         return (
-            "this state may be missing writes from before the time that you asked for, because the next changes lost "
-            f"their timestamps in an outage or a restart, and count as made at {moment_text(walk.next_at)}"
+            "the changes around that time lost their timestamps in an outage or a restart, and count as made at "
+            f"{moment_text(walk.next_at)}"
         )
     return ""
 

@@ -50,6 +50,14 @@ def test_the_commands_read_and_write_encrypted_backups_only_with_the_key(cluster
         assert server.get("login") == ROW.encode()
     assert "no --backup-key" in run("backup", str(target), "--address", server.address).err
 
+    (plain := tmp_path / "plain").mkdir()
+    assert server.cli("backup", str(plain), *PATIENTLY).code == 0
+    server.put("login", "later")
+    restore = "restore", str(plain), "--replace", *right, *PATIENTLY
+    refused = server.cli(*restore)
+    assert (refused.code, "add --restore-plain" in refused.err, server.get("login")) == (1, True, b"later")
+    assert (server.cli(*restore, "--restore-plain").code, server.get("login")) == (0, ROW.encode())
+
     assert server.cli("event", "send", "deploy").code == 0
     wait_until("the handler has run", told.exists)
     assert "THE_KEY=\n" in told.read_text("utf-8")

@@ -59,6 +59,30 @@ def test_an_outage_does_not_hold_back_a_restore_to_a_time_before_it(log, capsys)
     assert "warning" not in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("frame", "at"),
+    [({"kind": "break"}, None), ({"kind": "break"}, START + 30), ({"is_undated": True}, START + 10)],
+)
+def test_a_time_whose_state_the_log_lacks_is_refused_with_a_time_that_works(log, capsys, frame, at):
+    log.now += 20
+    log.frame({}, **frame)
+    with pytest.raises(BackupError, match="cannot give the state") as refusal:
+        read(log, at)
+    read(log, time_after("--at", str(refusal.value)))
+    assert f"found the state of {moment_text(START + 6)}" in capsys.readouterr().err
+
+
+def test_an_older_backup_does_not_stand_in_for_a_missing_one(log):
+    shutil.rmtree(log.path(1).parent)
+    latest = log.base(log_from=0)
+    lease = OwnershipLease(log.cluster, 1, (), (), "", latest=latest.name, latest_number=2)
+    (log.folder / NAME).write_bytes(lease.encode())
+    read(log, None)
+    latest.unlink()
+    with pytest.raises(BackupError, match="is missing"):
+        read(log, None)
+
+
 @pytest.mark.parametrize(("second", "ended", "warns"), [(60, False, False), (90, False, True), (90, True, False)])
 def test_a_time_after_the_servers_fell_silent_draws_a_warning(log, capsys, second, ended, warns):
     (log.folder / NAME).write_bytes(OwnershipLease(log.cluster, 1, (), (), "", ended=ended).encode())

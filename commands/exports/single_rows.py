@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterable
 from commands.exports.row_check import FieldCheck, RowCheck
 from commands.exports.rows import Shapes
 from storage.kv.messages.layout import key_path_of, shape_keys
-from transport.util.text import escaped, shell_quoted
+from transport.errors import QuorateError
+from transport.util.text import escaped
 
 
 class SingleRows:
@@ -25,22 +26,22 @@ class SingleRows:
         field, row = self._field_of(key)
         return key.removesuffix(row) + field.stored_key(row) if field and row else key
 
-    def warning(self, key: str, value: bytes) -> str:
-        """The warning about a value that was written; "" if it fits, or if no shape describes its key."""
+    def check(self, key: str, value: bytes) -> str:
+        """A warning if the class may not read a value, or else "". Raises QuorateError if it surely cannot."""
         field, row = self._field_of(key)
         if not field:
             return ""
-        field.unread.note(key, value)
-        if not (misfit := field.misfit(row, value)):
-            return ""
-        why = escaped(f"{misfit.why:.300}")
-        if misfit.doubt:
-            return f"{escaped(key)} does not fit its class: {why}; {misfit.doubt}"
-        advice = "put a correct value" if field.has_key(row) else f"remove the row with `kv delete {shell_quoted(key)}`"
-        return f"the class cannot read {escaped(key)}: {why}. Calls that read this row will fail, so {advice}"
+        mistake, misfit = field.unread.note(key, value), field.misfit(row, value)
+        if mistake or (misfit and not misfit.doubt):
+            why = escaped(f"{mistake or (misfit and misfit.why):.300}")
+            raise QuorateError(
+                f"nothing was written, because {escaped(key)} would not fit its class: {why}. Correct the "
+                f"{'value' if field.has_key(row) else 'key'}, or store the row as it is with `import --unreadable`"
+            )
+        return escaped(f"{key} does not fit its class: {misfit.why:.300}; {misfit.doubt}") if misfit else ""
 
     def summary(self) -> list[str]:
-        """The warnings about all values that `warning` has seen: their unread members and their unchecked fields."""
+        """The warnings about all values that `check` has seen: their unread members and their unchecked fields."""
         return [*map(escaped, self._check.warnings())]
 
     def _field_of(self, key: str) -> tuple[FieldCheck | None, str]:

@@ -6,7 +6,7 @@ Such a row is readable, so the application would get the field's default without
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Set
+from collections.abc import Container, Set
 from contextlib import suppress
 from difflib import get_close_matches
 from functools import cached_property
@@ -44,20 +44,26 @@ class UnreadMembers:
     def __init__(self, versions: list[Shape], field: str, leeway: Set[ShapeNote]) -> None:
         self._root = _Node(field, leeway, (ROW,), [_Option(one, one.fields[field].of[-1]) for one in versions])
         self._texts: dict[_Member, str] = {}
+        self._meant: dict[_Member, str] = {}
         self._counts = Counter[_Member]()
 
-    def note(self, key: str, value: bytes, line: int | None = None) -> None:
-        """Look at a row that is written."""
-        found: dict[_Member, _Node] = {}
+    def note(self, key: str, value: bytes, line: int | None = None) -> str:
+        """Look at a row that is written. Returns what is wrong if a member surely stands in for a field, or else ""."""
+        found: dict[_Member, tuple[_Node, Container[str]]] = {}
         if self._root.has_records:
             with suppress(*UNDECODABLE):  # The check of the row's types reports this.
                 self._root.search(_decode(value), found)
-        for member, node in found.items():
+        mistake = ""
+        for member, (node, names) in found.items():
             if member not in self._texts and len(self._texts) < _NAMES_MAX:
                 where = key if line is None else f"line {line}: {key}"
                 self._texts[member] = f"{where}: {node.explain(member[1])}"
+                self._meant[member] = "" if node.doubt else node.meant(member[1])
             if member in self._texts:
                 self._counts[member] += 1
+                if not mistake and (meant := self._meant[member]) and meant not in names:
+                    mistake = node.explain(member[1])
+        return mistake
 
     def warnings(self) -> list[str]:
         """One warning for each name, with the first row that has it."""
@@ -107,15 +113,15 @@ class _Node:
         self._objects = [(one, one.record) for one in self._options if one.record and one.record.positions is None]
         self._inner: dict[type, tuple[dict[str, _Node], _Node]] = {}
 
-    def search(self, tree: Any, found: dict[_Member, _Node]) -> None:
-        """Add the unread members of a value to `found`."""
+    def search(self, tree: Any, found: dict[_Member, tuple[_Node, Container[str]]]) -> None:
+        """Add the unread members of a value to `found`, each with the object that has it."""
         if (form := type(tree)) is dict:
             for tag, value, variant in self._variants:
                 if tree.get(tag) == value:
                     variant.search(tree, found)
                     return
             if self._known is not None and not self._known.issuperset(tree):
-                found.update({(self._path[-1], name): self for name in tree if name not in self._known})
+                found.update({(self._path[-1], name): (self, tree) for name in tree if name not in self._known})
         elif form is not list:
             return
         named, rest = self._inner_nodes(form)
@@ -128,18 +134,27 @@ class _Node:
         """What is wrong with a member, and which name was probably meant."""
         place = self._path[-1]
         text = f"the class does not read the member {shown(name)}" + (f" in {shown(place)}" if place else "")
-        on_the_way = self._notes(*self._path)
-        if LAX in on_the_way and self._extra_notes() != {EXTRA_UNREAD}:
-            text += ', unless it has a validator for it or extra="allow"'
-        elif CONVERTED in on_the_way:
-            text += ", unless it has a validator for it"
+        text += self.doubt
         if name in self._renamed:
             return f"{text}; write {shown(self._renamed[name])}, which is the stored name of that field"
+        if meant := self.meant(name):
+            return f"{text}; you may mean {shown(meant)}"
+        return f"{text}; the stored names are {', '.join(map(shown, self._latest_names)) or 'none':.300}"
+
+    def meant(self, name: str) -> str:
+        """The stored name of the field that a member resembles; "" if there is none."""
         meanings = {own.lower(): stored for own, stored in self._renamed.items()}
         meanings |= {stored.lower(): stored for stored in self._latest_names}
-        if close := get_close_matches(name[:200].lower(), meanings, n=1):
-            return f"{text}; you may mean {shown(meanings[close[0]])}"
-        return f"{text}; the stored names are {', '.join(map(shown, self._latest_names)) or 'none':.300}"
+        close = get_close_matches(name[:200].lower(), meanings, n=1)
+        return self._renamed.get(name) or (meanings[close[0]] if close else "")
+
+    @property
+    def doubt(self) -> str:
+        """How the class might read a member after all, as the end of a sentence; "" if it cannot."""
+        on_the_way = self._notes(*self._path)
+        if LAX in on_the_way and self._extra_notes() != {EXTRA_UNREAD}:
+            return ', unless it has a validator for it or extra="allow"'
+        return ", unless it has a validator for it" if CONVERTED in on_the_way else ""
 
     def _notes(self, *places: str) -> set[str]:
         return {how for field, place, how in self._leeway if field == self._field and place in places}

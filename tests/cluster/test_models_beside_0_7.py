@@ -95,11 +95,12 @@ def test_an_export_that_could_not_check_a_url_still_comes_back_whole(server, old
     of_0_7, without, usual = (tmp_path / f"{name}.jsonl" for name in ("old", "without", "usual"))
     add_users(server, old, "ann")
     assert "valid URL" in attempt(server, "kv", "put", key, wrong).err
+    server.put(key, wrong)
     python(old, old / "cli.py", "export", of_0_7, "--address", server.address)
     run(server, "kv", "delete", key)
     run(server, "kv", "delete", "replicated/~shape.site")
     add_users(server, ROOT, "bob")
-    assert "cannot read" in attempt(server, "kv", "put", key, '{"nick":"too long"}').err
+    assert "would not fit" in attempt(server, "kv", "put", key, '{"nick":"too long"}').err
     with command_line(has_pydantic=False):
         for words in (("kv", "put", key, wrong), ("export", without), ("import", without)):
             assert "did not check users.home (HttpUrl) in the class site. Install" in attempt(server, *words).err

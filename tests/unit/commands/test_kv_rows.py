@@ -1,4 +1,4 @@
-"""`kv` finds a table's row by the key that the program uses, and warns of a value that the class cannot read."""
+"""`kv` finds a table's row by the key that the program uses, and refuses a value that the class cannot read."""
 
 import json
 import re
@@ -95,19 +95,28 @@ def test_the_manuals_commands_correct_row_7(play, client):
     assert (outputs[0], run_query(shop, lambda shop: shop.items[7].cents)) == ('{"cents":7}', 1990)
 
 
-def test_every_way_to_write_warns_of_an_unreadable_value_and_writes_it(play, client):
-    shop_of(client)
-    value = '{"price":"19,90"}'
-    put = {"op": "put", "key": SEVEN, "value": value}
-    txn = json.dumps({"then": [put], "otherwise": [put | {"key": ROWS + "x"}]}).encode()
+@pytest.mark.parametrize(
+    ("value", "why"),
+    [('{"price":"19,90"}', "$.price"), ('{"price":"1","ntoe":"x"}', "you may mean 'note'")],
+)
+def test_every_way_to_write_refuses_a_value_that_the_class_would_not_read(play, client, value, why):
+    @dataclass
+    class Noted:
+        price: Decimal
+        note: str = ""
+
+    shop_of(client, row=Noted)
+    txn = json.dumps({"then": [{"op": "put", "key": SEVEN, "value": value}]}).encode()
     for words in (("cas", "--absent", SEVEN, value), ("put", SEVEN, value), ("txn", "-")):
         done = play.run("kv", *words, stdin=txn)
-        (warning,) = done.stderr.splitlines()
-        assert warning.startswith(f"warning: the class cannot read {SEVEN}: Expected a decimal number")
-        assert (done.exit_code, client.kv.get(SEVEN).value) == (0, value.encode())
-        client.kv.delete(SEVEN)
-    assert "may convert it" in play.run("kv", "put", SEVEN, '{"price":"NaN"}').stderr
-    assert f"kv delete {ROWS}seven" in play.run("kv", "put", ROWS + "seven", '{"price":"1"}').stderr
+        assert (done.exit_code, why in done.stderr, client.kv.get(SEVEN)) == (1, True, None)
+    assert "Correct the key" in play.run("kv", "put", ROWS + "seven", '{"price":"1"}').stderr
+
+
+def test_a_put_warns_of_a_value_that_the_class_may_convert(play, client):
+    shop_of(client)
+    done = play.run("kv", "put", SEVEN, '{"price":"NaN"}')
+    assert (done.exit_code, "may convert it" in done.stderr) == (0, True)
 
 
 def test_a_put_warns_of_a_member_that_the_class_does_not_read(play, client):
@@ -122,7 +131,7 @@ def test_a_key_that_exists_as_typed_means_itself_and_no_delete_guesses(play, cli
     shop.put(7, Item(price=5))
     client.kv.put(ROWS + "7", "stray")
     assert play.text("kv", "get", ROWS + "7") == "stray"
-    assert "kv delete" in play.run("kv", "put", ROWS + "7", '{"price":"1"}').stderr
+    assert "Correct the key" in play.run("kv", "put", ROWS + "7", '{"price":"1"}').stderr
     play.text("kv", "delete", ROWS + "7")
     again = play.run("kv", "delete", ROWS + "7")
     assert (again.exit_code, SEVEN in again.stderr) == (1, True)

@@ -10,7 +10,7 @@ from pydantic import BaseModel, BeforeValidator, Field, RootModel
 
 from commands.exports.checked_file import CheckedFile
 from commands.exports.importer import Importer, Options
-from commands.exports.lines import Line
+from commands.exports.lines import Line, LineError
 from commands.exports.rows import ExportRow, Shapes
 from commands.exports.store import Store
 from quorate import Queue, Replicated, Table
@@ -103,7 +103,7 @@ def test_an_import_gives_the_stored_name_and_ignores_dropped_fields_and_skipped_
     shapes.add("replicated/~shape.atlas", entries)
     rows = {"rows/a": {"place": "", "zip": 1}, "rows/b": {"city": ""}, "rows/c": {"city": ""}}
     rows[f"visits/{1:024}"] = {"ctiy": ""}
-    options = Options(overwrite=False, jobs=jobs, unreadable=False, not_unique=(), dry_run=True)
+    options = Options(overwrite=False, jobs=jobs, unreadable=True, not_unique=(), dry_run=True)
     with MemoryClient() as client, closing(CheckedFile()) as file:
         file.add(
             Line(number, ExportRow(f"replicated/atlas/default/{key}", to_json(rows[key])), False)
@@ -111,6 +111,10 @@ def test_an_import_gives_the_stored_name_and_ignores_dropped_fields_and_skipped_
         )
         importer = Importer(Store(client, None), file, shapes, options)
         first, *others = importer.check(looks_unedited=False, older_classes=())
+        strict = Importer(Store(client, None), file, shapes, msgspec.structs.replace(options, unreadable=False))
+        assert strict.check(looks_unedited=True, older_classes=()) == [first, *others]
+        with pytest.raises(LineError, match=r"rows/b: .* write 'place'.*--unreadable"):
+            strict.check(looks_unedited=False, older_classes=())
     assert first == (
         "line 2: replicated/atlas/default/rows/b: the class does not read the member 'city'; "
         "write 'place', which is the stored name of that field (2 such rows)"

@@ -244,10 +244,10 @@ class _Table:
 
 
 class Database:
-    """Makes one file."""
+    """Makes one file. whole: the prefixes under which the rows are all that the store has."""
 
-    def __init__(self, shapes: Shapes) -> None:
-        self._shapes = shapes
+    def __init__(self, shapes: Shapes, whole: tuple[str, ...] = ()) -> None:
+        self._shapes, self._whole = shapes, whole
         self._names = _Names(("_keys", "_names", "_durations"))
         self._tables: dict[tuple[str, str], _Table] = {}
         """By class and field. The plain fields of a class share the table with the field ""."""
@@ -317,7 +317,7 @@ class Database:
     def _sql_rows(self, rows: Iterable[ExportRow]) -> Iterator[tuple[_Table, str | None, dict[str, _Cell]]]:
         """Each row as `_placed` gives it, but with the plain fields of an instance joined."""
         split = KeyPaths().split
-        for _, of_instance in groupby(rows, lambda row: row.key.split("/", 3)[:3]):
+        for folder, of_instance in groupby(rows, lambda row: row.key.split("/", 3)[:3]):
             plain: dict[_Table, dict[str, _Cell]] = {}
             runs = groupby(of_instance, lambda row: split(row.key)[0])
             for table, key, cells in chain.from_iterable(starmap(self._placed, runs)):
@@ -326,7 +326,17 @@ class Database:
                 else:
                     plain.setdefault(table, {}).update(cells)
             for table, cells in plain.items():
-                yield table, None, cells
+                yield table, None, self._plain_defaults(*folder[1:]) | cells
+
+    def _plain_defaults(self, name: str, instance: str) -> dict[str, _Cell]:
+        """The cells of an instance that has written none of its plain fields."""
+        cells: dict[str, _Cell] = {}
+        for shape in self._shapes.versions.get(name, [])[-1:]:
+            for field in shape.fields:
+                key_path, default = KeyPath(name, instance, field, None), self._shapes.defaults[name, field].get(field)
+                if default and (key := key_path.folder + field).startswith(self._whole):
+                    cells |= self._keyless(key_path, ExportRow(key, default))[2]
+        return cells
 
     def _placed(
         self, key_path: KeyPath | None, rows: Iterable[ExportRow]
@@ -361,7 +371,8 @@ class Database:
         if key not in self._converters:
             self._converters[key] = None
             if shape := self._shapes.latest(key_path):
-                self._converters[key] = Converter(shape, shape.fields[key_path.field].of[-1:], table.notes, steps)
+                defaults, types = self._shapes.defaults[key[:2]], shape.fields[key_path.field].of[-1:]
+                self._converters[key] = Converter(shape, defaults, types, table.notes, steps)
         converter = self._converters[key]
         return converter.convert if converter else bytes
 

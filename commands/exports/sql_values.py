@@ -1,13 +1,13 @@
-"""Stored values as SQL needs them: a Decimal becomes a number, and what SQL would still misjudge is noted.
+"""Stored values as SQL needs them: a Decimal becomes a number, and a missing field gets its default.
 
-Only the stored shape tells a Decimal or a time from a text that looks like one.
+What SQL would still misjudge is noted. Only the stored shape tells a Decimal or a time from a text that looks like one.
 """
 
 from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Iterable, Mapping
 from decimal import Decimal
 from typing import Final, Literal, TypeAlias
 
@@ -61,8 +61,11 @@ class Notes:
 class Converter:
     """Converts the values at one path in a table's rows. types: those that they can have."""
 
-    def __init__(self, shape: Shape, types: Iterable[Type], notes: Notes, steps: Steps = ()) -> None:
-        self._shape, self._notes, self._steps = shape, notes, steps
+    def __init__(
+        self, shape: Shape, defaults: Mapping[str, bytes], types: Iterable[Type], notes: Notes, steps: Steps = ()
+    ) -> None:
+        self._shape, self._defaults, self._notes, self._steps = shape, defaults, notes, steps
+        self._has_filled = False
         self._options = [option for one in types for option in one.options()]
         self._text_kinds = {one.kind for one in self._options} - _NEVER_TEXT
         self._is_needed = any(map(_needs_care, self._options))
@@ -86,8 +89,8 @@ class Converter:
         return raw
 
     def end_survey(self) -> None:
-        """All pitfalls are noted, so from now on look only where there are Decimals or durations."""
-        self._is_needed = bool(self._text_kinds & {"Decimal", "timedelta"})
+        """All pitfalls are noted, so from now on look only where there are Decimals, durations or missing fields."""
+        self._is_needed = self._has_filled or bool(self._text_kinds & {"Decimal", "timedelta"})
         for converters, _ in self._plans.values():
             for one in converters.values():
                 one.end_survey()
@@ -115,14 +118,26 @@ class Converter:
         if key not in self._plans:
             self._plans[key] = self._plan(holders)
         converters, expected = self._plans[key]
-        if not expected.keys() <= parts.keys():
-            self._notes.pitfalls.update((expected[name], "absent") for name in expected.keys() - parts.keys())
         has_changed, of_items = False, converters.get(None)
+        if not expected.keys() <= parts.keys():
+            has_changed = self._fill(parts, expected, holders)
         for name, part in parts.items():
             if (converter := converters.get(name, of_items)) and converter._is_needed:
                 parts[name] = Raw(converter.convert(bytes(part)))
                 has_changed |= parts[name] != part
         return has_changed
+
+    def _fill(self, parts: dict[str, Raw], expected: dict[str, Steps], holders: list[Type]) -> bool:
+        """Add the defaults of missing fields, and note those that are not known. Returns whether it has added any."""
+        before = len(parts)
+        for name in [name for name in expected if name not in parts]:
+            default, *others = {self._defaults.get(f"{one.name}.{name}") for one in holders}
+            # An array cannot skip a position.
+            if default is None or others or (self._is_array(holders[0]) and name != str(len(parts))):
+                self._notes.pitfalls.add((expected[name], "absent"))
+            else:
+                parts[name], self._has_filled = Raw(default), True
+        return len(parts) > before
 
     def _plan(self, holders: list[Type]) -> _Plan:
         types: defaultdict[str | None, list[Type]] = defaultdict(list)
@@ -138,7 +153,7 @@ class Converter:
         converters, expected = {}, {}
         for name, own in types.items():
             steps = (*self._steps, int(name) if name and self._is_array(holders[0]) else name)
-            converters[name] = Converter(self._shape, own + types.get(None, []), self._notes, steps)
+            converters[name] = Converter(self._shape, self._defaults, own + types.get(None, []), self._notes, steps)
             if name is not None and len(own) == len(holders):
                 expected[name] = steps
         return converters, expected

@@ -1,12 +1,15 @@
 """SQL on an export answers as the application does, or the export says what to write."""
 
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from decimal import Decimal
 from typing import NamedTuple
+from uuid import UUID, uuid4
 
 import pytest
 from msgspec import Struct, defstruct, json
 
+from quorate import Counter, Replicated, Table
 from quorate.replicated.encoding.shapes import describe
 from quorate.replicated.stored_shapes import StoredShape
 from storage.backup.file_format import BackupWriter, Head
@@ -31,16 +34,16 @@ class Note(Struct, tag=True):
 class Export:
     """The table shop_rows, and plain fields by their keys. `advice` has the SQL for each column that was named."""
 
-    def __init__(self, folder, kind, values, plain=None):
+    def __init__(self, folder, kind, values, plain=None, shapes=None, options=()):
         fields = {"rows": ("Table", (int, kind)), "total": ("value", (Decimal,)), "title": ("value", (str,))}
         pairs = {f"shop/default/rows/{at:020}": value for at, value in enumerate(values)} | (plain or {})
-        pairs["~shape.shop"] = [StoredShape("Shop", describe("shop", fields, ()))]
+        pairs["~shape.shop"] = shapes or [StoredShape("Shop", describe("shop", fields, ()))]
         with (folder / "backup").open("wb") as file:
             writer = BackupWriter(file, Head(7, "cluster", 1_000.0, ""))
             writer.add(sorted((f"replicated/{key}", json.encode(value)) for key, value in pairs.items()))
             writer.end()
         self._file = folder / "a.sqlite"
-        done = typed("export", str(self._file), "--from", str(folder / "backup"))
+        done = typed("export", str(self._file), "--from", str(folder / "backup"), *options)
         assert done.code == 0, done
         self.advice = {line.split()[1]: line.split(" write ")[1] for line in done.err.splitlines() if "warning" in line}
 
@@ -106,3 +109,37 @@ def test_the_advice_gives_old_rows_their_default(tmp_path, kind, rows, name, mea
 def test_a_plain_field_that_an_instance_has_not_written_is_named(tmp_path):
     export = Export(tmp_path, int, [], {"shop/a/title": "A", "shop/b/title": "B", "shop/b/total": "1"})
     assert export.advice == {"shop.total": 'coalesce("total", DEFAULT)'}
+
+
+@dataclass
+class Order:
+    lines: list[Line] = field(default_factory=list)
+    team: str | None = "red"
+    fee: Decimal = Decimal("2.50")
+    token: UUID = field(default_factory=uuid4)
+
+
+class Shop(Replicated, name="shop", stored_as={"rows.team": "side"}):
+    rows: Table[int, Order]
+    title: str = "Tea"
+    is_open: bool = True
+    sold: Counter
+
+
+def export_of_shop(folder, *options):
+    rows = [{}, {"lines": [["1"]], "side": None, "fee": "3"}]
+    plain = {"shop/a/title": "A", "shop/b/is_open": False, "shop/b/sold": 4}
+    return Export(folder, Order, rows, plain, json.decode(Shop._quorate_declared.added_to(None, [])), options)
+
+
+def test_what_was_never_written_has_the_default_that_the_class_reads(tmp_path):
+    export = export_of_shop(tmp_path)
+    assert [*map(export.select, ("lines", "side", "fee"))] == [["[]", "[[1.0,1]]"], ["red", None], [2.5, 3]]
+    plain = [export.select(name, table="shop") for name in ("title", "is_open", "sold")]
+    assert plain == [["A", "Tea"], [1, 0], [0, 4]]
+    assert [*export.advice] == ["shop_rows.token"]
+
+
+def test_a_plain_field_outside_the_prefixes_gets_no_default(tmp_path):
+    export = export_of_shop(tmp_path, "--prefix=replicated/shop/a/", "--prefix=replicated/shop/b/sold")
+    assert export.select("is_open", table="shop") == [1, None]

@@ -106,7 +106,7 @@ def test_commands_under_a_lock(terminal, cluster):
     """With the limited key file, only the locks of its prefix can be taken."""
     terminal.type("quorate keys generate cluster.key", "export QUORATE_KEY=cluster.key")
     cluster.key = terminal.folder / "cluster.key"
-    (server,) = cluster.form(1).servers
+    cluster.form(1)
     write_script(terminal.folder / "report.sh", "echo $QUORATE_LOCK_TOKEN")
     write_script(terminal.folder / "serve.sh", "quorate kv get $QUORATE_LOCK_KEY")
     lock, elect = commands("docs/applications/locks.md", "Run a command under a lock")

@@ -168,9 +168,7 @@ def _attributes(call: MethodCall) -> dict[str, str | int]:
         "quorate.commits": call.commits,
         "quorate.losses": call.losses,
     }
-    if call.contested:
-        attributes["quorate.contested.key"] = call.contested
-    if field := field_of(call.contested):
+    if field := field_of(call.contested):  # The key itself may be a secret, such as the token of a session.
         attributes["quorate.contested.field"] = field
     return attributes
 

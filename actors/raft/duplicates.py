@@ -37,20 +37,21 @@ class DuplicateWatch:
         if (keys := self._keyspace()) is None:
             self._search = None
             return
-        if self._search is None or self._search.indexes is not keys.indexes:
+        if self._search is None or not self._search.is_of(keys):
             self._search = Search(keys)
         if keys.revision != self._revision:
             self._revision = keys.revision
-            self._search.look_again()
-        if self._search.has_work:
+            self._search.look_again(keys)
+        if self._search.has_work(keys):
             self._is_searching = True
             self._context.spawn(self._run(self._search), name="duplicates")
 
     async def _run(self, search: Search) -> None:
         try:
             with suppress(DamagedPageError):  # The Raft actor sees that too, and puts the store in quarantine.
-                while search.has_work and (keys := self._keyspace()) and keys.indexes is search.indexes:
-                    search.step()
+                while (keys := self._keyspace()) and search.has_work(keys):
+                    search.step(keys)
+                    del keys  # A snapshot may replace the store during the pause.
                     await asyncio.sleep(_PAUSE_S)
         finally:
             self._is_searching = False

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from itertools import islice
 from typing import Final, NamedTuple
+from weakref import ref
 
 from storage.kv.messages.index_entries import has_none, tree_of
 from storage.kv.messages.keys import key_text
@@ -96,39 +97,44 @@ class Duplicates(NamedTuple):
 
 
 class Search:
-    """Looks through each unique index of one store once, in short steps. No command depends on the result."""
+    """Looks through each unique index of one store once, in short steps. No command depends on the result.
+
+    It keeps no reference to the store, because a server frees its store before it loads the leader's snapshot.
+    """
 
     def __init__(self, keys: Keyspace) -> None:
-        self.indexes = keys.indexes
-        self._keys = keys
+        self._indexes = ref(keys.indexes)
         self.found: dict[bytes, Duplicates] = {}
         """By the key of the definition."""
 
-    @property
-    def has_work(self) -> bool:
-        """Whether `step` has something to do."""
-        return bool(self.indexes.unsearched) and self._keys.level >= UNIQUE_LEVEL
+    def is_of(self, keys: Keyspace) -> bool:
+        """Whether it has been searching the present indexes of this store."""
+        return self._indexes() is keys.indexes
 
-    def look_again(self) -> None:
+    def has_work(self, keys: Keyspace) -> bool:
+        """Whether `step` has something to do."""
+        return self.is_of(keys) and bool(keys.indexes.unsearched) and keys.level >= UNIQUE_LEVEL
+
+    def look_again(self, keys: Keyspace) -> None:
         """Have the next steps check whether the duplicates that were found are still there."""
         for key, duplicates in self.found.items():
-            self.indexes.unsearched.setdefault(key, duplicates.start)
+            keys.indexes.unsearched.setdefault(key, duplicates.start)
 
-    def step(self) -> None:
+    def step(self, keys: Keyspace) -> None:
         """Compare about SEARCHED_ENTRIES entries with their neighbours."""
-        room, unsearched = SEARCHED_ENTRIES, self.indexes.unsearched
+        room, unsearched = SEARCHED_ENTRIES, keys.indexes.unsearched
         while room > 0 and unsearched:
             key, start = unsearched.popitem()
-            index = self.indexes.get(key)
-            if index is None or index.next_row is not None or self._keys.record(key + RAW_UNIQUE_MARK) is None:
+            index = keys.indexes.get(key)
+            if index is None or index.next_row is not None or keys.record(key + RAW_UNIQUE_MARK) is None:
                 self.found.pop(key, None)
                 room -= 1
             else:
-                room -= _OPENING_ENTRIES + self._search(index, start, room + 1)
+                room -= _OPENING_ENTRIES + self._search(keys, index, start, room + 1)
 
-    def _search(self, index: TableIndex, start: bytes, most: int) -> int:
+    def _search(self, keys: Keyspace, index: TableIndex, start: bytes, most: int) -> int:
         """Compare at most so many entries, and leave the rest for later. Returns how many there were."""
-        pairs = view_of(index.entries, self._keys.overdue_ms).pairs(start, b"\xff")
+        pairs = view_of(index.entries, keys.overdue_ms).pairs(start, b"\xff")
         sort_keys = [sort_key for sort_key, _ in islice(pairs, most)]
         parts, previous, previous_entry = len(index.definition.parts), b"", b""
         for sort_key in sort_keys:
@@ -139,7 +145,7 @@ class Search:
                 return len(sort_keys)
             previous, previous_entry = sort_key, entry
         if len(sort_keys) == most:
-            self.indexes.unsearched[index.key] = previous
+            keys.indexes.unsearched[index.key] = previous
         else:
             self.found.pop(index.key, None)
         return len(sort_keys)

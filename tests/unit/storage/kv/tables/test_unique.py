@@ -128,12 +128,12 @@ def test_a_mark_takes_effect_when_the_level_rises_and_outlasts_a_snapshot():
 
     for one in (store, copy):
         assert is_refused(one, Put(f"{TABLE}3", row("a")))
-        assert found_in(Search(one.keyspace)) == [(f"{TABLE}1", f"{TABLE}2")]
+        assert found_in(Search(one.keyspace), one) == [(f"{TABLE}1", f"{TABLE}2")]
 
 
-def found_in(search):
-    while search.has_work:
-        search.step()
+def found_in(search, store):
+    while search.has_work(store.keyspace):
+        search.step(store.keyspace)
     return [one.rows for one in search.found.values()]
 
 
@@ -142,9 +142,9 @@ def test_a_search_finds_duplicates_across_its_steps_until_they_are_repaired(monk
     monkeypatch.setattr(unique, "SEARCHED_ENTRIES", 3)
     store = store_with({key: key for key in range(10)} | {"n": None, "o": None, "x": shared, "y": 9})
     search = Search(store.keyspace)
-    assert found_in(search) == [(f"{TABLE}{shared}", f"{TABLE}x")]
+    assert found_in(search, store) == [(f"{TABLE}{shared}", f"{TABLE}x")]
 
     for repaired, left in (("x", [(f"{TABLE}9", f"{TABLE}y")]), ("y", [])):
         store.apply(encode(Delete(TABLE + repaired)))
-        search.look_again()
-        assert found_in(search) == left
+        search.look_again(store.keyspace)
+        assert found_in(search, store) == left

@@ -127,13 +127,14 @@ These options also refuse three digits after a point, because `1.500MB` is 1500 
 
 Write a server's settings above the first table, because in TOML every key below a table's heading belongs to that
 table. To catch this mistake, a server refuses to start if it finds one of its settings under `[client]`, unless client
-commands have the same option. Even then it refuses a `backup-key` that is only there, if the file has `backup-to`. It
+commands have the same option. Even then it refuses a `backup-key` there if its own backups would be unencrypted. It
 also refuses a setting under `[tag]`, except for `name`, `app` and `profile`. If you really want a tag with such a name,
 write `tag = ["peer=VALUE"]`.
 
 A server refuses to start if a variable resembles a setting, as `QUORATE_PEERS` or `QUORATE_KEY_FILE` does, because it
 would run without that setting. Other commands do the same for their own settings. The server logs any other unknown
-variable that begins with `QUORATE_`, except those that Kubernetes sets for a service named `quorate`."""
+variable that begins with `QUORATE_`, except those that Kubernetes sets for a service named `quorate`. An empty variable is
+never refused."""
 CLIENT_HEAD: Final = f"""\
 ## Client settings
 

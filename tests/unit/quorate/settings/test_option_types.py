@@ -153,6 +153,27 @@ def test_a_server_starts_despite_a_variable_that_resembles_no_setting(
     assert caplog.messages == ["QUORATE_SEED is not a setting", "QUORATE_VERSION is not a setting"]
 
 
+def test_an_emptied_variable_stops_no_server(play: Play, started: list[NodeConfig]) -> None:
+    """Compose makes one of `${PEERS:-}`, and a container cannot unset what its image sets."""
+    assert play.run("start", env={"QUORATE_PEERS": ""}).exit_code == 0
+    assert len(started) == 1
+
+
+@pytest.mark.parametrize("top", ["", "backup-to = 'backups'"])
+def test_a_backup_key_for_commands_is_refused_only_if_the_server_has_none(
+    play: Play, started: list[NodeConfig], top: str
+) -> None:
+    """The target and the server's key need not be in the file."""
+    Path("q.toml").write_text(f"{top}\n[client]\nbackup-key = 'backup.key'")
+    Path("backup.key").write_text(keys.generate())
+    refused = play.run("start", "--config=q.toml", env={} if top else {"QUORATE_BACKUP_TO": "backups"})
+    assert (refused.exit_code, started) == (2, [])
+    assert "backup-key is under [client]" in refused.stderr
+
+    play.run("start", "--config=q.toml", env={"QUORATE_BACKUP_TO": "backups", "QUORATE_BACKUP_KEY": "backup.key"})
+    assert [config.backup_key for config in started] == [Path("backup.key")]
+
+
 def test_variables_of_kubernetes_are_ignored(
     play: Play, started: list[NodeConfig], caplog: pytest.LogCaptureFixture
 ) -> None:

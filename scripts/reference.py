@@ -133,8 +133,8 @@ write `tag = ["peer=VALUE"]`.
 
 A server refuses to start if a variable resembles a setting, as `QUORATE_PEERS` or `QUORATE_KEY_FILE` does, because it
 would run without that setting. Other commands do the same for their own settings. The server logs any other unknown
-variable that begins with `QUORATE_`, except those that Kubernetes sets for a service named `quorate`. An empty variable is
-never refused."""
+variable that begins with `QUORATE_`, except those that Kubernetes sets for a service named `quorate`. An empty variable
+is never refused."""
 CLIENT_HEAD: Final = f"""\
 ## Client settings
 

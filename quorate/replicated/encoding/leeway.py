@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from enum import Enum, Flag
 from hashlib import sha256
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, get_origin
 
 import msgspec.inspect
 
@@ -44,6 +44,8 @@ EXCLUDED: Final = "excluded:"
 """Precedes the name of a field that the model reads but never writes, so that its shape lacks the field."""
 OWN_NAME: Final = "named:"
 """Precedes the name in Python of a field that `stored_as=` renames."""
+OWN_DEFAULTS: Final = "own-defaults"
+"""Some record in the row may give a missing field another value than its recorded default.  The place is ROW."""
 
 _UNTELLING: Final = ("ref", "schema_ref", "metadata", "serialization", "default", "fields", "microseconds_precision")
 _LIMITS: Final = ("ge", "gt", "le", "lt", "min_length", "max_length", "multiple_of", "pattern", "tz")
@@ -102,10 +104,35 @@ def leeway_of(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Rename
         for place, annotation in zip((ROW, KEY), reversed(annotations), strict=False)
         for note in _of_annotation(annotation, place)
     }
+    notes |= {(field, ROW, OWN_DEFAULTS) for field, (_, types) in fields.items() if _has_own_defaults(field, types[-1])}
     # A renamed field keeps the notes under its own name too, because another record may have a field of that name.
     pairs = [(own + end, stored + end) for _, names in renames for own, stored in names.items() for end in ("", KEYS)]
     notes |= {(field, stored, how) for field, place, how in notes for own, stored in pairs if own == place}
     return notes.union(_of_renames(fields, renames)) if renames else notes
+
+
+def _has_own_defaults(field: str, annotation: Any) -> bool:
+    describer = Describer()
+    describer.type_of(annotation, field)
+    return any(_may_replace_defaults(get_origin(record) or record) for record, _ in describer.names)
+
+
+def _may_replace_defaults(cls: Any) -> bool:
+    if hasattr(cls, "__post_init__") or hasattr(cls, "__attrs_post_init__"):
+        return True
+    if not (hasattr(cls, "model_fields") and hasattr(cls, "__pydantic_decorators__")):
+        return any(one.converter for one in getattr(cls, "__attrs_attrs__", ()))
+    hooks = cls.__pydantic_decorators__
+    if hooks.model_validators or hooks.root_validators or hooks.model_serializers or hooks.field_serializers:
+        return True
+    if cls.__pydantic_post_init__ or cls.__pydantic_custom_init__ or cls.model_config.get("validate_default"):
+        return True
+    # Pydantic stores bytes as text, but their default is recorded in base64.
+    return any(
+        one.validate_default or one.validation_alias not in (None, name) or (type(one.default) is bytes and one.default)
+        for name, one in cls.model_fields.items()
+        if not one.is_required()
+    )
 
 
 def _of_renames(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Renames) -> Iterator[ShapeNote]:

@@ -8,6 +8,7 @@ from uuid import UUID, uuid4
 
 import pytest
 from msgspec import Struct, defstruct, json
+from pydantic import BaseModel, model_validator
 
 from quorate import Counter, Replicated, Table
 from quorate.replicated.encoding.shapes import describe
@@ -143,3 +144,37 @@ def test_what_was_never_written_has_the_default_that_the_class_reads(tmp_path):
 def test_a_plain_field_outside_the_prefixes_gets_no_default(tmp_path):
     export = export_of_shop(tmp_path, "--prefix=replicated/shop/a/", "--prefix=replicated/shop/b/sold")
     assert export.select("is_open", table="shop") == [1, None]
+
+
+@dataclass
+class Slugged:
+    old: str
+    new: str = ""
+
+    def __post_init__(self):
+        self.new = self.new or self.old.upper()
+
+
+class Migrated(BaseModel):
+    old: str
+    new: str = ""
+
+    @model_validator(mode="before")
+    @classmethod
+    def fill(cls, given):
+        return {"new": given["old"].upper(), **given}
+
+
+class WithBytes(BaseModel):
+    old: str
+    new: bytes = b"ab"
+
+
+@pytest.mark.parametrize("kind", [Slugged, Migrated, WithBytes])
+def test_a_default_that_the_class_may_not_read_is_not_made_up(tmp_path, kind):
+    class Own(Replicated, name="shop"):
+        rows: Table[int, kind]
+
+    export = Export(tmp_path, kind, [{"old": "a"}], shapes=json.decode(Own._quorate_declared.added_to(None, [])))
+    assert export.select("old") == ["a"]
+    assert [*export.advice] == ["shop_rows.new"]

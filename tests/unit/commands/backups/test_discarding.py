@@ -79,8 +79,10 @@ def test_an_older_backup_does_not_stand_in_for_a_missing_one(log):
     (log.folder / NAME).write_bytes(lease.encode())
     read(log, None)
     latest.unlink()
-    with pytest.raises(BackupError, match="is missing"):
-        read(log, None)
+    for at in None, START + 30:
+        with pytest.raises(BackupError, match="is missing"):
+            read(log, at)
+    read(log, START + 3)
 
 
 @pytest.mark.parametrize(("second", "ended", "warns"), [(60, False, False), (90, False, True), (90, True, False)])

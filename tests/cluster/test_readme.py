@@ -74,12 +74,6 @@ except Exception as error:
     assert said(program.text + more, tmp_path) == "Duplicate None\n"
 
 
-def test_the_class_that_came_from_pysyncobj_prints_what_its_comment_says(tmp_path: Path) -> None:
-    (program,) = blocks("docs/start/overview.md", "Coming from PySyncObj")
-
-    assert said(program.text, tmp_path) == "3\n"
-
-
 @pytest.mark.slow
 def test_three_servers_survive_a_killed_leader_and_a_killed_actor(shell: Terminals) -> None:
     """Every line of both sections, in its order."""

@@ -16,6 +16,8 @@ from tests.support.pages import changed
 from tests.support.waiting import DEADLINE_S, wait_until
 
 COMMAND_TIMEOUT_S = 120
+FRAMEWORKS = "tests/recipes/programs/frameworks.md"
+"""The recipes that the manual describes without showing them."""
 
 
 class Shell:
@@ -84,7 +86,7 @@ class Shell:
 
 
 class Recipe(Shell):
-    """One section of a page in docs/, in a folder of its own; `changes` are made to its programs and its command lines.
+    """One section of a page, in a folder of its own; `changes` are made to its programs and its command lines.
 
     lines: the command lines, each with what the page shows below it.  parts: what the page has to put into the program
     instead of what it has under the same name.

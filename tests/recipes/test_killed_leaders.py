@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.ports import free_ports
-from tests.recipes.recipe import Recipe
+from tests.recipes.recipe import FRAMEWORKS, Recipe
 from tests.support.cluster import Cluster
 from tests.support.waiting import wait_until
 
@@ -30,10 +30,8 @@ def test_ten_thousand_keys_are_written_once_while_leaders_are_killed(cluster: Cl
     one, two = cluster.form(3).servers[:2]
     port = free_ports(1)
     ports = {'7956")': f'{two.port}", timeout_s=60)', "7946": str(one.port)}
-    flask = Recipe(
-        "Flask with a cluster elsewhere", tmp_path / "flask", {**ports, "8000": str(port)}, "docs/applications/store.md"
-    )
-    celery = Recipe("Celery", tmp_path / "celery", ports, "docs/applications/web-frameworks.md")
+    flask = Recipe("Flask with a cluster elsewhere", tmp_path / "flask", {**ports, "8000": str(port)}, FRAMEWORKS)
+    celery = Recipe("Celery", tmp_path / "celery", ports, FRAMEWORKS)
     (serve, _), visit = flask.lines
     (prepare, _), (work, _), _ = celery.lines
     celery.said(prepare)

@@ -6,6 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from tests.recipes.recipe import FRAMEWORKS
 from tests.support.command import ROOT
 from tests.support.pages import blocks, commands
 from tests.support.terminal import Terminal
@@ -123,7 +124,7 @@ def test_a_shell_and_http_attach_keys_to_a_lease(terminal, cluster):
     """The server has no key, because the page's `curl` sends no token."""
     (server,) = cluster.form(1).servers
 
-    assert "revision" in json.loads(terminal.type(*commands("docs/applications/locks.md", "Leases")))
+    assert "revision" in json.loads(terminal.type(*commands(FRAMEWORKS, "A lease in a shell")))
     terminal.type('quorate lease revoke "$lease"')
     assert server.get("workers/host-7") is None
 
@@ -191,7 +192,7 @@ def test_three_hosts_with_the_variables_for_hosted(cluster, tmp_path):
     """The page's Flask program is ready on each, and all write to one store."""
     (program,), (variables,) = (
         blocks("docs/applications/web-frameworks.md", "Flask"),
-        blocks("docs/applications/web-frameworks.md", "Settings"),
+        blocks(FRAMEWORKS, "Three hosts"),
     )
     hosts = [Terminal(tmp_path / name, cluster) for name in "abc"]
     hosts[0].type(f"quorate keys generate {tmp_path}/key")

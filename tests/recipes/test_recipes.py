@@ -1,4 +1,4 @@
-"""The recipes of the manual for FastAPI, Flask and Celery, each with the software that it is for.
+"""The recipes for FastAPI, Flask and Celery, each with the software that it is for.
 
 `python -m pytest tests/recipes -m long` writes 10,000 keys through them while leaders are killed, in four minutes.
 """
@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.ports import free_ports
-from tests.recipes.recipe import Recipe
+from tests.recipes.recipe import FRAMEWORKS, Recipe
 from tests.support.cluster import Cluster
 from tests.support.command import run
 from tests.support.server import Server
@@ -44,11 +44,7 @@ def test_a_price_survives_the_program_that_took_it(tmp_path: Path) -> None:
             "peers=[]": f"peers={peers}, bootstrap_expect=3, key_file='{key}'",
             "8000": str(first + 3 * number + 2),
         }
-        recipes.append(
-            Recipe(
-                "FastAPI with a server in its event loop", tmp_path / str(number), changes, "docs/applications/store.md"
-            )
-        )
+        recipes.append(Recipe("FastAPI with a server in its event loop", tmp_path / str(number), changes, FRAMEWORKS))
 
     with ExitStack() as stack:
         programs = [stack.enter_context(recipe.running(recipe.lines[0][0])) for recipe in recipes]
@@ -62,9 +58,7 @@ def test_a_price_survives_the_program_that_took_it(tmp_path: Path) -> None:
 def test_workers_share_the_prices_of_a_cluster(server: Server, tmp_path: Path) -> None:
     """Two uvicorn workers with a client each, of whose two servers one is not there."""
     ports = {"7946": str(server.port), "7956": str(free_ports(1)), "8000": str(free_ports(1))}
-    recipe = Recipe(
-        "FastAPI with a server in its event loop", tmp_path / "fastapi", ports, "docs/applications/store.md"
-    )
+    recipe = Recipe("FastAPI with a server in its event loop", tmp_path / "fastapi", ports, FRAMEWORKS)
     (part,) = recipe.parts
     recipe.put_in(part)
     (serve, _), put, get = recipe.lines
@@ -81,7 +75,7 @@ def test_workers_count_every_visit(server: Server, tmp_path: Path, concurrency: 
     """Four gunicorn workers with threads or greenlets, whose client was made before the fork: no count is lost."""
     changes = {"7946": str(server.port), "7956": str(free_ports(1)), "8000": str(free_ports(1))}
     changes["--threads 8"] = concurrency
-    recipe = Recipe("Flask with a cluster elsewhere", tmp_path / "flask", changes, "docs/applications/store.md")
+    recipe = Recipe("Flask with a cluster elsewhere", tmp_path / "flask", changes, FRAMEWORKS)
     (serve, _), (visit, _) = recipe.lines
 
     with recipe.running(serve), ThreadPoolExecutor(8) as callers:
@@ -93,12 +87,7 @@ def test_workers_count_every_visit(server: Server, tmp_path: Path, concurrency: 
 
 def test_an_order_is_shipped_by_one_task(server: Server, tmp_path: Path) -> None:
     """Two tasks for one order, while the server is down: both are tried again when it is back, and one ships it."""
-    recipe = Recipe(
-        "Celery",
-        tmp_path / "celery",
-        {"7946": str(server.port), "7956": str(free_ports(1))},
-        "docs/applications/web-frameworks.md",
-    )
+    recipe = Recipe("Celery", tmp_path / "celery", {"7946": str(server.port), "7956": str(free_ports(1))}, FRAMEWORKS)
     (prepare, _), (work, _), (order, _) = recipe.lines
     recipe.said(prepare)
     server.kill()

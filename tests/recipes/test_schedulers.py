@@ -15,11 +15,10 @@ from pathlib import Path
 import pytest
 
 from quorate import SyncClient
-from tests.recipes.recipe import Recipe
+from tests.recipes.recipe import FRAMEWORKS, Recipe
 from tests.support.cluster import Cluster
 from tests.support.waiting import DEADLINE_S, wait_until
 
-PAGE = "docs/applications/locks.md"
 TTL_S = 3
 EVERY_S = 1
 """The schedule of the example."""
@@ -93,7 +92,7 @@ def test_jobs_go_on_at_another_machine(cluster: Cluster, tmp_path: Path, machine
     """APScheduler on two machines, one of which dies."""
     one = cluster.add()
     one.start()
-    recipe = Recipe("APScheduler", tmp_path / "jobs", {"7946": str(one.port)}, PAGE)
+    recipe = Recipe("APScheduler", tmp_path / "jobs", {"7946": str(one.port)}, FRAMEWORKS)
     ((line, _),) = recipe.lines
     line = line.replace(" --address", f' --value "process $$" --ttl {TTL_S} --address')
     machines += [Machine(recipe, line) for _ in range(2)]
@@ -119,7 +118,7 @@ def test_a_paused_scheduler_does_not_go_on(cluster: Cluster, tmp_path: Path, mac
         'print("report",': 'print(f"by {os.getsid(0)}:",',
         "scheduler.shutdown()": 'scheduler.shutdown(); print(f"{os.getsid(0)} has shut down")',
     }
-    recipe = Recipe("Work with threads of its own", tmp_path / "reports", changes, "docs/applications/locks.md")
+    recipe = Recipe("A scheduler in a singleton", tmp_path / "reports", changes, FRAMEWORKS)
     ((line, _),) = recipe.lines
 
     def runners() -> list[str]:
@@ -151,7 +150,7 @@ def test_no_tick_is_lost_or_runs_twice_while_leaders_die(
     """
     one, two = cluster.form(3).servers[:2]
     changes = {"7946": str(one.port), "7956": str(two.port), "TTL_S = 10": f"TTL_S = {TTL_S}"}
-    recipe = Recipe("Celery beat", tmp_path / "beat", changes, PAGE)
+    recipe = Recipe("Celery beat", tmp_path / "beat", changes, FRAMEWORKS)
     (prepare, _), (beat, _), (work, _) = recipe.lines
     recipe.said(prepare)
     with SyncClient(one.address, two.address, timeout_s=DEADLINE_S) as client:

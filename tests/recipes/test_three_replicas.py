@@ -1,16 +1,52 @@
 """The recipes of docs/applications/web-frameworks.md. tests/page/test_chat.py tries the chat in a browser."""
 
 import sys
+from hashlib import sha256
+from secrets import token_urlsafe
 from types import ModuleType, SimpleNamespace
 
 import pytest
 from flask import Flask
 
-from quorate import run_query
+from quorate import Replicated, Table, command, query, run_query
 from quorate.testing import MemoryClient
-from tests.support.pages import one_with, programs
+from tests.support.pages import one_with
 
 pytestmark = pytest.mark.recipes
+
+
+class Presence(Replicated, name="presence"):
+    users: Table[str, bool]
+
+    @command
+    def seen(self, user: str) -> None:
+        self.users.set(user, True, ttl_s=60)
+
+    @query
+    def online(self) -> list[str]:
+        return list(self.users)
+
+
+def hashed(token: str) -> str:
+    return sha256(token.encode()).hexdigest()
+
+
+class Sessions(Replicated, name="sessions"):
+    users: Table[str, str]
+
+    @command
+    def log_in(self, user: str) -> str:
+        token = token_urlsafe()
+        self.users.set(hashed(token), user, ttl_s=86_400)
+        return token
+
+    @query
+    def user_of(self, token: str) -> str | None:
+        return self.users.get(hashed(token))
+
+    @command
+    def log_out(self, token: str) -> None:
+        self.users.pop(hashed(token), None)
 
 
 @pytest.fixture
@@ -19,7 +55,6 @@ def page(monkeypatch):
         monkeypatch.setattr("quorate.hosted", lambda: SimpleNamespace(start=lambda: client))
         monkeypatch.setitem(sys.modules, "chat", module := ModuleType("chat"))
         exec(one_with("docs/applications/live-updates.md", "EventSource"), vars(module))
-        exec("".join(programs("docs/applications/web-frameworks.md#From one process to three replicas")), vars(module))
         yield module
 
 
@@ -57,7 +92,7 @@ def test_a_flask_stream_ends_although_its_topic_is_quiet(page):
 
 
 def test_a_user_is_online_for_a_minute(page):
-    presence = page.Presence.on(page.client)
+    presence = Presence.on(page.client)
     for user in "ann", "bob":
         presence.seen(user)
         page.client.advance(30)
@@ -65,11 +100,11 @@ def test_a_user_is_online_for_a_minute(page):
 
 
 def test_the_store_never_has_a_sessions_token(page):
-    sessions = page.Sessions.on(page.client)
+    sessions = Sessions.on(page.client)
     ann, bob = sessions.log_in("ann"), sessions.log_in("bob")
     sessions.log_out(bob)
 
-    assert [sessions.user_of(one) for one in (ann, bob, page.hashed(ann))] == ["ann", None, None]
-    assert run_query(sessions, lambda self: list(self.users)) == [page.hashed(ann)] != [ann]
+    assert [sessions.user_of(one) for one in (ann, bob, hashed(ann))] == ["ann", None, None]
+    assert run_query(sessions, lambda self: list(self.users)) == [hashed(ann)] != [ann]
     page.client.advance(86_400)
     assert sessions.user_of(ann) is None

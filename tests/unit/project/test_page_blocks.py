@@ -35,7 +35,6 @@ EXPORTS = "cluster/test_export.py::test_the_pages_undo_ask_and_erase"
 EXPIRY = "unit/quorate/replicated/test_expiry.py::"
 FROM_POSTGRES = "recipes/test_move_a_table_in.py::test_a_table_moves_in_from_postgres_also_twice"
 FROM_CSV = "recipes/test_move_a_table_in.py::test_a_spreadsheet_moves_in_once_its_bad_cell_is_repaired"
-RECIPES = "recipes/test_recipes.py::"
 INSTALL = "package/test_installers.py::test_the_install_line_of_a_page_brings_the_modules_it_needs"
 README = "cluster/test_readme.py::test_three_servers_survive_a_killed_leader_and_a_killed_actor"
 DOCKERFILE = "unit/project/test_replica_recipes.py::test_the_page_shows_the_last_lines_of_the_dockerfile"
@@ -71,9 +70,6 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "How Quorate works, and when to choose it": [
             "cluster/test_readme.py::test_the_application_passes_its_test_and_refuses_a_duplicate"
         ],
-        "Coming from PySyncObj": [
-            "cluster/test_readme.py::test_the_class_that_came_from_pysyncobj_prints_what_its_comment_says"
-        ],
     },
     "CONTRIBUTING.md": {
         "Set up and run a quick test": ["cluster/test_contributing.py::test_the_quick_test"],
@@ -103,7 +99,6 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Bring parents back first": [EXPORTS],
         "Take back wrong values": [EXPORTS],
         "Find the repair": [OPERATORS],
-        "Automatic recovery": [NotRun("it needs three hosts and a bucket; test_docs.py parses it")],
         "Recover a running server": [SURVIVOR],
         "Recover a stopped server": [RECOVERY] * 2,
         "Undo a recovery": [RECOVERY],
@@ -171,42 +166,27 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         ],
         "Flask": [GUNICORN],
         "Stream a topic": ["recipes/test_three_replicas.py::test_a_flask_stream_ends_although_its_topic_is_quiet"],
-        "Celery": [RECIPES + "test_an_order_is_shipped_by_one_task"] * 2,
-        "Settings": [COMMANDS + "test_three_hosts_with_the_variables_for_hosted"],
-        "Presence": ["recipes/test_three_replicas.py::test_a_user_is_online_for_a_minute"],
-        "Login sessions": ["recipes/test_three_replicas.py::test_the_store_never_has_a_sessions_token"],
     },
     "docs/applications/locks.md": {
         "Locks and singletons": [PROGRAMS + "test_the_lock_gives_a_token_and_the_lease_ends_with_the_program"],
         "Run a command under a lock": [LOCKS],
-        "Celery beat": ["recipes/test_schedulers.py::test_no_tick_is_lost_or_runs_twice_while_leaders_die"],
-        "APScheduler": ["recipes/test_schedulers.py::test_jobs_go_on_at_another_machine"],
         "A systemd timer, or cron": [
             TOOLS + "test_a_timer_on_two_machines_runs_its_job_once",
             TOOLS + "test_systemd_understands_the_units",
         ],
         "Singletons": [REPLICATED],
-        "Work with threads of its own": ["recipes/test_schedulers.py::test_a_paused_scheduler_does_not_go_on"] * 2,
         "Locks with a limited key file": [LOCKS],
-        "Leases": [
-            PROGRAMS + "test_the_lock_gives_a_token_and_the_lease_ends_with_the_program",
-            COMMANDS + "test_a_shell_and_http_attach_keys_to_a_lease",
-        ],
+        "Leases": [PROGRAMS + "test_the_lock_gives_a_token_and_the_lease_ends_with_the_program"],
     },
     "docs/applications/store.md": {
         "A blocking client": [PROGRAMS + "test_the_script_works_although_one_server_is_missing"],
         "Transactions and watches": [PROGRAMS + "test_the_transaction_commits_and_the_watch_sees_its_change"],
-        "FastAPI with a server in its event loop": [
-            *[RECIPES + "test_a_price_survives_the_program_that_took_it"] * 2,
-            RECIPES + "test_workers_share_the_prices_of_a_cluster",
-        ],
-        "Flask with a cluster elsewhere": [RECIPES + "test_workers_count_every_visit"] * 2,
         "Write a state machine": [
             "unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"
         ],
         "Check a state machine": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
         "Large states": ["unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"],
-        "Events and queries": [EVENTS] * 2,
+        "Events and queries": [EVENTS],
         "Run a command on an event": [EVENTS],
     },
     "docs/operations/deploy.md": {
@@ -270,7 +250,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         heading: [SHOWN_SQL, FROM_SQL]
         for heading in (
             *("Tables", "A foreign key", "A join", "Numbered pages", "Sums and counts", "Search"),
-            *("A cascading delete", "Seed data", "Retry failed jobs", "A feed", "Sort by a field of another table"),
+            *("A cascading delete", "A feed"),
         )
     },
     "docs/applications/indexes.md": {
@@ -287,22 +267,10 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     },
     "docs/applications/jobs.md": {
         "Background jobs": ["unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_job_service_retries"],
-        "Run urgent jobs first": [
-            "unit/quorate/replicated/workers/test_keyed_jobs.py::test_the_manuals_urgent_mail_passes_a_backlog"
-        ],
         "Run a job later": [
             "unit/quorate/replicated/workers/test_consumers.py::test_the_manuals_timer_frees_unpaid_seats"
         ],
-        "Poll until you are told to stop": [
-            "unit/quorate/replicated/workers/test_replaced_jobs.py::test_the_manuals_polling_stops"
-        ],
-        "Wait until changes have settled": [
-            "unit/quorate/replicated/workers/test_replaced_jobs.py::test_the_manuals_debounced_job_has_a_latest_time"
-        ],
-        "Run a job every day": [SCHEDULES, SCHEDULES],
-        "Read a queue in a method": [
-            "unit/quorate/replicated/test_queues.py::test_the_manuals_command_drops_only_an_unreadable_item"
-        ],
+        "Run a job every day": [SCHEDULES],
     },
     "docs/reference/config.md": {"Configuration": [COMMANDS + "test_the_example_of_a_configuration_file"]},
     "docs/reference/http.md": {"`POST /v1/txn`": [COMMANDS + "test_the_example_of_a_transaction"]},

@@ -17,12 +17,10 @@ def page():
     return names
 
 
-def test_the_examples_do_what_the_page_says(capsys, page):
-    assert capsys.readouterr().out == "ann@example.org\n"
+def test_the_examples_do_what_the_page_says(page):
     with MemoryClient() as client:
-        shop = page["Shop"].on(client)
-        shop.seed()
-        shop.seed()
+        shop = page["Deleting"].on(client)
+        shop.sign_up("admin@example.org")
         with pytest.raises(Duplicate):
             shop.sign_up("Admin@example.org")
         with pytest.raises(KeyError):
@@ -31,7 +29,7 @@ def test_the_examples_do_what_the_page_says(capsys, page):
 
 
 def test_the_cascade_takes_more_items_than_its_command_and_leaves_the_others(page):
-    shop = page["Shop"].in_memory()
+    shop = page["Deleting"].in_memory()
     ann, bob = shop.sign_up("ann"), shop.sign_up("bob")
     for owner in [bob, *[ann] * 101, bob]:
         shop.add_item(owner, "Tea", 1)

@@ -14,7 +14,6 @@ import pytest
 from quorate import Client, OutcomeUnknown, Queue, Replicated, SyncClient, Table, command, query
 from quorate.testing import Servers
 from storage.kv.messages import protocol as kv
-from tests.support.pages import blocks
 from transport.telemetry.logs import trace_of
 
 WAIT_S = 30
@@ -141,10 +140,18 @@ def test_a_log_names_an_unreadable_item_by_its_place_and_quotes_no_data(opened: 
     assert "secret" not in logged
 
 
-def test_the_manuals_command_drops_only_an_unreadable_item() -> None:
-    page: dict[str, Any] = {"__name__": __name__, "Replicated": Replicated, "Queue": Queue, "command": command}
-    exec(blocks("docs/applications/jobs.md", "Read a queue in a method")[0].text, page)
-    jobs = page["Jobs"].in_memory()
+def test_a_command_drops_only_an_unreadable_item() -> None:
+    class Jobs(Replicated, name="jobs"):
+        waiting: Queue[int]
+
+        @command
+        def drop_unreadable(self) -> None:
+            try:
+                self.waiting.peek()
+            except TypeError:
+                del self.waiting[0]
+
+    jobs = Jobs.in_memory()
     store, prefix = jobs._quorate_backend.source.store, "replicated/jobs/default/waiting/"
     store.apply(kv.put_many({prefix + "a": b'"text"', prefix + "b": b"1"}))
 

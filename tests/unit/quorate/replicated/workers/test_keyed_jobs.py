@@ -10,7 +10,7 @@ from uuid import uuid4
 import pytest
 
 from actors.gateway.admission.permissions import keys_in, missing_right
-from quorate import Client, Retry, command, consume, delete_instance, savepoint, schedule
+from quorate import Client, Queue, Replicated, Retry, command, consume, delete_instance, savepoint, schedule
 from quorate.memory import memory_of
 from quorate.testing import MemoryClient, count_requests
 from storage.growth import growth_of
@@ -23,7 +23,6 @@ from storage.kv.state.overdue import EXPIRED_KEYS_MAX
 from storage.kv.store import KeyValueStore
 from tests.support.claims import LONG_MS, QUEUE, end, send, take
 from tests.support.keyed_jobs import Pages, job_keys
-from tests.support.pages import blocks
 from tests.support.waiting import DEADLINE_S, wait_until
 
 
@@ -329,12 +328,21 @@ def test_a_command_that_raises_retry_changes_nothing(client, pages):
     assert (pages.outcome()[0], pages.failed(), pages.cancel("a")) == ([], [], True)
 
 
-def test_the_manuals_urgent_mail_passes_a_backlog(client):
-    page, is_sent = {"__name__": __name__}, threading.Event()
-    exec(blocks("docs/applications/jobs.md#Run urgent jobs first")[0].text, page)
+class Mails(Replicated, name="mails"):
+    urgent: Queue[str]
+    bulk: Queue[str]
+
+    @command
+    def submit(self, mail: str, is_urgent: bool) -> None:
+        (self.urgent if is_urgent else self.bulk).append(mail)
+
+
+def test_an_urgent_mail_passes_the_backlog_of_another_queue(client):
+    mails, is_sent = Mails.on(client), threading.Event()
     for mail in ["news"] * 20 + ["password"]:
-        page["Mails"].on(client).submit(mail, mail == "password")
-    page["start"](client, lambda mail: is_sent.set() if mail == "password" else is_sent.wait(DEADLINE_S))
+        mails.submit(mail, mail == "password")
+    consume(mails.urgent, lambda _: is_sent.set()).start()
+    consume(mails.bulk, lambda _: is_sent.wait(DEADLINE_S), concurrency=2).start()
     assert is_sent.wait(DEADLINE_S)
     client.drain()
 

@@ -2,13 +2,12 @@
 
 import pytest
 
-from quorate import Retry, SyncClient, consume, run_command, schedule
+from quorate import Queue, Replicated, Retry, SyncClient, Table, command, consume, run_command, schedule
 from quorate.memory import memory_of
 from quorate.testing import MemoryClient, count_requests
 from storage.kv.state.claims import Name
 from tests.support.claims import end, take
 from tests.support.keyed_jobs import Pages, job_keys
-from tests.support.pages import blocks
 from tests.support.waiting import DEADLINE_S
 
 
@@ -23,10 +22,39 @@ def pages(client):
     return Pages.on(client)
 
 
-def recipe(heading):
-    page = {"__name__": __name__}
-    exec(blocks("docs/applications/jobs.md", heading)[0].text, page)
-    return page
+class Parcels(Replicated, name="parcels"):
+    polls: Queue[str]
+
+    @command
+    def track(self, parcel: str) -> None:
+        self.polls.append(parcel, key=parcel)
+
+    @command
+    def stop_tracking(self, parcel: str) -> None:
+        self.polls.append(parcel, key=parcel)
+        self.polls.cancel(parcel)
+
+
+def start_polling(client, has_arrived) -> consume:
+    def poll(parcel: str) -> None:
+        if not has_arrived(parcel):
+            raise Retry(delay_s=60)
+
+    return consume(Parcels.on(client).polls, poll).start()
+
+
+class Wiki(Replicated, name="wiki"):
+    rebuilds: Queue[str]
+    latest: Table[str, float]
+
+    @command
+    def edited(self, page: str, now: float) -> None:
+        latest = self.latest.setdefault(page, now + 60)
+        self.rebuilds.append(page, key=page, delay_s=min(5, latest - now))
+
+    @command
+    def begin_rebuild(self, page: str) -> None:
+        self.latest.pop(page, None)
 
 
 @pytest.mark.parametrize("minutes", [1, 5])
@@ -144,9 +172,8 @@ def test_a_loop_of_cancel_fetches_ahead(quorate_servers, delay_s):
 
 
 @pytest.mark.parametrize("is_during_poll", [False, True])
-def test_the_manuals_polling_stops(client, is_during_poll):
-    page, polls = recipe("Poll until you are told to stop"), []
-    parcels = page["Parcels"].on(client)
+def test_a_cancelled_replacement_stops_the_polling(client, is_during_poll):
+    parcels, polls = Parcels.on(client), []
 
     def has_arrived(parcel):
         polls.append(parcel)
@@ -154,7 +181,7 @@ def test_the_manuals_polling_stops(client, is_during_poll):
             parcels.stop_tracking(parcel)
 
     parcels.track("7")
-    page["start"](client, has_arrived)
+    start_polling(client, has_arrived)
     client.drain(150)
     if not is_during_poll:
         parcels.stop_tracking("7")
@@ -162,8 +189,8 @@ def test_the_manuals_polling_stops(client, is_during_poll):
     assert polls == ["7"] * 3
 
 
-def test_the_manuals_debounced_job_has_a_latest_time(client):
-    wiki, rebuilt_at = recipe("Wait until changes have settled")["Wiki"].on(client), []
+def test_a_debounced_job_has_a_latest_time(client):
+    wiki, rebuilt_at = Wiki.on(client), []
 
     def rebuild(page):
         wiki.begin_rebuild(page)

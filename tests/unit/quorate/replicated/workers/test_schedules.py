@@ -64,9 +64,12 @@ def timetable(kind=str, item="sales", **options):
 
 def test_the_manuals_nightly_report():
     page = {"__name__": __name__}
-    for block in blocks("docs/applications/jobs.md#Run a job every day"):
-        exec(block.text, page)
-    page["test_a_month_of_reports"]()
+    exec(blocks("docs/applications/jobs.md#Run a job every day")[0].text, page)
+    with MemoryClient() as client:
+        made = []
+        page["start"](client, made.append)
+        client.drain(30.5 * DAY)
+        assert len(made) in (30, 31)  # The clock begins at the real time of day.
 
 
 async def test_copies_append_once_and_failed_jobs_end_nothing(client):

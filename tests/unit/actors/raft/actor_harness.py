@@ -17,7 +17,7 @@ from actors.gateway.data.local_reads import SocketReads
 from actors.identity import Identity
 from actors.persistence import PersistenceActor
 from actors.raft.actor import RaftActor
-from actors.raft.core.messages import Heartbeat, LeaderChanged, Propose, RaftStatusRequest, Results
+from actors.raft.core.messages import Heartbeat, LeaderChanged, Propose, RaftStatusRequest, Results, SnapshotChunk
 from actors.raft.status import RaftStatus
 from actors.runtime.actor import Actor, Context, Sender, handles
 from actors.runtime.supervisor import Strategy
@@ -63,6 +63,11 @@ class House:
         self._machines.append(KeyValueStore())
         return self._machines[-1]
 
+    def forget_machines(self) -> KeyValueStore:
+        """Keep none of them alive any longer. Returns the latest one."""
+        machines, self._machines = self._machines, []
+        return machines[-1]
+
     @property
     def answers(self) -> dict[int, str]:
         """The codes of what was asked for, by its key."""
@@ -88,11 +93,11 @@ class House:
         """A client's puts."""
         self.stage.tell("raft", Propose([(key, put(f"k{key}", b"v")) for key in keys]))
 
-    def hear(self, leader: str, beat: Heartbeat) -> None:
-        """Another server leads, and says so."""
-        header = Header(PROTOCOL_VERSION, "raft", kind_of(beat), "raft", 1, 0, None)
+    def hear(self, leader: str, said: Heartbeat | SnapshotChunk) -> None:
+        """Another server leads, and sends this."""
+        header = Header(PROTOCOL_VERSION, "raft", kind_of(said), "raft", 1, 0, None)
         origin = Origin(leader, "127.0.0.1:2", "c1", 1, 1)
-        self.stage.system.deliver(header, origin, encode_body(beat), None)
+        self.stage.system.deliver(header, origin, encode_body(said), None)
 
     async def pass_time(self, seconds: float) -> None:
         """Let time pass."""

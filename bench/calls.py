@@ -207,22 +207,29 @@ class Testbed:
 
     def compare(self, row: Row, rounds: int, seconds: float) -> Comparison:
         """Measure a row's load and its baseline alternately."""
-        loads = {
-            load: partial(self._run, load, row.delay_ms, seconds * row.longer) for load in (row.load, row.baseline)
-        }
+        loads = {load: partial(self.run, load, row.delay_ms, seconds * row.longer) for load in (row.load, row.baseline)}
         for load in loads:
-            if load.web_hosts:
-                self._run(load._replace(tasks=16 * load.web_hosts), row.delay_ms, row.warm_up_s)
+            self.warm_up(load, row)
         runs = dict(zip(loads, alternate(loads, rounds), strict=True))
         round_trips = []
         for load in runs if row.has_round_trips else ():
-            added_s = self._run(load, FAR_MS, seconds).p50_s - median(run.p50_s for run in runs[load])
+            added_s = self.run(load, FAR_MS, seconds).p50_s - median(run.p50_s for run in runs[load])
             round_trips.append(1_000 * added_s / (FAR_MS - row.delay_ms))
-        for site in self._sites.values():
-            site.check()
+        self.check()
         return Comparison(row.title, row.delay_ms, row.baseline_title, runs[row.load], runs[row.baseline], round_trips)
 
-    def _run(self, load: Calls, delay_ms: float, seconds: float) -> Run:
+    def warm_up(self, load: Calls, row: Row) -> None:
+        """Use a load's web application, if it has one, for as long as its row asks."""
+        if load.web_hosts:
+            self.run(load._replace(tasks=16 * load.web_hosts), row.delay_ms, row.warm_up_s)
+
+    def check(self) -> None:
+        """Raises SampleError if a call was lost or took effect twice."""
+        for site in self._sites.values():
+            site.check()
+
+    def run(self, load: Calls, delay_ms: float, seconds: float) -> Run:
+        """Measure one round of a load."""
         site, start = self._sites[load.system], self._manager.Barrier(load.processes)
         door = site.door_of(load)
         site.network.delay(delay_ms)

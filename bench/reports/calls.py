@@ -33,6 +33,11 @@ class Comparison(msgspec.Struct, frozen=True):
         """The load's rate over its baseline's, in each round."""
         return [ours.rate / theirs.rate for ours, theirs in zip(self.runs, self.baseline_runs, strict=True)]
 
+    @property
+    def ratio(self) -> float:
+        """The median of the rounds' ratios."""
+        return median(self.ratios)
+
 
 class CallsResult(msgspec.Struct, frozen=True):
     """All comparisons of one run of the benchmark."""
@@ -59,7 +64,7 @@ def table(result: CallsResult) -> str:
                 _rate(row.runs),
                 row.baseline,
                 _rate(row.baseline_runs),
-                f"**{median(ratios):.2f}** ({min(ratios):.2f} to {max(ratios):.2f})",
+                f"**{row.ratio:.2f}** ({min(ratios):.2f} to {max(ratios):.2f})",
                 ", ".join(f"{trips:.1f}" for trips in row.round_trips),
                 ", ".join(f"{1_000 * seconds:,.0f} ms" for seconds in slowest_s if seconds),
             )

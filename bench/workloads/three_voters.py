@@ -8,11 +8,8 @@ It is a process of its own so that it can run with the servers, clients and comm
 
 from __future__ import annotations
 
-import compileall
 import logging
-import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 import time
@@ -24,9 +21,8 @@ from typing import Final
 
 from msgspec import Struct, json
 
+from bench.harness.other_release import workload_with
 from bench.harness.throttle import throttled, used_s
-from bench.needs import MODULES
-from bench.side_by_side import ROOT, checkout_of
 from bench.workloads.filled_store import FilledStore
 from bench.workloads.large_operations import FILLING, OPERATIONS
 from bench.workloads.small_commands import CLIENTS, Guests, SmallCommands
@@ -151,24 +147,11 @@ class BusyVoters(IdleVoters):
 @contextmanager
 def voters_of(source: str, kind: str, rows: int, *options: str) -> Iterator[Callable[[str], Outcome]]:
     """Yield a function that runs an operation with the code of a commit or a folder. kind: "idle" or "busy"."""
-    with tempfile.TemporaryDirectory(prefix="quorate-voters-") as folder:
-        code, checkout = Path(folder, "code"), checkout_of(source, Path(folder))
-        for package in (*(checkout / name for name in MODULES), ROOT / "bench", ROOT / "tests"):
-            shutil.copytree(package, code / package.name)
-        shutil.copy(checkout / "cli.py", code)
-        for name in MODULES:
-            compileall.compile_dir(code / name, quiet=1)
-        line = [sys.executable, "-m", __name__, kind, folder, str(rows), *options]
-        with subprocess.Popen(line, cwd=code, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
-
-            def run(name: str) -> Outcome:
-                assert process.stdout is not None
-                print(name, file=process.stdin, flush=True)
-                if not (answer := process.stdout.readline()):
-                    raise SystemExit(f"`{name}` has failed with the code of {source}")
-                return json.decode(answer, type=Outcome)
-
-            yield run
+    with (
+        tempfile.TemporaryDirectory(prefix="quorate-voters-") as folder,
+        workload_with(source, Path(folder), Outcome, __name__, kind, folder, str(rows), *options) as run,
+    ):
+        yield run
 
 
 def main() -> None:

@@ -19,7 +19,7 @@ from typing import Final
 from weakref import WeakKeyDictionary, WeakSet
 
 from quorate.client import Client
-from quorate.errors import HarmfulChange
+from quorate.errors import HarmfulChange, StoreFull
 from quorate.internals import async_client, finish_before_close, granted_prefixes, spawn, timeout_of
 from quorate.memory import AsyncMemoryClient
 from quorate.replicated.calls.client_loop import submit
@@ -29,7 +29,7 @@ from quorate.replicated.inspection import Inspection
 from quorate.replicated.stored_shapes import Declaration
 from quorate.sync_client import AnyClient
 from storage.kv.messages.layout import shape_keys
-from transport.client.errors import ClientError, NoLeader, OutcomeUnknown, Unreachable
+from transport.client.errors import ClientError, NoLeader, OutcomeUnknown, Overloaded, Unreachable
 from transport.system.forks import is_uwsgi_master
 from transport.telemetry.logs import logger
 
@@ -39,6 +39,7 @@ _AGAIN_FACTOR: Final = 10
 _GRACE_S: Final = 0.15
 """A caller waits this much past its time, since the error of the request itself says more than its own would."""
 _POLL_S: Final = 0.01
+_PASSING: Final = (NoLeader, OutcomeUnknown, Overloaded, StoreFull, Unreachable)
 
 _log = logger("quorate.calls")
 
@@ -140,9 +141,9 @@ class Admission:
             finish_before_close(client, future)
 
     def _end_storing(self, future: Future[None]) -> None:
-        if future.cancelled() or isinstance(error := future.exception(), NoLeader | OutcomeUnknown | Unreachable):
-            self.is_stored = False
-        elif error:  # Such as a full store.
+        if future.cancelled() or isinstance(error := future.exception(), _PASSING):
+            self.is_stored = False  # The next write tries again.
+        elif error:  # Such as a key that may not write there.
             _log.debug("could not store the shape of %s: %r", self._declared.cls.__name__, error)
 
 

@@ -473,7 +473,7 @@ def test_limited_keys_keep_their_shapes_within_their_rights(program, cluster, tm
 
 @pytest.mark.slow
 def test_a_full_store_refuses_no_class_and_takes_deletes(program, cluster):
-    """The new shape is not stored."""
+    """The new shape is stored after a write for which there is room again."""
     server = cluster.add("--quota", "100k")
     server.start()
     cluster.agree()
@@ -487,7 +487,18 @@ def test_a_full_store_refuses_no_class_and_takes_deletes(program, cluster):
             with pytest.raises(StoreFull):
                 any(not client.kv.put(f"fill/{size}/{number}", "x" * size) for number in range(1_000))
         assert not program.run(table | UNIQUE, lambda bank: bank.do(lambda state: state.rates.pop("a")))
-        assert len(json.loads(client.kv.get(f"replicated/~shape.{program.name}").value)) == 1
+
+        def shapes():
+            return len(json.loads(client.kv.get(f"replicated/~shape.{program.name}").value))
+
+        assert shapes() == 1
+        bank = program.bank(table | UNIQUE).on(client)
+        bank.do(lambda state: state.accounts.pop(1))
+        with pytest.raises(StoreFull):  # It comes after the attempt to store the shape.
+            client.kv.put("more", "x" * 10_000)
+        for item in client.kv.list("fill/").items:
+            client.kv.delete(item.key)
+        wait_until("the new shape is stored", lambda: write(bank) or shapes() == 2)
 
 
 def test_a_script_with_a_part_of_the_class_hides_no_changed_default(program):

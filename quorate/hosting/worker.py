@@ -213,7 +213,7 @@ class Worker:
             f"({', '.join(differing)}). Give all workers the same settings, and restart the whole program when you "
             "change them"
         )
-        if {"bind", "key_file", "app"}.intersection(differing):
+        if {"bind", "key_file", "app", "backup_to", "backup_key"}.intersection(differing):
             raise ConfigError(line)
         if differing:
             _log.warning("%s", line)

@@ -193,13 +193,15 @@ def test_sigterm_is_left_alone_in_a_thread_or_beside_a_handler(host: Host, progr
 
 
 def test_the_server_is_shared_restarted_and_stopped(host: Host, config: NodeConfig) -> None:
-    """A worker that would look for it at another address is refused."""
+    """A worker that would look for it at another address, or expects other backups, is refused."""
     server = hosted(config, timeout_s=60)
     with server as client:
         with hosted(config, timeout_s=60) as other:
             other.kv.put("seat", "ann")
         with pytest.raises(ConfigError, match=r"different settings \(bind\)"):
             hosted(evolve(config, bind=f"127.0.0.1:{host.port}")).start()
+        with pytest.raises(ConfigError, match=r"different settings \(backup_to\)"):
+            hosted(evolve(config, backup_to=f"{config.data_dir}-backups")).start()
         os.kill(killed := host.server_pid, signal.SIGKILL)
         wait_until("another server is ready", lambda: host.server_pid != killed and server.is_ready())
         assert client.kv.get("seat").value == b"ann"

@@ -11,6 +11,7 @@ from __future__ import annotations
 import statistics
 import sys
 from collections.abc import Callable, Mapping
+from operator import attrgetter
 from pathlib import Path
 from typing import TypeVar
 
@@ -35,7 +36,13 @@ T = TypeVar("T")
 PAGE = "internals/performance.md"
 STALLS_PAGE = "../bench/README.md"
 CONDITIONS = "make figures"
-HEADLINES = "make bench-headlines"
+HEADLINE_LOADS = {
+    ("a booking", 2),
+    ("64 bookings in flight", 0),
+    ("Flask with bookmarks, ten queries, Zipf's keys, 1 visitor", 2),
+    ("Flask with bookmarks, ten queries, Zipf's keys, 8 visitors", 2),
+}
+"""The title and the delay of each row that the README repeats."""
 COMPARED = "benchmarks.json"
 ETCD_API = "etcd-api.json"
 REPLICATED = "replicated.json"
@@ -51,7 +58,6 @@ EXPORTS = "exports.json"
 BUCKET = "bucket.json"
 STALLS = "stalls.json"
 WAITS = "waits.json"
-HEADLINE_RESULT = "headlines.json"
 
 
 class _AnyResult(msgspec.Struct):
@@ -72,7 +78,7 @@ def write(folder: Path) -> None:
         for command, figures in figures_of(folder).items():
             page = docs / page_of(command)
             page.write_text(with_figures(page.read_text("utf-8"), command, figures), "utf-8")
-        readme.write_text(with_figures(readme.read_text("utf-8"), HEADLINES, headlines(folder)), "utf-8")
+        readme.write_text(with_figures(readme.read_text("utf-8"), CONDITIONS, headlines(folder)), "utf-8")
 
 
 def page_of(command: str) -> str:
@@ -124,14 +130,21 @@ def read(path: Path, kind: type[T]) -> T:
 
 
 def headlines(folder: Path) -> str:
-    """The README's figures, which are all from one run."""
-    result = read(folder / HEADLINE_RESULT, CallsResult)
+    """The README's figures: some rows of the page, and the row with the lowest ratio beside PostgreSQL."""
+    results = [read(folder / file, CallsResult) for file in (CALLS, WORK, MILLION) if (folder / file).exists()]
+    measured = [row for result in results for row in result.comparisons if row.baseline.startswith("PostgreSQL")]
+    chosen = [row for row in measured if (row.load, row.delay_ms) in HEADLINE_LOADS]
     rows = [
-        (row.load, *(f"{statistics.median(run.rate for run in runs):,.0f}" for runs in (row.runs, row.baseline_runs)))
-        for row in result.comparisons
+        (
+            row.load,
+            f"{row.delay_ms:g} ms",
+            *(f"{statistics.median(run.rate for run in runs):,.0f}" for runs in (row.runs, row.baseline_runs)),
+            f"{row.ratio:.2f}",
+        )
+        for row in (*chosen, min(measured, key=attrgetter("ratio")))
     ]
-    table = markdown(("Calls a second, when", "Quorate", f"PostgreSQL {result.postgres}"), rows)
-    return f"{table}\n\n`make bench-headlines` measured these medians with {_build(result.machine)}."
+    heads = "Calls a second", "Between hosts", "Quorate", f"PostgreSQL {results[0].postgres}", "Ratio"
+    return f"{markdown(heads, rows)}\n\nThese are medians of {_build(results[0].machine)}."
 
 
 def _build(machine: Machine) -> str:

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import shutil
 from pathlib import Path
-from statistics import median
 
 import pytest
 from msgspec.structs import replace
 
-from bench import calls, million, pages
-from bench.headlines import WORST
+from bench import calls, pages
 from bench.pages import (
     CALLS,
+    CONDITIONS,
     FAILOVERS,
-    HEADLINES,
     PAGE,
     RESULTS,
     figures_of,
@@ -50,7 +48,7 @@ def test_the_page_has_a_place_for_every_command(command: str) -> None:
 def test_the_readme_quotes_the_page() -> None:
     """Its figures are of the same results."""
     text = (ROOT / "README.md").read_text("utf-8")
-    assert with_figures(text, HEADLINES, headlines(KEPT)) == text
+    assert with_figures(text, CONDITIONS, headlines(KEPT)) == text
 
 
 def test_the_machine_is_described_once_unless_a_result_is_of_another(tmp_path: Path) -> None:
@@ -65,28 +63,23 @@ def test_the_machine_is_described_once_unless_a_result_is_of_another(tmp_path: P
     assert "\n- `make failover`: Quorate 0.0.1 on" in pages.conditions(tmp_path)
 
 
-def test_the_readme_shows_the_worst_load_of_all_that_were_measured_beside_postgresql() -> None:
+def test_the_headlines_are_medians_and_end_with_the_worst_load_beside_postgresql(tmp_path: Path) -> None:
     """A choice of rows must not hide the greatest loss."""
-    results = [read(KEPT / file, CallsResult) for file in (CALLS, pages.WORK, pages.MILLION)]
-    measured = [row for result in results for row in result.comparisons if row.baseline.startswith("PostgreSQL")]
-    worst = min(measured, key=lambda row: median(row.ratios))
-    (source,) = (
-        row
-        for row in (*calls.ROWS.values(), *million.ROWS.values())
-        if isinstance(row, calls.Row) and (row.title, row.delay_ms) == (worst.load, worst.delay_ms)
-    )
-
-    assert source._replace(title=WORST.title) == WORST
-    assert WORST.title in headlines(KEPT)
-
-
-def test_the_headlines_are_the_medians_of_one_result_and_name_its_machine_once(tmp_path: Path) -> None:
     machine = read(KEPT / pages.COMPARED, Result).machine
-    row = Comparison("a load", 2, calls.POSTGRES, [Run(90), Run(100), Run(900)], [Run(4_000)] * 3, [])
-    keep(CallsResult(machine, "15.1", "today", 3, [row]), tmp_path / pages.HEADLINE_RESULT)
+    booking = Comparison("a booking", 2, calls.POSTGRES, [Run(90), Run(100), Run(900)], [Run(200)] * 3, [])
+    worst, other = (replace(booking, load=f"{rate} a second", runs=[Run(rate)] * 3) for rate in (20, 30))
+    keep(CallsResult(machine, "15.1", "today", 3, [booking, other]), tmp_path / CALLS)
+    keep(CallsResult(machine, "15.1", "today", 3, [worst]), tmp_path / pages.MILLION)
 
-    assert "| a load | 100 | 4,000 |" in headlines(tmp_path)
-    assert headlines(tmp_path).count(f"Quorate {machine.quorate} on Python {machine.python}: {machine.processor}") == 1
+    assert headlines(tmp_path).splitlines()[2:5] == [
+        "| a booking | 2 ms | 100 | 200 | 0.50 |",
+        "| 20 a second | 2 ms | 20 | 200 | 0.10 |",
+        "",
+    ]
+
+
+def test_each_headline_is_a_row_that_is_measured() -> None:
+    assert {(row.title, row.delay_ms) for row in calls.ROWS.values()} >= pages.HEADLINE_LOADS
 
 
 def test_a_new_result_changes_the_page(tmp_path: Path) -> None:

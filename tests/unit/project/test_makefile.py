@@ -7,7 +7,7 @@ import subprocess
 import pytest
 import yaml
 
-from bench.pages import HEADLINES, RESULTS
+from bench.pages import RESULTS
 from tests.unit.project.sources import ROOT
 
 
@@ -45,7 +45,7 @@ def test_a_wrong_name_gets_one_line(words):
 def test_every_published_figure_is_measured_although_one_benchmark_fails():
     done = make("figures", "MAKE=test bench-work !=")
 
-    assert set(re.findall("make .+", done.stdout)) == {*RESULTS, HEADLINES}
+    assert set(re.findall("make .+", done.stdout)) == {*RESULTS}
     assert done.returncode
     assert "to repeat them: make bench-work\n" in done.stderr
 

@@ -45,12 +45,19 @@ def calling(cluster, offers):
             calls.result()
 
 
-def assert_holds(cluster, offers, version):
-    assert {(one.status()["version"], one.status()["level"]) for one in cluster.servers} == {(version, HELD)}
+def assert_holds(cluster, offers, version, level=HELD):
+    assert {(one.status()["version"], one.status()["level"]) for one in cluster.servers} == {(version, level)}
     acknowledged = set(offers)
     with SyncClient(*cluster.addresses, timeout_s=DEADLINE_S) as client:
         assert acknowledged <= {key for key, _ in Market.on(client).content()["name"]}
     cluster.leader().check_replicas_agree()
+
+
+def replace(server, program):
+    assert server.stop() == 0
+    server.program = program
+    server.start()
+    wait_until(f"{server} is ready", server.is_ready)
 
 
 def start_empty(cluster, program):
@@ -65,7 +72,10 @@ def start_empty(cluster, program):
 
 @pytest.mark.long
 def test_three_servers_are_upgraded_and_rolled_back_under_calls(cluster, previous, tmp_path):
-    """First one at a time with their disks, and then all at once through the backup target, as under Compose."""
+    """First one at a time with their disks, and then all at once through the backup target, as under Compose.
+
+    At last they are upgraded without the limit, so that the level rises under calls.
+    """
     target, offers = tmp_path / "backups", []
     target.mkdir()
     for server in [cluster.add() for _ in range(3)]:
@@ -80,10 +90,7 @@ def test_three_servers_are_upgraded_and_rolled_back_under_calls(cluster, previou
     with calling(cluster, offers) as calls:
         for program, version in releases:
             for server in cluster.servers:
-                assert server.stop() == 0
-                server.program = program
-                server.start()
-                wait_until(f"{server} is ready", server.is_ready)
+                replace(server, program)
                 assert not calls.done()
                 applied = server.status()["applied_index"]
                 server.wait_status("it has made a snapshot", lambda now, then=applied: now["snapshot_index"] > then)
@@ -94,6 +101,16 @@ def test_three_servers_are_upgraded_and_rolled_back_under_calls(cluster, previou
     for program, version in releases:
         start_empty(cluster, program)
         assert_holds(cluster, offers, version)
+
+    with calling(cluster, offers) as calls:
+        for server in cluster.servers:
+            server.variables["QUORATE_MAX_LEVEL"] = ""
+            replace(server, releases[0][0])
+        for server in cluster.servers:
+            server.wait_status("the level has risen", lambda status: status["level"] == LEVEL)
+        made = len(offers)
+        wait_until("calls go on", lambda: calls.done() or len(offers) > made + 1)
+    assert_holds(cluster, offers, __version__, LEVEL)
 
 
 def test_a_limit_holds_through_a_recovery_until_it_is_lifted_and_lowers_nothing(cluster):

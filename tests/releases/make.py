@@ -28,6 +28,8 @@ so a test compares with the word of the old release, not with what today's code 
 - recovered.target, from 0.8.0 on: the target of an automatic recovery, with a write that was never committed.
 - forum/, from 0.9.0 on: one killed server with topics, and with keys of jobs that remember a failure (forum.py).
   forum.target, .backup, .jsonl and .shape.json go with it.
+
+From 0.11.0 on, the backups are compressed, and the unique indexes have their marks.
 """
 
 from __future__ import annotations

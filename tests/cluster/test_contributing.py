@@ -73,8 +73,8 @@ def test_changing_replicated_classes(tmp_path: Path) -> None:
 
 
 def copy_checkout(target: Path) -> None:
-    """Copy the source and its tests."""
-    for folder in FOLDERS:
+    """Copy the source, its tests, and the manual, where the tests look up the levels of earlier releases."""
+    for folder in (*FOLDERS, "docs"):
         shutil.copytree(ROOT / folder, target / folder)
     for file in ("cli.py", "pyproject.toml"):
         shutil.copy(ROOT / file, target)

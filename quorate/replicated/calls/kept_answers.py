@@ -30,7 +30,7 @@ from transport.system.clock import real_monotonic
 
 FRESH_S = 0.01
 """For so long after it has asked its server, a client answers from what it has kept."""
-KEPT_BYTES_MAX = 16 << 20
+KEPT_BYTES_MAX = 32 << 20
 """About how much memory one client's answers may take. Those that were used least recently go first."""
 _ANSWER_BYTES_MAX: Final = 256 << 10
 _ENTRY_BYTES: Final = 350

@@ -12,6 +12,7 @@ from quorate import Replicated, SyncClient, Table
 from quorate.replicated import early_builds
 from quorate.replicated.calls import costs
 from quorate.testing import count_requests
+from storage.kv.messages.layout import UNIQUE_MARK
 from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
 from tests.support.fixtures import made
@@ -43,7 +44,8 @@ def release(name: str, **indexes: Any) -> Any:
 
 def defined(client: SyncClient, name: str, instance: str = "default") -> int:
     """How many indexes the table has."""
-    return len(client.kv.list(f"replicated/{name}/{instance}/~index/users/").items)
+    items = client.kv.list(f"replicated/{name}/{instance}/~index/users/").items
+    return sum(not item.key.endswith(UNIQUE_MARK) for item in items)
 
 
 def test_a_key_that_only_reads_gets_the_index_of_a_table_that_has_grown(

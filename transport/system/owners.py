@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket as net
 import struct
+import sys
 from functools import cache
 from typing import Any, Final
 
@@ -28,6 +29,7 @@ _ANSWER: Final = struct.Struct("=4xH10xxB62xII")
 
 def owner_of(peer: End, own: End) -> int | None:
     """The user whose socket at `peer` is connected to `own`; None if no process has that socket.  Raises OSError."""
+    assert sys.platform == "linux", "callers ask `can_name_owners` first"
     family = net.AF_INET6 if ":" in peer[0] else net.AF_INET
     ports = struct.pack("!HH", peer[1], own[1])
     hosts = (net.inet_pton(family, end[0]) for end in (peer, own))

@@ -1,5 +1,6 @@
 """No backup, restore, recovery or move makes a key with a deadline permanent, and a backup's age counts."""
 
+import os
 import subprocess
 import time
 from io import BytesIO
@@ -172,7 +173,7 @@ def test_founders_and_a_recovery_keep_deadlines_and_count_the_outage(cluster, tm
 def test_a_backup_into_a_pipe_has_the_deadlines_after_its_server_has_died(cluster):
     leader = cluster.form(3).leader()
     for first in range(0, 200, 20):
-        put(leader, bytes(32 << 10), **{f"{n:03}": n % 2 * HOUR_MS for n in range(first, first + 20)})
+        put(leader, os.urandom(32 << 10), **{f"{n:03}": n % 2 * HOUR_MS for n in range(first, first + 20)})
     ends = {key: end for key, end in deadlines(leader).items() if end}
     line = [*PROGRAM, "backup", "-", "--address", leader.address, "--timeout", "60"]
     with subprocess.Popen(line, env=environment(), stdout=subprocess.PIPE, bufsize=0) as process:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import socket as net
 import struct
-import sys
 from functools import cache
 from typing import Any, Final
 
@@ -15,6 +14,7 @@ from transport.system.users import user_name
 End = tuple[Any, ...]
 """One end of a connection, as `getsockname` returns it."""
 
+_AF_NETLINK: Final = 16
 _NETLINK_SOCK_DIAG: Final = 4
 _BY_FAMILY: Final = 20
 _IS_REQUEST: Final = 1
@@ -29,12 +29,12 @@ _ANSWER: Final = struct.Struct("=4xH10xxB62xII")
 
 def owner_of(peer: End, own: End) -> int | None:
     """The user whose socket at `peer` is connected to `own`; None if no process has that socket.  Raises OSError."""
-    assert sys.platform == "linux", "callers ask `can_name_owners` first"
     family = net.AF_INET6 if ":" in peer[0] else net.AF_INET
     ports = struct.pack("!HH", peer[1], own[1])
     hosts = (net.inet_pton(family, end[0]) for end in (peer, own))
     head = _REQUEST.size, _BY_FAMILY, _IS_REQUEST
-    with net.socket(net.AF_NETLINK, net.SOCK_DGRAM | net.SOCK_NONBLOCK, _NETLINK_SOCK_DIAG) as kernel:
+    with net.socket(_AF_NETLINK, net.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
+        kernel.setblocking(False)
         kernel.send(_REQUEST.pack(*head, family, net.IPPROTO_TCP, _ANY, ports, *hosts, _LOOPBACK_INDEX, _ANY, _ANY))
         answer = kernel.recv(_ANSWER.size)
     kind, state, user, inode = _ANSWER.unpack(answer.ljust(_ANSWER.size, b"\0"))

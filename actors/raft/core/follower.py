@@ -114,12 +114,12 @@ class Follower:
     def on_heartbeat(self, leader: str, heartbeat: Heartbeat) -> None:
         """Learn the leader's commit index, as far as our log is known to be its log."""
         state = self._state
+        state.commit_stalled_s = heartbeat.stalled_s
         if leader in state.divergence.leaders:
             return
         self.hear_commit(heartbeat.commit)
         state.freshness.heard(state.now, heartbeat.commit + heartbeat.ahead)
         state.leader_applied = heartbeat.commit - heartbeat.unapplied
-        state.commit_stalled_s = heartbeat.stalled_s
         if heartbeat.wants_reply:
             self._answer_round(
                 leader, heartbeat.round, self._clocks.answer(heartbeat.clock) if heartbeat.clock else None

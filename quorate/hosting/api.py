@@ -28,7 +28,7 @@ from quorate.hosting.worker import Worker
 from quorate.internals import HostedClient, SharingClient, async_client, has_to_move, hosted_sync_client
 from quorate.memory import AsyncMemoryClient, client_of
 from quorate.memory_store import MemoryStore
-from quorate.replicated.admission import are_classes_admitted
+from quorate.replicated.admission import are_classes_admitted, first_verdicts
 from quorate.settings.destination import is_client_only
 from quorate.settings.environment import PREFIX
 from quorate.settings.server_options import read_settings
@@ -106,14 +106,15 @@ class Hosted:
         return SharingClient(started.client, started.sharers)
 
     def is_ready(self) -> bool:
-        """Return whether this host's server is ready for calls, without waiting.
+        """Return whether this host's server is ready for calls.
 
         The server is ready when it has a quorum, has caught up, and accepts the client's key. After a recovery, the
         client must also have moved to the new cluster. With QUORATE_CLIENT_ONLY, this returns whether the client can
         reach its cluster and that cluster has a quorum.
 
         It is also false until your replicated classes have been compared with the stored data, and while one of them is
-        refused with HarmfulChange.
+        refused with HarmfulChange. The first call in a process may wait half a second for that comparison. Later calls
+        do not wait.
         """
         if self._key is not None and self._key.is_refused():
             return False
@@ -164,6 +165,8 @@ class Hosted:
                 self._key = HostKey(config.key_file, config.data_dir)
                 client = HostedClient(worker, local_address(config), key=self._key, timeout_s=self._timeout_s)
                 await stack.enter_async_context(client)
+                if worker.is_ready():  # This process may replace a worker, and get a probe at once.
+                    await _run_async(first_verdicts(client))
             self._client, self._async_stack = client, stack.pop_all()
         return client
 

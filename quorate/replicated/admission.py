@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from copy import copy
 from functools import partial
-from time import monotonic
+from time import monotonic, sleep
 from typing import Final
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -38,6 +38,7 @@ _AGAIN_FACTOR: Final = 10
 """A refusal holds for `_AGAIN_S`, and for so many times as long as it took."""
 _GRACE_S: Final = 0.15
 """A caller waits this much past its time, since the error of the request itself says more than its own would."""
+_FIRST_VERDICTS_S: Final = 0.5
 _POLL_S: Final = 0.01
 _PASSING: Final = (NoLeader, OutcomeUnknown, Overloaded, StoreFull, Unreachable)
 
@@ -159,7 +160,7 @@ class _OfClient:
 
     def __init__(self) -> None:
         self.by_class: dict[Declaration, dict[str, Admission]] = {}
-        self.has_been_ready = False
+        self.was_asked = self.has_been_ready = False
 
 
 _clients: Final[WeakKeyDictionary[Client, _OfClient]] = WeakKeyDictionary()
@@ -181,24 +182,40 @@ def admission_of(client: Client, declared: Declaration, prefix: str) -> Admissio
 
 
 def are_classes_admitted(caller: AnyClient) -> bool:
-    """Whether the program may serve with this client. It begins the inspections that are due, and does not wait.
+    """Whether the program may serve with this client. It begins the inspections that are due.
 
-    A program may make its objects only in its requests, so a class without any object counts too.
+    The first time, a blocking client waits briefly for their verdicts, because otherwise each worker that a web server
+    replaces would fail a probe. An asyncio client cannot wait here, and uses `first_verdicts` instead.
     """
     try:
         client = async_client(caller)
         if isinstance(client, AsyncMemoryClient):
             return True
         own = _of(client)
-        if not own.has_been_ready:
-            for name, declared in _classes_to_expect({one.name for one in own.by_class.copy()}).items():
-                admission_of(client, declared, instance_prefix(name, "default"))
-        waiting = _begin_all(client)
+        if not own.was_asked and caller is not client:
+            for pause_s in first_verdicts(client):
+                sleep(pause_s)
+        own.was_asked = True
+        waiting = _begin_all(client) if own.has_been_ready else _begin_expected(client)
     except Unreachable:
         return False
     # A class that is imported later must not take a replica out of service for the moment of its inspection.
     own.has_been_ready = own.has_been_ready or not waiting
     return own.has_been_ready and not any(one.refusal for one in waiting)
+
+
+def first_verdicts(client: Client) -> Iterator[float]:
+    """Inspect the program's classes, and yield the seconds to pause until all have a verdict or the time is up."""
+    waiting, until = _begin_expected(client), monotonic() + _FIRST_VERDICTS_S
+    while not all(one.has_verdict for one in waiting) and monotonic() < until:
+        yield _POLL_S
+
+
+def _begin_expected(client: Client) -> list[Admission]:
+    """`_begin_all`, also for the classes without any object, because a program may make those only in its requests."""
+    for name, declared in _classes_to_expect({one.name for one in _of(client).by_class.copy()}).items():
+        admission_of(client, declared, instance_prefix(name, "default"))
+    return _begin_all(client)
 
 
 def _classes_to_expect(used_names: set[str]) -> dict[str, Declaration]:

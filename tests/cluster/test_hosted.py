@@ -6,6 +6,8 @@ import asyncio
 import os
 import signal
 import socket
+import subprocess
+import sys
 from pathlib import Path
 from select import select
 
@@ -16,6 +18,7 @@ from quorate import ConfigError, NodeConfig, NoLeader, QuorateError, Unreachable
 from quorate.hosting.advice import advise, as_variables
 from quorate.settings.server_options import read_settings
 from storage.errors import StorageError
+from tests.support.command import environment
 from tests.support.hosting import HOLD, STOPPED, Host
 from tests.support.waiting import pass_time, wait_until
 
@@ -190,6 +193,35 @@ def test_sigterm_is_left_alone_in_a_thread_or_beside_a_handler(host: Host, progr
         assert main.wait() == 0
         assert said in host.log
         (host.data_dir / "lock").unlink()
+
+
+NEW_WORKER = """
+import asyncio
+from quorate import Replicated, hosted
+from quorate.replicated import admission
+
+admission._FIRST_VERDICTS_S = 60  # This machine may be busy.
+
+class Room(Replicated):
+    topic: str = ""
+
+async def main():
+    async with (server := hosted()):
+        print("asyncio:", server.is_ready())
+
+asyncio.run(main())
+with (server := hosted()):
+    print("blocking:", server.is_ready())
+"""
+
+
+def test_a_new_worker_passes_its_first_probe_although_it_has_used_no_class(host: Host, config: NodeConfig) -> None:
+    """Web servers replace their workers all the time."""
+    with (server := hosted(config, timeout_s=60)):
+        wait_until("the server is ready", server._worker.is_ready)
+        worker = [sys.executable, "-c", NEW_WORKER]
+        said = subprocess.check_output(worker, cwd=host.folder, env=environment(host.variables), text=True)
+    assert said == "asyncio: True\nblocking: True\n"
 
 
 def test_the_server_is_shared_restarted_and_stopped(host: Host, config: NodeConfig) -> None:

@@ -87,24 +87,31 @@ class Leaving:
         status = await self._status_unless_leader()
         if status is None:
             return False
+        if status.leader_address and ((view := await self._view_at(status.leader_address)) is None or view.is_leader):
+            return self._has_removed_us(view)
         # A removed server does not hear of the next leader: all are asked if the one that removed it has handed over.
         others = [peer.address for peer in status.peers if peer.id != self._identity.id]
-        addresses = [status.leader_address] if status.leader_address else others
-        for answer in asyncio.as_completed([asyncio.create_task(self._has_removed_us(one)) for one in addresses]):
-            if await answer:
+        for answer in asyncio.as_completed([asyncio.create_task(self._view_at(one)) for one in others]):
+            if self._has_removed_us(await answer):
                 return True
         return False
 
-    async def _has_removed_us(self, address: str) -> bool:
-        """Whether the server at `address` leads, and its committed configuration is without this server."""
+    async def _view_at(self, address: str) -> RaftView | None:
+        """The configuration as another server has it; None if that server does not answer."""
         try:
             view: RaftView = await self._system.ref("raft", address, owner="node").ask(
                 ViewRequest(), timeout_s=ASK_TIMEOUT_S
             )
         except AskError as error:
             _log.debug("while leaving: %s", error)
+            return None
+        return view
+
+    def _has_removed_us(self, view: RaftView | None) -> bool:
+        """Whether this is the view of a leader whose committed configuration is without this server."""
+        if view is None or not (view.is_leader and view.is_settled):
             return False
-        return view.is_leader and view.is_settled and all(s.id != self._identity.id for s in view.servers)
+        return all(server.id != self._identity.id for server in view.servers)
 
     async def _why_still_in(self) -> str:
         """Why no leader has removed this server, as far as is known, and what to do."""

@@ -66,8 +66,13 @@ class Gossip(Actor):
 async def leave(*, known_leader: str, still_in: bool, reasons: dict[str, str] | None = None) -> dict[str, object]:
     """Leave a cluster of three in which c leads now; `reasons`: of c's reconciler, None if it does not answer."""
     servers = ("me", "b", "c") if still_in else ("b", "c")
-    async with Stage(address=ADDRESSES["me"]) as me, Stage(address=ADDRESSES["c"]) as c:
-        linked({ADDRESSES["me"]: me, ADDRESSES["c"]: c})
+    async with (
+        Stage(address=ADDRESSES["me"]) as me,
+        Stage(address=ADDRESSES["b"]) as b,
+        Stage(address=ADDRESSES["c"]) as c,
+    ):
+        linked({ADDRESSES["me"]: me, ADDRESSES["b"]: b, ADDRESSES["c"]: c})
+        await b.play(("raft", lambda context: Raft(context, leader=ADDRESSES["c"], leads=False, servers=("b", "c"))))
         await me.play(
             ("raft", lambda context: Raft(context, leader=known_leader, leads=False, servers=())),
             ("gossip", Gossip),
@@ -84,6 +89,12 @@ async def test_a_server_that_hears_of_no_leader_any_more_asks_all() -> None:
     answer = await leave(known_leader="", still_in=False)
 
     assert (answer["left"], answer["acknowledged"]) == (True, ["b", "c"])
+
+
+@story
+async def test_a_server_whose_leader_has_handed_over_asks_all() -> None:
+    """If it waited for its election timeout, the last servers might have stopped by then."""
+    assert (await leave(known_leader=ADDRESSES["b"], still_in=False))["left"]
 
 
 @story

@@ -49,7 +49,7 @@ def rows(client, folder):
 def check_ticks(client, began):
     """Wait for three items. Each has a due time of its own, by the true clock."""
     wait_until("three items are there", lambda: len(rows(client, "jobs/")) >= 3)
-    (record,) = rows(client, "~schedule/")
+    (record,) = (one for one in rows(client, "~schedule/") if not one.key.endswith(".last"))
     times = [int(client.kv.get(record.key, revision=one.revision).value) for one in rows(client, "jobs/")]
     assert times == sorted({*times})
     assert began - 2 < times[0] < times[-1] < time.time() + 2

@@ -1,5 +1,6 @@
 """Backups that nobody attends to, and the way back to one."""
 
+import os
 import resource
 import shutil
 import subprocess
@@ -54,7 +55,7 @@ def test_backups_go_on_through_a_dead_leader_a_full_disk_and_a_restart(cluster, 
         says(job, "backed up 0 keys")
         says(job, "backed up 0 keys")
         leader.kill()
-        cluster.leader().put("a", bytes(5_000))
+        cluster.leader().put("a", value := os.urandom(5_000))
         says(job, "backed up 1 key")
 
         room = resource.prlimit(job.pid, resource.RLIMIT_FSIZE)
@@ -73,7 +74,7 @@ def test_backups_go_on_through_a_dead_leader_a_full_disk_and_a_restart(cluster, 
     both = f"{leader.address},{cluster.leader().address}"
     assert typed("backup", "--keep", "1", str(folder), "--address", both, "--timeout", "60").code == 0
     (newest,) = set(folder.glob("*.backup")) ^ foreign
-    assert content(newest.read_bytes()) == {"a": bytes(5_000)}
+    assert content(newest.read_bytes()) == {"a": value}
 
 
 def test_a_backup_that_reads_back_wrong_replaces_none(cluster, tmp_path, monkeypatch):

@@ -88,7 +88,7 @@ class Shelf:
     def add(self, query: Fetch, answer: Fetched) -> None:
         """Keep what a fetch has found at the shelf's revision."""
         for at, row in enumerate(answer.rows):
-            if self._admits(key := query.keys[at]):
+            if (key := query.keys[at]) not in self._entries and (self._candidates is None or self._admits(key)):
                 self._put(key, row, _ENTRY_BYTES + len(key) + len(row[0] or b""), None)
         if answer.pages or answer.counts:
             for page, rows in zip(query.pages, answer.pages, strict=False):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 import sys
 import tempfile
 import time
@@ -40,12 +41,12 @@ async def new_cluster() -> AsyncIterator[str]:
         yield cluster.leader().address
 
 
-async def write(address: str, firsts: Iterator[int], value: bytes) -> int:
-    """Put a batch of keys from each number on, as fast as the cluster takes them; returns how many."""
+async def write(address: str, firsts: Iterator[int]) -> int:
+    """Put a batch of keys from each number on, with values that do not compress; returns how many."""
     async with Client(address, timeout_s=60.0) as client:
 
         async def one_by_one() -> int:
-            batches = ({f"key-{first + n:09}": value for n in range(BATCH)} for first in firsts)
+            batches = ({f"key-{first + n:09}": os.urandom(len(VALUE)) for n in range(BATCH)} for first in firsts)
             return BATCH * len([await client.kv.put_many(batch) for batch in batches])
 
         return sum(await asyncio.gather(*(one_by_one() for _ in range(8))))
@@ -79,15 +80,17 @@ async def measure(folder: Path, keys: int) -> Figures:
         return took_s
 
     async with new_cluster() as address:
-        await write(address, iter(firsts), VALUE)
+        await write(address, iter(firsts))
         seconds["`backup`, read back and checked"] = await timed(address, "backup", file)
         busy = asyncio.create_task(timed(address, "backup", again))
-        written = await write(address, takewhile(lambda _: not busy.done(), cycle(firsts)), VALUE[1:])
+        written = await write(address, takewhile(lambda _: not busy.done(), cycle(firsts)))
         seconds[f"the same while {written:,} keys are overwritten"] = await busy
         seconds["`restore --replace` after that"] = await restored(address, "--replace")
     async with new_cluster() as address:
         seconds["`restore` into a new cluster"] = await restored(address)
-    what = f"{keys:,} keys with values of {len(VALUE)} bytes, a file of {file.stat().st_size >> 20} MiB, three servers"
+    what = (
+        f"{keys:,} keys with {len(VALUE)} random bytes each, a file of {file.stat().st_size >> 20} MiB, three servers"
+    )
     return Figures(host, f"{what}; one run.", ("what", "time"), [(one, f"{took} s") for one, took in seconds.items()])
 
 

@@ -71,22 +71,22 @@ class Replicas:
         start_ready(*self.servers, timeout_s=PATIENCE_S)
         return time.monotonic() - began
 
-    def start_with(self, rows, value):
+    def start_with(self, rows, new_value):
         """Fill the store before it gets its target, so that one base has all of it."""
         self.start(ships=False)
-        asyncio.run(self._fill(rows, value))
+        asyncio.run(self._fill(rows, new_value))
         self.kill()
         self.start()
         self.settle()
         return self
 
-    async def _fill(self, rows, value):
+    async def _fill(self, rows, new_value):
         batches = (range(first, min(first + 50, rows)) for first in range(0, rows, 50))
         async with self.client() as client:
 
             async def write():
                 for batch in batches:
-                    await client.kv.put_many(dict.fromkeys(map(_key, batch), value))
+                    await client.kv.put_many({_key(row): new_value() for row in batch})
 
             await asyncio.gather(*(write() for _ in range(4)))
 
@@ -149,7 +149,9 @@ class Bench:
             keys.save(path, keys.generate())
 
     def _store_of(self, megabytes, stack):
-        return Replicas(self, stack).start_with(megabytes * 10**6 // LARGE_VALUE_BYTES, os.urandom(LARGE_VALUE_BYTES))
+        rows = megabytes * 10**6 // LARGE_VALUE_BYTES
+        # Backups are compressed, so equal values would make a base of almost nothing.
+        return Replicas(self, stack).start_with(rows, lambda: os.urandom(LARGE_VALUE_BYTES))
 
     @cached_property
     def _large(self):
@@ -218,7 +220,7 @@ class Bench:
     def zero(self):
         """Founders start on copies of a stopped cluster's target.  A day's log changes each of its keys once."""
         with ExitStack() as stack:
-            old = Replicas(self, stack).start_with(DAY_S, VALUE)
+            old = Replicas(self, stack).start_with(DAY_S, lambda: VALUE)
             assert not any(end_all(old.servers, signal.SIGTERM).values())
             changed = os.urandom(len(VALUE))
             day = _log_of_a_day(asyncio.run(old.restorable()), changed)

@@ -28,7 +28,7 @@ from quorate.hosting.worker import Worker
 from quorate.internals import HostedClient, SharingClient, async_client, has_to_move, hosted_sync_client
 from quorate.memory import AsyncMemoryClient, client_of
 from quorate.memory_store import MemoryStore
-from quorate.replicated.admission import are_classes_admitted, first_verdicts
+from quorate.replicated.admission import are_classes_admitted, look_ahead
 from quorate.settings.destination import is_client_only
 from quorate.settings.environment import PREFIX
 from quorate.settings.server_options import read_settings
@@ -166,7 +166,7 @@ class Hosted:
                 client = HostedClient(worker, local_address(config), key=self._key, timeout_s=self._timeout_s)
                 await stack.enter_async_context(client)
                 if worker.is_ready():  # This process may replace a worker, and get a probe at once.
-                    await _run_async(first_verdicts(client))
+                    await look_ahead(client)
             self._client, self._async_stack = client, stack.pop_all()
         return client
 

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from concurrent.futures import Future
 from contextlib import suppress
 from copy import copy
 from functools import partial
+from itertools import starmap
 from time import monotonic, sleep
 from typing import Final
 from weakref import WeakKeyDictionary, WeakSet
@@ -53,7 +54,7 @@ class Admission:
     """
 
     def __init__(self, declared: Declaration, prefix: str, key: str, *, is_stale: bool = False) -> None:
-        self._declared, self._prefix, self._key, self._is_stale = declared, prefix, key, is_stale
+        self.declared, self._prefix, self._key, self._is_stale = declared, prefix, key, is_stale
         self.is_open = self.has_verdict = self.is_stored = not key
         self.refusal: HarmfulChange | None = None
         self.of_stale = self if is_stale else Admission(declared, prefix, key, is_stale=True)
@@ -72,7 +73,7 @@ class Admission:
 
     async def _begin(self, client: Client) -> None:
         if self._is_due():
-            self._inspection = Inspection(client, self._declared, self._prefix, is_stale=self._is_stale)
+            self._inspection = Inspection(client, self.declared, self._prefix, is_stale=self._is_stale)
             self._task = spawn(client, self._inspect(client, self._inspection))
             self._task.add_done_callback(self._forget)
 
@@ -103,12 +104,12 @@ class Admission:
 
     def _why_late(self, client: Client) -> str:
         return (
-            f"the first call of {self._declared.cls.__name__} timed out after timeout_s={timeout_of(client):g} while "
+            f"the first call of {self.declared.cls.__name__} timed out after timeout_s={timeout_of(client):g} while "
             "waiting for the cluster. Try again; nothing was written"
         )
 
     async def _inspect(self, client: Client, inspection: Inspection) -> Exception | None:
-        began, label = monotonic(), self._declared.cls.__name__
+        began, label = monotonic(), self.declared.cls.__name__
         try:
             if not (self._is_used or await inspection.has_shapes()):
                 self.has_verdict = True  # The program may never use this class.
@@ -127,7 +128,7 @@ class Admission:
         self.refusal, self._renames = None, inspection.renames
         self.is_open = self.has_verdict = self.of_stale.is_open = True
         if inspection.brings_index and not self._is_stale:
-            self._declared.early_builds.begin_everywhere(client, self._prefix)
+            self.declared.early_builds.begin_everywhere(client, self._prefix)
         return None
 
     def note_writes(self, client: Client, prefix: str, written: Collection[str]) -> None:
@@ -136,7 +137,7 @@ class Admission:
         if self.is_stored or is_uwsgi_master() or not any(key.startswith(prefix) for key in written):
             return
         with suppress(ClientError):  # The call has committed, so nothing here may make it fail.
-            future = submit(client, partial(self._declared.store, client, self._key, self._renames))
+            future = submit(client, partial(self.declared.store, client, self._key, self._renames))
             self.is_stored = True
             future.add_done_callback(self._end_storing)
             finish_before_close(client, future)
@@ -145,7 +146,7 @@ class Admission:
         if future.cancelled() or isinstance(error := future.exception(), _PASSING):
             self.is_stored = False  # The next write tries again.
         elif error:  # Such as a key that may not write there.
-            _log.debug("could not store the shape of %s: %r", self._declared.cls.__name__, error)
+            _log.debug("could not store the shape of %s: %r", self.declared.cls.__name__, error)
 
 
 class Unadmitted(BaseException):
@@ -161,6 +162,7 @@ class _OfClient:
     def __init__(self) -> None:
         self.by_class: dict[Declaration, dict[str, Admission]] = {}
         self.was_asked = self.has_been_ready = False
+        self.plainly_fitting: set[Declaration] = set()
 
 
 _clients: Final[WeakKeyDictionary[Client, _OfClient]] = WeakKeyDictionary()
@@ -185,49 +187,59 @@ def are_classes_admitted(caller: AnyClient) -> bool:
     """Whether the program may serve with this client. It begins the inspections that are due.
 
     The first time, a blocking client waits briefly for their verdicts, because otherwise each worker that a web server
-    replaces would fail a probe. An asyncio client cannot wait here, and uses `first_verdicts` instead.
+    replaces would fail a probe. An asyncio client cannot wait here, and relies on `look_ahead` instead.
     """
     try:
         client = async_client(caller)
         if isinstance(client, AsyncMemoryClient):
             return True
         own = _of(client)
+        if not own.has_been_ready:
+            for declared, prefix in _classes_to_expect({one.name for one in own.by_class.copy()}):
+                admission_of(client, declared, prefix)
+        waiting = _begin_all(client)
         if not own.was_asked and caller is not client:
-            for pause_s in first_verdicts(client):
-                sleep(pause_s)
-        own.was_asked = True
-        waiting = _begin_all(client) if own.has_been_ready else _begin_expected(client)
+            own.was_asked, until = True, monotonic() + _FIRST_VERDICTS_S
+            while not all(one.has_verdict for one in waiting) and monotonic() < until:
+                sleep(_POLL_S)
+            waiting = _begin_all(client)
     except Unreachable:
         return False
     # A class that is imported later must not take a replica out of service for the moment of its inspection.
-    own.has_been_ready = own.has_been_ready or not waiting
+    own.has_been_ready = own.has_been_ready or all(one.declared in own.plainly_fitting for one in waiting)
     return own.has_been_ready and not any(one.refusal for one in waiting)
 
 
-def first_verdicts(client: Client) -> Iterator[float]:
-    """Inspect the program's classes, and yield the seconds to pause until all have a verdict or the time is up."""
-    waiting, until = _begin_expected(client), monotonic() + _FIRST_VERDICTS_S
-    while not all(one.has_verdict for one in waiting) and monotonic() < until:
-        yield _POLL_S
+async def look_ahead(client: Client) -> None:
+    """Note the classes that plainly fit, so that a probe need not wait for their verdicts.
+
+    This must not change the store, because the process may be a script that never uses the classes it imports.
+    """
+
+    async def look(declared: Declaration, prefix: str) -> None:
+        with suppress(Exception):  # The inspection will meet the same error, and knows what to do with it.
+            if await Inspection(client, declared, prefix, is_stale=False).plainly_fits():
+                _of(client).plainly_fitting.add(declared)
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_FIRST_VERDICTS_S):
+            await asyncio.gather(*starmap(look, _classes_to_expect(set())))
 
 
-def _begin_expected(client: Client) -> list[Admission]:
-    """`_begin_all`, also for the classes without any object, because a program may make those only in its requests."""
-    for name, declared in _classes_to_expect({one.name for one in _of(client).by_class.copy()}).items():
-        admission_of(client, declared, instance_prefix(name, "default"))
-    return _begin_all(client)
+def _classes_to_expect(used_names: set[str]) -> list[tuple[Declaration, str]]:
+    """The one class of each other name, and the prefix of its default instance.
 
-
-def _classes_to_expect(used_names: set[str]) -> dict[str, Declaration]:
-    """The one class of each other name. Among several, some may be there only for a migration or a test."""
-    by_name, found = defaultdict[str, list[Declaration]](list), {}
+    A program may make its objects only in its requests, so a class without any object counts too. Among several classes
+    of one name, some may be there only for a migration or a test.
+    """
+    by_name, found = defaultdict[str, list[Declaration]](list), []
     for declared in DECLARED.copy():
         by_name[declared.name].append(declared)
     for name in by_name.keys() - used_names:
         some = [one for one in by_name[name] if one.is_bound] or by_name[name]
         leaves = [one for one in some if not any(one.cls in other.cls.__mro__[1:] for other in some)]
         if len(leaves) == 1:
-            found[name] = leaves[0]
+            found.append((leaves[0], instance_prefix(name, "default")))
     return found
 
 

@@ -30,7 +30,7 @@ from quorate.replicated.stored_shapes import (
 )
 from quorate.replicated.transactions.index_reads import StoredIndex, stored_index
 from quorate.replicated.transactions.transaction import prefix_end
-from storage.kv.messages.commit_protocol import ROWS_READ_MAX, DuplicateFetch, Fetch, Fetched
+from storage.kv.messages.commit_protocol import ROWS_READ_MAX, DuplicateFetch, Fetch, Fetched, Row
 from storage.kv.messages.layout import KeyPath, key_path_of, shape_keys
 from storage.kv.messages.protocol import Answered, Delete, Put, encode, txn
 from transport.client.errors import Refused
@@ -67,12 +67,23 @@ class Inspection:
 
     async def has_shapes(self) -> bool:
         """Whether any version has written."""
-        return any(value for value, _ in (await self._fetch(Fetch(self._keys, [], []))).rows)
+        return any(value for value, _ in await self._lists())
+
+    async def _lists(self) -> list[Row]:
+        return (await self._fetch(Fetch(self._keys, [], []))).rows
+
+    async def plainly_fits(self) -> bool:
+        """Whether the shapes alone show that `run` would pass. This writes nothing, and reads no rows."""
+        lists = [value for value, _ in await self._lists() if value]
+        entries = [one for value in lists[::-1] for one in entries_in(value)]
+        if not lists or any(one.stands_for(self._declared.entry) for one in entries):
+            return True
+        return not (self._suspicions(entries) or self._new_unique(entries) or await self._new_unenforced(entries))
 
     async def run(self) -> None:
         """Raise HarmfulChange, or prepare the class for its calls."""
         while True:
-            lists = (await self._fetch(Fetch(self._keys, [], []))).rows
+            lists = await self._lists()
             entries, own = [one for value, _ in lists[::-1] for one in entries_in(value)], self._declared.entry
             known = next((one for one in entries if one.stands_for(own)), None)
             try:
@@ -96,27 +107,39 @@ class Inspection:
 
     async def _judge(self, entries: list[AnnotatedShape], *, has_list: bool) -> bool:
         """Raise HarmfulChange if a new version must not serve. Returns whether it took the rows to tell."""
-        declared = self._declared
-        versions = [one.version for one in in_turns(entries)]
-        suspicions = Suspicions(versions, declared.entry.version, declared.codecs, declared.factories).all()
-        suspicions = [one for one in suspicions if one.finding.id not in declared.accepted]
+        suspicions = self._suspicions(entries)
         self.renames = [one.rename for one in suspicions if one.rename]
         found = await self._new_unenforced(entries) | (await self._confirmed(suspicions) if suspicions else {})
         if found:
             lines = (f'\n- {one}{where} (if you intend this, add accept=["{one.id}"])' for one, where in found.items())
             raise self._refusal(f"it does not fit the stored data. Change its class statement:{''.join(lines)}")
-        unique: dict[str, list[IndexLayout]] = {}
-        for table, codec in declared.codecs.items():
-            for layout in codec.indexes:
-                parts = parts_of(layout.definition)
-                self.brings_index |= not any(one.has_index(table, parts) for one in entries)
-                is_new = not any(one.has_index(table, parts, is_unique=True) for one in entries)
-                if is_new and layout.is_unique and layout.is_stored_as_indexed:
-                    unique.setdefault(table, []).append(layout)
+        self.brings_index |= bool(self._new_indexes(entries, is_unique=False))
+        unique = self._new_unique(entries)
         if unique and may_write(self._client, self._scope) and (has_list or not self._is_stale):
             self._is_stale = False  # A lookup would mark the index, so even a stale query has to wait for this.
             await self._make_unique(unique, has_list=has_list)
         return bool(suspicions or unique)
+
+    def _suspicions(self, entries: list[AnnotatedShape]) -> list[Suspicion]:
+        declared, versions = self._declared, [one.version for one in in_turns(entries)]
+        suspicions = Suspicions(versions, declared.entry.version, declared.codecs, declared.factories).all()
+        return [one for one in suspicions if one.finding.id not in declared.accepted]
+
+    def _new_indexes(self, entries: list[AnnotatedShape], *, is_unique: bool) -> list[tuple[str, IndexLayout]]:
+        """The indexes that no version has had, or has had as unique ones, each with its table."""
+        return [
+            (table, layout)
+            for table, codec in self._declared.codecs.items()
+            for layout in codec.indexes
+            if not any(one.has_index(table, parts_of(layout.definition), is_unique=is_unique) for one in entries)
+        ]
+
+    def _new_unique(self, entries: list[AnnotatedShape]) -> dict[str, list[IndexLayout]]:
+        unique: dict[str, list[IndexLayout]] = {}
+        for table, layout in self._new_indexes(entries, is_unique=True):
+            if layout.is_unique and layout.is_stored_as_indexed:
+                unique.setdefault(table, []).append(layout)
+        return unique
 
     def _refusal(self, why: str) -> HarmfulChange:
         return HarmfulChange(f"this version of {self._declared.entry.by} is refused, because {why}")

@@ -8,13 +8,14 @@ import signal
 import socket
 import subprocess
 import sys
+from dataclasses import dataclass
 from pathlib import Path
 from select import select
 
 import pytest
 from attrs import evolve
 
-from quorate import ConfigError, NodeConfig, NoLeader, QuorateError, Unreachable, hosted
+from quorate import ConfigError, NodeConfig, NoLeader, QuorateError, Replicated, Table, Unreachable, command, hosted
 from quorate.hosting.advice import advise, as_variables
 from quorate.settings.server_options import read_settings
 from storage.errors import StorageError
@@ -222,6 +223,58 @@ def test_a_new_worker_passes_its_first_probe_although_it_has_used_no_class(host:
         worker = [sys.executable, "-c", NEW_WORKER]
         said = subprocess.check_output(worker, cwd=host.folder, env=environment(host.variables), text=True)
     assert said == "asyncio: True\nblocking: True\n"
+
+
+SCRIPT_OF_THE_NEXT_RELEASE = """
+import asyncio
+from dataclasses import dataclass
+from quorate import Replicated, Table, hosted
+from quorate.replicated import admission
+
+admission._FIRST_VERDICTS_S = 60
+
+@dataclass
+class Guest:
+    email: str
+
+class Party(Replicated, name="party"):
+    guests: Table[int, Guest] = Table(unique=["email"])
+
+async def main():
+    async with hosted() as client:
+        for _ in range(20):  # An inspection in the background would get as many turns.
+            await client.kv.get("anything")
+
+asyncio.run(main())
+"""
+
+
+@dataclass
+class Guest:
+    """A row that the next release wants to keep unique."""
+
+    email: str
+
+
+def test_a_script_changes_nothing_for_a_class_that_it_only_imports(host: Host, config: NodeConfig) -> None:
+    """A new unique index would refuse the writes of the release that is still serving."""
+
+    class Party(Replicated, name="party"):
+        guests: Table[int, Guest]
+
+        @command
+        def invite(self, number: int) -> None:
+            self.guests[number] = Guest("ann@example.com")
+
+    with hosted(config, timeout_s=60) as client:
+        party = Party.on(client)
+        party.invite(1)
+        wait_until("the shape is stored", lambda: any("shape" in one.key for one in client.kv.list("").items))
+        before = client.kv.list("").items
+        script = [sys.executable, "-c", SCRIPT_OF_THE_NEXT_RELEASE]
+        subprocess.check_call(script, cwd=host.folder, env=environment(host.variables))
+        assert client.kv.list("").items == before
+        party.invite(2)
 
 
 def test_the_server_is_shared_restarted_and_stopped(host: Host, config: NodeConfig) -> None:

@@ -113,8 +113,8 @@ class Hosted:
         reach its cluster and that cluster has a quorum.
 
         It is also false until your replicated classes have been compared with the stored data, and while one of them is
-        refused with HarmfulChange. The first call in a process may wait half a second for that comparison. Later calls
-        do not wait.
+        refused with HarmfulChange. So asking counts as a use of each class that you have imported, and builds its new
+        indexes. Only the first call in a process may wait, for half a second at most.
         """
         if self._key is not None and self._key.is_refused():
             return False
@@ -160,13 +160,14 @@ class Hosted:
             if isinstance(worker, ClientOnly):
                 client = worker.open_client(self._timeout_s)
                 stack.push_async_callback(client.close)
+                await look_ahead(client, waits=False)
             else:
                 config = worker.config
                 self._key = HostKey(config.key_file, config.data_dir)
                 client = HostedClient(worker, local_address(config), key=self._key, timeout_s=self._timeout_s)
                 await stack.enter_async_context(client)
                 if worker.is_ready():  # This process may replace a worker, and get a probe at once.
-                    await look_ahead(client)
+                    await look_ahead(client, waits=True)
             self._client, self._async_stack = client, stack.pop_all()
         return client
 

@@ -14,7 +14,6 @@ from concurrent.futures import Future
 from contextlib import suppress
 from copy import copy
 from functools import partial
-from itertools import starmap
 from time import monotonic, sleep
 from typing import Final
 from weakref import WeakKeyDictionary, WeakSet
@@ -210,10 +209,11 @@ def are_classes_admitted(caller: AnyClient) -> bool:
     return own.has_been_ready and not any(one.refusal for one in waiting)
 
 
-async def look_ahead(client: Client) -> None:
+async def look_ahead(client: Client, *, waits: bool) -> None:
     """Note the classes that plainly fit, so that a probe need not wait for their verdicts.
 
     This must not change the store, because the process may be a script that never uses the classes it imports.
+    waits: whether to wait briefly for the result.
     """
 
     async def look(declared: Declaration, prefix: str) -> None:
@@ -221,9 +221,9 @@ async def look_ahead(client: Client) -> None:
             if await Inspection(client, declared, prefix, is_stale=False).plainly_fits():
                 _of(client).plainly_fitting.add(declared)
 
-    with suppress(TimeoutError):
-        async with asyncio.timeout(_FIRST_VERDICTS_S):
-            await asyncio.gather(*starmap(look, _classes_to_expect(set())))
+    looks = [spawn(client, look(declared, prefix)) for declared, prefix in _classes_to_expect(set())]
+    if looks and waits:
+        await asyncio.wait(looks, timeout=_FIRST_VERDICTS_S)
 
 
 def _classes_to_expect(used_names: set[str]) -> list[tuple[Declaration, str]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -19,7 +20,7 @@ from quorate import ConfigError, NodeConfig, NoLeader, QuorateError, Replicated,
 from quorate.hosting.advice import advise, as_variables
 from quorate.settings.server_options import read_settings
 from storage.errors import StorageError
-from tests.support.command import environment
+from tests.support.command import environment, run
 from tests.support.hosting import HOLD, STOPPED, Host
 from tests.support.waiting import pass_time, wait_until
 
@@ -214,6 +215,21 @@ asyncio.run(main())
 with (server := hosted()):
     print("blocking:", server.is_ready())
 """
+NEW_CLIENT_ONLY_WORKER = """
+import asyncio
+from quorate import Replicated, hosted
+
+class Room(Replicated):
+    topic: str = ""
+
+async def main():
+    async with (server := hosted(timeout_s=60)) as client:
+        for _ in range(20):  # The look in the background gets as many turns.
+            await client.kv.get("anything")
+        print(server.is_ready())
+
+asyncio.run(main())
+"""
 
 
 def test_a_new_worker_passes_its_first_probe_although_it_has_used_no_class(host: Host, config: NodeConfig) -> None:
@@ -222,7 +238,10 @@ def test_a_new_worker_passes_its_first_probe_although_it_has_used_no_class(host:
         wait_until("the server is ready", server._worker.is_ready)
         worker = [sys.executable, "-c", NEW_WORKER]
         said = subprocess.check_output(worker, cwd=host.folder, env=environment(host.variables), text=True)
-    assert said == "asyncio: True\nblocking: True\n"
+        assert said == "asyncio: True\nblocking: True\n"
+        variables = environment({"QUORATE_CLIENT_ONLY": "true", "QUORATE_ADDRESS": host.address})
+        worker = [sys.executable, "-c", NEW_CLIENT_ONLY_WORKER]
+        assert subprocess.check_output(worker, cwd=host.folder, env=variables, text=True) == "True\n"
 
 
 SCRIPT_OF_THE_NEXT_RELEASE = """
@@ -275,6 +294,28 @@ def test_a_script_changes_nothing_for_a_class_that_it_only_imports(host: Host, c
         subprocess.check_call(script, cwd=host.folder, env=environment(host.variables))
         assert client.kv.list("").items == before
         party.invite(2)
+
+
+def test_workers_are_compared_by_their_backups_and_not_by_the_paths(host: Host, config: NodeConfig, caplog) -> None:
+    """Each release may have a folder of its own, and a cron job may have no settings for backups."""
+    old, new = host.folder / "old", host.folder / "new"
+    (old / "backups").mkdir(parents=True)
+    new.mkdir()
+    (new / "backups").symlink_to(old / "backups")
+    assert run("keys", "generate", str(old / "backup.key")).code == 0
+    shutil.copy(old / "backup.key", new)
+    first, second = (evolve(config, backup_to=f"{at}/backups", backup_key=at / "backup.key") for at in (old, new))
+    with hosted(first, timeout_s=60):
+        for accepted in (second, config):
+            with hosted(accepted, timeout_s=60) as client:
+                client.kv.put("seat", "ann")
+        (old / "backup.key").unlink()
+        assert run("keys", "generate", str(old / "backup.key")).code == 0
+        caplog.clear()
+        with hosted(first, timeout_s=60):  # A platform has rewritten the mounted key.
+            assert "different settings (backup_key)" in caplog.text
+        with pytest.raises(ConfigError, match=r"different settings \(backup_key\)"):
+            hosted(evolve(first, backup_key=(old / "backup.key").rename(old / "next.key"))).start()
 
 
 def test_the_server_is_shared_restarted_and_stopped(host: Host, config: NodeConfig) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import AsyncExitStack, ExitStack, suppress
 from os import PathLike
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
 from attrs import asdict, evolve
@@ -38,6 +38,9 @@ from transport.client.blocking import give_back
 from transport.client.errors import NoLeader, OutcomeUnknown, Unreachable
 from transport.key_text import variable_of
 from transport.system import require_posix
+
+_KEYS: Final = ("key_file", "backup_key", "old_backup_key")
+"""These settings may name a variable instead of a file."""
 
 
 def hosted(config: NodeConfig | str | PathLike[str] | None = None, *, timeout_s: float = 5.0) -> Hosted:
@@ -199,9 +202,10 @@ class Hosted:
             raise ConfigError(as_variables(str(error))) from None
         refuse_stray_store(config)
         # The program may change its directory before a restart of the server.
-        paths: dict[str, Any] = {name: one.absolute() for name, one in asdict(config).items() if isinstance(one, Path)}
-        if config.key_file and variable_of(config.key_file):
-            del paths["key_file"]
+        files = {name: one for name, one in asdict(config).items() if isinstance(one, Path)}
+        paths: dict[str, Any] = {
+            name: one.absolute() for name, one in files.items() if not (name in _KEYS and variable_of(one))
+        }
         self._worker = Worker(evolve(config, backup_to=anchored(config.backup_to), **paths), self._config)
         return self._worker
 

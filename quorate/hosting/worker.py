@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 from math import inf
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from attrs import asdict, evolve
 
@@ -25,9 +25,8 @@ from quorate.hosting.manager import find_manager, process_name
 from quorate.hosting.sigterm import call_at_sigterm, forget_at_sigterm
 from storage.disk.data_dir import make_folder, unusable
 from storage.errors import DataDirError
-from transport.errors import KeyFileError, QuorateError
+from transport.errors import QuorateError
 from transport.frozen_texts import HOSTED_SERVER_LEFT
-from transport.keys import load
 from transport.system import IS_WINDOWS
 from transport.system.forks import in_uwsgi_workers, is_uwsgi_master, notice_fork, tell_forks
 from transport.system.greenlets import original
@@ -47,7 +46,8 @@ _RESTORE_S: Final = 600.0
 """A failed program ends after so long at the latest: the other founders may never come."""
 _EXIT_S: Final = 10.0
 """A program that runs for longer after that wait has got over its failure."""
-_FINGERPRINT: Final = "backup_key_fingerprint"
+_OF_BACKUPS: Final = ("backup_to", "backup_key")
+"""Even a script must have these, because any process may restart the server with its own settings."""
 _NO_HANDOVER: Final = (
     "this program has no handler for SIGTERM, so stopping its container will kill the server without a handover. "
     "Start the program with `quorate run -- COMMAND`, or call hosted() in the main thread"
@@ -204,29 +204,21 @@ class Worker:
     def _reason(self) -> str:
         return self._folder.read(ERROR) or "its process was killed or crashed. See its log on stderr"
 
-    def _noted_settings(self) -> dict[str, Any]:
-        noted: dict[str, Any] = json.loads(self._settings)
-        if self.config.backup_key:
-            with suppress(KeyFileError):  # The server says so if it cannot read the key either.
-                noted[_FINGERPRINT] = load(self.config.backup_key, warns=False).fingerprint
-        return noted
-
     def _compare_settings(self) -> None:
         try:
             running = json.loads(self._folder.read(SETTINGS))
         except ValueError:
             return
-        own = self._noted_settings()
-        differing = [name for name in json.loads(self._settings) if _differs(name, own, running)]
+        own = json.loads(self._settings)
+        for settings in (own, running):  # The folder of each release may link to the same backups and key.
+            settings |= {name: os.path.realpath(settings[name]) for name in _OF_BACKUPS if settings.get(name)}
+        differing = [name for name, value in own.items() if running.get(name, value) != value]
         line = (
             f"the server of {self.config.data_dir} is already running with different settings "
             f"({', '.join(differing)}). Give all workers the same settings, and restart the whole program when you "
             "change them"
         )
-        # A script that asks for no backups loses nothing if the server makes some.  A platform may rewrite a mounted
-        # key long before it restarts the program, and the workers must go on starting meanwhile.
-        asked = [name for name in ("backup_to", "backup_key") if own[name] not in (None, "", running.get(name))]
-        if {"bind", "key_file", "app", *asked}.intersection(differing):
+        if {"bind", "key_file", "app", *_OF_BACKUPS}.intersection(differing):
             raise ConfigError(line)
         if differing:
             _log.warning("%s", line)
@@ -237,7 +229,7 @@ class Worker:
             with _mutex, closing(self._folder.reopen_locks(self._locks)) as locks:
                 if locks.take(Flag.ALIVE):
                     self._folder.remove(ERROR)
-                    self._folder.write(SETTINGS, json.dumps(self._noted_settings()))
+                    self._folder.write(SETTINGS, self._settings)
                     _spawn(locks, {"_QUORATE_SETTINGS": self._settings, "_QUORATE_SOURCE": self._source})
         except OSError as error:
             raise QuorateError(f"the hosted server cannot start: {error}") from None
@@ -300,16 +292,6 @@ class Worker:
         if now >= self._restart_at and reason != HOSTED_SERVER_LEFT:
             self._restart_at = None
             self._start_server()
-
-
-def _differs(name: str, own: dict[str, Any], running: dict[str, Any]) -> bool:
-    """A new release's folder may link to the same backups and key, and a key's file may have a new content."""
-    if name == "backup_key" and _FINGERPRINT in own and _FINGERPRINT in running:
-        name = _FINGERPRINT
-    ours, theirs = own[name], running.get(name, own[name])
-    if name in ("backup_to", "backup_key") and ours and theirs:
-        return bool(os.path.realpath(ours) != os.path.realpath(theirs))
-    return bool(ours != theirs)
 
 
 def _as_json(settings: NodeConfig | str | os.PathLike[str] | None) -> str:

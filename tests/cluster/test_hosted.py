@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 import signal
 import socket
 import subprocess
@@ -296,26 +295,24 @@ def test_a_script_changes_nothing_for_a_class_that_it_only_imports(host: Host, c
         party.invite(2)
 
 
-def test_workers_are_compared_by_their_backups_and_not_by_the_paths(host: Host, config: NodeConfig, caplog) -> None:
-    """Each release may have a folder of its own, and a cron job may have no settings for backups."""
+@pytest.mark.parametrize("key", ["backup.key", "env:BACKUP_KEY"])
+def test_a_new_releases_folder_may_link_to_the_backups(host: Host, config: NodeConfig, monkeypatch, key) -> None:
+    """But a script without the settings is refused, because it could restart the server without backups."""
     old, new = host.folder / "old", host.folder / "new"
     (old / "backups").mkdir(parents=True)
     new.mkdir()
-    (new / "backups").symlink_to(old / "backups")
     assert run("keys", "generate", str(old / "backup.key")).code == 0
-    shutil.copy(old / "backup.key", new)
-    first, second = (evolve(config, backup_to=f"{at}/backups", backup_key=at / "backup.key") for at in (old, new))
-    with hosted(first, timeout_s=60):
-        for accepted in (second, config):
-            with hosted(accepted, timeout_s=60) as client:
-                client.kv.put("seat", "ann")
-        (old / "backup.key").unlink()
-        assert run("keys", "generate", str(old / "backup.key")).code == 0
-        caplog.clear()
-        with hosted(first, timeout_s=60):  # A platform has rewritten the mounted key.
-            assert "different settings (backup_key)" in caplog.text
-        with pytest.raises(ConfigError, match=r"different settings \(backup_key\)"):
-            hosted(evolve(first, backup_key=(old / "backup.key").rename(old / "next.key"))).start()
+    monkeypatch.setenv("BACKUP_KEY", (old / "backup.key").read_text())
+    for name in ("backups", "backup.key"):
+        (new / name).symlink_to(old / name)
+    with_backups = evolve(config, backup_to="backups", backup_key=key)
+    monkeypatch.chdir(old)
+    with hosted(with_backups, timeout_s=60):
+        monkeypatch.chdir(new)
+        with hosted(with_backups, timeout_s=60) as client:
+            client.kv.put("seat", "ann")
+        with pytest.raises(ConfigError, match=r"different settings \(backup_to, backup_key\)"):
+            hosted(config).start()
 
 
 def test_the_server_is_shared_restarted_and_stopped(host: Host, config: NodeConfig) -> None:

@@ -385,7 +385,10 @@ async def the_bucket_is_away(life):
         await until(lambda: life.second in life.ended)
         since = life.now
         if not await until(lambda: life.serves_since(since), DESPITE_OUTAGE_S):
-            violated(Invariant.AVAILABILITY, f"nobody serves while the bucket is away: {await life.why_not_ready()}")
+            why = await life.why_not_ready()
+            # The servers that a rollout has stopped still count, because they could return and begin a successor.
+            if not (life.habits.auto_recover and life.second is a_rollout and "the cluster has paused" in why):
+                violated(Invariant.AVAILABILITY, f"nobody serves while the bucket is away: {why}")
     life.bucket.outage = None
 
 

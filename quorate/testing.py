@@ -22,9 +22,10 @@ class that would harm its stored data.
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack
 from pathlib import Path
@@ -38,7 +39,8 @@ from quorate.machine_check import check_state_machine as check_state_machine
 from quorate.memory import MemoryClient as MemoryClient
 from quorate.replicated.calls.costs import RequestCount as RequestCount
 from quorate.replicated.calls.costs import count_requests as count_requests
-from quorate.replicated.shape_file import check_shape as check_shape
+from quorate.replicated.classes import Replicated, schema_of
+from quorate.replicated.schema.shape_file import check_file
 from storage.state_machine import StateMachine
 from transport.system import require_posix
 from transport.system.clock import real_monotonic
@@ -169,3 +171,25 @@ else:
         arguments = given if isinstance(given, tuple) else (1, given) if callable(given) else (given,)
         with Servers(*arguments) as servers:
             yield servers
+
+
+def check_shape(cls: type[Replicated], path: str | os.PathLike[str], *, accept: Iterable[str] = ()) -> None:
+    """Fail a test if a change to a class would harm the data that is already stored.
+
+    Call it from a test, as in `check_shape(Desk, "desk.shape.json")`, and commit the file that the first run writes.
+    The file records the types of the class, and sample rows from each version. The class must still read those rows as
+    it did before. If a change is harmful, the AssertionError names each affected field, the harm, and what you can do
+    about it.
+
+    A harmless or accepted change updates the file. If the environment variable CI is set, the file is never written,
+    and the test fails if the file is missing or out of date.
+
+    accept: The ids of the findings that you want to allow, copied from the error message. An id accepts only that one
+        change, so a later change to the same field is reported again. The ids in the `accept` of the class count too.
+    """
+    __tracebackhide__ = True
+    if Replicated not in getattr(cls, "__mro__", ()):
+        raise TypeError(f"check_shape takes a class that derives from Replicated, not {cls!r:.80}")
+    if isinstance(accept, str):
+        raise TypeError(f"accept must be a list, as in [{accept!r:.80}]")
+    check_file(schema_of(cls), path, accept)

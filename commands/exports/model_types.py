@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from commands.exports.model_values import check_scalar
-from quorate.replicated.encoding.leeway import schema_note, schema_notes
+from quorate.replicated.schema.coercions import schema_note, schema_notes
 
 TIME_ZONES: Final = {"AwareDatetime": "aware", "NaiveDatetime": "naive"}
 _OF_THE_CLOCK: Final = ("PastDate", "FutureDate", "PastDatetime", "FutureDatetime")

@@ -18,8 +18,8 @@ from commands.exports.lines import exact_number
 from commands.exports.rows import ExportRow, Shapes
 from commands.exports.shape_reader import ShapeReader, Takes
 from commands.exports.unread_members import UnreadMembers
-from quorate.replicated.encoding.leeway import CONVERTED, KEY, KEYS, LAX, ROW, RUST_ENGINE, SCHEMA, ShapeNote
 from quorate.replicated.encoding.shapes import Shape, Type
+from quorate.replicated.schema.coercions import CONVERTED, KEY, KEYS, LAX, ROW, RUST_ENGINE, SCHEMA, ShapeNote
 from storage.kv.messages.layout import KeyPath, key_path_of
 from transport.frozen_texts import MSGSPEC_PATH
 

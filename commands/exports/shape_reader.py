@@ -24,7 +24,8 @@ from commands.exports import model_values
 from commands.exports.model_types import TIME_ZONES, model_type
 from commands.exports.patterns import any_engine_matches, rust_matches
 from quorate.replicated.encoding.layout import KeyCodec
-from quorate.replicated.encoding.leeway import (
+from quorate.replicated.encoding.shapes import Shape, Type
+from quorate.replicated.schema.coercions import (
     CONVERTED,
     FLAG,
     KEY,
@@ -38,7 +39,6 @@ from quorate.replicated.encoding.leeway import (
     ShapeNote,
     enforced,
 )
-from quorate.replicated.encoding.shapes import Shape, Type
 
 _SCALARS: Final[dict[str, Any]] = {"None": None} | {
     one.__name__: one for one in (bool, int, float, str, bytes, Decimal, UUID, date, datetime, time, timedelta)

@@ -14,7 +14,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from quorate.replicated.encoding.leeway import (
+from quorate.replicated.encoding.shapes import ANY, Record, Shape, Type
+from quorate.replicated.schema.coercions import (
     CONVERTED,
     EXCLUDED,
     EXTRA_ALLOWED,
@@ -24,7 +25,6 @@ from quorate.replicated.encoding.leeway import (
     ROW,
     ShapeNote,
 )
-from quorate.replicated.encoding.shapes import ANY, Record, Shape, Type
 from storage.kv.messages.protocol import shown
 from transport.util.decoding import UNDECODABLE
 from transport.util.text import counted

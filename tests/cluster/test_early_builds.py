@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 
 from quorate import Replicated, SyncClient, Table
-from quorate.replicated import early_builds
-from quorate.replicated.calls import costs
+from quorate.replicated.calls import costs, early_builds
 from quorate.testing import count_requests
 from storage.kv.messages.layout import UNIQUE_MARK
 from tests.cluster.harness import generate

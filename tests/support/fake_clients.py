@@ -1,14 +1,14 @@
 """For a client that only pretends to be connected."""
 
-from quorate.replicated import admission
+from quorate.replicated.schema import gate
 
 
 class _AllOpen(dict):
     def setdefault(self, declared, _default=None):
-        return {f"replicated/~shape.{declared.name}": admission.Admission(declared, "", key="")}
+        return {f"replicated/~shape.{declared.name}": gate.SchemaGate(declared, "", key="")}
 
 
 def pretend_open(client):
     """Its classes are not inspected, because an inspection goes past the `read` that such a client overrides."""
     client.is_open = True
-    admission._of(client).by_class = _AllOpen()
+    gate._of(client).by_class = _AllOpen()

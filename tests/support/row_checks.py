@@ -20,9 +20,9 @@ from commands.exports import patterns
 from commands.exports.model_types import model_type
 from commands.exports.row_check import RowCheck
 from commands.exports.rows import Shapes
-from quorate.replicated.encoding.leeway import leeway_of
 from quorate.replicated.encoding.shapes import describe
 from quorate.replicated.encoding.values import to_json
+from quorate.replicated.schema.coercions import leeway_of
 from storage.kv.messages.layout import KeyPath
 
 Role = IntEnum("Role", ["MEMBER", "ADMIN"])

@@ -22,9 +22,9 @@ from quorate.errors import LeaseLost
 from quorate.internals import awaits_founders, loop_of, release
 from quorate.key_value import check_key, check_ttl
 from quorate.lock import check_name
-from quorate.replicated.admission import until_admitted
 from quorate.replicated.calls.client_loop import call_soon, is_on_loop, submit, wait_for
 from quorate.replicated.calls.fence import FENCE, ClaimFence, Fence
+from quorate.replicated.schema.gate import until_schemas_checked
 from quorate.replicated.workers.background import Background, until_stop
 from quorate.replicated.workers.django_connections import await_as_request, call_as_request
 from quorate.sync_client import AnyClient
@@ -145,7 +145,7 @@ class singleton(Background):  # noqa: N801 - it is used like a function, as cont
         assert task is not None
         while client.is_open:
             run = None
-            await until_admitted(client)
+            await until_schemas_checked(client)
             try:
                 async with client.lock(self._name, ttl_s=self._ttl_s, value=holder) as lock:
                     run = _WorkThread(Fence(self._name, lock))

@@ -14,10 +14,10 @@ from pydantic import BaseModel
 
 from quorate import Replicated, Table, command, query, run_query
 from quorate.memory import memory_of
-from quorate.replicated.classes import shape_of
-from quorate.replicated.encoding.leeway import leeway_of
+from quorate.replicated.classes import schema_of
 from quorate.replicated.encoding.shapes import describe
 from quorate.replicated.encoding.values import to_json
+from quorate.replicated.schema.coercions import leeway_of
 from quorate.testing import MemoryClient
 from tests.support.pages import commands, programs
 
@@ -87,7 +87,7 @@ def test_the_manuals_commands_correct_row_7(play, client):
     exec(programs("docs/applications/change-a-class.md#Change many rows")[0].partition("shop = Shop")[0], page)
     shop = page["Shop"].on(client)
     shop.add(range(5, 9))
-    client.kv.put("replicated/~shape.shop", to_json([{"by": "Shop", "shape": shape_of(page["Shop"])}]))
+    client.kv.put("replicated/~shape.shop", to_json([{"by": "Shop", "shape": schema_of(page["Shop"]).shape()}]))
     outputs = [
         play.text(*shlex.split(line)[1:])
         for line in commands("docs/applications/change-a-class.md#Look at one row, and correct it")

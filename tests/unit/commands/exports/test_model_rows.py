@@ -19,7 +19,7 @@ from pydantic import AwareDatetime, BeforeValidator, Field, HttpUrl, SkipValidat
 from pydantic_core import SchemaError
 
 from commands.exports.rows import ExportRow
-from quorate.replicated.encoding.leeway import leeway_of
+from quorate.replicated.schema.coercions import leeway_of
 from tests.support.row_checks import (
     RECORDS,
     VALUES,

@@ -12,7 +12,7 @@ from pydantic import BaseModel, model_validator
 
 from quorate import Counter, Replicated, Table
 from quorate.replicated.encoding.shapes import describe
-from quorate.replicated.stored_shapes import StoredShape
+from quorate.replicated.schema.registry import StoredShape
 from storage.backup.file_format import BackupWriter, Head
 from tests.support.command import typed
 from tests.support.exports import sql

@@ -6,7 +6,7 @@ import re
 import pytest
 
 from quorate import Duplicate, change_rows, consume
-from quorate.replicated.classes import shape_of
+from quorate.replicated.classes import schema_of
 from quorate.replicated.workers.timetable import _identity
 from quorate.testing import MemoryClient, check_shape
 from tests.support.waiting import wait_until
@@ -77,7 +77,7 @@ def test_old_and_new_code_share_rows_and_indexes(client, kind, caplog):
     change_rows(new, two.Bank.wallets, lambda _bank, _key, _row: None, name=None)
     assert not new.ask(lambda bank: [*bank.wallets.by("mobile").missing()])
     assert (revision(client), caplog.messages) == (before, [])
-    assert shape_of(two.Bank) == shape_of(one.Bank)
+    assert schema_of(two.Bank).shape() == schema_of(one.Bank).shape()
 
 
 @pytest.mark.parametrize("kind", NAMED_KINDS)
@@ -187,7 +187,7 @@ def test_a_generic_record_is_renamed_for_all_type_arguments(client, base, guest)
     client.kv.put(PREFIX + "guests/ann", '{"owner":"ann","phone":"5"}')
     two.Bank.on(client).do(lambda bank: setattr(bank.guests["ann"], "mobile", bank.guests["ann"].mobile + "6"))
     assert stored(client, PREFIX + "guests/ann") == {"owner": "ann", "phone": "56"}
-    assert shape_of(two.Bank) == shape_of(one.Bank)
+    assert schema_of(two.Bank).shape() == schema_of(one.Bank).shape()
 
 
 def test_a_queue_of_the_same_record_and_a_watch_follow_the_rename(client):

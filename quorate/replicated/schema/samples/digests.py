@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from quorate.replicated.encoding.shapes import Shape
 from quorate.replicated.encoding.values import ValueCodec, to_json
-from quorate.replicated.samples.meanings import is_literal, without_name
-from quorate.replicated.samples.trees import ABSENT, children, leaves, text_of
+from quorate.replicated.schema.samples.meanings import is_literal, without_name
+from quorate.replicated.schema.samples.trees import ABSENT, children, leaves, text_of
 
 _DIGITS: Final = 4
 """So few that countless texts share each digest. A longer one would let a reader confirm the guess of a password."""
@@ -24,7 +24,7 @@ _DIGEST: Final = re.compile(f"<digest [0-9a-f]{{{_DIGITS}}}>")
 _EMPTY_BYTES: Final = repr(b"")
 
 
-class Concealer:
+class Redactor:
     """Replaces the computed defaults of one field's rows with digests."""
 
     def __init__(self, codec: ValueCodec, shape: Shape) -> None:

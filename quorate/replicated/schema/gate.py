@@ -1,4 +1,4 @@
-"""Lets a class serve only once inspection.py has found that it fits the stored data.
+"""Lets a class serve only once store_check.py has found that it fits the stored data.
 
 A client inspects each class once, before its first call. Only a refusal is checked again, so that a process recovers
 when the rows have been repaired. An outage gives no verdict: the call fails as any call would, and the next one asks
@@ -24,9 +24,8 @@ from quorate.internals import async_client, finish_before_close, granted_prefixe
 from quorate.memory import AsyncMemoryClient
 from quorate.replicated.calls.client_loop import submit
 from quorate.replicated.encoding.layout import instance_prefix
-from quorate.replicated.encoding.misreadings import Rename
-from quorate.replicated.inspection import Inspection
-from quorate.replicated.stored_shapes import Declaration
+from quorate.replicated.schema.registry import ClassSchema
+from quorate.replicated.schema.store_check import StoreCheck
 from quorate.sync_client import AnyClient
 from storage.kv.messages.layout import shape_keys
 from transport.client.errors import ClientError, NoLeader, OutcomeUnknown, Overloaded, Unreachable
@@ -45,22 +44,21 @@ _PASSING: Final = (NoLeader, OutcomeUnknown, Overloaded, StoreFull, Unreachable)
 _log = logger("quorate.calls")
 
 
-class Admission:
+class SchemaGate:
     """Whether one client may use one class. It must not refer to that client, which would then never be freed.
 
     key: where the class's shapes are; "" if the client may read none, and so cannot check.
     is_stale: whether it admits only the queries that need no quorum.
     """
 
-    def __init__(self, declared: Declaration, prefix: str, key: str, *, is_stale: bool = False) -> None:
+    def __init__(self, declared: ClassSchema, prefix: str, key: str, *, is_stale: bool = False) -> None:
         self.declared, self._prefix, self._key, self._is_stale = declared, prefix, key, is_stale
         self.is_open = self.has_verdict = self.is_stored = not key
         self.refusal: HarmfulChange | None = None
-        self.of_stale = self if is_stale else Admission(declared, prefix, key, is_stale=True)
+        self.of_stale = self if is_stale else SchemaGate(declared, prefix, key, is_stale=True)
         self._task: asyncio.Task[Exception | None] | None = None
-        self._inspection: Inspection | None = None
+        self._inspection: StoreCheck | None = None
         self._again_at, self._is_used = 0.0, False
-        self._renames: list[Rename] = []
 
     def begin(self, client: Client) -> None:
         """Begin an inspection if one is due, from any thread."""
@@ -72,7 +70,7 @@ class Admission:
 
     async def _begin(self, client: Client) -> None:
         if self._is_due():
-            self._inspection = Inspection(client, self.declared, self._prefix, is_stale=self._is_stale)
+            self._inspection = StoreCheck(client, self.declared, self._prefix, is_stale=self._is_stale)
             self._task = spawn(client, self._inspect(client, self._inspection))
             self._task.add_done_callback(self._forget)
 
@@ -107,7 +105,7 @@ class Admission:
             "waiting for the cluster. Try again; nothing was written"
         )
 
-    async def _inspect(self, client: Client, inspection: Inspection) -> Exception | None:
+    async def _inspect(self, client: Client, inspection: StoreCheck) -> Exception | None:
         began, label = monotonic(), self.declared.cls.__name__
         try:
             if not (self._is_used or await inspection.has_shapes()):
@@ -124,7 +122,7 @@ class Admission:
             return error.with_traceback(None)
         except Exception as error:  # Such as a list in the format of a later release. It is no reason to refuse.
             _log.warning("could not compare %s with the stored data: %r", label, error)
-        self.refusal, self._renames = None, inspection.renames
+        self.refusal = None
         self.is_open = self.has_verdict = self.of_stale.is_open = True
         if inspection.brings_index and not self._is_stale:
             self.declared.early_builds.begin_everywhere(client, self._prefix)
@@ -136,7 +134,7 @@ class Admission:
         if self.is_stored or is_uwsgi_master() or not any(key.startswith(prefix) for key in written):
             return
         with suppress(ClientError):  # The call has committed, so nothing here may make it fail.
-            future = submit(client, partial(self.declared.store, client, self._key, self._renames))
+            future = submit(client, partial(self.declared.store, client, self._key))
             self.is_stored = True
             future.add_done_callback(self._end_storing)
             finish_before_close(client, future)
@@ -148,10 +146,10 @@ class Admission:
             _log.debug("could not store the shape of %s: %r", self.declared.cls.__name__, error)
 
 
-class Unadmitted(BaseException):
+class SchemaUnchecked(BaseException):
     """Stops a method that calls into a class without a verdict. Its caller waits for that, and runs it again."""
 
-    def __init__(self, admission: Admission) -> None:
+    def __init__(self, admission: SchemaGate) -> None:
         self.admission = admission
 
 
@@ -159,13 +157,13 @@ class _OfClient:
     """The admissions of one client."""
 
     def __init__(self) -> None:
-        self.by_class: dict[Declaration, dict[str, Admission]] = {}
+        self.by_class: dict[ClassSchema, dict[str, SchemaGate]] = {}
         self.was_asked = self.has_been_ready = False
-        self.plainly_fitting: set[Declaration] = set()
+        self.plainly_fitting: set[ClassSchema] = set()
 
 
 _clients: Final[WeakKeyDictionary[Client, _OfClient]] = WeakKeyDictionary()
-DECLARED: Final[WeakSet[Declaration]] = WeakSet()
+DECLARED: Final[WeakSet[ClassSchema]] = WeakSet()
 """The classes of this process that have a name."""
 
 
@@ -173,16 +171,16 @@ def _of(client: Client) -> _OfClient:
     return _clients.get(client) or _clients.setdefault(client, _OfClient())
 
 
-def admission_of(client: Client, declared: Declaration, prefix: str) -> Admission:
+def schema_gate_of(client: Client, declared: ClassSchema, prefix: str) -> SchemaGate:
     """The admission for an instance. The instances share one, unless the client's key is limited to some of them."""
     granted = granted_prefixes(client)
     # The shapes are as far from the rows as the rights allow, because a program may list or watch its class's prefix.
     key = next((key for key in shape_keys(prefix) if key.startswith(granted)), "")
     admissions = _of(client).by_class.setdefault(declared, {})
-    return admissions.get(key) or admissions.setdefault(key, Admission(declared, prefix, key))
+    return admissions.get(key) or admissions.setdefault(key, SchemaGate(declared, prefix, key))
 
 
-def are_classes_admitted(caller: AnyClient) -> bool:
+def are_schemas_checked(caller: AnyClient) -> bool:
     """Whether the program may serve with this client. It begins the inspections that are due.
 
     The first time, a blocking client waits briefly for their verdicts, because otherwise each worker that a web server
@@ -195,7 +193,7 @@ def are_classes_admitted(caller: AnyClient) -> bool:
         own = _of(client)
         if not own.has_been_ready:
             for declared, prefix in _classes_to_expect({one.name for one in own.by_class.copy()}):
-                admission_of(client, declared, prefix)
+                schema_gate_of(client, declared, prefix)
         waiting = _begin_all(client)
         if not own.was_asked and caller is not client:
             own.was_asked, until = True, monotonic() + _FIRST_VERDICTS_S
@@ -216,9 +214,9 @@ async def look_ahead(client: Client, *, waits: bool) -> None:
     waits: whether to wait briefly for the result.
     """
 
-    async def look(declared: Declaration, prefix: str) -> None:
+    async def look(declared: ClassSchema, prefix: str) -> None:
         with suppress(Exception):  # The inspection will meet the same error, and knows what to do with it.
-            if await Inspection(client, declared, prefix, is_stale=False).plainly_fits():
+            if await StoreCheck(client, declared, prefix, is_stale=False).plainly_fits():
                 _of(client).plainly_fitting.add(declared)
 
     looks = [spawn(client, look(declared, prefix)) for declared, prefix in _classes_to_expect(set())]
@@ -226,13 +224,13 @@ async def look_ahead(client: Client, *, waits: bool) -> None:
         await asyncio.wait(looks, timeout=_FIRST_VERDICTS_S)
 
 
-def _classes_to_expect(used_names: set[str]) -> list[tuple[Declaration, str]]:
+def _classes_to_expect(used_names: set[str]) -> list[tuple[ClassSchema, str]]:
     """The one class of each other name, and the prefix of its default instance.
 
     A program may make its objects only in its requests, so a class without any object counts too. Among several classes
     of one name, some may be there only for a migration or a test.
     """
-    by_name, found = defaultdict[str, list[Declaration]](list), []
+    by_name, found = defaultdict[str, list[ClassSchema]](list), []
     for declared in DECLARED.copy():
         by_name[declared.name].append(declared)
     for name in by_name.keys() - used_names:
@@ -243,7 +241,7 @@ def _classes_to_expect(used_names: set[str]) -> list[tuple[Declaration, str]]:
     return found
 
 
-def _begin_all(client: Client) -> list[Admission]:
+def _begin_all(client: Client) -> list[SchemaGate]:
     """Begin the inspections that are due. Returns the admissions that are refused or have no verdict."""
     admissions = (one for some in _of(client).by_class.copy().values() for one in some.copy().values())
     waiting = [one for one in admissions if one.refusal or not one.has_verdict]
@@ -257,7 +255,7 @@ def has_refusal(client: Client) -> bool:
     return any(one.refusal for one in _begin_all(client))
 
 
-async def until_admitted(client: Client) -> None:
+async def until_schemas_checked(client: Client) -> None:
     """Wait until no class of a client is in doubt. A refused release must leave the background work to the old one."""
     pause_s = _POLL_S
     with suppress(Unreachable):

@@ -12,7 +12,7 @@ from string import printable
 from typing import Any, Final, Literal, NamedTuple
 
 from quorate.replicated.encoding.shapes import Shape, Type
-from quorate.replicated.samples.trees import ABSENT, TreePath, children
+from quorate.replicated.schema.samples.trees import ABSENT, TreePath, children
 
 FILLER: Final = "9"
 """Long texts repeat it.  No change of case affects it."""

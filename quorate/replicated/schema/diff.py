@@ -164,7 +164,8 @@ class _ReadCheck:
             return Finding(path, self._harm, f"{what} is new", _TWO_RELEASES)
         if self._is_upgrade:
             # Bytes are stored as text, so each of the two may be read as the other.
-            is_silent = (option.kind == "bytes") != any(one.kind == "bytes" for one in read.options())
+            reads_bytes = any(one.kind == "bytes" for one in read.options())
+            is_silent = option.kind != "None" and (option.kind == "bytes") != reads_bytes
             return Finding(path, self._harm, f"{written} became {read}", _MIGRATE, is_silent=is_silent)
         is_wider = all(_is_kind_read(old, written.options()) for old in read.options())
         return Finding(path, self._harm, f"{read} became {written}", _TWO_RELEASES if is_wider else _MIGRATE)

@@ -10,7 +10,7 @@ from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
 
 from quorate.replicated.encoding.index_layout import IndexLayout
-from quorate.replicated.encoding.shape_changes import Finding, Harm
+from quorate.replicated.schema.diff import Finding, Harm
 
 
 def unenforced_in(table: str, row_type: Any, layouts: Iterable[IndexLayout]) -> Iterator[Finding]:

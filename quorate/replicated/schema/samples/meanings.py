@@ -22,7 +22,7 @@ from typing import Any, Final, get_args
 import msgspec
 
 from quorate.replicated.encoding.values import field_names, nested, to_json
-from quorate.replicated.samples.trees import text_of
+from quorate.replicated.schema.samples.trees import text_of
 
 VARIES: Final = "<varies>"
 """Stands for a value that differs at each read or each start."""

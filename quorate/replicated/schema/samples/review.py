@@ -21,13 +21,13 @@ from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from quorate.replicated.encoding.index_layout import IndexLayout
-from quorate.replicated.encoding.shape_changes import Finding, Harm
 from quorate.replicated.encoding.shapes import Shape, Type
 from quorate.replicated.encoding.values import ValueCodec, to_json
-from quorate.replicated.samples.candidates import Candidates
-from quorate.replicated.samples.digests import Concealer, has_digests, revealed
-from quorate.replicated.samples.history import History, Sample, Version, pack, unpack
-from quorate.replicated.samples.meanings import (
+from quorate.replicated.schema.diff import Finding, Harm
+from quorate.replicated.schema.samples.candidates import Candidates
+from quorate.replicated.schema.samples.digests import Redactor, has_digests, revealed
+from quorate.replicated.schema.samples.history import History, Sample, Version, pack, unpack
+from quorate.replicated.schema.samples.meanings import (
     VARIES,
     is_literal,
     is_same,
@@ -37,8 +37,8 @@ from quorate.replicated.samples.meanings import (
     sort_key,
     without_name,
 )
-from quorate.replicated.samples.trees import ABSENT, TreePath, children, diff, get, leaves, patched, put, text_of
-from quorate.replicated.samples.writer import Writer, refusal
+from quorate.replicated.schema.samples.trees import ABSENT, TreePath, children, diff, get, leaves, patched, put, text_of
+from quorate.replicated.schema.samples.writer import Writer, refusal
 
 _EXAMPLES: Final = 3
 _KEEP_VALUES: Final = "give each member the value that it had"
@@ -90,7 +90,7 @@ class Review:
         self._members: dict[str, set[str]] = defaultdict(set)
         self._varies: set[str] = set()
         self._fresh: list[Any] = []
-        self._concealer = Concealer(subject.codec, new)
+        self._concealer = Redactor(subject.codec, new)
 
     def run(self, history: History | None, varies: Collection[str]) -> tuple[list[Finding], History]:
         """The findings, and the history once they are accepted.  None stands for a past that has left no samples."""

@@ -54,10 +54,10 @@ class Position:
 class Spool:
     """A backup in a file on this server."""
 
-    def __init__(self, file: BinaryIO, head: Head, level: int) -> None:
+    def __init__(self, file: BinaryIO, head: Head) -> None:
         self.file, self.head = file, head
         self.size = 0
-        self._writer = BackupWriter(file, head, level=level)
+        self._writer = BackupWriter(file, head, compress=True)
         self._hash = sha256(head.app.encode())
 
     @property
@@ -140,7 +140,7 @@ class OwnCopy:
         cluster_id, made_at = self._identity.cluster_id, self._identity.time_of_day()
         head = Head(revision, cluster_id, made_at, __version__, app, time_ms, None, position.doubt, final)
         async with self.scratch_file() as file:
-            spool = Spool(file, head, (await self._status()).level)
+            spool = Spool(file, head)
             await in_thread(partial(spool.add, page))
             while page.next:
                 page = await self._page(view, page.next)

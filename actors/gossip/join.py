@@ -551,7 +551,6 @@ class JoinHandshake:
                 self._shared.cluster_id,
                 code,
                 reason,
-                knows_neighbours=True,
                 is_replaced=self._shared.is_replaced(),
                 is_empty=self._shared.is_empty(),
                 succession=self._shared.succession(),

@@ -356,8 +356,6 @@ class JoinRefused(Struct, frozen=True):
     cluster_id: str
     code: str
     reason: str
-    knows_neighbours: bool = False
-    """Always true. Without it, 0.10.0 would doubt that OTHER_CLUSTER means a second cluster."""
     is_replaced: bool = False
     is_empty: bool = False
     succession: Succession | None = None

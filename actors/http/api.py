@@ -27,7 +27,6 @@ from actors.gateway.admission.request_limits import TIMEOUT_MAX_S
 from actors.gateway.data.watches import WATCH
 from actors.gateway.operations.methods import method_samples
 from actors.gateway.operations.metrics import table_samples
-from actors.gateway.operations.verdict import with_verdict
 from actors.http.backlog import WAIT_S, JobBacklog
 from actors.http.callers import CALLER
 from actors.http.checks import ApiError
@@ -355,7 +354,7 @@ class HttpApi:
         report: dict[str, Any] = await self._ask(request, "health", _readable(request))
         caller = request[CALLER]
         if not (caller.is_shut_out or caller.admission.closes_http):
-            return with_verdict(report)
+            return report
         # Details name servers, addresses and paths, and may quote what a state machine has raised.
         checks = [{**check, "detail": "ok" if check["ok"] else "see `quorate health`"} for check in report["checks"]]
         return {"healthy": report["healthy"], "ready": report["ready"], "checks": checks}

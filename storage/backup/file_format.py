@@ -24,7 +24,7 @@ do not change how it is restored. So earlier releases may pass over them.
 A backup for etcd's clients begins with QUORATE BACKUP 3. It has the blocks of the first kind, and then what those
 clients look for: zeros up to a multiple of 512 bytes, and the SHA-256 of all bytes so far.
 
-From level 10 on, a backup of either kind begins with QUORATE BACKUP 4, and each payload is a zstd frame that states its
+A compressed backup of either kind begins with QUORATE BACKUP 4, and each payload is a zstd frame that states its
 size. The length and the CRC are those of the frame, so damage is found before anything is unpacked.
 
 The CRC of a block goes on from that of the block before it, so a block cannot be missing, repeated or moved unnoticed.
@@ -43,7 +43,6 @@ import msgspec
 from zstandard import ZstdCompressor, ZstdDecompressor, ZstdError, frame_content_size
 
 from storage.kv.state.records import REVISION_MAX, are_whole, deadline_of, deadlines_in
-from storage.levels import COMPRESSED_BACKUPS_LEVEL
 from transport.errors import QuorateError
 from transport.util.decoding import Decode, decoder
 
@@ -197,18 +196,17 @@ class _Digest:
 class BackupWriter:
     """Writes one backup. What it raises is the file's OSError.
 
-    level: that of the cluster, if the file is to be kept; it decides the format. with_digest: for etcd's clients, and
-    only of keys.
+    compress: for a file that is to be kept. with_digest: for etcd's clients, and only of keys.
     """
 
-    def __init__(self, file: Output, head: Head, *, level: int = 0, with_digest: bool = False) -> None:
+    def __init__(self, file: Output, head: Head, *, compress: bool = False, with_digest: bool = False) -> None:
         self.head = head
         self.keys = 0
         self.bytes = 0
         self._file = file
         self._crc = 0
         self._digest = _Digest() if with_digest else None
-        self._zstd = ZstdCompressor(level=1) if level >= COMPRESSED_BACKUPS_LEVEL and not with_digest else None
+        self._zstd = ZstdCompressor(level=1) if compress and not with_digest else None
         plain = DIGEST_MAGIC if with_digest else STATE_MAGIC if head.app else MAGIC
         self._write(COMPRESSED_MAGIC if self._zstd else plain)
         self._block(head)

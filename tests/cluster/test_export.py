@@ -260,7 +260,7 @@ def test_without_a_shape_an_index_is_unique_unless_rows_share_a_value(server, cl
     done = attempt(server, "import", file)
     assert (done.json["added"], done.json["taken"], "add --not-unique users.email" in done.err) == (3, 1, True)
     assert "quorate index drop" in attempt(server, "import", file, "--not-unique", "users.email").err
-    client.kv.delete(next(key for key in server.state() if key.endswith(".unique")))  # as at level 9
+    client.kv.delete(next(key for key in server.state() if key.endswith(".unique")))  # as 0.10.0 has left it
     assert counts(server, "import", file, "--not-unique", "users.email") == {"added": 1, "unchanged": 3}
 
 
@@ -558,10 +558,10 @@ class Stall(Replicated, name="stall"):
         self.items[1] = Item(price=Decimal(5))
 
 
-@pytest.mark.parametrize("exporter", ["this", "previous"])
-def test_unreadable_rows_of_a_model_come_back_unless_they_are_edits(server, client, file, previous, exporter):
-    def run_previous(verb):
-        line = [*previous, verb, str(file), "--address", server.address]
+@pytest.mark.parametrize("exporter", ["this", "0.10.0"])
+def test_unreadable_rows_of_a_model_come_back_unless_they_are_edits(server, client, file, previous, level_9, exporter):
+    def run_release(program, verb):
+        line = [*program, verb, str(file), "--address", server.address]
         subprocess.run(line, check=True, capture_output=True, timeout=DEADLINE_S)
 
     stall = Stall.on(client)
@@ -569,13 +569,13 @@ def test_unreadable_rows_of_a_model_come_back_unless_they_are_edits(server, clie
     wait_until("the shape is stored", lambda: client.kv.get("replicated/~shape.stall"))
     items = "replicated/stall/default/items/"
     client.kv.put_many(broken := {f"{items}{2:020}": b'{"price":"19,90"}', f"{items}{3:020}": b'{"price":"-1"}'})
-    if exporter == "previous":
-        run_previous("export")
+    if exporter == "0.10.0":
+        run_release(level_9, "export")
     else:
         counts(server, "export", file)
     exported = file.read_bytes()
     delete_instance(stall)
-    # An earlier export does not show whether a wrong price is an edit, but it would have marked a missing price.
+    # An export of 0.10.0 does not show whether a wrong price is an edit, but it would have marked a missing price.
     for edit in (b'{"price":"5,00"}', b'{"price":"-5"}', b"{}") if exporter == "this" else (b"{}",):
         file.write_bytes(exported.replace(b'{"price":"5"}', edit))
         assert f"the class cannot read {items}{1:020}" in attempt(server, "import", file).error
@@ -584,7 +584,7 @@ def test_unreadable_rows_of_a_model_come_back_unless_they_are_edits(server, clie
     assert done.json["added"] == 3
     assert all(server.get(key) == value for key, value in broken.items())
     delete_instance(stall)
-    run_previous("import")
+    run_release(previous, "import")
     assert all(server.get(key) == value for key, value in broken.items())
 
 

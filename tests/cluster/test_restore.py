@@ -167,8 +167,8 @@ def test_a_subclass_of_the_store_begins_a_new_epoch_too(cluster, tmp_path):
 
 @pytest.mark.long
 def test_an_earlier_release_restores_a_backup_of_this_one(cluster, previous, tmp_path):
-    """That is a way back while the level is held. This release's command does it too."""
-    server, file = cluster.add("--max-level", "9"), str(tmp_path / "b")
+    """That is the way back after the level has risen. This release's command does it too."""
+    server, file = cluster.add(), str(tmp_path / "b")
     server.start()
     cluster.agree()
     with SyncClient(server.address, timeout_s=DEADLINE_S) as client:

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import pytest
 
 from quorate import Duplicate, Replicated, SyncClient, Table, command, query
-from storage.levels import LEVEL, SERVED_LEVEL
+from storage.levels import LEVEL
 from tests.cluster.harness import generate
 from tests.support.command import run
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -62,19 +62,20 @@ def test_the_old_release_is_refused_until_the_index_is_dropped_from_all_tenants(
         assert len(Old.on(client, tenants[7]).emails()) == 602
 
 
-def test_duplicates_from_the_lower_level_stay_are_named_and_survive_a_tenants_restore(cluster, tmp_path):
+def test_duplicates_that_are_older_than_the_rule_stay_are_named_and_survive_a_tenants_restore(cluster, tmp_path):
     cluster.key = generate(tmp_path / "cluster.key")
     rights = "--client-of", str(cluster.key), "--role", "write", "--prefix", "replicated/site/"
     tenant, backup = generate(tmp_path / "tenant.key", *rights), str(tmp_path / "backup")
     server = cluster.add()
-    server.variables["QUORATE_MAX_LEVEL"] = str(SERVED_LEVEL)
     server.start()
     with SyncClient(server.address, key=tenant, timeout_s=DEADLINE_S) as client:
         New.on(client).sign_up("ann", "ann@x")
+        marks = [key for key in server.state() if key.endswith(".unique")]
+        for mark in marks:
+            assert server.cli("kv", "delete", mark).code == 0
         Old.on(client).sign_up("bob", "ann@x")
-        server.stop()
-        del server.variables["QUORATE_MAX_LEVEL"]
-        server.start()
+        for mark in marks:
+            server.put(mark, "")
         wait_until("health names the rows", lambda: "users/ann' and 'replicated/site" in server.cli("health").out)
         assert server.cli("backup", backup).code == 0
 

@@ -9,6 +9,7 @@ from attrs import evolve
 
 from actors.config import RAFT_TIMING
 from actors.console.views import health_view
+from actors.gateway.operations.verdict import with_verdict
 from actors.raft.core.leader import BATCH_BYTES, WINDOW_MESSAGES
 from tests.simulation import timed_cluster
 from tests.simulation.agreement import why_not_agreed
@@ -71,7 +72,7 @@ def longest_read_s(cluster, seconds):
 
 def failed_checks(process):
     """The lines that the command `health` marks as failed."""
-    lines = health_view(Lifecycle(process).health()).splitlines()
+    lines = health_view(with_verdict(Lifecycle(process).health())).splitlines()
     return {line[3:].partition(":")[0] for line in lines if line.startswith("[-]") and "UNHEALTHY" in lines[0]}
 
 

@@ -78,6 +78,12 @@ def level_3(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
 
 
 @pytest.fixture(scope="session")
+def level_9(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
+    """The command line of 0.10.0, the last release below level 10."""
+    return _program(tmp_path_factory, "0.10.0")
+
+
+@pytest.fixture(scope="session")
 def previous(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
     """The command line of the release before this one."""
     return _program(tmp_path_factory, PREVIOUS)

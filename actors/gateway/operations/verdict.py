@@ -7,12 +7,10 @@ from typing import Any
 
 
 def with_verdict(health: Mapping[str, Any]) -> dict[str, Any]:
-    """The answer to `health` with its `verdict` and `faults`.  Servers of the previous release send it without them.
+    """The answer to `health` with its `verdict` and `faults`.
 
     faults: failed checks that make the verdict "unhealthy" but fail no probe, because a restart would not end them.
     """
-    if "verdict" in health:
-        return dict(health)
     found = [
         *(("replicas", line) for line in health.get("differences", ())),
         *(("cluster", line) for line in health.get("other_clusters", ())),

@@ -12,17 +12,13 @@ from transport.wire import message
 
 @message("raft.compare")
 class CompareReplicas(Struct, frozen=True, array_like=True):
-    """The leader asks for the results of the entries behind ``after`` up to ``index``, and maybe the state there.
-
-    counts_copies: always true. Without it, 0.10.0 would hold back the digest of a store that came from a snapshot.
-    """
+    """The leader asks for the results of the entries behind ``after`` up to ``index``, and maybe the state there."""
 
     term: int
     round: int
     after: int
     index: int
     with_state: bool
-    counts_copies: bool = False
 
 
 @message("raft.digests")

@@ -2,6 +2,7 @@
 
 from actors.console.views import health_view, status_view
 from actors.gateway.operations.status import ServerStatus
+from actors.gateway.operations.verdict import with_verdict
 from actors.progress import Progress, Tracker, Work
 from actors.raft.status import RaftStatus
 
@@ -53,4 +54,4 @@ def test_status_and_health_print_the_progress():
     health = {"node": "a", "healthy": True, "ready": True, "checks": [], "progress": status["progress"]}
 
     assert "work: 40% done, about 12 s left" in status_view(status)
-    assert "work: 40% done, about 12 s left" in health_view(health)
+    assert "work: 40% done, about 12 s left" in health_view(with_verdict(health))

@@ -24,10 +24,10 @@ PAGES: list[list[Pair]] = [[("a", b"1"), ("ä/b", b"\xff\x00")], [("c", b"")], [
 HEAD = Head(17, "c1", 1.5, "1.0")
 
 
-def written(*, with_digest: bool = False, level: int = 9) -> bytes:
+def written(*, with_digest: bool = False, compress: bool = False) -> bytes:
     """A backup of three pages."""
     file = BytesIO()
-    writer = BackupWriter(file, HEAD, with_digest=with_digest, level=level)
+    writer = BackupWriter(file, HEAD, with_digest=with_digest, compress=compress)
     for page in PAGES:
         writer.add(page)
     writer.end()
@@ -58,11 +58,11 @@ def test_a_backup_for_etcds_clients_ends_with_its_digest() -> None:
             read(bytes(damaged))
 
 
-def test_a_backup_is_compressed_only_at_a_level_that_no_earlier_release_knows():
-    assert read(written(level=10)) == read(written())
-    assert len(written(level=10)) < 300 < 5_000 < len(written())
+def test_a_backup_is_compressed_unless_it_is_for_etcds_clients():
+    assert read(written(compress=True)) == read(written())
+    assert len(written(compress=True)) < 300 < 5_000 < len(written())
     assert written().startswith(b"QUORATE BACKUP 1\n")
-    assert written(level=10, with_digest=True) == written(with_digest=True)
+    assert written(compress=True, with_digest=True) == written(with_digest=True)
 
 
 @pytest.mark.parametrize("states_size", [True, False])
@@ -72,10 +72,10 @@ def test_a_block_is_not_unpacked_unless_it_is_known_to_be_small(states_size):
         read(b"QUORATE BACKUP 4\n" + struct.pack(">II", len(frame), crc32(frame)) + frame)
 
 
-@pytest.mark.parametrize(("with_digest", "level"), [(False, 9), (True, 9), (False, 10)])
-def test_a_backup_cut_off_anywhere_is_refused(with_digest: bool, level: int) -> None:
+@pytest.mark.parametrize(("with_digest", "compress"), [(False, False), (True, False), (False, True)])
+def test_a_backup_cut_off_anywhere_is_refused(with_digest: bool, compress: bool) -> None:
     """At every byte: the end alone says that nothing is missing."""
-    whole = written(with_digest=with_digest, level=level)
+    whole = written(with_digest=with_digest, compress=compress)
     for length in range(len(whole)):
         with pytest.raises(BackupError, match="file is"):
             read(whole[:length])
@@ -100,11 +100,11 @@ def test_what_became_of_a_backup(data: bytes, why: str) -> None:
         read(data)
 
 
-@pytest.mark.parametrize("level", [9, 10])
-def test_a_changed_byte_is_found(seed: int, level: int) -> None:
+@pytest.mark.parametrize("compress", [False, True])
+def test_a_changed_byte_is_found(seed: int, compress: bool) -> None:
     """One bit of any byte, the first hundred and a thousand others."""
     rng = random.Random(seed)
-    whole = written(level=level)
+    whole = written(compress=compress)
     for at in [*range(100), *rng.choices(range(len(whole)), k=1_000)]:
         damaged = bytearray(whole)
         damaged[at] ^= 1 << rng.randrange(8)

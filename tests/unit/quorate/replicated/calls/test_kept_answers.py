@@ -21,7 +21,7 @@ from quorate.replicated.transactions.transaction import Transaction
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.commit_protocol import Fetch, KeptFetch
 from storage.kv.messages.keys import prefix_span
-from storage.kv.messages.protocol import Failed, Put, decode_query, decode_result, encode
+from storage.kv.messages.protocol import Failed, Put, decode_result, encode
 from storage.kv.state import keyspace
 from storage.kv.store import KeyValueStore, Work
 from storage.kv.tables import kept_fetches
@@ -293,15 +293,10 @@ def test_other_rights_begin_a_new_shelf(world):
 
 
 @pytest.mark.parametrize("refusal", [None, encode(Failed("bad_request", "unknown"))])
-def test_a_server_that_knows_only_plain_fetches_gets_those(world, refusal):
-    def old(request, *_):
-        return refusal if type(decode_query(request)) is KeptFetch else world.read(request)
-
-    assert world.ask(STALL.rows, 0, read=old) is None
-    assert [world.ask(STALL.rows, 0, read=old).value for _ in range(2)] == [[Fruit(1)]] * 2
-    world.now += 10
-    assert all(world.ask(STALL.rows, 0) for _ in range(2))
-    assert world.requests == 3
+def test_a_fetch_that_the_server_refuses_keeps_nothing(world, refusal):
+    assert world.ask(STALL.rows, 0, read=lambda *_: refusal) is None
+    assert [world.ask(STALL.rows, 0).value for _ in range(2)] == [[Fruit(1)]] * 2
+    assert world.requests == 1
 
 
 def test_an_interrupt_in_the_middle_of_an_update_leaves_nothing_wrong(world, monkeypatch):

@@ -15,7 +15,7 @@ from storage.kv.state.records import revision_of, value_of
 from storage.kv.store import KeyValueStore
 from storage.kv.tables import unique
 from storage.kv.tables.unique import Search
-from storage.levels import LEVEL, SERVED_LEVEL
+from storage.levels import LEVEL, UNIQUE_LEVEL
 from transport.frozen_texts import NOT_UNIQUE
 
 TABLE = "replicated/site/default/users/"
@@ -119,7 +119,7 @@ def test_the_value_of_an_expired_row_is_free_before_the_row_is_removed():
 
 
 def test_a_mark_takes_effect_when_the_level_rises_and_outlasts_a_snapshot():
-    store = store_with({1: "a"}, level=SERVED_LEVEL)
+    store = store_with({1: "a"}, level=UNIQUE_LEVEL - 1)
     assert not is_refused(store, Put(f"{TABLE}2", row("a")))
     store.at_cluster_level(LEVEL)
     copy = KeyValueStore()

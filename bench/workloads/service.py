@@ -43,8 +43,8 @@ class Service(Replicated, name="service"):
     plain: Table[int, User]
     indexed: Table[int, User] = Table(index=["email"])
     unique: Table[int, User] = Table(unique=["email"])
-    timed: Table[int, User]
-    users: Table[int, User] = Table(index=["email"])
+    timed: Table[int, User] = Table(expiring=True)
+    users: Table[int, User] = Table(index=["email"], expiring=True)
     numbered: Table[int, User]
     random: Table[UUID, User]
     jobs: Queue[int]

@@ -26,7 +26,7 @@ HOUR_MS = 3_600_000
 class Site(Replicated, name="site"):
     """Logins and mail."""
 
-    logins: Table[str, int]
+    logins: Table[str, int] = Table(expiring=True)
     outbox: Queue[str]
 
     @command
@@ -48,7 +48,7 @@ class Site(Replicated, name="site"):
     @command
     def replace(self) -> None:
         del self.logins["ann"]
-        self.logins["ann"] = 2
+        self.logins.set("ann", 2, ttl_s=None)
 
 
 def put(server, value=b"v", **ttls_ms):

@@ -45,8 +45,8 @@ class Site(Replicated, name="site"):
     """The plain methods are steps."""
 
     twin: str = ""
-    users: Table[int, User] = Table(unique=["email"], index=["plan"])
-    marker: Table[str, None]
+    users: Table[int, User] = Table(unique=["email"], index=["plan"], expiring=True)
+    marker: Table[str, None] = Table(expiring=True)
     jobs: Queue[int]
     done: Queue[int]
     writes: Counter
@@ -126,7 +126,10 @@ class Site(Replicated, name="site"):
         return self.jobs.peek()
 
     def put(self, key: int, number: int) -> None:
-        self.users[key] = user_of(number)
+        if key in self.users:
+            self.users[key] = user_of(number)
+        else:
+            self.users.set(key, user_of(number), ttl_s=None)
 
     def last_long(self, key: int, number: int) -> None:
         self.users.set(key, user_of(number), ttl_s=LONG_S)

@@ -28,7 +28,7 @@ class Site(Replicated, name="site"):
     title: str = ""
     visits: Counter
     users: Table[int, User]
-    logins: Table[str, int]
+    logins: Table[str, int] = Table(expiring=True)
     seats: Table[tuple[int, str], int]
     outbox: Queue[str]
     news: Topic[str] = Topic(keep_s=3600)

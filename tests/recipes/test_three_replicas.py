@@ -16,7 +16,7 @@ pytestmark = pytest.mark.recipes
 
 
 class Presence(Replicated, name="presence"):
-    users: Table[str, bool]
+    users: Table[str, bool] = Table(expiring=True)
 
     @command
     def seen(self, user: str) -> None:
@@ -32,7 +32,7 @@ def hashed(token: str) -> str:
 
 
 class Sessions(Replicated, name="sessions"):
-    users: Table[str, str]
+    users: Table[str, str] = Table(expiring=True)
 
     @command
     def log_in(self, user: str) -> str:

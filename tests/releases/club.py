@@ -17,7 +17,7 @@ class Club(Replicated, name="club"):
     """Has indexes, rows that expire, and items that are delayed or have failed."""
 
     members: Table[int, Member] = Table(unique=["email"], index=["team"])
-    logins: Table[int, str]
+    logins: Table[int, str] = Table(expiring=True)
     mails: Queue[str]
 
     @command

@@ -52,7 +52,7 @@ class Wall(Replicated, name="wall"):
 
 
 class Heap(Replicated, name="heap"):
-    rows: Table[int, int]
+    rows: Table[int, int] = Table(expiring=True)
 
     @command
     def fill(self, ttl_s):

@@ -53,7 +53,7 @@ class Venue(Replicated, name="venue"):
     sold: Counter
     jobs: Queue[int]
     codes: Table[str, int]
-    logins: Table[int, User] = Table(index=["plan"])
+    logins: Table[int, User] = Table(index=["plan"], expiring=True)
     users: Table[int, User] = Table(unique=["email"], index=["plan"])
     tasks: Queue[int]
     mails: Queue[int]
@@ -372,9 +372,9 @@ def use_login(state: State, token: int, plan: int) -> object:
 
 
 def log_in_again(state: State, token: int, plan: int) -> object:
-    """Delete a row and assign a new one, which has no expiry."""
+    """Delete a row and store a new one, which has no expiry."""
     before = state.logins.pop(token, None)
-    state.logins[token] = User(token, plan)
+    state.logins.set(token, User(token, plan), ttl_s=None)
     return before
 
 

@@ -46,7 +46,7 @@ class Book:
 class Site(Replicated, name="site"):
     """Rows that expire, and a timer that sets itself again."""
 
-    logins: Table[int, str]
+    logins: Table[int, str] = Table(expiring=True)
     jobs: Queue[int]
     ticks: int = 0
 

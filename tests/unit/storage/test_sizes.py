@@ -26,7 +26,7 @@ class Mixed(Replicated, name="mixed"):
     unpacked: Table[int, str]
     noise: Table[int, bytes]
     indexed: Table[int, Row] = Table(index=["a", "b", "c", ("a", "b")])
-    expiring: Table[str, int]
+    expiring: Table[str, int] = Table(expiring=True)
 
     @command
     def fill(self, seed: int, rows: int) -> None:

@@ -61,6 +61,12 @@ class Site(Runs, name="site"):
     users: Table[int, User] = Table(unique=["email"], index=["plan", "age", ("plan", "age")])
 
 
+class ExpiringSite(Site, name="site"):
+    """The same table, for the calls that give its rows an expiry."""
+
+    users: Table[int, User] = Table(expiring=True)
+
+
 def put(site: Any, key: Any, row: Any) -> None:
     """Assign a row."""
     site.users[key] = row

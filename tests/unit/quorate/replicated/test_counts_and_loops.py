@@ -15,7 +15,19 @@ from quorate.replicated.following import stale
 from quorate.testing import MemoryClient, Servers, count_requests
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import RANGES_MAX, ROWS_READ_MAX, Fetch
-from tests.unit.quorate.replicated.sites import Local, OldSite, Plan, Runs, Site, User, fill, people, put, site_of
+from tests.unit.quorate.replicated.sites import (
+    ExpiringSite,
+    Local,
+    OldSite,
+    Plan,
+    Runs,
+    Site,
+    User,
+    fill,
+    people,
+    put,
+    site_of,
+)
 
 
 def free(state):
@@ -50,7 +62,7 @@ def test_a_watched_count_follows_rows_that_come_move_and_expire():
         site = Site.on(client)
         answers = iter(site.ask.watch(free))
         assert next(answers) == 0
-        site.change(lambda state: [state.users.set(key, User(None), ttl_s=60) for key in range(3)])
+        ExpiringSite.on(client).change(lambda state: [state.users.set(key, User(None), ttl_s=60) for key in range(3)])
         assert next(answers) == 3
         site.change(put, 0, User(None, Plan.PRO))
         assert next(answers) == 2

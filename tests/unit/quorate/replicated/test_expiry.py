@@ -13,9 +13,20 @@ from uuid import uuid4
 
 import pytest
 
-from quorate import Client, Replicated, Table, command, query
+from quorate import (
+    Client,
+    Conflict,
+    Duplicate,
+    Replicated,
+    Table,
+    change_rows,
+    command,
+    query,
+    run_command,
+    transaction,
+)
 from quorate.replicated.following.excerpt import Excerpt, Miss
-from quorate.testing import MemoryClient, Servers
+from quorate.testing import MemoryClient, Servers, check_shape
 from storage.kv.messages.etcd_protocol import DeadlinesRequest
 from storage.kv.messages.protocol import encode, etcd_result
 from storage.kv.state.history import LEFT_OUT, KeyChange
@@ -35,7 +46,7 @@ class Login:
 class Site(Replicated, name="site"):
     """Takes the steps that a test names."""
 
-    logins: Table[str, Login]
+    logins: Table[str, Login] = Table(expiring=True)
 
     @command
     def take(self, *steps: Step) -> None:
@@ -77,7 +88,7 @@ class NewLogin:
 class NewSite(Replicated, name="site"):
     """A later version."""
 
-    logins: Table[str, NewLogin]
+    logins: Table[str, NewLogin] = Table(expiring=True)
 
     @command
     def log_in(self, key: str) -> None:
@@ -94,17 +105,19 @@ def client() -> Iterator[MemoryClient]:
         yield made
 
 
-def follow(ends: dict[str, float | None], steps: list[Step], now: float) -> None:
+def follow(ends: dict[str, float | None], steps: list[Step], now: float) -> dict[str, float | None]:
     """The rules, on a dict of each row's end."""
-    if any(kind == "fail" for kind, _, _ in steps):
-        return
+    after = dict(ends)
     for kind, key, ttl_s in steps:
         if kind == "set":
-            ends[key] = ttl_s and now + ttl_s
-        elif kind == "assign":
-            ends.setdefault(key, None)
+            after[key] = ttl_s and now + ttl_s
+        elif kind == "assign" and key not in after:
+            return ends
         elif kind == "delete":
-            ends.pop(key, None)
+            after.pop(key, None)
+        elif kind == "fail":
+            return ends
+    return after
 
 
 def draw(rng: random.Random, keys: list[str], ttls_s: list[float | None]) -> list[Step]:
@@ -117,9 +130,9 @@ def test_rows_end_by_the_rules_whatever_one_command_does(client: MemoryClient) -
     ends: dict[str, float | None] = {}
     for now in range(400):
         steps = draw(rng, ["a", "b", "c"], [None, 1, 3, 8])
-        with suppress(KeyError):
+        with suppress(KeyError, TypeError):
             site.take(*steps)
-        follow(ends, steps, now)
+        ends = follow(ends, steps, now)
         client.advance(1)
         ends = {key: end for key, end in ends.items() if end is None or end > now + 1}
         assert site.keys() == sorted(ends), steps
@@ -131,8 +144,8 @@ async def test_the_calls_of_one_batch_leave_what_they_would_one_by_one(quorate_s
         "kept": [[("set", "", 900)], [("assign", "", None)], [("change", "", None)]],
         "renewed": [[("set", "", 900)], [("set", "", 500)]],
         "ended": [[("set", "", 900)], [("set", "", None)]],
-        "anew": [[("delete", "", None)], [("assign", "", None)]],
-        "anew at once": [[("set", "", 900)], [("delete", "", None), ("assign", "", None)]],
+        "anew": [[("delete", "", None)], [("assign", "", None)], [("set", "", None)]],
+        "anew at once": [[("set", "", 900)], [("delete", "", None), ("set", "", None)]],
         "failed": [[("assign", "", None)], [("set", "", 900), ("fail", "", None)]],
     }
     async with Client(*quorate_servers.addresses, timeout_s=30) as client:
@@ -177,6 +190,122 @@ def test_the_shortest_ttl_is_not_taken_for_none_and_a_query_sets_nothing(client:
     with pytest.raises(TypeError, match="is a query"):
         site.cheat()
     assert site.keys() == []
+
+
+class Sessions(Replicated, name="sessions"):
+    plain: Table[int, Login] = Table(expiring=True)
+    indexed: Table[int, Login] = Table(unique=["visits"], expiring=True)
+
+
+class Undeclared(Replicated, name="sessions"):
+    plain: Table[int, Login]
+    indexed: Table[int, Login] = Table(unique=["visits"])
+
+
+def rotate(table):
+    table[2] = table.pop(1)
+
+
+def blank(table):
+    del table[1]
+    table[1] = Login()
+
+
+def merge(table):
+    table |= {2: Login(2)}
+
+
+WITHOUT_EXPIRY = {
+    "rotate": rotate,
+    "blank": blank,
+    "merge": merge,
+    "set": lambda table: table.set(1, Login()),
+    "add": lambda table: table.add(Login(2)),
+    "setdefault": lambda table: table.setdefault(2, Login(2)),
+    "update": lambda table: table.update({1: Login(3), 2: Login(2)}),
+}
+on_both_tables = pytest.mark.parametrize("name", ["plain", "indexed"])
+
+
+def on_table(state, name, change):
+    return run_command(state, lambda state: change(getattr(state, name)))
+
+
+@on_both_tables
+@pytest.mark.parametrize("way", WITHOUT_EXPIRY)
+def test_only_a_call_that_states_an_expiry_creates_a_row(client, name, way):
+    sessions = Sessions.on(client)
+    on_table(sessions, name, lambda table: table.set(1, Login(1), ttl_s=60))
+    with pytest.raises(TypeError, match=r"is an expiring table.*ttl_s=SECONDS\)`, or .*`ttl_s=None`"):
+        on_table(sessions, name, WITHOUT_EXPIRY[way])
+    assert on_table(sessions, name, dict) == {1: Login(1)}
+    client.advance(60)
+    assert on_table(sessions, name, dict) == {}
+
+
+@on_both_tables
+def test_a_refused_update_assigns_no_row(client, name):
+    def change(table):
+        table.set(1, Login(1), ttl_s=60)
+        with pytest.raises(TypeError):
+            WITHOUT_EXPIRY["update"](table)
+        return dict(table)
+
+    assert on_table(Sessions.on(client), name, change) == {1: Login(1)}
+
+
+@on_both_tables
+def test_add_takes_an_expiry_and_changes_keep_it(client, name):
+    sessions = Sessions.on(client)
+    keys = on_table(sessions, name, lambda table: [table.add(Login(1), ttl_s=60), table.add(Login(2), ttl_s=None)])
+    on_table(sessions, name, lambda table: table.update({keys[0]: Login(2), keys[1]: Login(1)}))
+    change_rows(sessions, getattr(Sessions, name), name=None)
+    client.advance(60)
+    assert on_table(sessions, name, dict) == {keys[1]: Login(1)}
+
+
+def test_an_expiring_table_keeps_its_unique_index(client):
+    sessions = Sessions.on(client)
+    on_table(sessions, "indexed", lambda table: table.add(Login(1), ttl_s=60))
+    with pytest.raises(Duplicate):
+        on_table(sessions, "indexed", lambda table: table.set(7, Login(1), ttl_s=60))
+
+
+def test_a_row_that_expires_before_the_commit_is_not_created_again(client):
+    sessions = Sessions.on(client)
+    on_table(sessions, "plain", lambda table: table.set(1, Login(), ttl_s=60))
+    with pytest.raises(Conflict), transaction(sessions) as tx:  # noqa: PT012
+        tx.plain[1] = Login(1)
+        client.advance(60)
+    assert on_table(sessions, "plain", dict) == {}
+
+
+@on_both_tables
+def test_a_class_without_the_declaration_changes_the_rows_but_gives_no_expiry(client, name):
+    other = Undeclared.on(client)
+    on_table(Sessions.on(client), name, lambda table: [table.set(key, Login(key), ttl_s=60) for key in (1, 2)])
+    for change in (lambda table: table.set(3, Login(), ttl_s=1)), (lambda table: table.add(Login(), ttl_s=1)):
+        with pytest.raises(TypeError, match=rf"Undeclared\.{name} is not one.*`= Table\(expiring=True\)`"):
+            on_table(other, name, change)
+    on_table(other, name, lambda table: (table.update({1: Login(5)}), table.pop(2)))
+    assert on_table(other, name, dict) == {1: Login(5)}
+    client.advance(60)
+    assert on_table(other, name, dict) == {}
+
+
+def test_the_declaration_is_no_change_of_the_shape(tmp_path, monkeypatch):
+    monkeypatch.delenv("CI", raising=False)
+    path = tmp_path / "shape.json"
+    with suppress(AssertionError):  # The first check may fail, so that its author commits the new file.
+        check_shape(Undeclared, path)
+    before = path.read_bytes()
+    check_shape(Sessions, path)
+    assert path.read_bytes() == before
+
+
+def test_seconds_in_place_of_the_declaration_are_refused():
+    with pytest.raises(TypeError, match="expiring takes True or False, not 3600"):
+        Table(expiring=3600)
 
 
 @pytest.mark.parametrize("before", [with_deadline(first_head(1), 99), LEFT_OUT], ids=["whole", "left out"])

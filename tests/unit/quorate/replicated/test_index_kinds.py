@@ -185,7 +185,8 @@ async def test_batches_builds_and_expiry_go_by_items() -> None:
     def lend(self: Any, key: int, post: Post) -> None:
         self.users.set(key, post, ttl_s=1)
 
-    await asyncio.gather(*(site.change.aio(lend, *row) for row in wide(22).items()))
+    lender = site_of(Post, index=["tags"], expiring=True).on(client)
+    await asyncio.gather(*(lender.change.aio(lend, *row) for row in wide(22).items()))
     store.advance_wall(5_000)
     assert store.has_overdue
     assert await site.ask.aio(lambda self: self.users.by("tags").count()) == 0

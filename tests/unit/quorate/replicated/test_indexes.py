@@ -20,6 +20,7 @@ from storage.kv.messages import protocol as kv
 from tests.support.pages import programs
 from tests.support.waiting import wait_until
 from tests.unit.quorate.replicated.sites import (
+    ExpiringSite,
     Local,
     OldSite,
     Plan,
@@ -265,7 +266,7 @@ def test_a_method_catches_a_duplicate_and_goes_on() -> None:
         users[4] = User("b")
         ways: list[Callable[[User], object]] = [
             lambda user: users.__setitem__(2, user),
-            lambda user: users.set(5, user, ttl_s=60),
+            lambda user: users.set(5, user, ttl_s=None),
             lambda user: users.setdefault(5, user),
             lambda user: users.update({6: User("c"), 5: user}),
         ]
@@ -488,7 +489,7 @@ def test_an_expired_row_frees_its_value() -> None:
     """No program has to remove it."""
     with MemoryClient() as client:
         site = Site.on(client)
-        site.change(lambda state: state.users.set(1, User("a"), ttl_s=60))
+        ExpiringSite.on(client).change(lambda state: state.users.set(1, User("a"), ttl_s=60))
         with pytest.raises(Duplicate):
             site.change(put, 2, User("a"))
         client.advance(61)

@@ -379,7 +379,7 @@ def client() -> Iterator[SyncClient]:
 class Club(Replicated, name="club"):
     """An instance with all kinds of keys."""
 
-    members: Table[int, Message] = Table(unique=["text"])
+    members: Table[int, Message] = Table(unique=["text"], expiring=True)
     reminders: Queue[int]
 
     @command

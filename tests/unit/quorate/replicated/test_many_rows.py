@@ -207,6 +207,10 @@ def test_a_dropped_field_leaves_each_row_and_a_renamed_table_keeps_its_changes(c
 
 
 def test_rows_keep_their_deadlines_and_indexes_follow(client, club):
+    class Expiring(Club, name="club"):
+        users: Table[int, User] = Table(expiring=True)
+
+    club = Expiring.on(client)
     club.do(lambda club: club.users.set(7, club.users[7], ttl_s=60))
     client.advance(40)
     change_rows(club, Club.users, Club.reward, name="gift")

@@ -29,7 +29,7 @@ def stored(client, key="accounts/"):
 
 def test_renamed_fields_share_rows_indexes_deadlines_and_items_with_old_code(client):
     """A subclass inherits the names, in any instance, and its watch sees old code's writes."""
-    more = {"Account]": 'Account] = Table(unique=["cents"])\n    jobs: Queue[int]\n    hits: Counter'}
+    more = {"Account]": 'Account] = Table(unique=["cents"], expiring=True)\n    jobs: Queue[int]\n    hits: Counter'}
     names = {"accounts": "wallets", "cap": "most", "jobs": "tasks", "hits": "visits"}
     one, two = release(more), release(more | names | options(f"stored_as={ {b: a for a, b in names.items()} }"))
     old, new = one.Bank.on(client, "a"), type("Branch", (two.Bank,), {}, name="bank").on(client, "a")
@@ -45,7 +45,7 @@ def test_renamed_fields_share_rows_indexes_deadlines_and_items_with_old_code(cli
     old.do(fill)
     assert next(answers) == (1, 9, 1)
     with pytest.raises(Duplicate, match="wallets"):
-        new.do(lambda bank: bank.wallets.set(2, two.Account(5, two.State.OPEN)))
+        new.do(lambda bank: bank.wallets.set(2, two.Account(5, two.State.OPEN), ttl_s=None))
     change_rows(new, type(new).wallets, lambda _bank, _key, row: setattr(row, "cents", 6), name="once")
     assert old.ask(lambda bank: [key for key, _ in bank.accounts.by("cents").find(6)]) == [1]
     assert not [item.key for item in client.kv.list("").items if "wallets" in item.key or "shape" in item.key]
@@ -62,7 +62,7 @@ def test_renamed_fields_share_rows_indexes_deadlines_and_items_with_old_code(cli
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_dropped_field_leaves_the_rows_that_are_written(client, kind):
     """Reading writes nothing, and `change_rows` keeps the deadlines."""
-    one = release(kind=kind)
+    one = release({"Account]": "Account] = Table(expiring=True)"}, kind)
     two = release(NO_PHONE | options('dropped=["accounts.2"]') if kind in ARRAYS else DROPS, kind)
     row = one.Account(cents=1, state=one.State.OPEN, phone="555")
     one.Bank.on(client).do(lambda bank: [bank.accounts.set(key, row, ttl_s=60) for key in (1, 2)])

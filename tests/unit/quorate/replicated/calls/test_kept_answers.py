@@ -36,7 +36,7 @@ class Fruit:
 
 
 class Stall(Replicated, name="stall"):
-    fruits: Table[int, Fruit] = Table(index=["price"])
+    fruits: Table[int, Fruit] = Table(index=["price"], expiring=True)
 
     @command
     def put(self, keys, price, ttl_s=None):

@@ -626,7 +626,7 @@ async def test_each_command_of_a_batch_takes_effect_once_though_others_raise_los
     troubled: set[int] = set()
 
     class Mixed(Work, name="work"):
-        rows: Table[int, int]
+        rows: Table[int, int] = Table(expiring=True)
 
         @command
         def handle(self, job: int) -> None:

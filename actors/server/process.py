@@ -238,18 +238,26 @@ def audit_stop(cause: str) -> None:
 # --- the process of `start` ---
 
 
-async def run(config: NodeConfig, reload_settings: Callable[[], None] = lambda: None) -> int:
+async def run(
+    config: NodeConfig, reload_settings: Callable[[], None] = lambda: None, on_start: Callable[[], None] = lambda: None
+) -> int:
     """Run one server until it is stopped (SIGINT, SIGTERM, SIGHUP), has left, or gives up; returns the exit code.
 
     SIGUSR1 reloads.  So does SIGHUP under systemd, where no terminal can end.
     Raises QuorateError when it cannot start.
     """
     with closing(Systemd()) as systemd:
-        return await _Standalone(config, reload_settings, systemd).serve()
+        return await _Standalone(config, reload_settings, systemd, on_start).serve()
 
 
 class _Standalone(ServerProcess):
     """Stops at a signal, and tells its terminal and systemd."""
+
+    def __init__(
+        self, config: NodeConfig, reload_settings: Callable[[], None], systemd: Systemd, on_start: Callable[[], None]
+    ) -> None:
+        super().__init__(config, reload_settings, systemd)
+        self._on_start = on_start
 
     def listen_for_stop(self, loop: asyncio.AbstractEventLoop) -> None:
         for number in _stop_signals():
@@ -262,6 +270,7 @@ class _Standalone(ServerProcess):
         self.node.request_stop()
 
     def announce_start(self) -> None:
+        self._on_start()
         node = self.node
         text = banner(node.config, node.identity, node.remembered, node.newer_key)
         lines = _as_json_log(text) if node.config.log_format == "json" else text

@@ -13,6 +13,7 @@ workers have gone.  Both learn this from file locks, which the kernel frees howe
 - server.py: the server's process
 - comeback.py: whether the server of a failed application stays, since its cluster is coming back from its backup
 - folder.py: the locks and notes that they share in the data directory
+- protections.py: no process removes the access control, encryption or backups of a host by saying nothing
 - manager.py: the process that replaces workers, such as gunicorn's master
 - sigterm.py: the handover in a container whose program has no handler for SIGTERM
 - advice.py: a server's errors, in the terms of a user of `hosted`

@@ -18,6 +18,7 @@ from attrs import evolve, fields
 
 from actors.config import ConfigError, NodeConfig
 from quorate.hosting.folder import ERROR, RUN, Flag, Folder
+from quorate.hosting.protections import last_protections, refuse_lacking
 from quorate.settings.environment import environment
 from quorate.settings.server_options import DEFAULTS, read_settings
 from storage.disk.data_dir import make_folder, unusable
@@ -30,6 +31,7 @@ VARIABLE: Final = "QUORATE_RUN"
 _POLL_S: Final = 0.05
 _JOIN_S: Final = 20.0
 """How long a new guest waits for a server that is being restarted.  gunicorn gives a worker 30 s to boot."""
+_PASS_TO_RUN: Final = "Pass them to `run` instead, as options, as QUORATE_… variables or with --config"
 
 
 def announce(config: NodeConfig, given: list[str]) -> tuple[int, dict[str, str]]:
@@ -77,17 +79,17 @@ def find_run(own: NodeConfig | str | PathLike[str] | None) -> Guest | None:
     try:
         settings = json.loads(note)
         given = set(settings.pop("given"))
-        guest = Guest(evolve(DEFAULTS, **settings))
+        served = evolve(DEFAULTS, **settings)
     except (ValueError, TypeError, KeyError, AttributeError):
         raise ConfigError(
             f"{VARIABLE} has a value that `quorate run` did not set. Remove that variable from your environment"
         ) from None
     if own is not None:
         config = own if isinstance(own, NodeConfig) else read_settings(own, warns=False, checks=False)
-        if os.path.realpath(config.data_dir) == os.path.realpath(guest.config.data_dir):
+        if os.path.realpath(config.data_dir) == os.path.realpath(served.data_dir):
             given.add("data_dir")
         _compare_settings(config, given)
-    return guest
+    return Guest(served, read_settings(own, warns=False, checks=False))
 
 
 def _note_beside(own: NodeConfig | str | PathLike[str] | None) -> str:
@@ -107,8 +109,8 @@ def _compare_settings(own: NodeConfig, given: set[str]) -> None:
     names = [one.name for one in fields(NodeConfig) if one.name not in given]
     if missing := [name for name in names if getattr(own, name) != getattr(DEFAULTS, name)]:
         raise ConfigError(
-            f"hosted() was given settings that the server of `quorate run` does not have ({', '.join(missing)}). Pass "
-            "them to `run` instead, as options, as QUORATE_… variables or with --config"
+            f"hosted() was given settings that the server of `quorate run` does not have ({', '.join(missing)}). "
+            f"{_PASS_TO_RUN}"
         )
 
 
@@ -121,10 +123,13 @@ def _is_taken(folder: Folder, flag: Flag) -> bool:
 
 
 class Guest:
-    """This process's use of the server of `run`.  `config` says where that is, and has its key."""
+    """This process's use of the server of `run`.  `config` says where that is, and has its key.
 
-    def __init__(self, config: NodeConfig) -> None:
-        self.config = config
+    own: the settings of this process, whose variables `run` may not have.
+    """
+
+    def __init__(self, config: NodeConfig, own: NodeConfig) -> None:
+        self.config, self._own = config, own
         self._folder = Folder(config.data_dir)
 
     @property
@@ -150,6 +155,8 @@ class Guest:
             if time.monotonic() > deadline or not _is_taken(self._folder, Flag.RUN):
                 raise QuorateError(failure)
             yield _POLL_S
+        if (provided := last_protections(self.config)) is not None:
+            refuse_lacking(self._own, provided, _PASS_TO_RUN)
 
     def leave(self) -> Iterator[float]:
         """There is nothing to wait for: `run` stops the server."""

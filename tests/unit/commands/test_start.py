@@ -20,7 +20,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[NodeConfig]:
     """The configurations of servers that would have run."""
     configs: list[NodeConfig] = []
 
-    async def run(config: NodeConfig, reload_settings) -> int:
+    async def run(config: NodeConfig, reload_settings, on_start) -> int:
         configs.append(config)
         return 0
 
@@ -168,7 +168,7 @@ def test_a_file_is_read_strictly(play: Play, tmp_path: Path, content: str, words
 def test_the_servers_exit_code_is_the_commands(play: Play, monkeypatch: pytest.MonkeyPatch, exit_code: int) -> None:
     """A server that gave up ends with 70."""
 
-    async def run(config: NodeConfig, reload_settings) -> int:
+    async def run(config: NodeConfig, reload_settings, on_start) -> int:
         return exit_code
 
     monkeypatch.setattr(process, "run", run)
@@ -180,7 +180,7 @@ def test_the_servers_exit_code_is_the_commands(play: Play, monkeypatch: pytest.M
 def test_a_server_that_cannot_start_says_why(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
     """One line, no traceback."""
 
-    async def run(config: NodeConfig, reload_settings) -> int:
+    async def run(config: NodeConfig, reload_settings, on_start) -> int:
         raise LinkError("address 127.0.0.1:7946 is in use")
 
     monkeypatch.setattr(process, "run", run)

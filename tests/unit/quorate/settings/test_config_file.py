@@ -15,7 +15,7 @@ from tests.unit.commands.fakes import Play
 def _no_server(monkeypatch: pytest.MonkeyPatch) -> None:
     """A value that is taken after all starts nothing."""
 
-    async def run(config: NodeConfig, reload_settings) -> int:
+    async def run(config: NodeConfig, reload_settings, on_start) -> int:
         return 0
 
     monkeypatch.setattr(process, "run", run)

@@ -109,7 +109,7 @@ def test_a_failed_start_is_a_line_of_json(
 ) -> None:
     """Wherever the format was asked for, and before anything else of the command line is known to be right."""
 
-    async def run(config: NodeConfig, reload_settings) -> int:
+    async def run(config: NodeConfig, reload_settings, on_start) -> int:
         raise LinkError("address 127.0.0.1:7946 is in use")
 
     monkeypatch.setattr(process, "run", run)

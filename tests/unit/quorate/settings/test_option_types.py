@@ -29,7 +29,7 @@ def started(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[NodeConfig]
     """The configurations of servers that would have run, in an empty folder, beside one that is a home."""
     configs: list[NodeConfig] = []
 
-    async def run(config: NodeConfig, reload_settings) -> int:
+    async def run(config: NodeConfig, reload_settings, on_start) -> int:
         configs.append(config)
         return 0
 

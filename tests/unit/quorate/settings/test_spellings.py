@@ -36,6 +36,7 @@ VALUES = {
     "profile": ("WAN", "wan"),
     "log-level": ("Debug", "debug"),
     "backup-to": ("s3://bucket/app", Bucket("bucket", "app")),
+    "turn-off": ("backup-to", ("backup-to",)),
     "tag": ("zone=b", ({"zone": "b"},)),
     "event-handler": ("user=echo a", ("user=echo a",)),
 }

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket as net
 from collections import defaultdict
 from contextlib import suppress
-from ipaddress import IPv4Network, IPv6Address, ip_address
+from ipaddress import IPv6Address, ip_address
 from operator import itemgetter
 from pathlib import Path
 
@@ -24,17 +24,21 @@ def interface_hosts(*, with_ipv6: bool) -> dict[str, str]:
         return _ipv6_hosts() if with_ipv6 else {}
     families = (net.AF_INET, net.AF_INET6) if with_ipv6 else (net.AF_INET,)
     ranked: list[tuple[tuple[bool, ...], str, str]] = []
-    subnets: defaultdict[str, list[IPv4Network]] = defaultdict(list)
+    # By interface and mask, so that an address needs one lookup for each mask. Kubernetes may list thousands.
+    subnets: defaultdict[str, defaultdict[int, set[int]]] = defaultdict(lambda: defaultdict(set))
     for label, found in interfaces.items():
         name, has_label, _ = label.partition(":")
         for one in (one for one in found if one.family in families):
             host = one.address.partition("%")[0]  # A link-local address comes with its zone (fe80::1%eth0).
             # The kernel lists addresses by scope and age. So one in the subnet of an earlier one was added to that,
             # but avahi's or keepalived's may also come before the host's own.
-            is_secondary = any(ip_address(host) in subnet for subnet in subnets[name])
-            ranked.append(((ip_address(host).is_link_local, is_secondary, bool(has_label)), host, name))
-            if one.family == net.AF_INET and one.netmask:
-                subnets[name].append(IPv4Network((host, one.netmask), strict=False))
+            address, is_secondary = ip_address(host), False
+            if one.family == net.AF_INET:
+                is_secondary = any(int(address) & mask in networks for mask, networks in subnets[name].items())
+                if one.netmask:
+                    mask = int(ip_address(one.netmask))
+                    subnets[name][mask].add(int(address) & mask)
+            ranked.append(((address.is_link_local, is_secondary, bool(has_label)), host, name))
     return {host: name for _, host, name in sorted(ranked, key=itemgetter(0))}
 
 

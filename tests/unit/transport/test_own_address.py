@@ -15,6 +15,7 @@ from transport import address_change, address_choice, own_address
 from transport.address import Address, parse_address
 from transport.address_choice import servers_of
 from transport.own_address import OwnAddressError, find_own_address
+from transport.system import interfaces
 
 NAME = Address("app.internal", 7946)
 
@@ -186,3 +187,14 @@ def test_an_ipv6_address_is_found_in_a_sandbox_without_netlink(monkeypatch, tmp_
     monkeypatch.setattr("transport.system.interfaces.Path", lambda _: listing)
 
     assert asyncio.run(find_own_address(Address("::", 7946), ())).host == "fd00::5"
+
+
+def test_thousands_of_addresses_are_each_parsed_once(monkeypatch):
+    """Kubernetes with IPVS gives a host an address for each service."""
+    services = [f"10.96.{number // 250}.{number % 250 + 1}" for number in range(2000)]
+    give_interfaces(monkeypatch, {"ipvs0": services, "eth0": ["10.0.0.1/24", "10.0.0.2/24", "10.0.1.1/24"]})
+    parse = Mock(wraps=interfaces.ip_address)
+    monkeypatch.setattr(interfaces, "ip_address", parse)
+
+    assert [*interfaces.interface_hosts(with_ipv6=False)] == [*services, "10.0.0.1", "10.0.1.1", "10.0.0.2"]
+    assert parse.call_count < 3 * len(services)

@@ -65,6 +65,8 @@ if TYPE_CHECKING:
 
 QUIET_S: Final = 120.0
 """For so long a missing founder is no reason for a warning, because a person may be starting them one by one."""
+VIRTUAL_QUIET_S: Final = 30.0
+"""A name that seems to have a virtual address is reported sooner, because waiting may not help."""
 CALLERS_MAX = 64
 FOUNDERS_MAX: Final = 64
 """As many as Raft's configuration holds."""
@@ -74,6 +76,11 @@ _READY_CHARS = 2 * _ID_BYTES
 _DEAD_ADDRESS = (
     "no answer yet; it may belong to an existing cluster, so the founders wait until it answers or is removed from "
     "the DNS name"
+)
+_VIRTUAL_ADDRESS = (
+    "which is not the address of any server that has answered. If it is a virtual address, such as that of a load "
+    "balancer or of a Kubernetes service, the founders may never meet. Give --peer a name that lists every server, "
+    "such as a headless service or Swarm's tasks.SERVICE"
 )
 _SAME_LIST = (
     "all founders need the same --peer options, so restart each server whose list is outdated with the new list"
@@ -205,7 +212,7 @@ class Bootstrap:
         lines = self._obstacles(now)
         has_owner = bool(self._owner) and not self._is_lease_free
         has_more = self._gate or self._objection or self._doubts or self._planned or self._other_list[1] or has_owner
-        if has_more or now >= self._began_at + QUIET_S:
+        if has_more or self._virtual_names(now) or now >= self._began_at + QUIET_S:
             for line in lines:
                 self._shared.note_once(WARNING, f"not starting a cluster yet: {line}")
         elif lines and not self._has_named_missing:
@@ -574,10 +581,23 @@ class Bootstrap:
         if self._owner and now >= self._warns_at and not (self._planned or self._is_lease_free or self._goes_by_name):
             lines.append(f"cluster {escaped(self._owner[0][:ID_CHARS_MAX])} holds the ownership lease: {_REACH_OWNER}")
         if not self._planned:
-            return lines + (list(self._gaps(now)) or [*filter(None, [self._fault(self._members(now))])])
+            gaps = list(self._gaps(now)) or [*filter(None, [self._fault(self._members(now))])]
+            return lines + gaps + self._virtual_names(now)
         late = self._unconfirmed_names() if self._listens_until == inf else []
         return lines + [
             f"{peer}: DNS does not confirm the name ({self._names.get(peer).error or 'no answer'})" for peer in late
+        ]
+
+    def _virtual_names(self, now: float) -> list[str]:
+        """A line for each name that has to stand for several servers, but gives one address that is none of theirs."""
+        if not self._goes_by_name or now < self._began_at + VIRTUAL_QUIET_S:
+            return []
+        real = {self._shared.roster.own.address, *(status.record.address for status in self._heard.values())}
+        answers = {peer: self._names.get(peer).addresses for peer in self._peers}
+        return [
+            f"{peer} resolves only to {addresses[0]}, {_VIRTUAL_ADDRESS}"
+            for peer, addresses in answers.items()
+            if len(addresses) == 1 and addresses[0] not in (peer, *real)
         ]
 
     def _want(self, seed: _Seed) -> str:

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from actors.gossip.bootstrap import FOUNDERS_MAX, SEEDS_MAX
-from actors.gossip.context import Source
-from actors.gossip.messages import BootstrapStatus, Join, LeaseOwner, LookUp
+from actors.gossip.context import WARNING, Source
+from actors.gossip.messages import BootstrapStatus, Join, LeaseOwner, LookUp, Note
 from tests.simulation.replicas import NAME, Replicas
 from tests.unit.actors.gossip.simnet import Host
 
@@ -159,3 +159,32 @@ def test_more_founders_than_a_configuration_holds_are_told_so() -> None:
     assert waits(net, first) == [
         f"the peers name more than {FOUNDERS_MAX} servers; start the cluster with fewer, and add the others later"
     ]
+
+
+@pytest.mark.parametrize("leads_to", ["nobody", "the asker", "the first"])
+def test_a_name_with_one_virtual_address_is_named_after_half_a_minute(leads_to, monkeypatch):
+    """A balancer without ready servers drops the connection, and any other may lead a server to itself."""
+    net, virtual = Replicas(0), "10.96.0.1:7946"
+    monkeypatch.setattr(net, "look_up", lambda host, name: (0.01, [virtual]))
+    send = net.send
+
+    def balance(sender, address, message):
+        backends = {"nobody": virtual, "the asker": sender.address, "the first": net.up()[0].address}
+        send(sender, backends[leads_to] if address == virtual else address, message)
+
+    monkeypatch.setattr(net, "send", balance)
+    hosts = launch(net, 2)
+    net.run(25)
+    assert not any("virtual" in host.notes() for host in hosts)
+    net.run(15)
+    for host in hosts:
+        notes = [note for _, note in host.effects if isinstance(note, Note) and "virtual address" in note.text]
+        assert [note.level for note in notes] == [WARNING]
+        assert waits(net, host)[-1].startswith(f"{NAME} resolves only to {virtual}")
+
+
+def test_the_first_founder_of_a_headless_name_suspects_no_virtual_address():
+    net = Replicas(0)
+    (first,) = launch(net, 1)
+    net.run(60)
+    assert "virtual" not in first.notes()

@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import socket as net
 import struct
+import threading
 from functools import cache
+from itertools import count
 from typing import Any, Final
 
 from transport.system import IS_LINUX
@@ -21,10 +23,36 @@ _IS_REQUEST: Final = 1
 _LOOPBACK_INDEX: Final = 1
 _ANY: Final = 0xFFFF_FFFF
 _LISTENING: Final = 10
-_REQUEST: Final = struct.Struct("=IHH8xBB2xI4s16s16sIII")
+_REQUEST: Final = struct.Struct("=IHHI4xBB2xI4s16s16sIII")
 """`nlmsghdr` and `inet_diag_req_v2`."""
-_ANSWER: Final = struct.Struct("=4xH10xxB62xII")
-"""Of `nlmsghdr` and `inet_diag_msg`: the type of the message, and the socket's state, user and inode."""
+_ANSWER: Final = struct.Struct("=4xH2xI4xxB62xII")
+"""Of `nlmsghdr` and `inet_diag_msg`: the message's type and number, and the socket's state, user and inode."""
+
+
+class _Kernel:
+    """A socket for `sock_diag`.  It stays open, because a connection may take the process's last free descriptor."""
+
+    def __init__(self) -> None:
+        self._descriptor = net.socket(_AF_NETLINK, net.SOCK_DGRAM, _NETLINK_SOCK_DIAG).detach()
+        os.set_blocking(self._descriptor, False)
+        self._lock, self._numbers = threading.Lock(), count(1)
+
+    def ask(self, *question: object) -> tuple[int, int, int, int]:
+        """The type of the answer, and the socket's state, user and inode.  Raises OSError."""
+        with self._lock:
+            asked = next(self._numbers) & _ANY
+            os.write(self._descriptor, _REQUEST.pack(_REQUEST.size, _BY_FAMILY, _IS_REQUEST, asked, *question))
+            while True:
+                answer = os.read(self._descriptor, _ANSWER.size)
+                kind, number, state, user, inode = _ANSWER.unpack(answer.ljust(_ANSWER.size, b"\0"))
+                if number == asked:  # An interrupted call may have left its answer behind.
+                    return kind, state, user, inode
+
+
+@cache
+def _kernel_of(pid: int) -> _Kernel:
+    """Each process has its own, because a forked child would read its parent's answers."""
+    return _Kernel()
 
 
 def owner_of(peer: End, own: End) -> int | None:
@@ -32,12 +60,8 @@ def owner_of(peer: End, own: End) -> int | None:
     family = net.AF_INET6 if ":" in peer[0] else net.AF_INET
     ports = struct.pack("!HH", peer[1], own[1])
     hosts = (net.inet_pton(family, end[0]) for end in (peer, own))
-    head = _REQUEST.size, _BY_FAMILY, _IS_REQUEST
-    with net.socket(_AF_NETLINK, net.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
-        kernel.setblocking(False)
-        kernel.send(_REQUEST.pack(*head, family, net.IPPROTO_TCP, _ANY, ports, *hosts, _LOOPBACK_INDEX, _ANY, _ANY))
-        answer = kernel.recv(_ANSWER.size)
-    kind, state, user, inode = _ANSWER.unpack(answer.ljust(_ANSWER.size, b"\0"))
+    question = family, net.IPPROTO_TCP, _ANY, ports, *hosts, _LOOPBACK_INDEX, _ANY, _ANY
+    kind, state, user, inode = _kernel_of(os.getpid()).ask(*question)
     # A socket that its process has closed has no inode, and is reported as root's. If the socket is gone altogether,
     # the kernel may answer with one that listens at its port.
     return int(user) if kind == _BY_FAMILY and inode and state != _LISTENING else None

@@ -1,6 +1,7 @@
 """The owner of a loopback connection.  tests/recipes/test_two_users.py has real second users."""
 
 import os
+import resource
 import socket
 
 import pytest
@@ -33,6 +34,21 @@ def test_the_port_lets_its_own_user_in(host, family):
         listening.accept()[0] as accepted,
     ):
         guard.accepted(accepted.fileno())
+        assert guard.refusal(accepted.fileno(), guard.number().decode()) == ""
+
+
+def test_a_connection_on_the_last_free_descriptor_is_let_in():
+    guard, limits = OwnUser(), resource.getrlimit(resource.RLIMIT_NOFILE)
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listening,
+        socket.create_connection(listening.getsockname()),
+        listening.accept()[0] as accepted,
+    ):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (0, limits[1]))
+        try:
+            guard.accepted(accepted.fileno())
+        finally:
+            resource.setrlimit(resource.RLIMIT_NOFILE, limits)
         assert guard.refusal(accepted.fileno(), guard.number().decode()) == ""
 
 

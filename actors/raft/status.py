@@ -49,6 +49,8 @@ class PeerStatus(Struct, frozen=True, kw_only=True):
     stalled: bool | None = None
     snapshot: dict[str, int] | None = None
     """How far a snapshot has come on its way there."""
+    quarantined: bool | None = None
+    """Each server also knows this of itself."""
 
 
 @message("raft.status_reply")
@@ -277,7 +279,15 @@ def _peer(core: RaftCore, server: Server) -> PeerStatus:
         heard_s_ago=_heard_s_ago(core, server.id),
         stalled=_is_stalled(core, server.id) if core.state.engine.is_leader else None,
         snapshot=asdict(transfer) if transfer else None,
+        quarantined=_is_quarantined(core, server.id),
     )
+
+
+def _is_quarantined(core: RaftCore, server_id: str) -> bool | None:
+    if server_id == core.state.self_id:
+        return bool(core.state.quarantine.why)
+    progress = core.leader.progress.get(server_id) if core.state.engine.is_leader else None
+    return None if progress is None else progress.is_in_quarantine
 
 
 def _role(core: RaftCore, server: Server) -> str:

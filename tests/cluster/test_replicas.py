@@ -176,6 +176,8 @@ def test_a_quarantine_holds_until_a_leader_resyncs(cluster: Cluster) -> None:
     begin_quarantine(marked.data_dir, "it differs")
     marked.start()
     marked.wait_status("it is in quarantine", lambda said: said["quarantine"] == "it differs")
+    assert [peer["name"] for peer in marked.ask("raft.peers", {}) if peer["quarantined"]] == [marked.name]
+    marked.wait_status("it replays nothing", lambda said: "in quarantine" in str(said["progress"]))
     with pytest.raises(Diverged, match="it differs"):
         marked.get_stale("k")
     wait_until("it serves HTTP", lambda: not marked.status()["starting"])

@@ -90,6 +90,7 @@ def test_a_killed_server_and_a_lost_quorum(browser: Browser, cluster: Cluster) -
     )
     assert (statuses(seen)[one.name], seen["level"]) == ("failed", "warn")
     assert "If one more voter fails, writes stop" in seen["verdict"]
+    assert f"{watched.name} leads in term" in seen["verdict"]
     browser.wait("the warnings of health", lambda seen: [line for line in seen["warnings"] if one.name in line])
     browser.wait("the event", lambda seen: [e for e in seen["events"] if f"member-failed {one.name}" in e])
     [seen_at] = [e["time"] for e in events(watched) if (e["event"], e["member"]["name"]) == ("member-failed", one.name)]

@@ -16,6 +16,7 @@ from actors.gateway.operations import operations, reports, verdict
 from quorate import Node, NodeConfig
 from tests.ports import free_ports
 from tests.support.command import run
+from transport.protocol import Code
 
 pytestmark = [pytest.mark.page, pytest.mark.cluster, pytest.mark.timeout(300)]
 
@@ -105,3 +106,22 @@ async def test_the_page_agrees_with_the_command(browser, fault, tmp_path):
 
     async with Node(NodeConfig(tmp_path / "data", bind=f"127.0.0.1:{port}")):
         await asyncio.to_thread(try_all)
+
+
+async def test_the_page_does_not_guess_at_members_and_marks_a_quarantine(browser, monkeypatch, tmp_path):
+    port = free_ports(2)
+
+    def refuse(*_):
+        raise operations.OperationError(Code.FAILED, "it is not loaded")
+
+    def look():
+        with monkeypatch.context() as patch:
+            patch.setattr(operations, "peer_rows", refuse)
+            browser.visit(f"http://127.0.0.1:{port + 1}/")
+            assert "voter" not in browser.wait("its health", lambda seen: seen["title"] == "Healthy")["verdict"]
+        browser.wait("the voters", lambda seen: "If one more voter fails" in seen["verdict"])
+        monkeypatch.setattr("actors.raft.status._is_quarantined", lambda *_: True)
+        browser.wait("the quarantine", lambda seen: "leader, in quarantine" in seen["servers"][0])
+
+    async with Node(NodeConfig(tmp_path / "data", bind=f"127.0.0.1:{port}")):
+        await asyncio.to_thread(look)

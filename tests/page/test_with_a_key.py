@@ -20,6 +20,8 @@ def test_the_link_shows_a_closed_server_live_and_through_its_restart(browser, cl
     with page_link(terminal, "quorate page --key cluster.key") as link:
         browser.visit(f"http://{link['address']}/")
         browser.wait("that it wants a token", lambda seen: seen["title"] == "A token is needed")
+        browser.visit(f"http://{link['address']}/#token=of-an-earlier-run")
+        browser.wait("that the link is old", lambda seen: "open the newest link" in seen["verdict"])
         browser.visit(link[0])
         browser.wait("a healthy server", lambda seen: seen["title"] == "Healthy" and seen["servers"] and seen["actors"])
         assert browser.run("return location.href") == f"http://{link['address']}/"

@@ -81,6 +81,7 @@ class Admission:
     tokens: None if no call needs one.  is_closed: a caller without one gets only the verdicts of the probes.
     is_for_own_user: there are no tokens, and the server is closed to all users but its own and root.
     closes_http: there are no tokens, and HTTP is closed to all.
+    unknown_token: what a caller with an unknown token is told.
     """
 
     def __init__(
@@ -93,7 +94,9 @@ class Admission:
         is_closed: bool = False,
         is_for_own_user: bool = False,
         closes_http: bool = False,
+        unknown_token: str = "this server does not recognize the bearer token",
     ) -> None:
+        self.unknown_token = unknown_token
         self.is_for_own_user = is_for_own_user
         self.closes_http = closes_http
         self._own_connections: WeakSet[asyncio.BaseTransport] = WeakSet()
@@ -239,7 +242,7 @@ class Caller:
         if grant := self._find_grant():
             return grant
         if self._authorization:
-            raise self.error(Reason.UNKNOWN_TOKEN, "this server does not recognize the bearer token")
+            raise self.error(Reason.UNKNOWN_TOKEN, self.admission.unknown_token)
         if name := self._certified_name():
             # Not UNKNOWN_TOKEN: etcd's clients would authenticate again, and this one has no password.
             raise self.error(

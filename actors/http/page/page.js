@@ -9,7 +9,7 @@ import { forgetKeys, reloadKeys, startKeys } from "./keys.js";
 import { forgetMethods, refreshMethods } from "./methods.js";
 import { forgetJobs, showNoOverview, showOverview } from "./overview.js";
 import { sample, sampleNothing } from "./rates.js";
-import { ailing, livingVoters, refreshStories, showMembers, showPeers } from "./servers.js";
+import { ailing, refreshStories, showMembers, showPeers, spareVoters } from "./servers.js";
 import { forgetSizes, refreshSizes } from "./sizes.js";
 
 const PERIOD_MS = 1000;
@@ -87,8 +87,7 @@ const allChecks = (health) => [...health.checks, ...(health.faults ?? [])];
 function showVerdict(health, status) {
   const failing = allChecks(health).filter((check) => !check.ok);
   const ill = ailing();
-  const { alive, voters } = livingVoters();
-  const needed = Math.floor(voters / 2) + 1;
+  const leads = status?.leader ? ` ${status.leader} leads in term ${count(status.term)}.` : "";
   // A worse verdict must not hide these, because it may last for days.
   let alarms = health.alarms ?? [];
   let warnings = health.warnings ?? [];
@@ -103,12 +102,12 @@ function showVerdict(health, status) {
     notice("warn", "Not ready", sentence(failing));
   } else if (ill.length) {
     const who = ill.map((member) => `${member.name} is ${member.status}`).join(", ");
-    notice("warn", "Degraded", `${who}. ${spare(alive - needed)}`);
+    notice("warn", "Degraded", `${who}.${leads}${spare()}`);
   } else if (warnings.length) {
-    notice("warn", "Warning", `${warnings.join("; ")}.`);
+    notice("warn", "Warning", `${warnings.join("; ")}.${leads}`);
     warnings = [];
   } else {
-    notice("ok", "Healthy", `${status?.leader || "A leader"} leads in term ${count(status?.term)}. ${spare(alive - needed)}`);
+    notice("ok", "Healthy", `${leads}${spare()}`.trim());
   }
   const further = [...alarms.map((alarm) => `Alarm: ${alarm}.`), ...warnings.map((warning) => `Warning: ${warning}.`)];
   sayOrEmpty(byId("further"), further.length ? counted(further.length, "more warning") : "");
@@ -138,8 +137,11 @@ function showProgress(waits) {
 
 const sentence = (checks) => `${checks.map((check) => check.detail).join("; ")}.`;
 
-const spare = (number) =>
-  number > 0 ? `${counted(number, "more voter")} can fail without harm.` : "If one more voter fails, writes stop.";
+function spare() {
+  const number = spareVoters();
+  if (number === null) return "";
+  return number > 0 ? ` ${counted(number, "more voter")} can fail without harm.` : " If one more voter fails, writes stop.";
+}
 
 function showGone() {
   showNoOverview("The server does not answer.");

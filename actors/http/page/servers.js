@@ -25,11 +25,12 @@ export function showPeers(rows) {
   draw();
 }
 
-/** How many voters are alive, and of how many, as far as this server knows. */
-export function livingVoters() {
+/** How many more voters can fail, as far as this server knows; null until both the members and the peers are loaded. */
+export function spareVoters() {
   const alive = new Set(members.filter((member) => member.status === "alive").map((member) => member.id));
   const voters = peers.filter((peer) => peer.voter);
-  return { alive: voters.filter((voter) => alive.has(voter.id)).length, voters: voters.length };
+  if (!members.length || !voters.length) return null;
+  return voters.filter((voter) => alive.has(voter.id)).length - (Math.floor(voters.length / 2) + 1);
 }
 
 /** The members that are suspect or failed. */
@@ -88,8 +89,8 @@ function updateServer(row, server) {
   set(row, "data-status", status);
   say(state.children[0], status);
   sayOrEmpty(state.children[1], member && member.status_age_s >= 1 ? `for ${duration(member.status_age_s)}` : "");
-  say(raft, server.role === "none" ? "not in Raft" : peer && !peer.voter && server.role !== "standby" ? `${server.role}, no vote` : server.role);
-  set(raft, "data-role", server.role ?? "");
+  say(raft, roleText(server));
+  set(raft, "data-role", peer?.quarantined ? "quarantined" : (server.role ?? ""));
   say(lag, peer?.snapshot ? arriving(peer.snapshot) : count(peer?.lag));
   set(lag, "data-behind", peer?.lag >= LAG_SEEN ? "yes" : "no");
   say(match, count(peer?.match_index));
@@ -100,6 +101,12 @@ function updateServer(row, server) {
   button.disabled = !member;
   set(button, "aria-expanded", String(open.has(server.name)));
   set(button, "aria-label", `Why is ${visible(server.name)} ${status}?`);
+}
+
+function roleText({ role, peer }) {
+  if (role === "none") return "not in Raft";
+  if (peer?.quarantined) return `${role}, in quarantine`;
+  return peer && !peer.voter && role !== "standby" ? `${role}, no vote` : role;
 }
 
 const arriving = (snapshot) => `snapshot ${Math.round((100 * snapshot.chunks) / snapshot.chunks_total)} %`;

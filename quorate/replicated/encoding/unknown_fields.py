@@ -3,7 +3,8 @@
 Unknown fields belong to the object that was decoded, as in Protocol Buffers.  When a row is read, its value is laid
 beside the stored JSON, and each record gets a `ValuePart` that holds what it did not decode.  When a row is written,
 its value is laid beside its new JSON, and each record gets back what its part holds.  A new record inherits from the
-one whose place it takes.  If the owner of a field is in doubt, the command is refused.
+one whose place it takes, except for the fields that the class has removed: a blank record must not keep the phone
+number of the person whom it erases.  If the owner of a field is in doubt, the command is refused.
 
 A `TypedDict` drops unknown keys too, so a dict counts as a record here.
 """
@@ -11,8 +12,8 @@ A `TypedDict` drops unknown keys too, so a dict counts as a record here.
 from __future__ import annotations
 
 from collections import ChainMap, Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from itertools import islice
 from typing import Any
@@ -58,11 +59,22 @@ class ValuePart:
     """The records in an opaque part."""
     has_unknown: bool = False
     """Whether it has unknown fields, at any depth."""
+    removed: Collection[str] = ()
+    """The names of the fields that the class has removed from its record."""
 
-    def own_fields(self) -> dict[Any, Any]:
-        """The unknown fields, with those in the record's envelope."""
+    def heritable_fields(self) -> dict[Any, Any]:
+        """The unknown fields that a new record inherits, with those in the record's envelope."""
         envelopes = (inner.fields for inner in self.inner.values() if isinstance(inner.value, Envelope))
-        return dict(ChainMap(self.fields, *envelopes))
+        fields = ChainMap(self.fields, *envelopes)
+        return {name: item for name, item in fields.items() if str(name) not in self.removed}
+
+    def for_heir(self) -> ValuePart:
+        """The part as a new record gets it."""
+        fields = {name: item for name, item in self.fields.items() if str(name) not in self.removed}
+        if fields and isinstance(self.stored, list):
+            # The later items of an array must keep their positions.
+            fields = {position: fields.get(position) for position in self.fields}
+        return replace(self, fields=fields)
 
 
 @dataclass(slots=True)
@@ -137,6 +149,9 @@ class UnknownFields(msgspec.Struct, eq=False):
         """The keys and bytes to store.  `unchanged` has the objects of the other rows that still exist."""
         alive = {id(item) for objects in (*unchanged, *(parts_of(row.value) for row in drafts)) for item in objects}
         were_read = {id(item) for objects in self._read for item in objects}
+        for removed in {id(draft.codec.removed_fields): draft.codec.removed_fields for draft in drafts}.values():
+            if removed:
+                self._note_removed(removed, drafts)
         merge = _Merge(self._parts, self._in_opaque, were_read, alive)
         plans = [(draft, merge.plan(draft)) for draft in drafts]
         merge.refuse_stray_copies()
@@ -153,6 +168,16 @@ class UnknownFields(msgspec.Struct, eq=False):
             self._references.update(map(id, (part.value, *part.held.values(), *part.records)))
         self._counted_rows, self._counted_parts = len(self._read), len(self._parts)
         return self._references
+
+    def _note_removed(self, removed: dict[type, set[str]], drafts: list[Draft]) -> None:
+        waiting = [*self._parts.values(), *(draft.before for draft in drafts if draft.before)]
+        seen: set[ValuePart] = set()
+        while waiting:
+            part = waiting.pop()
+            if part.has_unknown and part not in seen:
+                seen.add(part)
+                part.removed = next((removed[cls] for cls in type(part.value).__mro__ if cls in removed), part.removed)
+                waiting += part.inner.values()
 
     def _register(self, part: ValuePart) -> None:
         if type(part.value) not in SCALARS and not isinstance(part.value, Envelope):
@@ -242,7 +267,7 @@ class _Merge:
         """Raise TypeError if a new record may be a copy of a removed one, whose fields would be lost or swapped."""
         gone: dict[tuple[type, Any, int], list[ValuePart]] = defaultdict(list)
         for part in self._parts.values():
-            if part.own_fields() and id(part.value) not in self._alive:
+            if part.heritable_fields() and id(part.value) not in self._alive:
                 for name, item in part.held.items():
                     if _is_telling(item, part.value):
                         gone[type(part.value), name, id(item)].append(part)
@@ -252,7 +277,9 @@ class _Merge:
             for name, item in members(record).items():
                 for part in gone.get((type(record), name, id(item)), ()):
                     if inherited is not None:
-                        is_doubt = _is_made_from(record, part) and part.own_fields() != inherited.own_fields()
+                        is_doubt = (
+                            _is_made_from(record, part) and part.heritable_fields() != inherited.heritable_fields()
+                        )
                     else:
                         is_like = _is_made_from if draft.was_deleted else _may_be_copy
                         is_doubt = part not in self._inherited and is_like(record, part)
@@ -274,7 +301,7 @@ class _Merge:
 
     def _orphans(self, part: ValuePart) -> Iterator[ValuePart]:
         """The records whose unknown fields nothing has taken."""
-        if part.own_fields() and part not in self._inherited and id(part.value) not in self._alive:
+        if part.heritable_fields() and part not in self._inherited and id(part.value) not in self._alive:
             yield part
         for inner in part.inner.values():
             yield from self._orphans(inner)
@@ -295,7 +322,8 @@ class _Merge:
         if is_record(value):
             self._note_record(draft, value, tree, part)
             if part is not None and part.fields:
-                additions.append(_Addition(part, value, tree))
+                is_heir = part.value is not value and bool(part.removed)
+                additions.append(_Addition(part.for_heir() if is_heir else part, value, tree))
         earlier = {} if part is None else part.inner
         if part is not None and part.has_unknown and isinstance(tree, list) and not is_record(value):
             earlier = self._earlier_items(value, inner, tree, part)
@@ -350,7 +378,7 @@ class _Merge:
             return None
         if id(before.value) not in self._alive or _is_made_from(value, before):
             return before
-        if before.own_fields() and _may_be_copy(value, before):
+        if before.heritable_fields() and _may_be_copy(value, before):
             raise _DoubtError(
                 f"a new {type(value).__name__} may be a copy of the record that it has displaced; {_COPIED}"
             )
@@ -365,7 +393,7 @@ class _Merge:
             hidden = self._parts.get(id(item))
             if id(item) in self._in_opaque and id(item) not in reached:
                 raise _DoubtError(_opaque(item))
-            if hidden is not None and hidden.own_fields() and id(item) not in reached:
+            if hidden is not None and (hidden.fields or hidden.heritable_fields()) and id(item) not in reached:
                 raise _DoubtError(
                     f"a serializer leaves no place for {_listed(hidden)} of {type(item).__name__}; run this command "
                     "with a release that knows those fields"
@@ -382,7 +410,7 @@ class _Merge:
         """Whether a part has unknown fields, at any depth, whose record is gone."""
         if not part.has_unknown or id(part.value) in self._alive:
             return False
-        return bool(part.fields) or part.is_opaque or any(map(self._has_orphans, part.inner.values()))
+        return bool(part.heritable_fields()) or part.is_opaque or any(map(self._has_orphans, part.inner.values()))
 
     def _earlier_items(
         self, value: Any, items: dict[Any, Any], tree: list[Any], part: ValuePart
@@ -578,7 +606,11 @@ def _was_used(part: ValuePart, name: Any) -> bool:
 
 
 def _listed(part: ValuePart) -> str:
-    return f"{', '.join(map(repr, part.own_fields())):.80}" if isinstance(part.stored, dict) else "further fields"
+    return (
+        f"{', '.join(map(repr, part.heritable_fields() or part.fields)):.80}"
+        if isinstance(part.stored, dict)
+        else "further fields"
+    )
 
 
 def _opaque(value: Any) -> str:

@@ -1,123 +1,209 @@
 """What decides how a class reads its data, beside its shape: the names of its enums' members, and its defaults.
 
-Their JSON is a stored format. They are kept apart from the shape, so that a shape of 0.10.0 still equals its class.
+A *place* is a field of the class, or a record's name in the shape, a dot and a field of that record.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import linecache
 import re
-import sys
-from collections.abc import Callable, Iterator, Mapping
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
-from datetime import date, time
-from hashlib import sha256
-from importlib.util import resolve_name
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
 from typing import Any, Final, get_origin
 
 import attrs
 import msgspec
 
+from quorate.replicated.encoding.alignment import children, is_record, members
 from quorate.replicated.encoding.shapes import Describer, Renames
-from quorate.replicated.encoding.values import nested, to_json
+from quorate.replicated.encoding.values import COLLECTIONS, SCALARS, nested, to_json
+from quorate.replicated.schema.default_values import COMPUTED, LONG_DIGEST, concealed, digest_of, in_order
+from quorate.replicated.schema.source_files import SourceFiles
 
-COMPUTED: Final = "<computed>"
-"""Stands for a factory that gives another value at each call."""
-
-_DIGEST_CHARS: Final = 12
 _DEFAULT_BYTES_MAX: Final = 1_000
-_CLOCK_MIN: Final = 10**9
-"""A number from here on may be a time, or random."""
+"""A larger default is recorded as one digest."""
+_FACTORY_CALLS_MAX: Final = 9
+_FACTORY_S: Final = 0.05
+"""A factory that has given one value twice is not asked again after so long."""
+_DAY_S: Final = 86_400
+_BEFORE_START: Final = time.time() - 600
+"""The program has not yet read the clock at this time."""
+RANDOM_ID: Final = re.compile(r"[0-9a-f]{8}-?[0-9a-f]{4}-?[147][0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}")
 
 
 class DefaultsAndEnums(msgspec.Struct, omit_defaults=True):
-    """A *place* is a field of the class, or a record's name in the shape, a dot and a field of that record."""
+    """Its JSON is a stored format. It is no part of the shape, so that a shape of 0.10.0 still equals its class."""
 
     members: dict[str, list[tuple[str, str]]] = {}
     """By place, the name and the JSON of each member."""
     defaults: dict[str, Any] = {}
-    """By place, as they were at the last start."""
+    """By place. The value of a factory is there only if a row may lack its field."""
     unenforced: list[str] = []
     """The unique values that the class declares in vain."""
-    codes: list[str] = []
-    """A digest of the files of each release that has served. Only it tells a restart from a changed default."""
+    factories: dict[str, str] = {}
+    """By place, the fingerprint of each default factory."""
 
 
-def traits_of(
-    fields: Mapping[str, tuple[str, tuple[Any, ...]]],
-    renames: Renames,
-    defaults: Mapping[str, Any],
-    owner: type,
-) -> tuple[DefaultsAndEnums, set[str]]:
-    """The traits of a class, and the records that omit their defaults. defaults: those of the plain fields."""
-    describer = Describer(renames)
-    shape = describer.shape("", fields, ())
-    found: dict[str, tuple[Any, Any]] = {place: (default, None) for place, default in defaults.items()}
-    classes, omitting = [*owner.__mro__], set[str]()
-    for annotation, name in describer.names:
-        cls, record = get_origin(annotation) or annotation, shape.records[name]
-        classes += cls.__mro__
-        if getattr(getattr(cls, "__struct_config__", None), "omit_defaults", False):
-            omitting.add(name)
-        structs = msgspec.structs.fields(cls) if issubclass(cls, msgspec.Struct) else ()
-        encoded = {one.name: one.encode_name for one in structs}
-        stored = next((names for renamed, names in renames if renamed == annotation), {})
+class Defaults:
+    """The defaults of a class in this process. It calls a factory only when it is asked for that one's value.
+
+    plain: the defaults of the class's own fields.
+    varying: the places whose defaults the class declares to vary.
+    """
+
+    def __init__(
+        self,
+        described: Describer,
+        renames: Renames,
+        plain: Mapping[str, Any],
+        varying: Collection[str],
+        files: SourceFiles,
+    ) -> None:
+        self.factories: dict[str, Callable[[], Any]] = {}
+        self.known: dict[str, Any] = {}
+        """The tree of each default, except for the factories that have not been called."""
+        self._public: set[str] = set()
+        """The texts that stand for values such as dates and members, which are no secrets."""
+        self._called_once: dict[str, Any] = {}
+        self._renames, self._files = renames, files
+        given = [(place, default, None) for place, default in plain.items()]
+        for place, default, factory in (*given, *_in_records(described, renames)):
+            if place in varying:
+                self.known[place] = COMPUTED
+            elif factory is None:
+                self.known[place] = COMPUTED if self._is_made_at_start(default) else self._tree_of(default)
+            elif factory in (*SCALARS, *COLLECTIONS):
+                self.known[place] = self._tree_of(factory())
+            else:
+                self.factories[place] = factory
+
+    def __contains__(self, place: str) -> bool:
+        return place in self.known or place in self.factories
+
+    def sample(self, place: str) -> Any:
+        """A value of a default, for which its factory is called at most once."""
+        if place in self.known:
+            return self.known[place]
+        if place not in self._called_once:
+            self._called_once[place] = self._call(place)
+        return self._called_once[place]
+
+    def value(self, place: str) -> Any:
+        """The value of a default, or COMPUTED. A factory is called until it is clear whether its value varies."""
+        if place not in self.known:
+            first = self.sample(place)
+            self.known[place] = COMPUTED if self._varies(place, first) else first
+        return self.known[place]
+
+    def needs_its_record(self, place: str) -> bool:
+        """Whether a factory makes its value from the record's other fields, so that it cannot be called alone."""
+        return bool(self.sample(place) == COMPUTED)
+
+    def recorded(self) -> dict[str, Any]:
+        """The values for the registry. A field of the class may have a secret default that no row has."""
+        trees = self._called_once | self.known
+        for place in trees:
+            if "." not in place:
+                trees[place] = concealed(trees[place], self.is_public, LONG_DIGEST)
+        return trees
+
+    def is_public(self, leaf: Any) -> bool:
+        """Whether a key or a value in a default can be shown."""
+        if isinstance(leaf, str):
+            return not leaf or leaf in self._public or self._files.mentions(leaf)
+        return leaf is None or abs(leaf) < 10**6 or self._files.mentions(str(leaf))
+
+    def _varies(self, place: str, first: Any) -> bool:
+        # A clock may not move between two calls.
+        if is_near_today(first):
+            return True
+        until = time.monotonic() + _FACTORY_S
+        for _ in range(_FACTORY_CALLS_MAX - 1):
+            if self._call(place) != first:
+                return True
+            if time.monotonic() > until:
+                break
+        return False
+
+    def _call(self, place: str) -> Any:
+        try:
+            return self._tree_of(self.factories[place]())
+        except Exception:  # A record's own code may raise anything.
+            return COMPUTED
+
+    def _tree_of(self, default: Any) -> Any:
+        try:
+            raw = to_json(default)
+        except Exception:  # Some defaults cannot be stored, such as `msgspec.UNSET`.
+            return COMPUTED
+        tree = self._with_stored_names(default, msgspec.json.decode(raw))
+        if any(isinstance(holder, set | frozenset) for holder in nested(default)):
+            tree = in_order(tree)
+        for leaf in _scalars_in(default):
+            if isinstance(leaf, Enum | date | timedelta | Decimal):
+                self._public.add(str(msgspec.json.decode(to_json(leaf))))
+        return tree if len(raw) <= _DEFAULT_BYTES_MAX else digest_of(tree, LONG_DIGEST)
+
+    def _with_stored_names(self, value: Any, tree: Any) -> Any:
+        """A rename with `stored_as=` must not look like a change of each default that holds the renamed record."""
+        inner = children(value, tree) if self._renames and isinstance(tree, dict | list) else None
+        if inner is None:
+            return tree
+        if isinstance(tree, list):
+            return [self._with_stored_names(inner.get(position), item) for position, item in enumerate(tree)]
+        names = next((names for record, names in self._renames if (get_origin(record) or record) is type(value)), {})
+        return {names.get(name, name): self._with_stored_names(inner[name], item) for name, item in tree.items()}
+
+    def _is_made_at_start(self, default: Any) -> bool:
+        """Whether a default is the time of this start, as in `since: datetime = datetime.now()`, or a random UUID."""
+        if isinstance(default, datetime):
+            times = [default.timestamp(), default.replace(tzinfo=UTC).timestamp()] if default.year > 2000 else []
+        elif type(default) in (int, float):
+            times = [default / unit for unit in (1, 10**3, 10**6, 10**9)]
+        else:
+            text = str(self._tree_of(default))
+            is_random = RANDOM_ID.fullmatch(text) is not None
+            return is_random and not (self._files.mentions(text) or self._files.mentions(text.replace("-", "")))
+        return any(_BEFORE_START <= moment <= time.time() for moment in times)
+
+
+def is_near_today(tree: Any) -> bool:
+    """Whether some decoded JSON is a time from yesterday to a year ahead."""
+    if isinstance(tree, int | float):
+        now = time.time()
+        return any((now - _DAY_S) * unit <= tree <= (now + 367 * _DAY_S) * unit for unit in (1, 1e3, 1e6, 1e9))
+    with suppress(ValueError):
+        return -1 <= (date.fromisoformat(str(tree)[:10]) - date.today()).days <= 367
+    return False
+
+
+def _scalars_in(value: Any) -> Iterator[Any]:
+    yield value
+    for holder in nested(value):
+        if isinstance(holder, dict):
+            yield from (*holder, *holder.values())
+        elif is_record(holder):
+            yield from members(holder).values()
+        else:
+            yield from holder
+
+
+def _in_records(described: Describer, renames: Renames) -> Iterator[tuple[str, Any, Any]]:
+    """The place, the default and the factory of each field of a record that has one of the two."""
+    for annotation, name in described.names:
+        cls, record = get_origin(annotation) or annotation, described.records[name]
+        fields = msgspec.structs.fields(cls) if issubclass(cls, msgspec.Struct) else ()
+        encoded_names = {field.name: field.encode_name for field in fields}
+        stored_names = next((names for renamed, names in renames if renamed == annotation), {})
         for attribute, default, factory in _defaults_of(cls):
-            field = encoded.get(attribute, attribute)
-            if (key := record.place_of(stored.get(field, field))) in record.fields:
-                found[f"{name}.{key}"] = default, factory
-    traits = DefaultsAndEnums({place: sorted(some) for place, some in describer.members.items()})
-    traits.defaults = {place: 0 for place, (kind, _) in fields.items() if kind == "Counter"}
-    modules = {one.__module__ for one in classes}
-    modules |= {imported for one in modules for imported in _imports_of(one)}
-    traits.codes = [_digest("".join(map(_text_of, sorted(modules))))]
-    for place, (default, factory) in found.items():
-        with suppress(Exception):  # A record's own code may raise anything.
-            tree = msgspec.json.decode(raw := to_json(default := factory() if factory else default))
-            if factory and _varies(default, factory):
-                traits.defaults[place] = COMPUTED
-            elif len(raw) <= _DEFAULT_BYTES_MAX:
-                has_set = any(isinstance(one, set | frozenset) for one in nested(default))
-                traits.defaults[place] = masked(place, _in_order(tree) if has_set else tree)
-    return traits, omitting
-
-
-def _text_of(name: str) -> str:
-    """An upgrade of Python or of a library is no release of the program."""
-    module = sys.modules.get(name)
-    if name.partition(".")[0] in (*sys.stdlib_module_names, "quorate", "msgspec", "pydantic", "sqlmodel"):
-        return ""
-    return "".join(linecache.getlines(getattr(module, "__file__", None) or "", vars(module) if module else None))
-
-
-def _imports_of(name: str) -> Iterator[str]:
-    """The modules that one imports at its top, since a default may be a constant of theirs."""
-    package = getattr(sys.modules.get(name), "__package__", None) or ""
-    for dots, origin, names in re.findall(r"^(?:from|import) (\.*)([\w.]*)(?: import (.*))?", _text_of(name), re.M):
-        origin = resolve_name(dots + origin, package) if dots and package else origin
-        yield from (origin, *(f"{origin}.{one}" for one in re.findall(r"\w+", names)))
-
-
-def _digest(text: str) -> str:
-    return sha256(text.encode(errors="replace")).hexdigest()[:_DIGEST_CHARS]
-
-
-def _varies(first: Any, factory: Callable[[], Any]) -> bool:
-    """A clock may not move between two calls."""
-    is_time = isinstance(first, date | time) or (isinstance(first, int | float) and first > _CLOCK_MIN)
-    return is_time or any(to_json(factory()) != to_json(first) for _ in range(8))
-
-
-def masked(place: str, tree: Any) -> Any:
-    """A plain field's default may be a secret that no row has, so its long texts become digests."""
-    if "." in place:
-        return tree
-    if isinstance(tree, dict):
-        return {key: masked(place, one) for key, one in tree.items()}
-    if isinstance(tree, list):
-        return [masked(place, one) for one in tree]
-    return _digest(tree) if isinstance(tree, str) and len(tree) > _DIGEST_CHARS else tree
+            encoded = encoded_names.get(attribute, attribute)
+            key = record.place_of(stored_names.get(encoded, encoded))
+            if key in record.fields:
+                yield f"{name}.{key}", default, factory
 
 
 def _defaults_of(cls: Any) -> Iterator[tuple[str, Any, Any]]:
@@ -140,10 +226,3 @@ def _defaults_of(cls: Any) -> Iterator[tuple[str, Any, Any]]:
                 yield field.name, field.default, field.default_factory if has_factory else None
     else:
         yield from ((name, default, None) for name, default in getattr(cls, "_field_defaults", {}).items())
-
-
-def _in_order(tree: Any) -> Any:
-    """Sorts decoded JSON at every depth, because any of its lists may have been a set."""
-    if isinstance(tree, dict):
-        return {key: _in_order(tree[key]) for key in sorted(tree)}
-    return sorted(map(_in_order, tree), key=to_json) if isinstance(tree, list) else tree

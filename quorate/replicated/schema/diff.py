@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from difflib import get_close_matches
 from enum import StrEnum
 from hashlib import sha256
@@ -21,7 +21,8 @@ _ALSO_READS: Final = {
     "list": ("set", "tuple"),
     "set": ("list", "tuple"),
 }
-_MIGRATE: Final = "add a field with a new name, and migrate the data to it"
+MIGRATE: Final = "keep this field as it was, add one with a new name, and migrate the data to it"
+IF_REMOVED: Final = "if you removed it, accept this, which keeps its values for a rollback"
 _TWO_RELEASES: Final = "first ship a release that can read such values, and only then a release that writes them"
 
 
@@ -38,22 +39,73 @@ class Harm(StrEnum):
 
 
 class Finding(NamedTuple):
-    """One harm of one change.  is_removal: `dropped=` ends it.  is_silent: a read would not raise."""
+    """One harm of one change."""
 
     path: str
     harm: Harm
     change: str
+    """It is hashed into the id, so it must never be reworded."""
     advice: str
     is_removal: bool = False
     is_silent: bool = False
+    """Whether a stored value would be read as something else, without any error."""
+    is_of_default: bool = False
+    is_of_table: bool = False
+    """Whether it is about the code that reads a table, so that it cannot name a field of the rows."""
+    accepted_as: str = ""
+    """The id of the deploy's finding for the same harm, if this one is a finding of `check_shape`."""
+    shown_as: str = ""
+    """What the message says in place of `change`."""
+    former_change: str = ""
+    """The text from which 0.11.0 made the id, if that was another one."""
 
     def __str__(self) -> str:
-        return f"{self.path} {self.harm}: {self.change}; {self.advice}"
+        return f"{self.path} {self.harm}: {self.shown_as or self.change}; {self.advice}"
 
     @property
     def id(self) -> str:
-        """What accepts this finding, and no later change of the same field."""
-        return f"{self.path}:{sha256((self.harm + self.change).encode()).hexdigest()[:6]}"
+        """What accepts this finding, and no other change of the same field."""
+        return self.accepted_as or self._id_of(self.change)
+
+    def is_among(self, accepted: Collection[str]) -> bool:
+        """Whether one of these ids accepts it."""
+        if self.is_of_default and f"{self.path}:varies" in accepted:
+            return True
+        return self.id in accepted or self._id_of(self.former_change or self.change) in accepted
+
+    def _id_of(self, change: str) -> str:
+        return f"{self.path}:{sha256((self.harm + change).encode()).hexdigest()[:6]}"
+
+
+class Place(NamedTuple):
+    """A field of the class, or of a record in it, as one version sees it."""
+
+    path: str
+    record: str
+    """The record's name in the shape, or "" for the class."""
+    key: str
+    siblings: dict[str, Type]
+    """All fields of that record or class."""
+
+    @property
+    def name(self) -> str:
+        """Its key in `DefaultsAndEnums`."""
+        return f"{self.record}.{self.key}" if self.record else self.key
+
+    @property
+    def type(self) -> Type | None:
+        """None if this version lacks the field."""
+        return self.siblings.get(self.key)
+
+    @property
+    def field(self) -> str:
+        """The field of the class in which it lies."""
+        return self.path.partition(".")[0]
+
+    @property
+    def table(self) -> str:
+        """The same for a field of a record, and "" for all of the class's own fields."""
+        return self.field if self.record else ""
 
 
 def compare(old: Shape, new: Shape) -> list[Finding]:
@@ -67,16 +119,45 @@ def compare(old: Shape, new: Shape) -> list[Finding]:
         elif name not in new.dropped:
             heirs = [one for one in new.fields.keys() - old.fields if str(new.fields[one]) == str(old.fields[name])]
             heir = heirs[0] if len(heirs) == 1 else "NEW_NAME"
-            advice = (
-                f'if you renamed it, add stored_as={{"{heir}": "{name}"}}; if you removed it, add dropped=["{name}"]'
-            )
+            advice = f'if you renamed it, add stored_as={{"{heir}": "{name}"}}; {IF_REMOVED}'
             found.append(Finding(name, Harm.HIDES, "the field is gone", advice, is_removal=True))
-    for name in sorted(new.fields.keys() & old.dropped):
-        found.append(Finding(name, Harm.UNREADABLE, "a dropped field may have left rows here", "choose another name"))
     return [*dict.fromkeys(found)]
 
 
-def paired_records(old: Shape, new: Shape, field: str) -> dict[tuple[str, str], str]:
+def paired_places(old: Shape, new: Shape) -> Iterator[tuple[Place, Place]]:
+    """Each field that either version has, in the class and in the records that both have."""
+    for key in old.fields | new.fields:
+        yield Place(key, "", key, old.fields), Place(key, "", key, new.fields)
+    for field in new.fields:
+        for (old_name, new_name), path in _paired_records(old, new, field).items():
+            before, after = old.records[old_name].fields, new.records[new_name].fields
+            for key in before | after:
+                yield Place(f"{path}.{key}", old_name, key, before), Place(f"{path}.{key}", new_name, key, after)
+
+
+def removed_paths(old: Shape, new: Shape) -> list[str]:
+    """The paths of the fields that only the old version has."""
+    return [place.path for _, place in paired_places(old, new) if not place.type]
+
+
+def declares(shape: Shape, path: str) -> bool:
+    """Whether a class has a field at a path."""
+    key = path.rpartition(".")[2]
+    return path in shape.fields or any(key in shape.records[record].fields for record in shape.holders(path))
+
+
+def repair_advice(kind: str) -> str:
+    """How to get rid of the values that a new class cannot take. kind: that of the class's field."""
+    if kind == "Table":
+        return "first repair such rows with change_rows, in a release without this change"
+    if kind == "Queue":
+        return "first let the present release finish such jobs, and delete those that have failed"
+    if kind == "Topic":
+        return "first stop sending such messages, and wait until they have expired"
+    return "first assign a value that fits in each instance, in a release without this change"
+
+
+def _paired_records(old: Shape, new: Shape, field: str) -> dict[tuple[str, str], str]:
     """Each record in a field of the class, with the record that now reads it, and the path that leads there."""
     if field not in old.fields or old.fields[field].kind != new.fields[field].kind:
         return {}
@@ -108,9 +189,9 @@ def _field_changes(old: Shape, new: Shape, name: str) -> Iterator[Finding]:
     before, after = old.fields[name], new.fields[name]
     # A counter is stored as a plain int is.
     if before.kind != after.kind and {before.kind, after.kind} != {"value", "Counter"}:
-        yield Finding(name, Harm.HIDES, f"{before} became {after}", _MIGRATE)
+        yield Finding(name, Harm.HIDES, f"{before} became {after}", MIGRATE)
     elif before.kind == "Table" and _key_form(before.of[0]) != _key_form(after.of[0]):
-        yield Finding(name, Harm.HIDES, f"its key {before.of[0]} became {after.of[0]}", _MIGRATE)
+        yield Finding(name, Harm.HIDES, f"its key {before.of[0]} became {after.of[0]}", MIGRATE)
     else:
         for reading in (_ReadCheck(old, new, name, Harm.UNREADABLE), _ReadCheck(new, old, name, Harm.ROLLBACK)):
             yield from reading.findings()
@@ -165,10 +246,13 @@ class _ReadCheck:
         if self._is_upgrade:
             # Bytes are stored as text, so each of the two may be read as the other.
             reads_bytes = any(one.kind == "bytes" for one in read.options())
-            is_silent = option.kind != "None" and (option.kind == "bytes") != reads_bytes
-            return Finding(path, self._harm, f"{written} became {read}", _MIGRATE, is_silent=is_silent)
+            is_silent = option.kind == ("str" if reads_bytes else "bytes")
+            # If the old type takes the new values too, as when `int | None` becomes `int`, the field can stay.
+            is_narrower = all(_is_kind_read(new, written.options()) for new in read.options())
+            advice = repair_advice(self._reader.fields[self._field].kind) if is_narrower and not is_silent else MIGRATE
+            return Finding(path, self._harm, f"{written} became {read}", advice, is_silent=is_silent)
         is_wider = all(_is_kind_read(old, written.options()) for old in read.options())
-        return Finding(path, self._harm, f"{read} became {written}", _TWO_RELEASES if is_wider else _MIGRATE)
+        return Finding(path, self._harm, f"{read} became {written}", _TWO_RELEASES if is_wider else MIGRATE)
 
     def _can_read(self, written: Type, read: Type) -> bool:
         """Whether two types fit, whatever their parts are."""
@@ -203,7 +287,8 @@ class _ReadCheck:
                 yield from self._values(one, read.of[-1], f"{path}.{name}")
         else:
             if self._is_upgrade and read.kind == "set" != written.kind:
-                yield Finding(path, Harm.HIDES, f"{written} became a set, which has no order or repeats", _MIGRATE)
+                change = f"{written} became a set, which has no order or repeats"
+                yield Finding(path, Harm.HIDES, change, MIGRATE, is_silent=True)
             for at, one in enumerate(written.of):
                 yield from self._values(one, read.of[min(at, len(read.of) - 1)], path)
 
@@ -235,12 +320,11 @@ class _ReadCheck:
         if self._is_upgrade:
             if not is_dropped:
                 harm = self._harm if read.forbids_unknown else Harm.HIDES
-                advice = f'keep its name, or remove it for good with dropped=["{path}"]'
+                advice = IF_REMOVED
+                if read.forbids_unknown:
+                    advice = f'if you removed it, add dropped=["{path}"], because its record forbids unknown fields'
                 if heir := heir_of(name, written, read):
-                    advice = (
-                        f'if you renamed it, add stored_as={{"{outer}.{heir}": "{name}"}}; if you removed it, add '
-                        f'dropped=["{path}"]'
-                    )
+                    advice = f'if you renamed it, add stored_as={{"{outer}.{heir}": "{name}"}}; {advice}'
                 yield Finding(path, harm, "the field is gone, and its values stay stored", advice, is_removal=True)
         elif is_dropped:
             yield Finding(path, self._harm, "old code drops this field", "choose another name")

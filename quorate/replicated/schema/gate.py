@@ -24,7 +24,7 @@ from quorate.internals import async_client, finish_before_close, granted_prefixe
 from quorate.memory import AsyncMemoryClient
 from quorate.replicated.calls.client_loop import submit
 from quorate.replicated.encoding.layout import instance_prefix
-from quorate.replicated.schema.registry import ClassSchema
+from quorate.replicated.schema.class_schema import ClassSchema
 from quorate.replicated.schema.store_check import StoreCheck
 from quorate.sync_client import AnyClient
 from storage.kv.messages.layout import shape_keys
@@ -111,7 +111,7 @@ class SchemaGate:
             if not (self._is_used or await inspection.has_shapes()):
                 self.has_verdict = True  # The program may never use this class.
                 return None
-            await inspection.run()
+            await inspection.run(is_starting=True)
         except HarmfulChange as error:
             if str(error) != str(self.refusal):
                 _log.error("%s", error)

@@ -1,7 +1,7 @@
 """Looks in the store for what a new version of a class would harm. gate.py decides when.
 
 A release that has served before passes at once. Any other is compared with the release before, and only if that
-raises a suspicion are the rows of the affected fields read, in all instances that the client may read.
+shows a risk are the rows of the affected fields read, in all instances that the client may read.
 """
 
 from __future__ import annotations
@@ -18,17 +18,10 @@ from quorate.internals import granted_prefixes, may_write, plain_store
 from quorate.replicated.calls.early_builds import becomes_ready, class_prefix
 from quorate.replicated.calls.links import IndexUnready, decoded
 from quorate.replicated.encoding.index_layout import IndexLayout
-from quorate.replicated.schema.compatibility import CompatibilityCheck, SchemaRisk
-from quorate.replicated.schema.diff import Finding, Harm
-from quorate.replicated.schema.registry import (
-    ClassSchema,
-    SchemaVersion,
-    entries_in,
-    known_as,
-    parts_of,
-    release_before,
-    undone_since,
-)
+from quorate.replicated.schema.class_schema import ClassSchema
+from quorate.replicated.schema.compatibility import CompatibilityCheck, SchemaRisk, still_unique
+from quorate.replicated.schema.diff import Finding
+from quorate.replicated.schema.registry import Registry, SchemaVersion, parts_of
 from quorate.replicated.transactions.index_reads import StoredIndex, stored_index
 from quorate.replicated.transactions.transaction import prefix_end
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, DuplicateFetch, Fetch, Fetched, Row
@@ -44,6 +37,8 @@ T = TypeVar("T")
 _PAGE_ROWS: Final = 500
 _INDEXES_AT_ONCE: Final = 32
 _NAMED_PAIRS: Final = 5
+_FIRST_PROGRESS_S: Final = 1.0
+_PROGRESS_S: Final = 5.0
 
 _log = logger("quorate.calls")
 
@@ -63,7 +58,9 @@ class StoreCheck:
         self._may_write = not is_stale and may_write(client, self._scope)
         self.heard_at = monotonic()
         """When the servers last answered."""
-        self._gone: list[str] = []
+        self._progress_at = monotonic() + _FIRST_PROGRESS_S
+        self.revision = 0
+        """The revision at which it has read the registry."""
         self.brings_index = False
         """Whether the class has an index that no version has had. That is so only for a moment after a deploy."""
 
@@ -72,70 +69,72 @@ class StoreCheck:
         return any(value for value, _ in await self._lists())
 
     async def _lists(self) -> list[Row]:
-        return (await self._fetch(Fetch(self._keys, [], []))).rows
+        """The stored lists that the client may read, with the one that it writes first."""
+        answer = await self._fetch(Fetch(self._keys, [], []))
+        self.revision = answer.revision
+        return answer.rows
 
     async def plainly_fits(self) -> bool:
-        """Whether the shapes alone show that `run` would pass. This writes nothing, and reads no rows."""
-        lists = [value for value, _ in await self._lists() if value]
-        entries = [one for value in lists[::-1] for one in entries_in(value)]
-        known = known_as(self._declared.entry, entries)
-        if not lists or self._has_served(known):
+        """Whether the registry alone shows that `run` would pass. This writes nothing, and reads no rows."""
+        registry = _registry_in(await self._lists())
+        if not registry.entries or self._declared.served_as(registry):
             return True
-        if self._suspicions(entries, known):
+        check = CompatibilityCheck(self._declared, registry)
+        if check.risks(self._declared.accepted):
             return False
-        return bool(known) or not (self._unique() or self._gone or await self._new_unenforced(entries))
+        if check.has_same_fields:
+            return True
+        return not (self._unique() or check.removed_from_rows() or await self._new_unenforced(registry.entries))
 
-    def _has_served(self, known: SchemaVersion | None) -> bool:
-        """Whether this is a restart or a rollback. Releases up to 0.11.0 have not noted their files."""
-        return bool(known and (not known.reads or known.has_code_of(self._declared.entry)))
-
-    async def run(self) -> None:
-        """Raise HarmfulChange, or prepare the class for its calls."""
+    async def run(self, *, is_starting: bool) -> None:
+        """Raise HarmfulChange, or prepare the class for its calls. is_starting: False after a restore."""
+        declared = self._declared
         while True:
             lists = await self._lists()
-            entries, own = [one for value, _ in lists[::-1] for one in entries_in(value)], self._declared.entry
-            known = known_as(own, entries)
-            has_read_rows = not self._has_served(known) and await self._judge(entries, known)
-            # Other classes enter the list with their first write, so that a query leaves no key.
-            if self._may_write and lists[0][0] and (has_read_rows or known):
+            registry = _registry_in(lists)
+            has_served = declared.served_as(registry) is not None
+            has_read_rows = not has_served and await self._judge(registry)
+            # A new program enters the list with its first write, so that a report leaves no trace.
+            is_expected = has_served or bool(registry.releases_of(declared.entry))
+            value, revision = lists[0]
+            if self._may_write and value and (has_read_rows or is_expected):
                 try:
-                    await self._store(*lists[0])
+                    await self._store(value, revision, is_starting=is_starting)
                 except Conflict:
                     continue  # Another process has started at the same moment.
-            for finding in self._declared.unenforced if not self._is_stale else ():
-                if finding.id not in self._declared.accepted:
-                    _log.warning("%s.%s", own.by, finding)
-            return
+            break
+        declared.note_removed_fields(registry)
+        for finding in declared.unenforced if is_starting and not self._is_stale else ():
+            if not finding.is_among(declared.accepted):
+                _log.warning("%s.%s", declared.entry.by, finding)
 
-    async def _store(self, value: bytes | None, revision: int) -> None:
-        with suppress(StoreFull, Refused):
-            if longer := self._declared.added_to(value, is_starting=True):
-                await plain_store(self._client).put(self._keys[0], longer, revision=revision)
+    async def _store(self, value: bytes, revision: int, *, is_starting: bool) -> None:
+        updated = self._declared.added_to(value, is_starting=is_starting)
+        if updated:
+            with suppress(StoreFull, Refused):
+                await plain_store(self._client).put(self._keys[0], updated, revision=revision)
 
-    async def _judge(self, entries: list[SchemaVersion], known: SchemaVersion | None) -> bool:
+    async def _judge(self, registry: Registry) -> bool:
         """Raise HarmfulChange if a new release must not serve. Returns whether it took the rows to tell."""
-        suspicions = self._suspicions(entries, known)
-        found = await self._new_unenforced(entries) | await self._confirmed(suspicions) | await self._left_marks()
-        if found := {one: where for one, where in found.items() if one.id not in self._declared.accepted}:
-            lines = (f'\n- {one}{where} (if you intend this, add accept=["{one.id}"])' for one, where in found.items())
+        entries, accepted = registry.entries, self._declared.accepted
+        found, risks, has_same_fields = await self._new_unenforced(entries), [], False
+        if entries:
+            check = CompatibilityCheck(self._declared, registry)
+            risks, has_same_fields = check.risks(accepted), check.has_same_fields
+            found |= await self._confirmed(risks)
+            found |= await self._left_marks(check.removed_from_rows())
+        lines = [
+            f'\n- {finding}{where} (if you intend this, add accept=["{finding.id}"])'
+            for finding, where in found.items()
+            if not finding.is_among(accepted)
+        ]
+        if lines:
             raise self._refusal(f"it does not fit the stored data. Change its class statement:{''.join(lines)}")
         self.brings_index |= bool(self._new_indexes(entries, is_unique=False))
-        if not known and self._unique() and may_write(self._client, self._scope) and (entries or not self._is_stale):
-            return await self._make_unique(entries) or bool(suspicions)
-        return bool(suspicions)
-
-    def _suspicions(self, entries: list[SchemaVersion], known: SchemaVersion | None) -> list[SchemaRisk]:
-        if not entries:
-            return []
-        declared, own = self._declared, self._declared.entry
-        last = known or release_before(own, entries)
-        latest = [release_before(one, entries) for one in {one.program: one for one in entries}.values()]
-        live = [one.shape for its in latest for one in (its, *undone_since(its, entries))]
-        undone = [] if known else [one.version for one in undone_since(last, entries)]
-        suspicions = CompatibilityCheck(own.version, declared.codecs, declared.omitting)
-        found = suspicions.all(last.version, undone, live, {path for one in entries for path in one.paths})
-        self._gone = suspicions.gone if last.program == own.program else []
-        return [one for one in found if not declared.accepts(one.finding)]
+        may_mark = may_write(self._client, self._scope) and (entries or not self._is_stale)
+        if not has_same_fields and self._unique() and may_mark:
+            return await self._make_unique(entries) or bool(risks)
+        return bool(risks)
 
     def _new_indexes(self, entries: list[SchemaVersion], *, is_unique: bool) -> list[tuple[str, IndexLayout]]:
         """The indexes that no version has had, or has had as unique ones, each with its table."""
@@ -158,7 +157,7 @@ class StoreCheck:
         """A version of 0.10.0 has not noted them, and rows without any shape may be of any version."""
 
         def has_had(entry: SchemaVersion, path: str) -> bool:
-            if entry.facts:
+            if entry.reads or entry.traits:
                 return path in entry.facts.unenforced
             names = {*path.partition(".")[2].split("+")}
             return any(names <= entry.shape.records[one].fields.keys() for one in entry.shape.holders(path))
@@ -171,32 +170,49 @@ class StoreCheck:
 
     # --- reading rows -------------------------------------------------------------------------------------------------
 
-    async def _confirmed(self, suspicions: list[SchemaRisk]) -> dict[Finding, str]:
+    async def _confirmed(self, risks: list[SchemaRisk]) -> dict[Finding, str]:
         """The findings that the stored data bears out, each with an example."""
-        found = {one.finding: "" for one in suspicions if not one.field}
-        if not (suspicions := [one for one in suspicions if one.field]):
-            return found
-        waiting = [one for one in suspicions if one.is_shown_by]
-        fields, absences = {one.field for one in waiting}, [one for one in suspicions if not one.is_shown_by]
-        instances: dict[str, None] = {}
-        async for key, path, value in self._values(fields):
-            if absences:
-                instances[path.folder] = None
-            for one in waiting if path.field in fields and path.state != "errors" else ():
-                if one.field == path.field and one.is_shown_by and one.is_shown_by(path.row, value):
-                    found[one.finding] = f"; see {key!r}"
-                    waiting = [other for other in waiting if other is not one]
-                    fields &= {other.field for other in waiting}
-            if not (waiting or absences):
-                break
-        for one in absences:
-            for some in _in_parts([*instances], _PAGE_ROWS):
-                spans = [(at + one.field, f"{at}{one.field}\0") for at in some]
-                rows = (await self._fetch(Fetch([], [], spans))).counts
-                if 0 in rows:
-                    found[one.finding] = f"; see {some[rows.index(0)]!r}"
-                    break
+        found = {risk.finding: "" for risk in risks if not risk.field}
+        shown = await self._shown_by_values([risk for risk in risks if risk.is_shown_by])
+        shown += await self._shown_by_absence([risk for risk in risks if risk.field and not risk.is_shown_by])
+        for risk, key in shown:
+            if finding := risk.confirmed():
+                found[finding] = f"; see {key!r}"
         return found
+
+    async def _shown_by_values(self, risks: list[SchemaRisk]) -> list[tuple[SchemaRisk, str]]:
+        """Each risk whose test a value fails, with the first such key."""
+        shown: list[tuple[SchemaRisk, str]] = []
+        waiting: dict[str, list[SchemaRisk]] = {}
+        for risk in risks:
+            waiting.setdefault(risk.field, []).append(risk)
+        if not waiting:
+            return shown
+        async for key, path, value in self._values(waiting):
+            if path.field not in waiting or path.state == "errors":
+                continue
+            for risk in [*waiting[path.field]]:
+                if risk.is_shown_by and risk.is_shown_by(path.row if path.is_row else None, value):
+                    shown.append((risk, key))
+                    waiting[path.field].remove(risk)
+            if not waiting[path.field]:
+                del waiting[path.field]
+            if not waiting:
+                break
+        return shown
+
+    async def _shown_by_absence(self, risks: list[SchemaRisk]) -> list[tuple[SchemaRisk, str]]:
+        """Each risk whose plain field an instance has not stored, with the first such instance."""
+        shown = []
+        instances = [*{path.folder: None async for _, path, _ in self._values(())}] if risks else []
+        for risk in risks:
+            for some in _in_parts(instances, _PAGE_ROWS):
+                spans = [(folder + risk.field, f"{folder}{risk.field}\0") for folder in some]
+                counts = (await self._fetch(Fetch([], [], spans))).counts
+                if 0 in counts:
+                    shown.append((risk, some[counts.index(0)]))
+                    break
+        return shown
 
     async def _values(self, fields: Collection[str]) -> AsyncIterator[tuple[str, KeyPath, bytes]]:
         """All values of these fields, and the first values of each other field. The caller may take fields away."""
@@ -209,7 +225,19 @@ class StoreCheck:
                     yield key, path, value
             if not has_more:
                 return
-            start = prefix_end(path.table) if path and path.is_row and path.field not in fields else rows[-1][0] + "\0"
+            start = rows[-1][0] + "\0"
+            if path and path.is_row and path.field not in fields:
+                start = prefix_end(path.table)
+            if monotonic() >= self._progress_at:
+                await self._show_progress(start)
+
+    async def _show_progress(self, reached: str) -> None:
+        """This is a warning, so that it explains the wait also to a program that has not configured its logging."""
+        self._progress_at = monotonic() + _PROGRESS_S
+        spans = [(self._scope, reached), (self._scope, prefix_end(self._scope))]
+        done, total = (await self._fetch(Fetch([], [], spans))).counts
+        message = "the first calls of %s wait while this release is checked against the stored data: %d of %d keys"
+        _log.warning(message, self._declared.entry.by, done, total)
 
     # --- unique indexes -----------------------------------------------------------------------------------------------
 
@@ -217,24 +245,20 @@ class StoreCheck:
         """Those that have rows."""
         return [*{path.table: path async for _, path, _ in self._values(()) if path.is_row}.values()]
 
-    async def _left_marks(self) -> dict[Finding, str]:
-        """The servers index a row without a field under its last default, so all new rows would be duplicates."""
-        found, fields = {}, {path.partition(".")[0] for path in self._gone if path.count(".") == 1}
-        for table in [one for one in await self._tables() if one.field in fields] if fields else ():
-            span = table.index_folder, prefix_end(table.index_folder), False, _PAGE_ROWS
-            stored = dict((await self._fetch(Fetch([], [span], []))).pages[0][0])
-            for key, value in stored.items():
-                parts = definition.parts if key + UNIQUE_MARK in stored and (definition := definition_in(value)) else ()
-                gone = [one for one in parts if f"{table.field}.{one.name}" in self._gone]
-                if gone and all(one.default not in (None, b"null") for one in gone):
-                    command = " ".join(
-                        ["quorate index drop", table.name, table.field, *(str(one.name) for one in parts)]
-                    )
-                    advice = f"first ship a release that keeps the field without the index, and run `{command}`"
-                    finding = Finding(
-                        f"{table.field}.{gone[0].name}", Harm.INDEX, "it is gone, but still unique", advice
-                    )
-                    found[finding] = f"; see {key!r}"
+    async def _left_marks(self, removed: list[str]) -> dict[Finding, str]:
+        """The removed fields that are still in a unique index, each with the key of such an index."""
+        found: dict[Finding, str] = {}
+        fields = {path.partition(".")[0] for path in removed}
+        tables = [table for table in await self._tables() if table.field in fields] if fields else []
+        for some in _in_parts(tables, _INDEXES_AT_ONCE):
+            pages = [(table.index_folder, prefix_end(table.index_folder), False, _PAGE_ROWS) for table in some]
+            answer = await self._fetch(Fetch([], pages, []))
+            for table, (rows, _) in zip(some, answer.pages, strict=True):
+                stored = dict(rows)
+                for key, value in rows:
+                    definition = definition_in(value) if key + UNIQUE_MARK in stored else None
+                    if definition and (finding := still_unique(table.name, table.field, definition.parts, removed)):
+                        found.setdefault(finding, f"; see {key!r}")
         return found
 
     async def _make_unique(self, entries: list[SchemaVersion]) -> bool:
@@ -313,6 +337,10 @@ class StoreCheck:
         self.heard_at = monotonic()
         answer: Fetched = decoded(result, Fetched)
         return answer
+
+
+def _registry_in(lists: list[Row]) -> Registry:
+    return Registry.decode(*(value for value, _ in reversed(lists)))
 
 
 def _in_parts(items: list[T], size: int) -> Iterator[list[T]]:

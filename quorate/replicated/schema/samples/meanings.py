@@ -9,11 +9,9 @@ from __future__ import annotations
 import inspect
 import json
 import re
-import time
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Set
 from contextlib import suppress
-from datetime import date
 from decimal import Decimal
 from enum import Enum, Flag
 from math import isfinite
@@ -22,14 +20,13 @@ from typing import Any, Final, get_args
 import msgspec
 
 from quorate.replicated.encoding.values import field_names, nested, to_json
+from quorate.replicated.schema.defaults_and_enums import RANDOM_ID, is_near_today
 from quorate.replicated.schema.samples.trees import text_of
 
 VARIES: Final = "<varies>"
 """Stands for a value that differs at each read or each start."""
 
 _MEMBER: Final = re.compile(r"<([^:]*): (.+)>").fullmatch
-_RANDOM_ID: Final = re.compile(r"[0-9a-f]{8}-?[0-9a-f]{4}-?[147][0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}").search
-_DAY_S: Final = 86_400
 
 
 class _Text(str):
@@ -145,14 +142,11 @@ def looks_generated(meaning: Any, row: Any = None) -> bool:
 
     row: the record that holds it.  A UUID that is spelled out beside its classes is a constant.
     """
-    if isinstance(meaning, int | float):
-        now = time.time()
-        return any((now - _DAY_S) * unit <= meaning <= (now + 367 * _DAY_S) * unit for unit in (1, 1e3, 1e6, 1e9))
-    if _RANDOM_ID(str(meaning)):  # This comes first, because the start of a UUID such as 03420327-… reads as a date.
+    if RANDOM_ID.search(
+        str(meaning)
+    ):  # This comes first, because the start of a UUID such as 03420327-… reads as a date.
         return not is_literal(meaning, row)
-    with suppress(ValueError):
-        return -1 <= (date.fromisoformat(str(meaning)[:10]) - date.today()).days <= 367
-    return False
+    return is_near_today(meaning)
 
 
 def is_literal(default: Any, row: Any) -> bool:

@@ -61,7 +61,7 @@ def test_each_change_is_named_with_its_harm(file, change, kind):
 
 @pytest.mark.parametrize("kind", [kind for kind in KINDS if kind not in ARRAYS])
 def test_what_is_not_stored_leaves_the_file_as_it_is(file, monkeypatch, kind):
-    """That is the kind of record, Python's names, defaults, indexes, and the order of fields and members."""
+    """That is the kind of record, Python's names, indexes, and the order of fields and members."""
     check_shape(release().Bank, file)
     monkeypatch.setenv("CI", "true")
     edits = {
@@ -69,7 +69,6 @@ def test_what_is_not_stored_leaves_the_file_as_it_is(file, monkeypatch, kind):
         'OPEN = "open"\n    PAID = "paid"': 'DONE = "paid"\n    OPEN = "open"',
         "State": "Step",
         "Bank": "Vault",
-        "= 0": "= 7",
         "accounts: Table[int, Account]": 'wallets: Table[int, Account] = Table(index=["cents"])',
     }
     check_shape(release(edits | options('stored_as={"wallets": "accounts"}'), kind).Vault, file)
@@ -129,7 +128,11 @@ def test_a_dropped_field_passes_and_its_name_is_not_used_again(file):
     """The release before would erase the new values."""
     dropping = release(NO_PHONE | {"    cap: int = 0\n": ""} | options('dropped=["accounts.phone", "cap"]'))
     assert not findings(file, release(), dropping)
-    assert findings(file, dropping, release()) == {(PHONE, BACK), ("cap", OLD)}
+    assert findings(file, dropping, release()) == {
+        (PHONE, BACK),
+        (PHONE, "changes old rows"),
+        ("cap", "changes old rows"),
+    }
 
 
 @pytest.mark.parametrize(

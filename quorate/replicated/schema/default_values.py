@@ -1,0 +1,78 @@
+"""Compares the values of defaults, and keeps those out of sight that may be secrets, such as `os.environ["API_KEY"]`.
+
+A default is handled as a *tree*, which is its decoded JSON. Any part of it can be replaced with a digest, and the tree
+can then still be compared. The digests are a stored format.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from decimal import Decimal
+from hashlib import sha256
+from typing import Any, Final
+
+from quorate.replicated.encoding.values import to_json
+
+COMPUTED: Final = "<computed>"
+"""Stands for a default that is not compared, because it differs at each call or at each start."""
+
+LONG_DIGEST: Final = 12
+SHORT_DIGEST: Final = 4
+"""For files and messages. So many texts share each one that nobody can use it to confirm the guess of a password."""
+
+_DIGEST: Final = re.compile("<digest ([0-9a-f]+)>")
+
+
+def concealed(tree: Any, is_public: Callable[[Any], bool], digits: int) -> Any:
+    """A tree with digests in place of the keys and values that are not public."""
+    if isinstance(tree, dict):
+        return {concealed(key, is_public, digits): concealed(item, is_public, digits) for key, item in tree.items()}
+    if isinstance(tree, list):
+        return [concealed(item, is_public, digits) for item in tree]
+    if tree == COMPUTED or (not _is_digest(tree) and is_public(tree)):
+        return tree
+    return digest_of(tree, digits)
+
+
+def digest_of(tree: Any, digits: int) -> str:
+    """What stands for a value. That of a digest is its beginning."""
+    if _is_digest(tree):
+        return f"<digest {tree.removeprefix('<digest ').removesuffix('>')[:digits]}>"
+    text = to_json(tree)
+    with suppress(ArithmeticError):  # A number keeps its digest if it becomes a float, or the text of a Decimal.
+        text = str(Decimal(str(tree)).normalize()).encode()
+    return f"<digest {sha256(text).hexdigest()[:digits]}>"
+
+
+def has_digests(tree: Any) -> bool:
+    """Whether any part of a tree is concealed."""
+    return _DIGEST.search(to_json(tree).decode()) is not None
+
+
+def is_same(old: Any, new: Any, *, has_records: bool) -> bool:
+    """Whether two defaults are equal. has_records: whether a dict may be a record, which can gain or lose a field."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        pairs = [(old[key], new[other]) for key in old for other in new if is_same(key, other, has_records=False)]
+        has_same_keys = len(pairs) == len(old) == len(new)
+        return (has_records or has_same_keys) and all(is_same(*pair, has_records=has_records) for pair in pairs)
+    if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        return all(is_same(*pair, has_records=has_records) for pair in zip(old, new, strict=True))
+    if lengths := [len(found[1]) for found in (_DIGEST.fullmatch(str(old)), _DIGEST.fullmatch(str(new))) if found]:
+        return digest_of(old, min(lengths)) == digest_of(new, min(lengths))
+    if type(old) is not type(new) and old != new:
+        with suppress(ArithmeticError):  # A Decimal is stored as text.
+            return Decimal(str(old)) == Decimal(str(new))
+    return bool(old == new)
+
+
+def in_order(tree: Any) -> Any:
+    """Sorts a tree at every depth, because any of its lists may have been a set."""
+    if isinstance(tree, dict):
+        return {key: in_order(tree[key]) for key in sorted(tree)}
+    return sorted(map(in_order, tree), key=to_json) if isinstance(tree, list) else tree
+
+
+def _is_digest(leaf: Any) -> bool:
+    return isinstance(leaf, str) and _DIGEST.fullmatch(leaf) is not None

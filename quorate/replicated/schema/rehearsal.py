@@ -1,0 +1,97 @@
+"""Runs the check of a deploy for `check_shape`. The file stands in for the registry, and its samples for the rows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+import msgspec
+
+from quorate.replicated.encoding.shapes import Shape
+from quorate.replicated.encoding.values import to_json
+from quorate.replicated.schema.class_schema import ClassSchema
+from quorate.replicated.schema.compatibility import CompatibilityCheck, SchemaRisk, still_unique
+from quorate.replicated.schema.default_values import SHORT_DIGEST, concealed
+from quorate.replicated.schema.defaults_and_enums import DefaultsAndEnums
+from quorate.replicated.schema.diff import Finding
+from quorate.replicated.schema.registry import Registry, SchemaVersion
+from quorate.replicated.schema.row_tests import records_in
+from quorate.replicated.schema.samples.history import History, unpack
+from storage.kv.messages.index_entries import IndexPart, tree_of
+
+
+class ReleaseNotes(msgspec.Struct, omit_defaults=True):
+    """What the file has of the class's entry in the registry. Its JSON is a stored format."""
+
+    members: dict[str, list[tuple[str, str]]] = {}
+    defaults: dict[str, object] = {}
+    """Only those that some stored value may read. Those that may be secrets are concealed."""
+    unenforced: list[str] = []
+    text_bytes: list[str] = []
+    unique: dict[str, list[list[tuple[str | int, bool]]]] = {}
+    """By table, the parts of each unique index: the name, and whether it has a default other than None."""
+
+
+def notes_for(declared: ClassSchema, samples: Mapping[str, History]) -> ReleaseNotes:
+    """The notes of a class for the file that will have these samples."""
+    shape, defaults, own = declared.shape(), declared.defaults, declared.entry
+    notes = ReleaseNotes(dict(sorted(own.facts.members.items())), {}, own.facts.unenforced, own.text_bytes, {})
+    varying = {path for history in samples.values() for path in history.varies}
+    for field, kind in shape.fields.items():
+        rows = [*map(tree_of, _rows_of(samples.get(field)))]
+        places = [field]
+        for name in sorted(shape.records_in([kind])):
+            records = [record for row in rows for record in records_in(shape, kind.of[-1], row, name)]
+            places += [
+                f"{name}.{key}" for key in shape.records[name].fields if not all(key in found for found in records)
+            ]
+        for place in places:
+            if place in defaults and place not in varying:
+                notes.defaults[place] = concealed(defaults.value(place), defaults.is_public, SHORT_DIGEST)
+        for layout in sorted(declared.codecs[field].indexes, key=lambda layout: layout.names):
+            if layout.is_unique and layout.is_stored_as_indexed:
+                parts = [(part.name, part.default not in (None, b"null")) for part in layout.definition.parts]
+                notes.unique.setdefault(field, []).append(parts)
+    return notes
+
+
+def refusals(
+    declared: ClassSchema,
+    old: Shape,
+    notes: ReleaseNotes | None,
+    removed: list[str],
+    samples: Mapping[str, History] | None,
+) -> list[Finding]:
+    """What a deploy would refuse after the class that wrote the file. The arguments after `declared` come from that."""
+    own = declared.entry
+    last = SchemaVersion(own.by, old, is_script=own.is_script, removed=removed, reads=DefaultsAndEnums())
+    last.text_bytes = notes.text_bytes if notes else own.text_bytes
+    if notes:
+        last.reads = DefaultsAndEnums(notes.members, notes.defaults, notes.unenforced)
+    # The file has no fingerprints, because those differ between versions of Python. So any validator may be new.
+    last.validators = {field: "" if field in own.validators else "unknown" for field in old.fields}
+    check = CompatibilityCheck(declared, Registry([last]))
+    found = [finding for risk in check.risks(()) for finding in _confirmed(risk, samples)]
+    if notes:
+        found += [finding for finding in declared.unenforced if finding.path not in notes.unenforced]
+        for table, indexes in notes.unique.items():
+            for index in indexes:
+                parts = [IndexPart(name, "", b"0" if has_default else None) for name, has_default in index]
+                found += filter(None, [still_unique(old.name, table, parts, check.removed_from_rows())])
+    return found
+
+
+def _confirmed(risk: SchemaRisk, samples: Mapping[str, History] | None) -> Iterator[Finding]:
+    if risk.finding.is_of_table:
+        yield risk.finding  # It only lends its id to what the review of the samples has found.
+        return
+    rows = _rows_of((samples or {}).get(risk.field))
+    # Only the defaults depend on which rows there are. Any other change harms some row that the old class can write.
+    is_of_default = risk.finding.is_of_default or risk.ask_factory is not None
+    if is_of_default and risk.is_shown_by and not any(risk.is_shown_by(None, row) for row in rows):
+        return
+    if finding := risk.confirmed():
+        yield finding
+
+
+def _rows_of(history: History | None) -> list[bytes]:
+    return [to_json(sample.row) for version in history.versions for sample in unpack(version)] if history else []

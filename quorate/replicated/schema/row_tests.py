@@ -1,0 +1,202 @@
+"""The questions that the rules ask of one stored value. Each test takes the row's key, if it has one, and its JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from datetime import datetime, time, timedelta
+from decimal import Decimal
+from typing import Any, Final, TypeAlias
+from uuid import UUID
+
+import msgspec
+
+from quorate.replicated.encoding.alignment import canonical
+from quorate.replicated.encoding.missed_rows import missed_rows
+from quorate.replicated.encoding.shapes import Shape, Type
+from quorate.replicated.encoding.values import ValueCodec, to_json
+from storage.kv.messages.index_entries import tree_of
+
+RowTest: TypeAlias = Callable[[str | None, bytes], bool]
+
+_ABSENT: Final = object()
+_UNKNOWN: Final = "<differs each time>"
+_SPELLED_IN_SEVERAL_WAYS: Final = (datetime, time, timedelta, UUID, Decimal)
+_JSON_KINDS: Final = {"None": type(None), "bool": bool, "int": int, "float": float, "str": str}
+
+
+def any_row(_key: str | None, _raw: bytes) -> bool:
+    """The test for a change that harms every row."""
+    return True
+
+
+class RowTests:
+    """The tests for one path in a class, such as "users" or "users.address.zip". codec: that of its first step."""
+
+    def __init__(self, shape: Shape, path: str, codec: ValueCodec) -> None:
+        self._shape, self._codec = shape, codec
+        self._field = shape.fields[path.partition(".")[0]]
+        self._holders, self._name = shape.holders(path), path.rpartition(".")[2]
+        types = [self._field, *(kind for record in shape.records.values() for kind in record.fields.values())]
+        self._spellings = [cls for cls in _SPELLED_IN_SEVERAL_WAYS if cls.__name__.lower() in str(types).lower()]
+
+    def has_field(self, _key: str | None, raw: bytes) -> bool:
+        """Whether a record in the row has the field."""
+        return any(value is not _ABSENT for value in self._values(tree_of(raw)))
+
+    def lacks_field(self, _key: str | None, raw: bytes) -> bool:
+        """Whether a record in the row reads the field's default."""
+        return any(value is _ABSENT for value in self._values(tree_of(raw)))
+
+    def has_content(self, _key: str | None, raw: bytes) -> bool:
+        """Whether the row has anything there but None or an empty value."""
+        return any(value not in (_ABSENT, None, "", [], {}) for value in self._values(tree_of(raw)))
+
+    def has_member(self, moved: set[str], members: set[str], key: str | None, raw: bytes) -> bool:
+        """Whether the row or its key has one of the members that have moved. The members are given as JSON."""
+        values = [value for value in self._values(tree_of(raw)) if value is not _ABSENT]
+        if key is not None and self._codec.key_of and not self._holders:
+            with suppress(TypeError):
+                values.append(tree_of(to_json(self._codec.key_of(key))))
+        bits = [int(member) for member in moved if member.isdecimal()]
+        for leaf in _leaves(values):
+            text = to_json(leaf).decode()
+            is_combination = type(leaf) is int and text not in members  # of flags
+            if text in moved or (is_combination and any(bit & leaf for bit in bits)):
+                return True
+        return False
+
+    def misfits_type(self, key: str | None, raw: bytes) -> bool:
+        """Whether the key or the value at the path fails under its new type, or is read as something else."""
+        if key is not None and self._codec.key_of and not self._holders:
+            try:
+                self._codec.key_of(key)
+            except Exception:  # An enum's own code may raise anything.
+                return True
+        stored = tree_of(raw)
+        # If a row fails for another reason, then the advice for this field would not help.
+        if self._surely_fits(stored):
+            return False
+        try:
+            read = tree_of(self._codec.rewritten(raw))
+        except Exception:  # A record's own code may raise anything.
+            return True
+        pairs = zip(self._values(stored), self._values(read), strict=False)
+        return any(self._differs(old, new) or self._has_lost_keys(old, new) for old, new in pairs)
+
+    def fails(self, _key: str | None, raw: bytes) -> bool:
+        """Whether the class cannot read the row."""
+        try:
+            self._codec.decode(raw, "")
+        except Exception:  # A record's own code may raise anything.
+            return True
+        return False
+
+    def is_converted(self, _key: str | None, raw: bytes) -> bool:
+        """Whether the class reads any value of the row as another one."""
+        try:
+            read = self._codec.rewritten(raw)
+            if read == raw:
+                return False
+            again = self._codec.rewritten(raw)
+        except Exception:  # Another test reports such a row.
+            return False
+        return self._differs(tree_of(raw), _stable_part(tree_of(read), tree_of(again)))
+
+    def is_missed(self, _key: str | None, raw: bytes) -> bool:
+        """Whether an index has the row under another value than the class reads."""
+        missed = missed_rows(self._codec)
+        with suppress(Exception):  # Another test reports a row that cannot be read.
+            return missed is not None and missed.report(raw, self._codec.decode(raw, ""))
+        return False
+
+    def _values(self, row: Any) -> list[Any]:
+        """What the row has at the path. A path that leads into no record stands for the whole row."""
+        if not self._holders:
+            return [row]
+        records = (found for name in self._holders for found in records_in(self._shape, self._field.of[-1], row, name))
+        return [record.get(self._name, _ABSENT) for record in records]
+
+    def _surely_fits(self, row: Any) -> bool:
+        kinds = [self._shape.records[name].fields.get(self._name) for name in self._holders] or [self._field.of[-1]]
+        return all(kind and _is_plainly_of(kind, value) for kind in kinds for value in self._values(row))
+
+    def _has_lost_keys(self, stored: Any, read: Any) -> bool:
+        """Whether a dict has become a record that has none of its keys."""
+        if isinstance(stored, list) and isinstance(read, list):
+            return any(map(self._has_lost_keys, stored, read))
+        return isinstance(stored, dict) and isinstance(read, dict) and bool(stored) and stored.keys().isdisjoint(read)
+
+    def _differs(self, stored: Any, read: Any) -> bool:
+        """Whether a value has changed. A field that only one side has does not count, nor does a value's spelling."""
+        if stored is _ABSENT or read in (_ABSENT, _UNKNOWN, stored):
+            return False
+        if isinstance(stored, dict) and isinstance(read, dict):
+            return any(self._differs(stored[name], read[name]) for name in stored.keys() & read)
+        if isinstance(stored, list) and isinstance(read, list):
+            # A set may have changed its order, and a record in an array may have gained or lost fields.
+            has_arrays = any(record.positions for record in self._shape.records.values())
+            if len(stored) != len(read) and not has_arrays:
+                return True
+            return canonical(stored) != canonical(read) and any(map(self._differs, stored, read))
+        if isinstance(stored, dict | list) or isinstance(read, dict | list):
+            # Only a validator that was written for the old form can make a collection of a plain value.
+            return None in (stored, read)
+        for cls in self._spellings:
+            with suppress(msgspec.ValidationError):
+                return bool(msgspec.convert(stored, cls) != msgspec.convert(read, cls))
+        return True
+
+
+def records_in(shape: Shape, kind: Type, tree: Any, name: str) -> Iterator[Any]:
+    """The records with this name in some decoded JSON of a type."""
+    if not isinstance(tree, dict | list):
+        return
+    parts: dict[str, Any] = tree if isinstance(tree, dict) else {str(at): item for at, item in enumerate(tree)}
+    for option in kind.options():
+        if option.kind != "record":
+            for at, item in enumerate(parts.values() if option.of else ()):
+                inner = option.of[min(at, len(option.of) - 1) if option.kind == "tuple" else -1]
+                yield from records_in(shape, inner, item, name)
+            continue
+        record = shape.records[option.name]
+        if kind.kind == "union":
+            tags = record.tags().items()
+            has_its_tags = all(to_json(parts[key]).decode() == tag for key, tag in tags if key in parts)
+            if not has_its_tags or isinstance(tree, dict) != (record.positions is None):
+                continue
+        if option.name == name:
+            yield parts
+        for key, item in parts.items():
+            if isinstance(item, dict | list) and key in record.fields:
+                yield from records_in(shape, record.fields[key], item, name)
+
+
+def _is_plainly_of(kind: Type, value: Any) -> bool:
+    """Whether a value is a member or a scalar of a type without constraints. False leaves the question open."""
+    for option in kind.options():
+        if option.kind == "member" and value is not _ABSENT and to_json(value).decode() == option.name:
+            return True
+        if _JSON_KINDS.get(option.kind) is type(value) and not option.limits:
+            return True
+    return False
+
+
+def _stable_part(read: Any, again: Any) -> Any:
+    """A tree without the values that differ each time that they are written, such as an encrypted text."""
+    if isinstance(read, dict) and isinstance(again, dict):
+        return {name: _stable_part(item, again.get(name)) for name, item in read.items()}
+    if isinstance(read, list) and isinstance(again, list):
+        return [*map(_stable_part, read, again)]
+    return read if read == again else _UNKNOWN
+
+
+def _leaves(tree: Any) -> Iterator[Any]:
+    """The key of a dict may be a member too, and is text even if that is a number."""
+    if isinstance(tree, dict):
+        tree = [*tree, *(int(key) for key in tree if key.isdecimal()), *tree.values()]
+    if isinstance(tree, list):
+        for item in tree:
+            yield from _leaves(item)
+    else:
+        yield tree

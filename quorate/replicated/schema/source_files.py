@@ -1,0 +1,108 @@
+"""The source files from which a class gets its defaults and its validators.
+
+Values alone cannot tell a restart from a release: a default of 9 may come from an edit, or from the environment. So the
+registry notes a digest of these files for each release that has served. A change without an edit counts as a restart.
+"""
+
+from __future__ import annotations
+
+import linecache
+import re
+import sys
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import cached_property
+from hashlib import sha256
+from importlib.util import resolve_name
+from pathlib import Path
+from types import ModuleType
+from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+_DIGEST_CHARS: Final = 12
+_IMPORT: Final = re.compile(r"^(?:from ([\w.]+) )?import (\([^)]*\)|.*)", re.MULTILINE)
+"""Only the imports at the margin count, because every process has made those."""
+
+
+class _SourceFile(NamedTuple):
+    digest: bytes
+    imports: list[str]
+
+
+_files: Final[WeakKeyDictionary[ModuleType, _SourceFile]] = WeakKeyDictionary()
+"""Each file as it was when a class first needed it. A deploy may replace it while the process is still running."""
+
+
+class SourceFiles:
+    """The modules that define some classes, and all that they import, as far as the program's own code goes.
+
+    Make the first one for a class when the class is defined, so that the files are those that Python has loaded.
+    """
+
+    def __init__(self, classes: Iterable[type]) -> None:
+        waiting = [cls.__module__ for cls in classes]
+        own_packages = {name.partition(".")[0] for name in waiting}
+        digests: dict[str, bytes] = {}
+        self.own_modules: dict[str, ModuleType] = {}
+        """Those of the program, as opposed to its libraries."""
+        while waiting:
+            name = waiting.pop()
+            module, package = sys.modules.get(name), name.partition(".")[0]
+            # An upgrade of Python or of Quorate is no release of the program.
+            if name in digests or package == "quorate" or package in sys.stdlib_module_names:
+                continue
+            if not isinstance(module, ModuleType):
+                continue
+            file = _file_of(module)
+            digests[name] = file.digest
+            if package in own_packages or "-packages" not in _path_of(module):
+                self.own_modules[name] = module
+                waiting += file.imports
+        self.digest = sha256(b"".join(sorted(digests.values()))).hexdigest()[:_DIGEST_CHARS]
+
+    def mentions(self, text: str) -> bool:
+        """Whether the program's files have this text. If so, it is neither a secret nor random."""
+        encoded = text.encode(errors="replace")
+        return any(encoded in content for content in self._contents)
+
+    @cached_property
+    def _contents(self) -> list[bytes]:
+        return [*map(_content_of, self.own_modules.values())]
+
+
+def _path_of(module: ModuleType) -> str:
+    """A lazy module would load itself if it were asked for an attribute."""
+    return str(object.__getattribute__(module, "__dict__").get("__file__") or "")
+
+
+def _content_of(module: ModuleType) -> bytes:
+    """The source of a module, or else its compiled file. It is empty for a program such as that of `python -c`."""
+    path = _path_of(module)
+    with suppress(OSError, ValueError):
+        return Path(path).read_bytes()
+    # This finds a module in a zip file.
+    return "".join(linecache.getlines(path, vars(module))).encode(errors="replace") if path else b""
+
+
+def _file_of(module: ModuleType) -> _SourceFile:
+    if module in _files:
+        return _files[module]
+    content = _content_of(module)
+    file = _SourceFile(sha256(content).digest(), _imports_in(content.decode(errors="replace"), module))
+    if content:
+        _files[module] = file
+    return file
+
+
+def _imports_in(source: str, module: ModuleType) -> list[str]:
+    """All names that may be those of imported modules."""
+    found = []
+    for origin, listed in _IMPORT.findall(source):
+        names = re.findall(r"[\w.]+", listed)
+        if origin:
+            with suppress(ImportError):  # The line may be a part of a docstring.
+                package = resolve_name(origin, module.__package__)
+                found += [package, *(f"{package}.{name}" for name in names)]
+        else:
+            found += names
+    return found

@@ -16,8 +16,8 @@ from quorate.replicated.encoding.layout import path_segment
 from quorate.results import result_of
 from quorate.settings.option_types import TEXT
 from storage.kv.messages.index_entries import definition_in
-from storage.kv.messages.layout import INDEXES, ROOT, UNIQUE_MARK, within_instance
-from storage.kv.messages.protocol import TXN_OPS_MAX, Answered, Delete, Page, Txn, encode, list_keys
+from storage.kv.messages.layout import INDEXES, ROOT, RULES, UNIQUE_MARK, within_instance
+from storage.kv.messages.protocol import TXN_OPS_MAX, Answered, Delete, Found, Page, Txn, encode, list_keys
 from transport.client.errors import NotFound
 from transport.client.one_server import OneServerClient
 from transport.util.text import counted, escaped
@@ -49,8 +49,9 @@ def index() -> None:
 def list_(remote: Remote, name: str) -> None:
     """Show the indexes that the servers keep, and in how many instances."""
     with remote.client() as client:
-        stored = dict(_stored_keys(client, name))
-    counts = Counter((one, key + UNIQUE_MARK in stored) for key, one in stored.items() if one)
+        stored, rules = dict(_stored_keys(client, name)), _rules(client, name)
+    counts = Counter({(one, True): 0 for one in rules.values()})
+    counts.update((one, key + UNIQUE_MARK in stored) for key, one in stored.items() if one)
     rows = [
         {"table": one.table, "attributes": [*one.attributes], "unique": is_unique, "instances": count}
         for (one, is_unique), count in sorted(counts.items())
@@ -70,10 +71,14 @@ def drop(remote: Remote, name: str, table_name: str, attributes: tuple[str, ...]
     """
     wanted = _Index(table_name, attributes)
     with remote.client() as client:
+        # The rules go first, because the servers give their indexes to more instances while they exist.
+        rules = _rules(client, name)
+        for rule in (key for key, one in rules.items() if one == wanted):
+            result_of(client.propose(encode(Txn([], [Delete(rule)], []))), Answered)
         stored = {key: one for key, one in _stored_keys(client, name) if one}
         doomed = [key for key, one in stored.items() if one == wanted]
-        if not doomed:
-            others = ", ".join(f"'{one}'" for one in sorted({*stored.values()}))
+        if not doomed and wanted not in rules.values():
+            others = ", ".join(f"'{one}'" for one in sorted({*stored.values(), *rules.values()}))
             hint = f"Its indexes are {others}" if others else "It has no indexes, so check the name= of the class"
             raise NotFound(f"no instance of the class '{escaped(name)}' has the index '{wanted}'. {hint}")
         keys = iter(doomed)
@@ -84,16 +89,31 @@ def drop(remote: Remote, name: str, table_name: str, attributes: tuple[str, ...]
     remote.show({"instances": instances}, lambda _: f"dropped the index from {counted(instances, 'instance')}")
 
 
+def _rules(client: OneServerClient, name: str) -> dict[str, _Index]:
+    """The indexes that are unique in all instances of a class, by the keys of their rules."""
+    rules, prefix = {}, f"{ROOT}{path_segment(name, 'a class')}/{RULES}"
+    start = prefix
+    while start:
+        page = result_of(client.read(list_keys(prefix, start, _PAGE_KEYS)), Page)
+        rules |= {item.key: one for item in page.items if (one := _index_in(item))}
+        start = page.next
+    return rules
+
+
+def _index_in(item: Found) -> _Index | None:
+    """The index that a definition or a rule stands for."""
+    definition = definition_in(item.value)
+    return definition and _Index(item.key.split("/")[4], tuple(str(part.name) for part in definition.parts))
+
+
 def _stored_keys(client: OneServerClient, name: str) -> Iterator[tuple[str, _Index | None]]:
     """The keys in the folders of a class's indexes, each with the index that it defines. Most rows are skipped."""
     prefix = start = f"{ROOT}{path_segment(name, 'a class')}/"
     while start:
         page = result_of(client.read(list_keys(prefix, start, _PAGE_KEYS)), Page)
         for item in page.items:
-            if (rest := within_instance(item.key)).startswith(INDEXES):
-                definition = definition_in(item.value)
-                parts = definition and tuple(str(part.name) for part in definition.parts)
-                yield item.key, _Index(rest.split("/")[1], parts) if parts else None
+            if within_instance(item.key).startswith(INDEXES):
+                yield item.key, _index_in(item)
         start = page.next
         if (rest := within_instance(start)) and not rest.startswith(INDEXES):
             instance = start.removesuffix(rest)

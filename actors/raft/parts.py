@@ -13,6 +13,7 @@ from actors.raft.memory.guard import MemoryGuard
 from actors.raft.memory.headroom import Headroom
 from actors.raft.proposals import Proposals
 from actors.raft.restoring import Restoring
+from actors.raft.rule_spreader import RuleSpreader
 from actors.raft.scheduler import Scheduler
 from actors.raft.snapshot_tasks import SnapshotMaker
 from actors.raft.table_sizes import TableSizes
@@ -62,4 +63,5 @@ class RaftParts:
         )
         self.sizes = TableSizes(context, loaded_keyspace, self.quota, self.guard)
         self.duplicates = DuplicateWatch(context, loaded_keyspace)
+        self.rules = RuleSpreader(loaded_keyspace)
         self.proposals = Proposals(core, applier, log_clock, self.scheduler, now, self.guard)

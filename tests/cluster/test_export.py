@@ -30,6 +30,7 @@ from storage.backup.chain import moment_text
 from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.commit_protocol import TimedCommit
 from storage.kv.messages.etcd_protocol import CompactionRequest
+from storage.kv.messages.layout import is_rule, is_unique_mark
 from storage.kv.messages.protocol import VALUE_BYTES_MAX, encode
 from tests.cluster.harness import generate
 from tests.support.command import typed
@@ -132,12 +133,22 @@ def shop(client):
     return shop
 
 
+def makes_unique(key):
+    return is_unique_mark(key) or is_rule(key)
+
+
+def forget_uniqueness(server, client):
+    """As in a new cluster that no program has used yet."""
+    for key in filter(makes_unique, server.state()):
+        client.kv.delete(key)
+
+
 @pytest.mark.parametrize("server", ["", "previous"], indirect=True)
 def test_an_empty_store_gets_all_back_but_locks(server, client, shop, file):
     client.kv.put_many({f"odd/\0\ufffdxff{at}/": value for at, value in enumerate(AWKWARD)})
     client.kv.put("large", b"\xff" * VALUE_BYTES_MAX)
     whole = server.state().keys()
-    before = {key: value for key, (value, _) in server.state().items() if not key.endswith(".unique")}
+    before = {key: value for key, (value, _) in server.state().items() if not makes_unique(key)}
     with client.lock("door", ttl_s=600):
         assert counts(server, "export", file)["leased"] == 1
     for key in whole:
@@ -260,7 +271,7 @@ def test_without_a_shape_an_index_is_unique_unless_rows_share_a_value(server, cl
     done = attempt(server, "import", file)
     assert (done.json["added"], done.json["taken"], "add --not-unique users.email" in done.err) == (3, 1, True)
     assert "quorate index drop" in attempt(server, "import", file, "--not-unique", "users.email").err
-    client.kv.delete(next(key for key in server.state() if key.endswith(".unique")))  # as 0.10.0 has left it
+    forget_uniqueness(server, client)
     assert counts(server, "import", file, "--not-unique", "users.email") == {"added": 1, "unchanged": 3}
 
 
@@ -597,6 +608,7 @@ def write_users(file, emails):
 
 def test_a_large_new_table_is_loaded_without_lookups_and_then_has_its_index(server, client, shop, file, monkeypatch):
     delete_instance(shop)
+    forget_uniqueness(server, client)
     write_users(file, {n: f"u{n}" for n in range(11_000)})
     made, commit = [], Store.commit
     monkeypatch.setattr(Store, "commit", lambda store, one: made.append(one) or commit(store, one))
@@ -606,6 +618,14 @@ def test_a_large_new_table_is_loaded_without_lookups_and_then_has_its_index(serv
     assert Store(client, None).pages([(index + "/", index + "0")], 1)[0][0]
     with pytest.raises(Duplicate):
         set_emails(shop, {-1: "u10999"})
+
+
+def test_a_large_new_table_of_a_class_with_a_unique_index_is_protected_by_its_import(server, shop, file, monkeypatch):
+    monkeypatch.setattr("commands.exports.importer._BULK_ROWS", 10)
+    delete_instance(shop)
+    write_users(file, {n: f"u{n}" for n in range(600)})
+    assert counts(server, "import", file) == {"added": 600}
+    assert "unique index" in server.cli("kv", "put", f"{SHOP}users/{-1}", '{"email":"u599"}').err
 
 
 def test_a_bulk_load_and_a_guess_yield_to_other_writers_and_skip_only_duplicates(
@@ -632,6 +652,7 @@ def test_a_bulk_load_and_a_guess_yield_to_other_writers_and_skip_only_duplicates
         (30, lambda: (client.kv.delete(f"{SHOP}users/{1:020}"), put(75, "newer")), "kept"),
     ]:
         delete_instance(shop)
+        forget_uniqueness(server, client)
         rivals = {after: rival}
         assert counts(server, "import", file) == {"added": 79, fate: 1}
         assert shop.emails().get(75) != "u75"

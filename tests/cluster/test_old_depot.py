@@ -7,7 +7,7 @@ import pytest
 from actors.backups import lease
 from quorate import HarmfulChange, Queue, Replicated, SyncClient, Table, change_rows, query
 from quorate.testing import check_shape
-from storage.kv.messages.layout import is_unique_mark
+from storage.kv.messages.layout import is_rule, is_unique_mark
 from tests.releases.depot import Depot, raise_fee
 from tests.support.command import typed
 from tests.support.fixtures import made
@@ -55,7 +55,11 @@ def test_a_killed_cluster_goes_on_from_its_disk_or_its_encrypted_log(disks, expe
             assert depot.content() == expected["content"]
             assert server.status()["cluster_name"] == name
             # An index that this code defined in another way would be a further key.
-            state = {key: value.decode() for key, (value, _) in server.state().items() if not is_unique_mark(key)}
+            state = {
+                key: value.decode()
+                for key, (value, _) in server.state().items()
+                if not (is_unique_mark(key) or is_rule(key))
+            }
             shapes = [json.loads(one.pop("replicated/~shape.depot")) for one in (state, expected["state"])]
             assert state == expected["state"]
             assert [one["shape"] for one in shapes[0]] == [one["shape"] for one in shapes[1]]

@@ -4,6 +4,7 @@ import pytest
 
 from quorate import Duplicate, SyncClient
 from quorate.testing import check_shape
+from storage.kv.messages.layout import is_rule
 from tests.releases.make import make_market
 from tests.releases.market import Market, reporting
 from tests.support.command import typed
@@ -31,7 +32,9 @@ def assert_goes_on(server, expected):
         # An index or a schedule that this code named in another way would be a further key.
         # Only `ignore_case` needs another index than at level 6. A unique mark and a last run are new kinds.
         state = {key: value for key, (value, _) in server.state().items() if not key.endswith((".unique", ".last"))}
-        further = [value for key, value in state.items() if "/~" in key and key not in expected["keys"]]
+        further = [
+            value for key, value in state.items() if "/~" in key and not (key in expected["keys"] or is_rule(key))
+        ]
         assert [b"caseless" in value for value in further] in ([], [True])
         with pytest.raises(Duplicate):
             market.offer("ÄPFEL 1", 1)

@@ -488,6 +488,25 @@ def with_unique_values(run: Callable[[int, Plain], Plain]) -> None:
         run(0, rng.choice(commands))
 
 
+def with_unique_rules(run: Callable[[int, Plain], Plain]) -> None:
+    """Writes to the instances of a class with a rule. One of them is large, and one is paused for a while."""
+    rng, definition = Random(0), b'[["e","plain",null]]'
+    rule, pause = f"replicated/r//~index/t/{sha256(definition).hexdigest()[:16]}", "replicated/r/1/~index/~paused"
+    run(0, ["commit_txn", 0, [], [], [], [], {f"replicated/r/0/t/{number}": b'{"e":1}' for number in range(129)}])
+    run(0, ["put_many", [rule, pause], [definition, b""]])
+    for number in range(120):
+        one, other = (f"replicated/r/{rng.randrange(2 + number // 10)}/t/{key}" for key in rng.sample(range(6), 2))
+        value = b'{"e":%d}' % rng.randrange(3)
+        commands = [
+            ["put", one, value],
+            ["put_many", [one, other], [value, value]],
+            ["txn", [], [["delete", other], ["put", one, value]], []],
+            ["commit_txn", 0, [], [], [], [], {one: value}],
+            ["e.put", one.encode(), value],
+        ]
+        run(0, {40: ["delete", pause], 100: ["delete", rule]}.get(number) or rng.choice(commands))
+
+
 SCENARIOS = (
     (4, at_level_4),
     (4, with_deadlines),
@@ -506,6 +525,7 @@ SCENARIOS = (
     (9, with_job_notes),
     (9, with_topics),
     (10, with_unique_values),
+    (11, with_unique_rules),
     (4, with_indexes),
 )
 """Each with its first level. `with_indexes` comes last, because it leaves a build unfinished for the snapshot."""

@@ -3,7 +3,8 @@
 A process *looks* at an instance when it first uses it, and again as it writes to it. A look counts the rows of the
 tables with indexes, and defines what a large table lacks. A small table gets no definition, because its index is ready
 as soon as a lookup defines it, and a scan of it costs little. The release that brings an index also looks for the large
-instances of its class. A look also marks the unique indexes that lack their marks (storage/kv/tables/unique.py).
+instances of its class. A look also marks the unique indexes that lack their marks (storage/kv/tables/unique.py), and
+stores the rules that give them to all other instances.
 
 All of this runs on the client's loop, once the class is admitted. If it fails, a lookup still defines the
 index that it needs.
@@ -34,6 +35,7 @@ from quorate.replicated.transactions.transaction import prefix_end
 from quorate.sync_client import AnyClient
 from storage.kv.messages.commit_protocol import Commit, Fetch, Fetched, Retry
 from storage.kv.messages.index_entries import definition_in
+from storage.kv.messages.layout import rule_key
 from storage.kv.messages.protocol import Changed, encode
 from storage.kv.state.indexes import AT_ONCE_ROWS, INDEXES_MAX
 from transport.client.errors import ClientError
@@ -118,18 +120,22 @@ class _Builder:
         """When the latest round has begun or will begin."""
         self._busy_tables: set[str] = set()
         """The tables whose builds it is beginning or waiting for."""
-        self.has_listed = False
+        self.has_listed = self._has_written = self._has_seen_rules = False
+        self._has_unique = any(layout.is_unique for layouts in tables.values() for layout in layouts)
 
     def note_use(self, client: Client, prefix: str, written: Collection[str]) -> InstanceNotes:
         notes = self._notes(prefix)
         notes.writes_left -= len(written)
-        if notes.writes_left > 0:
+        is_first_write = bool(written) and not self._has_written
+        self._has_written |= is_first_write
+        needs_rules = is_first_write and self._has_unique and not self._has_seen_rules
+        if notes.writes_left > 0 and not needs_rules:
             return notes
         is_growing = any(key.startswith(notes.small_tables) for key in written) if notes.small_tables else False
         is_early = notes.small_tables is None and self._notes.cache_info().currsize <= _FIRST_INSTANCES
         if not may_write(client, prefix):
             notes.writes_left = AT_ONCE_ROWS
-        elif is_growing or is_early:
+        elif is_growing or is_early or needs_rules:
             notes.writes_left = AT_ONCE_ROWS
             finish_before_close(client, submit(client, partial(self._look, client, [prefix])))
         else:
@@ -164,8 +170,16 @@ class _Builder:
         with _attempt(prefixes[0], *map(self._notes, prefixes)):
             indexes = (stored_index(layout, prefix + name) for prefix, name in tables for layout in self._tables[name])
             unique = [one for one in indexes if one.mark]
-            answer = await _fetch(client, Fetch([key for one in unique for key in (one.key, one.mark)], [], spans))
-            await _add_marks(client, unique, answer)
+            # A key file for one instance must not bind the others.
+            rules = {rule_key(one.key): one for one in unique} if may_write(client, class_prefix(prefixes[0])) else {}
+            keys = [*rules, *(key for one in unique for key in (one.key, one.mark))]
+            answer = await _fetch(client, Fetch(keys, [], spans))
+            stored = {key for key, (value, _) in zip(keys, answer.rows, strict=True) if value is not None}
+            await _add_marks(client, [one for one in unique if one.key in stored and one.mark not in stored], answer)
+            # A query must leave no key, and a late look must not bring back a rule that has been dropped.
+            if (self._has_written and not self._has_seen_rules) or any(one.key in stored for one in unique):
+                await add_rules(client, [one for key, one in rules.items() if key not in stored])
+                self._has_seen_rules = True
             counts = answer.counts
             large = {table: None for table, count in zip(tables, counts, strict=True) if count > AT_ONCE_ROWS}
             for prefix in prefixes:
@@ -200,12 +214,19 @@ def _attempt(what: str, *instances: InstanceNotes) -> Iterator[None]:
             notes.writes_left, notes.small_tables = 0, ()  # That look waits for a round, which limits the attempts.
 
 
-async def _add_marks(client: Client, unique: list[StoredIndex], answer: Fetched) -> None:
-    """Have the servers keep these indexes unique, if another program has defined them without their marks."""
-    values = [value for value, _ in answer.rows]
-    unmarked = [
-        one for one, value, mark in zip(unique, values[::2], values[1::2], strict=False) if value and mark is None
-    ]
+async def add_rules(client: Client, indexes: Iterable[StoredIndex]) -> None:
+    """Have the servers keep these indexes unique in all instances of their class."""
+    for index in indexes:
+        key = rule_key(index.key)
+        items = (await plain_store(client).list(key.removesuffix(index.definition.digest))).items
+        others = [definition for item in items if (definition := definition_in(item.value))]
+        if all(item.key != key for item in items) and not has_changing_default(index, others):
+            with suppress(StoreFull):
+                await plain_store(client).put(key, index.definition.value)
+
+
+async def _add_marks(client: Client, unmarked: list[StoredIndex], answer: Fetched) -> None:
+    """Have the servers keep these indexes unique, which another program has defined without their marks."""
     if unmarked:
         commit = Commit(answer.revision, [one.key for one in unmarked], writes={one.mark: b"" for one in unmarked})
         with suppress(StoreFull):

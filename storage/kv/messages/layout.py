@@ -9,6 +9,7 @@ Every key of an instance begins with `replicated/CLASS/INSTANCE/`, and goes on l
     ~changes/TABLE/CHANGE         how far `change_rows` has come
     ~index/TABLE/DIGEST           the definition of an index (index_entries.py)
     ~index/TABLE/DIGEST.unique    the mark of a unique index, whose value is empty (storage/kv/tables/unique.py)
+    ~index/~paused                while it exists, a restore may write duplicates into the unique indexes
     ~keys/TABLE/PROCESS           a process's block of keys for `Table.add`
     ~queue/QUEUE/STATE/ITEM       an item that is delayed, claimed or failed, or the error of a failed one
     ~queue/QUEUE/keys/DIGEST      where the jobs with one key are (job_keys.py)
@@ -17,7 +18,9 @@ Every key of an instance begins with `replicated/CLASS/INSTANCE/`, and goes on l
     ~turns                        the reservations of calls that have lost a conflict
 
 A field's name is an identifier. So `.keys/` sorts before all fields, and one range deletes the rest of an instance. The
-shapes of a class are stored outside its instances where the rights allow that (`shape_keys`).
+shapes of a class are stored outside its instances where the rights allow that (`shape_keys`). No instance has an empty
+name, so `replicated/CLASS//~index/TABLE/DIGEST` can hold the rule that makes an index unique in all of them
+(storage/kv/tables/unique_rules.py).
 
 The store's commands use some of these patterns, so changing one would make old logs replay differently.
 """
@@ -179,6 +182,14 @@ DIGEST_CHARS: Final = 16
 UNIQUE_MARK: Final = ".unique"
 """Follows the key of a definition."""
 RAW_UNIQUE_MARK: Final = UNIQUE_MARK.encode()
+UNIQUE_PAUSE: Final = f"{INDEXES}~paused"
+"""Follows the prefix of an instance."""
+RAW_UNIQUE_PAUSE: Final = UNIQUE_PAUSE.encode()
+RULES: Final = f"/{INDEXES}"
+"""Follows the prefix of a class."""
+RAW_RULES: Final = RULES.encode()
+
+is_rule: Final = re.compile(f"{ROOT}[^/]+/{RULES}").match
 
 match_lookup: Final = re.compile(f"({_INSTANCE})~index/([^/]+/)[0-9a-f]{{{DIGEST_CHARS}}}/").match
 """Matches a virtual key of an index. Its two groups together are the prefix of the table."""
@@ -189,6 +200,17 @@ _SHAPES: Final = re.compile(ROOT + r"(?:~shape\.([^/]+)|([^/]+)/(?:[^/]+/~index/
 def is_unique_mark(key: str) -> bool:
     """Whether this key makes an index unique."""
     return key.endswith(UNIQUE_MARK) and within_instance(key).startswith(INDEXES)
+
+
+def is_unique_pause(key: str) -> bool:
+    """Whether this key pauses the unique indexes of an instance."""
+    return key.endswith(UNIQUE_PAUSE) and within_instance(key) == UNIQUE_PAUSE
+
+
+def rule_key(definition_key: str) -> str:
+    """The key of the rule that gives the same index to all instances of the class."""
+    root, name, _, rest = definition_key.split("/", 3)
+    return f"{root}/{name}//{rest}"
 
 
 def shape_keys(prefix: str) -> list[str]:

@@ -256,7 +256,7 @@ class Keyspace:
         self.revision = revision
         self.history.add(revision, key, before, None)
         self.leases.detach(key)
-        if self.indexes.of_table:
+        if self.indexes.of_table or 126 in key:
             self.indexes.note(self.records, key, before, None)
         return True
 

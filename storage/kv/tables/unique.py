@@ -1,4 +1,4 @@
-"""Keeps unique indexes unique, whoever writes. These are rules of level 10.
+"""Keeps unique indexes unique, whoever writes. These rules hold from level 10 on.
 
 1. An index is unique if its *mark* exists, which is a key beside its definition (storage/kv/messages/layout.py). To a
    lower level the mark is an ordinary key, so a program can store it before the level rises.
@@ -6,6 +6,7 @@
    So two rows may swap their values, and rows that already share a value may keep it.
 3. As in SQL, any number of rows may have a value with None in it. An expired row has no value.
 4. The rule applies once the index is ready, because until then the servers have built different parts of it.
+5. From level 11 on, nothing is refused in an instance that a restore has paused, because its rows arrive in batches.
 
 Duplicates can be older than the mark, or come with a restore. `Search` finds those for `health`.
 """
@@ -19,12 +20,12 @@ from weakref import ref
 
 from storage.kv.messages.index_entries import has_none, tree_of
 from storage.kv.messages.keys import key_text
-from storage.kv.messages.layout import RAW_UNIQUE_MARK
+from storage.kv.messages.layout import RAW_UNIQUE_MARK, RAW_UNIQUE_PAUSE, instance_of
 from storage.kv.messages.protocol import shown
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.overdue import view_of
 from storage.kv.state.table_index import TableIndex
-from storage.levels import UNIQUE_LEVEL
+from storage.levels import UNIQUE_LEVEL, UNIQUE_RULES_LEVEL
 from transport import frozen_texts
 
 SEARCHED_ENTRIES: Final = 1_024
@@ -57,9 +58,15 @@ def why_duplicate(
                 if (not is_free or virtual in taken) and (has_none(entry) or _has(keys, index, entry, key)):
                     continue
                 if virtual in taken or not (is_free or _is_given_up(keys, index, entry, writes)):
+                    if _is_paused(keys, key):
+                        continue
                     return frozen_texts.DUPLICATE.format(shown(key_text(key)), attributes_of(index))
                 taken.add(virtual)
     return ""
+
+
+def _is_paused(keys: Keyspace, key: bytes) -> bool:
+    return keys.level >= UNIQUE_RULES_LEVEL and keys.record(instance_of(key) + RAW_UNIQUE_PAUSE) is not None
 
 
 def _has(keys: Keyspace, index: TableIndex, entry: str, key: bytes) -> bool:

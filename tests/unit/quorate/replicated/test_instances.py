@@ -395,7 +395,7 @@ def test_a_deletion_takes_indexes_and_delayed_items_along(client: SyncClient) ->
     club = Club.on(client, "chess")
     assert [club.join(1, "bob"), club.join(2, "ann")] == [[1], [2, 1]]
     delete_instance(club)
-    assert client.kv.list("replicated/club/").items == []
+    assert client.kv.list("replicated/club/chess/").items == []
     assert club.join(3, "ann") == [3]
 
 

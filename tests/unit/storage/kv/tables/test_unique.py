@@ -1,28 +1,22 @@
 """No command puts a duplicate into a unique index, and a search finds the duplicates that are older than its mark."""
 
-import json
 from random import Random
 
 import pytest
 
 from quorate.replicated.transactions.store_source import finish_builds
-from storage.kv.messages import etcd_protocol as etcd
-from storage.kv.messages.commit_protocol import Commit, TimedCommit
+from storage.kv.messages.commit_protocol import TimedCommit
 from storage.kv.messages.index_entries import Definition, IndexPart
 from storage.kv.messages.layout import UNIQUE_MARK
-from storage.kv.messages.protocol import Cas, Delete, Put, PutIf, PutMany, Txn, encode, put
-from storage.kv.state.records import revision_of, value_of
+from storage.kv.messages.protocol import Delete, Put, encode, put
+from storage.kv.state.records import value_of
 from storage.kv.store import KeyValueStore
 from storage.kv.tables import unique
 from storage.kv.tables.unique import Search
 from storage.levels import LEVEL, UNIQUE_LEVEL
-from transport.frozen_texts import NOT_UNIQUE
+from tests.unit.storage.kv.tables.unique_writes import commands_for, found_in, is_refused, row
 
 TABLE = "replicated/site/default/users/"
-
-
-def row(value):
-    return json.dumps({"email": value}).encode()
 
 
 def store_with(rows, kind="plain", level=LEVEL):
@@ -36,32 +30,6 @@ def store_with(rows, kind="plain", level=LEVEL):
     store.apply(put(definition.key(TABLE) + UNIQUE_MARK, b""))
     finish_builds(store)
     return store
-
-
-def is_refused(store, command):
-    return NOT_UNIQUE.encode() in store.apply(encode(command))
-
-
-def etcd_op(key, value):
-    if value is None:
-        return etcd.RequestOp(request_delete_range=etcd.DeleteRangeRequest(key.encode()))
-    return etcd.RequestOp(request_put=etcd.PutRequest(key.encode(), value))
-
-
-def commands_for(store, writes):
-    """Every command that can make these writes."""
-    yield Commit(store.revision, writes=writes)
-    yield Txn([], [Delete(key) if value is None else Put(key, value) for key, value in writes.items()], [])
-    yield etcd.TxnRequest([], [etcd_op(*write) for write in writes.items()])
-    if None not in writes.values():
-        yield PutMany([*writes], [*writes.values()])
-        if len(writes) == 1:
-            [(key, value)] = writes.items()
-            record = store.keyspace.record(key.encode())
-            yield from (Put(key, value), PutIf(key, value, revision_of(record)), etcd.PutRequest(key.encode(), value))
-            yield Cas(key, record and value_of(record), value)
-            unchanged = etcd.Compare(target=etcd.CompareTarget.MOD, key=key.encode(), mod_revision=revision_of(record))
-            yield etcd.TxnRequest([unchanged], [etcd_op(key, value)])
 
 
 VALUES = {
@@ -129,12 +97,6 @@ def test_a_mark_takes_effect_when_the_level_rises_and_outlasts_a_snapshot():
     for one in (store, copy):
         assert is_refused(one, Put(f"{TABLE}3", row("a")))
         assert found_in(Search(one.keyspace), one) == [(f"{TABLE}1", f"{TABLE}2")]
-
-
-def found_in(search, store):
-    while search.has_work(store.keyspace):
-        search.step(store.keyspace)
-    return [one.rows for one in search.found.values()]
 
 
 @pytest.mark.parametrize("shared", range(10))

@@ -1,0 +1,70 @@
+"""Has the leader give the unique indexes of a class to the instances that lack them.
+
+It goes through the instances once for each new leader, and again after a new rule or a restore. So `health` also names
+the duplicates in an instance to which nobody writes. storage/kv/tables/unique_rules.py says what a rule is.
+
+Nobody waits for the results of its commands, which a full store may refuse. Instead it goes through the instances
+again after a pause, until it finds nothing to do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from actors.raft.apply.applier import Answer
+from actors.raft.proposals import Proposal
+from storage.envelope import RAW
+from storage.errors import DamagedPageError
+from storage.kv.messages.protocol import encode
+from storage.kv.state.keyspace import Keyspace
+from storage.kv.tables.unique_rules import rules_of, spreading_step
+
+_STEP_INSTANCES: Final = 32
+_STEP_S: Final = 0.02
+_AGAIN_S: Final = 10.0
+_KEY: Final = -1 << 62
+"""Of all its proposals. It is below the keys of the gateway and of a restore."""
+
+
+class RuleSpreader:
+    """keyspace: gives the store, or None while the store is loading."""
+
+    def __init__(self, keyspace: Callable[[], Keyspace | None]) -> None:
+        self._keyspace = keyspace
+        self._start: bytes | None = b""
+        """The key with which the next step goes on; None if there is nothing to do."""
+        self._has_sent = False
+        self._step_at = 0.0
+        self.unanswered = 0
+
+    def tick(self, now: float, *, leads: bool) -> list[Proposal]:
+        """The commands to propose now."""
+        if not leads:
+            self._start = b""
+        elif (keys := self._keyspace()) is not None:
+            with suppress(DamagedPageError):  # The Raft actor sees that too, and puts the store in quarantine.
+                return self._step(keys, now) if rules_of(keys) else []
+        return []
+
+    def _step(self, keys: Keyspace, now: float) -> list[Proposal]:
+        if self._start is None and not keys.indexes.are_rules_spread:
+            self._start = b""
+        if self._start is None or now < self._step_at:
+            return []
+        if not self._start:
+            keys.indexes.are_rules_spread, self._has_sent = True, False
+        commands, self._start = spreading_step(keys, self._start, _STEP_INSTANCES)
+        self._has_sent |= bool(commands)
+        self._step_at = now + _STEP_S
+        if self._start is None and self._has_sent:
+            self._start, self._step_at = b"", now + _AGAIN_S
+        self.unanswered += len(commands)
+        return [(_KEY, RAW + encode(command)) for command in commands]
+
+    def take_own(self, answers: list[Answer]) -> list[Answer]:
+        """Drop the answers to its commands, and return the others."""
+        others = [answer for answer in answers if answer[0] != _KEY]
+        self.unanswered -= len(answers) - len(others)
+        return others

@@ -10,6 +10,9 @@ Two processes can disagree on when an item is due: a release has moved the job, 
 time zone. They would then both append in one period. So a schedule skips a due time that belongs to the period of the
 item's last run. That rule does not apply between schedules that one process runs together, such as one for weekdays and
 one for weekends.
+
+A release that brings a schedule, or brings it back, appends nothing for the times before its start. The exception is a
+run that the schedule before it has missed, because that is an outage.
 """
 
 from __future__ import annotations
@@ -65,6 +68,10 @@ class LastRun(msgspec.Struct, frozen=True):
             abs(one.nearest(self.due_s) - self.due_s) for one in (cron, *siblings) if one.text not in self.siblings
         )
         return any(one < own for one in others)
+
+    def has_followed(self, cron: Cron, recorded_s: int | None) -> bool:
+        """Whether it is of another schedule, which has taken over since this one has last recorded a time."""
+        return self.cron != cron.text and recorded_s is not None and recorded_s < self.due_s
 
     def next_due(self, cron: Cron) -> int:
         """When the next period's run is due by another schedule.
@@ -126,25 +133,26 @@ class Timetable:
         (record, _), (stored_run, _) = fetched.rows
         previous = self._previous(stored_run, now_s, siblings)
         not_before_s = previous.next_due(self.cron) if previous else 0
+        is_first_look = not self.idle.start
         # This process's last look stands in for a record that was deleted, or that a full store has refused.
         last_s = min(self.idle.start or now_s, now_s)
         self.idle = range(last_s, last_s)
-        if is_recorded := bool(record and record.isdigit() and int(record) <= now_s + SET_BACK_S):
-            last_s = int(record or 0)
-        elif record is None and previous:
-            last_s = min(
-                last_s, previous.planned(self.cron) - 1
-            )  # The job was moved to a time that has already passed.
+        recorded_s = int(record) if record and record.isdigit() and int(record) <= now_s + SET_BACK_S else None
+        has_missed_run = previous is not None and previous.next_s <= now_s
+        is_brought_back = is_first_look and previous is not None and previous.has_followed(self.cron, recorded_s)
+        if recorded_s is not None and (has_missed_run or not is_brought_back):
+            last_s = recorded_s
+        elif record is None and previous and has_missed_run:
+            last_s = min(last_s, previous.planned(self.cron) - 1)
         due_s, self.skipped = self.cron.last_between(last_s, now_s), ""
-        # A worker of 0.10.0 notes its runs only in the schedule's own record.
-        is_unnoted = is_recorded and last_s >= not_before_s and self._is_later_run(last_s, stored_run)
-        if due_s is None and record is not None and not is_unnoted:
+        is_outdated = is_brought_back and last_s != recorded_s
+        if due_s is None and record is not None and not is_outdated:
             self.idle = range(now_s, self.cron.next_after(max(last_s, now_s)))
             return None
         # A skipped time is recorded too, so that no other process makes it up later.
         writes: dict[str, Write] = {self.key: b"%d" % (due_s or last_s)}
-        if (run_s := due_s or (last_s if is_unnoted else 0)) and run_s >= not_before_s:
-            run = LastRun(run_s, self.cron.next_after(run_s), self.cron.text, frozenset(one.text for one in siblings))
+        if due_s and due_s >= not_before_s:
+            run = LastRun(due_s, self.cron.next_after(due_s), self.cron.text, frozenset(one.text for one in siblings))
             writes[self.last_run_key] = _sorted_json(run)
         self.skipped = self._why_skipped(due_s, not_before_s, now_s) if due_s else ""
         read = {self.key: record, self.last_run_key: stored_run}
@@ -165,10 +173,6 @@ class Timetable:
         if run is None or run.due_s > now_s + SET_BACK_S or run.is_of_another(self.cron, siblings):
             return None
         return run
-
-    def _is_later_run(self, time_s: int, stored_run: bytes | None) -> bool:
-        run = _last_run_in(stored_run)
-        return (run is None or run.due_s < time_s) and self.cron.next_after(time_s - 1) == time_s
 
     def _why_skipped(self, due_s: int, not_before_s: int, now_s: int) -> str:
         run = f"the run of {datetime.fromtimestamp(due_s, UTC):%Y-%m-%d %H:%M:%S} UTC"

@@ -17,7 +17,7 @@ from quorate.memory import memory_of
 from quorate.replicated.calls.links import decoded
 from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.workers.cron import Cron
-from quorate.replicated.workers.schedules import _InCluster
+from quorate.replicated.workers.schedules import _InCluster, _Siblings
 from quorate.replicated.workers.timetable import Timetable
 from quorate.testing import MemoryClient
 from storage.kv.messages.commit_protocol import Fetched
@@ -121,7 +121,7 @@ def test_the_lowest_limit_skips_no_punctual_run(client, reports):
 async def test_one_process_of_a_cluster_reports_a_skipped_run(client, caplog):
     async with client.async_client() as other:
         reports = Reports.on(other)
-        copies = [_InCluster(other, reports.due, timetable(max_late_s=60)) for _ in range(2)]
+        copies = [_InCluster(other, reports.due, timetable(max_late_s=60), _Siblings()) for _ in range(2)]
         for step_s, count in ((0, 0), (DAY, 0), (DAY / 2 + 60, 1)):
             client.advance(step_s)
             await asyncio.gather(*(one._catch_up() for one in copies))
@@ -175,7 +175,7 @@ def test_it_goes_on_after_a_lone_servers_clock_was_wrong(client, reports, off_da
 async def test_a_job_that_deletes_its_instance_is_not_appended_again_by_a_late_process(client):
     async with client.async_client() as other:
         reports = Reports.on(other)
-        early, late = (_InCluster(other, reports.due, timetable()) for _ in range(2))
+        early, late = (_InCluster(other, reports.due, timetable(), _Siblings()) for _ in range(2))
         await asyncio.gather(early._catch_up(), late._catch_up())
         for _ in range(2):
             client.advance(DAY)
@@ -287,6 +287,8 @@ def due_times(client, reports, *phases):
 
 
 AT_3, AT_4 = "0 3 * * *", "0 4 * * *"
+ON_WEDNESDAYS = "0 10 * * WED"
+"""NOON is on a Tuesday."""
 
 
 @pytest.mark.parametrize(
@@ -300,6 +302,11 @@ AT_3, AT_4 = "0 3 * * *", "0 4 * * *"
         ([(8, "@hourly"), (48, AT_3)], [*range(2, 9), 15, 39]),
         ([(24, AT_3), (100,), (120, AT_4)], [15, 101, 112]),
         ([(100, "0 3 2 1 *"), (120, AT_4)], [15, 112]),
+        ([(23, AT_3), (200, ON_WEDNESDAYS)], [15, 190]),
+        ([(39, "0 6 * * *"), (72, AT_3)], [18, 63]),
+        ([(16, AT_3), (95, ON_WEDNESDAYS), (120, AT_3)], [15, 22, 111]),
+        ([(16, AT_3), (95, ON_WEDNESDAYS), (97, AT_3), (114,), (120, AT_3)], [15, 22, 115]),
+        ([(100, "0 3 2 1 *"), (105, AT_4), (114,), (120, AT_4)], [15, 115]),
     ],
     ids=[
         "rolled back",
@@ -310,17 +317,27 @@ AT_3, AT_4 = "0 3 * * *", "0 4 * * *"
         "slower",
         "after an outage",
         "yearly to daily",
+        "daily to weekly, after the new time",
+        "to an earlier hour, between the two",
+        "weekly back to daily",
+        "an outage after a rollback",
+        "an outage before the first run at the new time",
     ],
 )
 def test_a_moved_job_runs_once_in_each_period(client, reports, phases, hours):
     assert due_times(client, reports, *phases) == hours
 
 
-def test_a_run_by_a_worker_of_the_previous_release_counts_for_its_period(client, reports):
-    """That worker writes only the schedule's own record."""
-    own = Timetable(reports.due.prefix, reports.due.codec, "sales", Cron(AT_3, "UTC"))
-    client.kv.put(own.key, b"%d" % (NOON + 15 * HOUR))
-    assert due_times(client, reports, (14,), (15, AT_3), (48, AT_4)) == [40]
+@pytest.mark.parametrize("crons", [(AT_3, "0 18 * * *"), ("0 18 * * *", AT_3)])
+def test_a_second_schedule_of_an_item_appends_nothing_at_its_deploy(client, reports, crons):
+    with nightly(reports, cron=AT_3):
+        set_clock(client, NOON + 32 * HOUR)
+        assert reports.count() == 1
+    with nightly(reports, cron=crons[0]), nightly(reports, cron=crons[1]):
+        assert reports.count() == 1
+        for hour in range(33, 57):
+            set_clock(client, NOON + hour * HOUR)
+        assert reports.count() == 3
 
 
 @pytest.mark.parametrize(("first", "second", "count"), [("0 3 * * MON-FRI", "0 5 * * SAT,SUN", 14), (AT_3, AT_4, 28)])

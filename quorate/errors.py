@@ -17,11 +17,13 @@ class Conflict(ClientError):  # noqa: N818 - named by what is the case, as the s
     its time is up. A `transaction` raises it as soon as another writer has changed what it has read.
 
     revision: After a call to `client.kv`, this is the key's current revision, or 0 if the key does not exist.
+    key: After a call to a replicated object, this is the stored key of a row over which the call has lost, or "" if
+        that is not known. The error's text leaves it out, because it may be another user's secret.
     """
 
-    def __init__(self, text: str, revision: int = 0) -> None:  # pickle passes only the text
+    def __init__(self, text: str, revision: int = 0, key: str = "") -> None:  # pickle passes only the text
         super().__init__(text)
-        self.revision = revision
+        self.revision, self.key = revision, key
 
 
 @public
@@ -51,7 +53,7 @@ class Duplicate(QuorateError, ValueError):  # noqa: N818 - as above
     """The row was not stored, because another row already has the same value in a unique index.
 
     attributes: The attributes of the index, such as `("email",)`.
-    key: The key of the other row.
+    key: The key of the other row. The error's text leaves it out, because it may be another user's secret.
     """
 
     def __init__(self, text: str, attributes: tuple[str, ...] = (), key: Any = None) -> None:
@@ -61,6 +63,9 @@ class Duplicate(QuorateError, ValueError):  # noqa: N818 - as above
 
 class StoredDuplicate(Duplicate, BadRequest):
     """The servers have refused the write. They do not name the other row, which the caller may have no right to."""
+
+    refused_key = ""
+    """After a call to a replicated object, the stored key of the row that was refused."""
 
 
 @public

@@ -147,7 +147,7 @@ class Site(Replicated, name="site"):
         self._other().change_by("take", key, self.users.pop(key))
 
     def take(self, key: int, user: User) -> None:
-        self.users[key] = user
+        self.users.set(key, user, ttl_s=None)
 
     def note(self, job: int) -> None:
         self.done.append(job)

@@ -19,7 +19,7 @@ from unittest.mock import patch
 
 import msgspec
 
-from quorate import Client, SyncClient, consume, transaction
+from quorate import Client, SyncClient, consume, run_command, run_query, transaction
 from quorate.replicated.workers import failures
 from tests.serializability.checker import DECLINED, Call, after_restore, check
 from tests.serializability.venue import (
@@ -46,6 +46,8 @@ class Caller:
 
     block_share = 0.0
     """The share of its calls that it makes inside a `transaction` block."""
+    function_share = 0.0
+    """The share of a thread's other calls that it makes through a function which shares an object with it."""
 
     def __init__(
         self,
@@ -65,7 +67,12 @@ class Caller:
         """Call from a thread."""
         for number in range(calls):
             with self._recorded(number) as (call, method, arguments):
-                call.result = _in_block(method, arguments) if self._uses_block() else method(*arguments)
+                if self._uses_block():
+                    call.result = _in_block(method, arguments)
+                elif self.function_share and self._rng.random() < self.function_share:
+                    call.result = _in_function(method, arguments, is_drained=self._rng.random() < 0.5)
+                else:
+                    call.result = method(*arguments)
 
     async def run_async(self, calls: int, period_s: float = 0) -> None:
         """Call from a task. With a period, tasks call in bursts, between which their caches get old."""
@@ -118,6 +125,19 @@ def _in_block(method: Any, arguments: tuple[Any, ...]) -> str:
         return str(getattr(state, method._method.__name__)(*arguments))
 
 
+def _in_function(method: Any, arguments: tuple[Any, ...], *, is_drained: bool) -> str:
+    """A function that drains its list would find it empty in a second run, and report a result that no call gives."""
+    waiting = [arguments]
+
+    def function(state: Any) -> str:
+        if not waiting:
+            return "ran again"
+        return str(getattr(state, method._method.__name__)(*(waiting.pop() if is_drained else waiting[0])))
+
+    run = run_query if method._method.is_query else run_command
+    return run(method._object, function)
+
+
 @asynccontextmanager
 async def consuming(venue: Venue, rng: Random) -> AsyncIterator[None]:
     """Handle tasks with a command, and mails with a coroutine that makes two calls and fails at times."""
@@ -136,7 +156,7 @@ async def consuming(venue: Venue, rng: Random) -> AsyncIterator[None]:
 
 
 async def call_in_every_way(addresses: list[str], seed: str, record: Callable[[Call], object], calls: int) -> None:
-    """Call from threads and tasks that share a SyncClient, also in blocks, and from tasks that share a Client."""
+    """Call from threads and tasks that share a SyncClient, also in blocks and functions, and from a Client's tasks."""
     with SyncClient(*addresses, timeout_s=2) as blocking:
         async with (
             Client(*addresses, timeout_s=2) as client,
@@ -147,6 +167,8 @@ async def call_in_every_way(addresses: list[str], seed: str, record: Callable[[C
             callers = [Caller(Venue.on(one), f"{seed}/{number}", record) for number, one in enumerate(clients)]
             for caller in callers[1:4]:
                 caller.block_share = 0.4
+            for caller in callers[:3]:
+                caller.function_share = 0.4
             await asyncio.gather(
                 *(asyncio.to_thread(caller.run, calls) for caller in callers[:3]),
                 *(caller.run_async(calls) for caller in callers[3:]),

@@ -1,7 +1,7 @@
 """Shows what calls cost: as spans, as warnings, and as counts in a test.
 
-A warning names a method and a field, which are the program's own words. A span also names the key that its call lost
-over. Neither holds an argument or a value.
+A warning or a span names a method and a field, which are the program's own words. Neither holds a key, an argument or a
+value.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from time import perf_counter
 from typing import TYPE_CHECKING, Final
 
 from quorate.replicated.calls.call import Invocation, MethodCall
-from quorate.replicated.calls.statistics import count_call, field_of, names_of, rows_read
+from quorate.replicated.calls.statistics import count_call, names_of, rows_read
+from quorate.replicated.encoding.layout import field_of
 from quorate.replicated.transactions.transaction import Scan
 from transport.client.errors import ClientError
 from transport.method_stats import MethodTable

@@ -17,12 +17,13 @@ from typing import Any, Final
 
 from quorate.client import Client
 from quorate.errors import LeaseLost
-from quorate.held_locks import HOLDS
-from quorate.internals import cluster_id_of
+from quorate.held_locks import HOLDS, WORK
+from quorate.internals import client_of_lock, cluster_id_of
 from quorate.lock import Lock
 from quorate.memory import AsyncMemoryClient
 from quorate.replicated.calls.call import CLAIM_LOST, Guard
 from quorate.replicated.calls.client_loop import make_future, wait_for
+from storage.kv.messages.protocol import Compare
 from transport.util.text import shortened
 
 _RENEWAL_WAIT_S: Final = 0.05
@@ -34,11 +35,23 @@ class Fence:
     def __init__(self, name: str, lock: Lock) -> None:
         self.name = name
         self.lock = lock
+        self.client = client_of_lock(lock)
         self.guard = Guard(lock.key, lock.token)
         self.pid = os.getpid()
         """A forked child inherits fenced functions, and under gevent the running work too."""
         self.is_over = False
         self.waits: set[Future[None]] = set()
+
+    @property
+    def comparison(self) -> Compare:
+        """The guard as a condition of a transaction. A claim holds for as long as its key exists."""
+        if self.guard.revision is None:
+            return Compare(self.guard.key, "revision", ">", 0)
+        return Compare(self.guard.key, "revision", "==", self.guard.revision)
+
+    def applies(self) -> bool:
+        """True, because the tasks of the work stay fenced after it has ended."""
+        return True
 
     def end(self) -> None:
         """Refuse further calls, and wake the threads that wait in a watch."""
@@ -129,7 +142,7 @@ class ClaimFence(Fence):
             raise LeaseLost(CLAIM_LOST)
 
 
-FENCE: Final[ContextVar[Fence | None]] = ContextVar("quorate fence", default=None)
+FENCE: Final[ContextVar[Fence | None]] = WORK
 
 if hasattr(os, "register_at_fork"):
     # A pool forks at its first use, and its children then serve other jobs. So a child begins without a fence, as a

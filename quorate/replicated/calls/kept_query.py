@@ -37,28 +37,28 @@ class KeptQuery(SingleFetch):
         self, query: Invocation[Any], read: Reader | None, pid: int, kept: KeptAnswers, client: Client
     ) -> None:
         self._query, self._waiting_read, self._pid, self.label = query, read, pid, query.label
-        self._answers = {}
+        self.answers = {}
         self._kept, self._client = kept, client
         self._shelf = shelf = kept.shelf
         # A shelf sets its time after its revision, so the revision is at least as new as the time says.
         if real_monotonic() < shelf.fresh_until:
             revision, at_least = shelf.revision, query.at_least
             if at_least is not None and revision >= at_least and revision >= kept.written:
-                self._revision = revision
+                self.revision = revision
 
     @property
     def has_state(self) -> bool:
         """Whether the query has a revision to read at, so that it may do without a fetch."""
-        return self._revision is not None
+        return self.revision is not None
 
     def _miss(self, questions: list[Question]) -> None:
-        if (revision := self._revision) is not None and revision <= self._shelf.revision:
+        if (revision := self.revision) is not None and revision <= self._shelf.revision:
             missing = []
             for question in questions:
                 if (answer := self._shelf.answer(question, revision)) is None:
                     missing.append(question)
                 else:
-                    self._answers[question] = answer
+                    self.answers[question] = answer
             if not (questions := missing):
                 return
         if self.fetches >= FETCHES_MAX or (type(questions[0]) is tuple and is_long_scan(questions[0])):
@@ -87,11 +87,11 @@ class KeptQuery(SingleFetch):
         if answer is None or not self._query.may_read_at(revision := answer.revision):
             return False
         shelf = self._kept.shelf
-        if self._answers and revision != self._revision:
+        if self.answers and revision != self.revision:
             # A run must see one state, so what it has read has to be the same at the new revision.
             if shelf.revision < revision:
                 return False
-            if any(shelf.answer(question, revision) != old for question, old in self._answers.items()):
+            if any(shelf.answer(question, revision) != old for question, old in self.answers.items()):
                 return False
         self._shelf, self._has_failed = shelf, False
         self.note(asked.query, answer)

@@ -6,9 +6,10 @@ from functools import lru_cache
 from urllib.parse import unquote
 
 from quorate.replicated.calls.call import MethodCall
+from quorate.replicated.encoding.layout import field_of
 from quorate.replicated.transactions.transaction import Transaction
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX
-from storage.kv.messages.layout import ROOT, key_path_of
+from storage.kv.messages.layout import ROOT
 from transport.method_stats import NAME_CHARS_MAX, MethodTable, Names
 
 
@@ -17,12 +18,6 @@ def names_of(scope: str, label: str) -> Names:
     """The names under which a method is counted. They leave out the name of the instance."""
     class_name = unquote(scope.removeprefix(ROOT).partition("/")[0])
     return class_name[:NAME_CHARS_MAX], label[:NAME_CHARS_MAX].encode(errors="replace").decode()
-
-
-def field_of(key: str) -> str:
-    """The class's name and the field of a row, as in `desk.seats`; "" for any other key."""
-    path = key_path_of(key)
-    return f"{unquote(path.name)}.{path.field}" if path and not path.state and path.field.isidentifier() else ""
 
 
 def rows_read(run: Transaction) -> int:

@@ -19,7 +19,7 @@ from uuid import UUID
 from msgspec import ValidationError, convert
 
 from quorate.replicated.encoding.values import real_class
-from storage.kv.messages.layout import instance_folder
+from storage.kv.messages.layout import instance_folder, key_path_of
 from storage.kv.messages.row_keys import (
     DIGITS,
     INT_END,
@@ -238,3 +238,14 @@ class KeyCodec:
             # A time without a zone is a mistake in the program, which a lookup must not hide.
             is_naive = isinstance(key, datetime) and key.utcoffset() is None
             raise (ValueError if is_naive else ImpossibleKeyError)(f"{self._label}: {error}") from None
+
+
+def field_of(key: str) -> str:
+    """The class's name and the field of a row, as in `desk.seats`; "" for any other key."""
+    path = key_path_of(key)
+    return f"{unquote(path.name)}.{path.field}" if path and not path.state and path.field.isidentifier() else ""
+
+
+def rows_named(key: str) -> str:
+    """How a message names a row that the caller has not named. Its key may be a secret, such as a session's token."""
+    return field_of(key) or "its rows"

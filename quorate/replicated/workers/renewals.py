@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from quorate.client import Client
 from quorate.internals import loop_of, second_client
 from quorate.replicated.workers.claim_sender import RESEND_MAX_S, log
-from quorate.replicated.workers.claims import LOOK_S, Claims, still_claimed
+from quorate.replicated.workers.claims import LOOK_S, Claims
 from quorate.replicated.workers.handlers import Job
 from quorate.replicated.workers.stops import is_exiting
 from quorate.results import result_of
@@ -164,7 +164,7 @@ class Renewer:
         ending = Ending(job.claim, "done" if job.state == "returned" else "give_back")
         with suppress(ClientError):
             if job.poison_flag:
-                spare.kv.txn([still_claimed(job)], [Delete(job.poison_flag)])
+                spare.kv.txn([job.comparison], [Delete(job.poison_flag)])
             _send(spare, self._claims.request(endings=[ending]))
 
 

@@ -51,7 +51,13 @@ def test_no_visitor_goes_back(seeds, is_direct):
 @pytest.mark.parametrize("is_direct", PATHS)
 def test_the_checker_fails_on_each_path_without_the_comparison_of_revisions(monkeypatch, is_direct):
     monkeypatch.setattr(Invocation, "may_read_at", without_comparison)
-    assert {path for path, _ in check(0, is_direct).broken} >= PATHS[is_direct]
+    unbroken = set(PATHS[is_direct])
+    # Which path a query takes depends on what earlier tests have taught its method, so one seed may miss a path.
+    for seed in range(20):
+        unbroken -= {path for path, _ in check(seed, is_direct).broken}
+        if not unbroken:
+            break
+    assert not unbroken
 
 
 @pytest.fixture

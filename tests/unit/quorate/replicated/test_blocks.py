@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
 from dataclasses import dataclass
+from types import SimpleNamespace
 from unittest.mock import Mock
 from uuid import uuid4
 
@@ -301,3 +302,89 @@ def test_the_manuals_storage_writes_only_if_its_lock_ends_well():
         raise KeyError
     with storage.acquire_lock():
         assert storage.read("notes.txt") == b"tea"
+
+
+class Directory(Replicated, name="directory"):
+    users: Table[int, User]
+
+    @command
+    def put(self, key, user):
+        self.users[key] = user
+        return self.users[key]
+
+    @query
+    def user(self, key):
+        return self.users[key]
+
+    @query
+    def wrapped(self, key):
+        return SimpleNamespace(users=[self.users[key]])
+
+    @query
+    def marker(self):
+        return [self.users[1], MARKER]
+
+    @command
+    def move(self, other, key, town):
+        other.user(key).town = town
+
+
+MARKER = object()
+
+
+@pytest.fixture
+def directory(client):
+    directory = Directory.on(client, uuid4().hex)
+    directory.put(1, User("ann", "Oslo"))
+    return directory
+
+
+def test_a_helper_in_a_block_changes_no_row_through_a_result_or_an_argument(directory):
+    with transaction(directory):
+        directory.user(1).town = ""
+        directory.wrapped(1).users[0].town = ""
+        run_query(directory, lambda state: state.users[1]).town = ""
+        assert directory.marker()[1] is MARKER
+        directory.put(2, bob := User("bob", "Rome")).town = ""
+        bob.town = ""
+    assert (directory.user(1).town, directory.user(2).town) == ("Oslo", "Rome")
+
+
+@pytest.mark.parametrize(
+    "move",
+    [
+        lambda tx, _: setattr(tx.user(1), "town", "Rome"),
+        lambda tx, _: setattr(Directory.on(tx, instance_name(tx)).user(1), "town", "Rome"),
+        lambda tx, directory: tx.move(directory, 1, "Rome"),
+        lambda _, directory: directory.move(directory, 1, "Rome"),
+    ],
+)
+def test_tx_and_the_calls_inside_a_method_get_the_rows_themselves(directory, move):
+    with transaction(directory) as tx:
+        move(tx, directory)
+    assert directory.user(1).town == "Rome"
+
+
+def test_a_lock_is_refused_only_inside_the_block(client, shop):
+    def take():
+        with client.lock(instance_name(shop), timeout_s=0):
+            return True
+
+    async def take_in_task():
+        async with client.lock(instance_name(shop), timeout_s=0):
+            pass
+
+    with transaction(shop), ThreadPoolExecutor() as pool:
+        for way in take, lambda: asyncio.run(take_in_task()):
+            with pytest.raises(TypeError, match=r"`with client.lock\(name\), transaction"):
+                way()
+        assert pool.submit(copy_context().run, take).result()
+    assert take()
+
+
+def test_a_conflict_keeps_the_key_out_of_its_text(shop):
+    with pytest.raises(Conflict, match=r"has changed shop\.stock since") as caught, transaction(shop) as tx:  # noqa: PT012
+        tx.bump("s3cret")
+        outside(shop.bump, "s3cret")
+    assert "s3cret" not in str(caught.value)
+    assert caught.value.key.endswith("/stock/s3cret")

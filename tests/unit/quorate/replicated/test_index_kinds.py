@@ -92,8 +92,9 @@ async def test_no_two_rows_share_a_unique_item_but_they_may_swap(level: int) -> 
     client, kind = Local(level=level), site_of(Post, unique=["tags"], ignore_case=["tags"])
     site = kind.on(client)
     await site.change.aio(fill, {1: Post(["a", "b", "B"]), 2: Post(["c", "d"]), 3: Post(), 4: Post()})
-    with pytest.raises(Duplicate, match="the row 1 already has 'A'"):
+    with pytest.raises(Duplicate, match="another row already has 'A'") as caught:
         await site.change.aio(lambda self: self.users[2].tags.append("A"))
+    assert caught.value.key == 1
 
     def swap(self: Any) -> None:
         one, other = self.users[1].tags, self.users[2].tags
@@ -103,8 +104,9 @@ async def test_no_two_rows_share_a_unique_item_but_they_may_swap(level: int) -> 
     await site.change.aio(fill, {1: Post(["c", "d"]), 2: Post(["a", "b"])})
     assert await site.ask.aio(ranged, "tags", {}) == [2, 1]
     client.before_commit = lambda: kind.on(Local(client.store, level)).change.aio(put, 5, Post(["x", "Y"]))
-    with pytest.raises(Duplicate, match="the row 5 already has 'y'"):
+    with pytest.raises(Duplicate, match="another row already has 'y'") as caught:
         await site.change.aio(put, 6, Post(["e", "y"]))
+    assert caught.value.key == 5
     assert client.store.keyspace.indexes.list_count == (level == LEVEL)
 
 

@@ -113,8 +113,9 @@ def test_each_kind_of_record_is_indexed_with_the_defaults_of_old_rows(kind: Any,
         assert site.ask(found, "team", "red") == ["a", "b"]
         assert site.ask(ranged, ("team", "id"), {"prefix": ("red",)}) == ["b", "a"]
         assert site.ask(found, "team", None if kind is Typed else "none") == ["old"]
-        with pytest.raises(Duplicate, match="the row 'old' already has 9"):
+        with pytest.raises(Duplicate, match="another row already has 9") as caught:
             site.change(put, "c", kind(id=9))
+        assert caught.value.key == "old"
 
 
 @dataclass

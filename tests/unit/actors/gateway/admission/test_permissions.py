@@ -10,7 +10,7 @@ import pytest
 
 from actors.app import STORE
 from actors.gateway.admission.lease_rights import NoLeasesError, rights_of, with_rights
-from actors.gateway.admission.permissions import why_refused
+from actors.gateway.admission.permissions import missing_right, why_refused
 from actors.gateway.admission.rate_limit import RateLimit
 from actors.gateway.operations.operations import Operations
 from actors.identity import Identity
@@ -165,3 +165,10 @@ def test_prefixes_mean_nothing_to_other_state_machines() -> None:
     assert why_refused("write", ["shop/"], asked("propose", [kv.put("shop/a", b"")]), "Counter")
     assert "cannot tell which keys" in why_refused("write", ["shop/"], asked("propose", [b"\xff"]), STORE)
     assert "cannot tell which keys" in why_refused("write", ["shop/"], asked("propose", 7), STORE)
+
+
+@pytest.mark.parametrize("table", ["sessions/", "~index/sessions/", "~queue/jobs/"])
+def test_a_refusal_names_the_table_but_not_its_row(table: str) -> None:
+    """A method may have read the row's key from another row."""
+    why = missing_right("read", ["replicated/site/acme/"], "read", [f"replicated/site/other/{table}s3cret/x"])
+    assert why.endswith(f"not this key under 'replicated/site/other/{table}'")

@@ -152,8 +152,9 @@ async def test_a_call_waits_for_a_paused_process_only_until_its_timeout(monkeypa
     await pause_in_reservation(world, bump("az", 4), bump("az"))
     hasty, patient = Process(world, timeout_s=2), Process(world, timeout_s=30)
     await hasty.call(bump("m"))
-    with pytest.raises(Conflict, match=f"reserving '{ROW_A}'.*nothing was written"):
+    with pytest.raises(Conflict, match=r"reserving bank\.accounts,.*nothing was written") as caught:
         await hasty.call(bump("a"))
+    assert caught.value.key == ROW_A
     assert hasty.took_s == [pytest.approx(0, abs=0.02), pytest.approx(1.9, abs=0.12)]
     assert world.reads + world.commits < 200
     await patient.call(bump("a"))
@@ -165,7 +166,7 @@ async def test_a_blocked_call_that_reads_nothing_names_the_row_too(monkeypatch: 
     """It has no reservation of its own to tell it."""
     world = World(monkeypatch, 1)
     await pause_in_reservation(world, lambda bank: bank.reset_visits.aio(4), lambda bank: bank.count_visit.aio())
-    with pytest.raises(Conflict, match="reserving 'replicated/bank/default/visits'"):
+    with pytest.raises(Conflict, match=r"reserving bank\.visits"):
         await Process(world, timeout_s=1).call(lambda bank: bank.count_visit.aio())
 
 
@@ -180,8 +181,7 @@ async def test_each_call_of_a_batch_names_its_own_row(monkeypatch: pytest.Monkey
     process = Process(world, timeout_s=1)
     calls = process.call(bump("a")), process.call(lambda bank: bank.count_visit.aio())
     first, second = await asyncio.gather(*calls, return_exceptions=True)
-    assert ROW_A in str(first)
-    assert "default/visits" in str(second)
+    assert (first.key, second.key) == (ROW_A, "replicated/bank/default/visits")
 
 
 @story
@@ -212,8 +212,9 @@ async def test_a_call_that_keeps_losing_names_the_row(monkeypatch: pytest.Monkey
     while not call.done():
         world.store.apply(kv.put(ROW_A, b"1"))
         await asyncio.sleep(0.002)
-    with pytest.raises(Conflict, match=f"kept changing (or reserving )?'{ROW_A}'.*nothing was written"):
+    with pytest.raises(Conflict, match=r"changing (or reserving )?bank\.accounts.*nothing was written") as caught:
         await call
+    assert caught.value.key == ROW_A
 
 
 def bump_in(own: str, instances: str, work_s: float = 0) -> Method:

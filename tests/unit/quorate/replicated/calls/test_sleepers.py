@@ -100,8 +100,9 @@ async def test_parked_calls_name_the_row_when_they_time_out(monkeypatch):
         await process.call(bump("m"))
         assert process.took_s[-1] < 0.05
     for call in calls:
-        with pytest.raises(Conflict, match=ROW_A):
+        with pytest.raises(Conflict, match=r"bank\.accounts") as caught:
             await call
+        assert caught.value.key == ROW_A
 
 
 @story

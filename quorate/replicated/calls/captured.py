@@ -1,9 +1,12 @@
-"""Enforces the rule that a function may only read what it captures.
+"""Finds out whether a call has changed the objects that it shares with its caller.
 
-A call may run several times. Its runs share the function's captured variables, and the arguments that are neither
-records nor collections, so a second run would build on what the first has changed. These objects are pickled before and
-after each run, and the call fails if the bytes differ. Nothing is unpickled, copied or undone, because a copy would
-make `plan is FREE` false.
+The runs of a call share the function's captured variables, and the arguments that are neither records nor collections,
+so a second run would build on what the first has changed. These objects are pickled, and have changed if the bytes
+differ later. Nothing is unpickled, copied or undone, because a copy would make `plan is FREE` false.
+
+There are two rules. A blocking call runs once (once.py), and `Sharing` lets it run again after a conflict only if
+the objects are unchanged. Any other call, such as one through `.aio` or `change_rows`, cannot wait for its rows, so
+`run_checked` refuses it as soon as a run changes them.
 
 The search follows the names in the program's own functions. It enters neither a library nor a replicated method. Do not
 teach it further patterns, because no reading of code can tell what a program meant.
@@ -23,11 +26,15 @@ from decimal import Decimal
 from functools import lru_cache, partial
 from io import BytesIO, IOBase
 from itertools import pairwise
+from time import monotonic
 from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 from uuid import UUID
 
+from quorate.errors import Conflict
+from quorate.replicated.encoding.layout import rows_named
 from quorate.replicated.encoding.values import SCALARS
+from quorate.replicated.transactions.prefetch import SharingHistory
 from transport.util.interrupts import is_from_signal
 
 R = TypeVar("R")
@@ -39,6 +46,76 @@ _CONSTANTS: Final = (date, time, timedelta, tzinfo, Decimal, UUID, range, type, 
 _HARMLESS: Final = frozenset({"quorate", "enum", "logging", "random", "unittest"})
 """The packages whose objects a call may use freely, such as clients, loggers and a test's mocks."""
 _STANDARD_LIBRARY: Final = (sysconfig.get_path("stdlib"), "<frozen")
+_QUERY_OBJECTS_MAX: Final = 1_000
+_QUERY_BYTES_MAX: Final = 256 << 10
+_CONTESTED_S: Final = 0.25
+"""For so long after a conflict, a command's calls go straight to a batch, where they can share a commit."""
+
+
+class Sharing:
+    """The objects that one blocking call shares with its caller, as they were before its first run.
+
+    A snapshot that began only after a conflict would be too late: a list that the first run has emptied stays the same
+    in the second.
+    """
+
+    __slots__ = ("_before", "_has_run", "_history", "_is_query", "_label", "runs_once")
+
+    def __init__(
+        self, label: str, function: object, shared: Iterable[Shared], history: SharingHistory, *, is_query: bool
+    ) -> None:
+        self._label, self._history, self._is_query, self._has_run = label, history, is_query, False
+        # A short query has no conflicts, so it does not pay for a large snapshot that it would never use.
+        is_short_query = is_query and history.has_answered and not history.may_lose
+        try:
+            self._before: _Snapshot | None = _Snapshot(label, function, shared, _Budget() if is_short_query else None)
+        except TypeError:
+            self._before = None  # Nobody can tell whether the objects change, so the call never runs again.
+        is_contested = history.contested_until > 0 and monotonic() < history.contested_until
+        self.runs_once = self._before is None or not is_contested
+        """Whether the next run has to wait for its rows."""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the call reaches only constants and code, so that it shares nothing after all."""
+        return self._before is not None and not self._before.has_objects
+
+    def may_run_again(self) -> bool:
+        """Whether all objects are known to be as they were. The next run then needs no check."""
+        self._has_run = self._before is None or next(self._before.changes(), None) is not None
+        return not self._has_run
+
+    def begin_run(self) -> None:
+        """Raise Conflict if an earlier run may have changed the objects."""
+        if self._has_run:
+            self._check_unchanged("")
+        self._has_run = True
+
+    def note_answer(self, *, was_long: bool) -> None:
+        """Note that the first run has answered the call."""
+        self._history.has_answered = True
+        self._history.may_lose |= was_long
+
+    def note_loss(self, contested: str) -> None:
+        """Let the call run again after its first run has lost over this key, or else raise Conflict."""
+        self._history.may_lose = True
+        self._check_unchanged(contested)
+        self.runs_once = self._has_run = False
+        # A batch also repeats a run for a fetch, which would fail a call that changes its objects and has no conflict.
+        if not (self._is_query or self._history.has_seen_change):
+            self._history.contested_until = monotonic() + _CONTESTED_S
+
+    def _check_unchanged(self, contested: str) -> None:
+        changed = "an object" if self._before is None else next(self._before.changes(), None)
+        if changed is None:
+            return
+        self._history.has_seen_change, self._history.contested_until = True, 0.0
+        raise Conflict(
+            f"{self._label} has met a conflict over {rows_named(contested)}, so nothing was written. It cannot run "
+            f"again, because it shares {changed} with its caller, and that may have changed. To have conflicts handled "
+            "for you, pass its data as arguments, in records or collections, and return its results",
+            key=contested,
+        )
 
 
 def run_checked(label: str, function: object, shared: Iterable[Shared], changed: list[str], run: Callable[[], R]) -> R:
@@ -76,10 +153,28 @@ def _refusal(label: str, why: str) -> TypeError:
     )
 
 
+class _Budget:
+    """How much more a short query's snapshot may pickle. It is also the file that gets the bytes."""
+
+    def __init__(self) -> None:
+        self.objects, self._size, self._parts = _QUERY_OBJECTS_MAX, _QUERY_BYTES_MAX, list[bytes]()
+
+    def write(self, data: Any, /) -> None:
+        self._size -= memoryview(data).nbytes
+        if self._size < 0:
+            raise TypeError("it is too large")
+        self._parts.append(bytes(data))
+
+    def getvalue(self) -> bytes:
+        """Take out the bytes of one pickle."""
+        parts, self._parts = self._parts, []
+        return b"".join(parts)
+
+
 class _Snapshot:
     """The shared objects as they are before a run, including those that the functions among them capture."""
 
-    def __init__(self, label: str, function: object, shared: Iterable[Shared]) -> None:
+    def __init__(self, label: str, function: object, shared: Iterable[Shared], budget: _Budget | None = None) -> None:
         self._label = label
         while isinstance(function, partial):
             function = function.func
@@ -94,7 +189,7 @@ class _Snapshot:
         while self._waiting:
             name, value = self._waiting.popleft()
             if not issubclass(type(value), _CODE):
-                self._pickles.append((name, value, self._pickled(name, value)))
+                self._pickles.append((name, value, self._pickled(name, value, budget)))
             elif value not in self._searched:
                 self._searched.add(value)
                 if type(value) is FunctionType:
@@ -104,6 +199,10 @@ class _Snapshot:
             if methods and not self._waiting:
                 self._waiting += (one for one in methods if one[0] in self._attributes and one[1] not in self._searched)
 
+    @property
+    def has_objects(self) -> bool:
+        return bool(self._pickles)
+
     def changes(self) -> Iterator[str]:
         """The names of the objects that have changed since."""
         for name, value, before in self._pickles:
@@ -112,9 +211,10 @@ class _Snapshot:
                     continue
             yield name
 
-    def _pickled(self, name: str, value: Any) -> bytes:
-        pickler = _Pickler(file := BytesIO(), pickle.HIGHEST_PROTOCOL)
-        pickler.found_code = self._waiting
+    def _pickled(self, name: str, value: Any, budget: _Budget | None = None) -> bytes:
+        file = budget or BytesIO()
+        pickler = _Pickler(file, pickle.HIGHEST_PROTOCOL)
+        pickler.found_code, pickler.budget = self._waiting, budget
         try:
             pickler.dump(value)
         except Exception as error:
@@ -146,8 +246,13 @@ class _Pickler(pickle.Pickler):
 
     found_code: deque[Shared]
     """Gets the functions and classes that it meets."""
+    budget: _Budget | None
 
     def reducer_override(self, value: Any) -> Any:
+        if self.budget:
+            self.budget.objects -= 1
+            if self.budget.objects < 0:
+                raise TypeError("it is too large")
         kind: Any = type(value)
         if is_code := issubclass(kind, _CODE):
             self.found_code.append(("", value))

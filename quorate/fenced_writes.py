@@ -1,0 +1,123 @@
+"""Makes a write of `client.kv` depend on the locks, the singleton or the job's claim that its caller is inside.
+
+Each such write is sent as a transaction that also compares the holder's keys, and its answer is turned back into that
+of the original command. So the servers need to know nothing of fences.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from quorate.errors import LeaseLost
+from quorate.held_locks import HOLDS, WORK, Holding
+from quorate.results import result_of
+from storage.kv.messages import protocol as kv
+from transport import frozen_texts
+from transport.client.errors import NotFound
+from transport.limits import COMMAND_BYTES_MAX
+from transport.protocol import ForStore
+
+if TYPE_CHECKING:
+    from quorate.key_value import Machine
+
+_Write = kv.Put | kv.PutIf | kv.PutMany | kv.Cas | kv.Delete | kv.Txn
+_decode: Final = msgspec.msgpack.Decoder(_Write).decode
+_LOST: Final = "the lock, the singleton or the job that this write belongs to has been lost, so nothing was written"
+
+
+async def propose_fenced(machine: Machine, holder: object, command: bytes, timeout_s: float | None) -> bytes:
+    """Send a write, and return the answer that it would get without a fence. Raises LeaseLost.
+
+    holder: the `Client` behind the machine. Only what this client holds counts, because another client may be of
+        another cluster, or may have no right to the holder's keys.
+    """
+    try:
+        write: _Write = _decode(command)
+    except msgspec.ValidationError:  # An argument has a wrong type, and the store will say which.
+        return await machine.propose(ForStore(command), timeout_s=timeout_s)
+    plain = _as_transaction(write)
+    while holdings := _holdings_for(plain, holder):
+        # Only the servers judge a singleton or a job, so that work which is being stopped can still clean up.
+        for hold in HOLDS.get():
+            if hold in holdings:
+                hold.check()
+        fenced = _with_guards(plain, holdings)
+        if fenced is None:  # The best that we can do is to check just before.
+            if await _are_held(machine, holdings, timeout_s):
+                break
+        else:
+            answer = result_of(await machine.propose(ForStore(fenced), timeout_s=timeout_s), kv.Answered)
+            # The answer does not say which comparison has failed. But what is still held was also held before.
+            if answer.succeeded or (plain.when and await _are_held(machine, holdings, timeout_s)):
+                return kv.encode(_answer_to(write, answer))
+        if all(holding.applies() for holding in holdings):
+            raise LeaseLost(_LOST)
+        # A lock has been released in the meantime, and so no longer fences the tasks of its block.
+    return await machine.propose(ForStore(command), timeout_s=timeout_s)
+
+
+def _holdings_for(write: kv.Txn, holder: object) -> list[Holding]:
+    """What has to hold for this write. A transaction that compares a guard itself deals with that loss itself."""
+    if _only_reads(write.then) and _only_reads(write.otherwise):
+        return []
+    around: list[Holding | None] = [*HOLDS.get(), WORK.get()]
+    own = [holding for holding in around if holding and holding.client is holder and holding.applies()]
+    return [holding for holding in own if holding.comparison not in write.when]
+
+
+def _only_reads(operations: list[kv.Op]) -> bool:
+    return all(isinstance(operation, kv.Get) for operation in operations)
+
+
+def _with_guards(write: kv.Txn, holdings: list[Holding]) -> bytes | None:
+    """The transaction with the guards among its comparisons, or None if it cannot carry them."""
+    when = [*write.when, *(holding.comparison for holding in holdings)]
+    if len(when) > kv.TXN_OPS_MAX or not _only_reads(write.otherwise):  # A failed guard would run `otherwise`.
+        return None
+    command = kv.encode(kv.Txn(when, write.then, write.otherwise))
+    return command if len(command) <= COMMAND_BYTES_MAX else None
+
+
+async def _are_held(machine: Machine, holdings: list[Holding], timeout_s: float | None) -> bool:
+    for holding in holdings:
+        guard = holding.comparison
+        try:
+            found = result_of(await machine.read(ForStore(kv.get(guard.key)), timeout_s=timeout_s), kv.Found)
+        except NotFound:
+            return False
+        if guard.test == "==" and found.revision != guard.operand:
+            return False
+    return True
+
+
+def _as_transaction(write: _Write) -> kv.Txn:
+    match write:
+        case kv.Txn():
+            return write
+        case kv.PutMany():
+            return kv.Txn([], [*map(kv.Put, write.keys, write.values)], [])
+        case kv.PutIf():
+            has_revision = kv.Compare(write.key, "revision", "==", write.revision)
+            return kv.Txn([has_revision], [kv.Put(write.key, write.value)], [kv.Get(write.key)])
+        case kv.Cas():
+            is_absent = kv.Compare(write.key, "revision", "==", 0)
+            is_old = is_absent if write.old is None else kv.Compare(write.key, "value", "==", write.old)
+            return kv.Txn([is_old], [kv.Put(write.key, write.new)], [])
+    return kv.Txn([], [write], [])
+
+
+def _answer_to(write: _Write, answer: kv.Answered) -> kv.Answered | kv.Changed | kv.Failed:
+    """What the store would have answered to the original command."""
+    match write:
+        case kv.Txn():
+            return answer
+        case kv.PutIf() if not answer.succeeded:
+            present = answer.results[0]
+            return kv.conflict(write.key, present.revision if isinstance(present, kv.Found) else 0, write.revision)
+        case kv.Cas() if not answer.succeeded:
+            return kv.Failed("conflict", frozen_texts.CONFLICT.format(kv.shown(write.key), frozen_texts.OTHER_VALUE))
+        case kv.Delete() if answer.results == [False]:
+            return kv.not_found(write.key)
+    return kv.Changed(answer.revision)

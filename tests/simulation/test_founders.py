@@ -11,7 +11,7 @@ from actors.backups.lease import NAME, decode
 from actors.backups.lease_io import LeaseClient
 from tests.simulation.life.bucket import Fate
 from tests.simulation.life.service import cluster_of, has_data, is_ready, until
-from tests.simulation.life.steps import come_back, lose, serve, start, stay_out
+from tests.simulation.life.steps import come_back, copies, lose, serve, start, stay_out, stays, write_unshipped
 from tests.simulation.life.story import story
 
 pytestmark = pytest.mark.slow
@@ -204,6 +204,32 @@ async def test_replicas_come_back_when_all_are_lost_while_one_catches_up(world):
     assert not late.raft.state.configuration.get(late.node.identity.id), "`recover` refuses such a server"
     await come_back(world, [late, *start(world, 2)])
     assert any(late.host.config.data_dir.glob("before-recovery-*"))
+
+
+@pytest.mark.parametrize("can_ship", [True, False])
+def test_a_replacement_with_the_log_of_a_lone_leader_ships_it_and_begins_anew(monkeypatch, can_ship):
+    """The leader has not yet noticed the loss of its majority, and is then lost too."""
+
+    async def tell(world):
+        leader, *lost = await serve(world)
+        await write_unshipped(world, world.servers)
+        lose(world, lost)
+        (late,) = start(world, 1)
+        assert await until(lambda: has_data(late.host), 3)
+        await asyncio.sleep(0.5)
+        state = late.raft.state
+        assert state.configuration.get(state.self_id)
+        assert state.configurations.is_newcomer(state.self_id, state.engine.commit)
+        lose(world, [leader])
+        late.host.reaches_bucket = can_ship
+        servers = [late, *start(world, 2)]
+        if not can_ship:
+            await stays(late, "")
+            late.host.reaches_bucket = True
+        await come_back(world, servers)
+        assert copies(late)
+
+    story(tell)(monkeypatch)
 
 
 @story

@@ -1,7 +1,19 @@
 """A folder as the target of backups, shared by processes of one host or of several.
 
-A file is written under a hidden name, synced and renamed. A conditional put compares and renames under a lock on a
-file, so it is right wherever `flock` is: on a local disk, and on NFS unless it is mounted with local locks.
+A file is written as a *draft* under a hidden name, synced and renamed. A conditional put waits for no other writer,
+because that one may be frozen. Instead it takes these steps:
+
+1. It writes its draft.
+2. It removes all other drafts for the same name.
+3. It compares the version.
+4. It renames its draft. If another writer has removed the draft, it begins again.
+
+Of two puts that overlap, at least one finds the other's draft in step 2. That draft has then either been renamed, which
+step 3 shows, or can never be renamed. So they cannot both replace the same version.
+
+The previous release removes no drafts, and compares and renames under an exclusive `flock`. So a put holds that lock
+too, but shared, which keeps out only those writers. From FOLDER_WAITS_FOR_NOBODY_LEVEL on, none of them is a member of
+the cluster, so a put removes their drafts instead of waiting for their lock.
 
 The folder is never made, and a missing one never counts as empty: it may be on a volume that is not mounted. A folder
 below it is made by its first write.
@@ -10,19 +22,25 @@ below it is made by its first write.
 from __future__ import annotations
 
 import os
+import random
+import re
 import secrets
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
 from typing import BinaryIO, Final
 
 from storage.backup.target import SMALL_BYTES_MAX, Entry, LostRaceError, Stored, Target, TargetCall
+from storage.levels import FOLDER_WAITS_FOR_NOBODY_LEVEL
 from transport.system.disk import full_sync, lock_file, sync, unlock_file
 
 _LOCK: Final = ".quorate-target.lock"
 _DRAFT: Final = ".quorate-target.{}.part"
+_DRAFT_UNDER_LOCK: Final = re.compile(r"\.quorate-target\.[0-9a-f]+\.part")
+"""The drafts of the previous release do not say which name they are for."""
+_PAUSE_S: Final = 0.005
 _LEFT_OVER_S: Final = 3600.0
 """A draft that was not written to for so long is that of a killed process."""
 _SYNC_BYTES: Final = 16 << 20
@@ -30,16 +48,16 @@ _SYNC_BYTES: Final = 16 << 20
 
 
 class FolderTarget(Target):
-    """The files of one folder."""
+    """The files of one folder. level: gives the level of the cluster that writes, or 0 if that is unknown."""
 
-    def __init__(self, folder: Path, top: Path | None = None) -> None:
-        self._folder = folder.absolute()
+    def __init__(self, folder: Path, top: Path | None = None, level: Callable[[], int] = int) -> None:
+        self._folder, self._level = folder.absolute(), level
         self._top = top or self._folder
         super().__init__(str(self._folder))
 
     def below(self, folder: str) -> Target:
         """A folder in this one."""
-        return FolderTarget(self._folder / folder, self._top)
+        return FolderTarget(self._folder / folder, self._top, self._level)
 
     def _read(self, name: str, bytes_max: int) -> Stored | None:
         if (file := self._open(name)) is None:
@@ -65,22 +83,42 @@ class FolderTarget(Target):
         return self._open(name, retries - 1)  # another process may have written it just now
 
     def _put(self, call: TargetCall, name: str, data: bytes, replaces: str | None) -> str:
-        with self._draft([data]) as draft, self._locked(call):
-            if not self._has_version(name, replaces):
-                raise LostRaceError(f"another process has written {name} at {self}")
-            call.check()
-            draft.replace(self._folder / name)
-            sync(self._folder)
+        pause_s = _PAUSE_S
+        while not self._try_put(call, name, data, replaces):
+            # Two writers may have removed each other's drafts, and must not begin again in step.
+            time.sleep(random.uniform(0, pause_s))
+            pause_s = min(2 * pause_s, 1.0)
         return _version(data)
 
-    def _has_version(self, name: str, version: str | None) -> bool:
+    def _try_put(self, call: TargetCall, name: str, data: bytes, replaces: str | None) -> bool:
+        """Returns False if another writer has removed the draft. Raises LostRaceError."""
+        label = f"put-{_version(name.encode())[:16]}"
+        with self._draft([data], label) as draft, self._locked(call) as has_lock:
+            drafts = [one for one in os.listdir(self._folder) if one.startswith(".") and one != draft.name]
+            rivals = [one for one in drafts if label in one or (not has_lock and _DRAFT_UNDER_LOCK.fullmatch(one))]
+            if rivals:
+                self._check_version(name, replaces)  # A put that has lost already need not disturb the others.
+                self._delete(rivals)
+            self._check_version(name, replaces)
+            call.check()
+            try:
+                draft.replace(self._folder / name)
+            except FileNotFoundError:
+                return False
+            sync(self._folder)
+        return True
+
+    def _check_version(self, name: str, version: str | None) -> None:
         if version is None:
-            return name not in os.listdir(self._folder)
-        found = self._read(name, SMALL_BYTES_MAX)
-        return found is not None and found.version == version
+            is_same = name not in os.listdir(self._folder)
+        else:
+            found = self._read(name, SMALL_BYTES_MAX)
+            is_same = found is not None and found.version == version
+        if not is_same:
+            raise LostRaceError(f"another process has written {name} at {self}")
 
     def _upload(self, call: TargetCall, name: str, file: BinaryIO) -> None:
-        with self._draft(call.pieces(file)) as draft:
+        with self._draft(call.pieces(file), "upload") as draft:
             call.step()
             now = draft.stat().st_mtime  # by the clock that has dated the others
             draft.replace(self._folder / name)
@@ -126,12 +164,12 @@ class FolderTarget(Target):
         return True
 
     @contextmanager
-    def _draft(self, pieces: Iterable[bytes]) -> Iterator[Path]:
+    def _draft(self, pieces: Iterable[bytes], label: str) -> Iterator[Path]:
         """A hidden file with these bytes on disk. It is removed unless it was renamed."""
         if not self._is_made():
             self._folder.mkdir(exist_ok=True)
             sync(self._folder.parent)
-        draft = self._folder / _DRAFT.format(secrets.token_hex(8))
+        draft = self._folder / _DRAFT.format(f"{label}.{secrets.token_hex(8)}")
         try:
             with open(draft, "xb", opener=_private) as file:
                 synced = 0
@@ -148,21 +186,28 @@ class FolderTarget(Target):
                 draft.unlink()
 
     @contextmanager
-    def _locked(self, call: TargetCall) -> Iterator[None]:
-        with open(self._folder / _LOCK, "ab", opener=_private) as lock:
-            while True:
-                try:
-                    lock_file(lock.fileno())
-                    break
-                except BlockingIOError:
-                    call.check()
-                    time.sleep(0.005)
-                except OSError as error:
-                    raise OSError(f"it has no file locks ({error.strerror}): use another folder or a bucket") from None
+    def _locked(self, call: TargetCall) -> Iterator[bool]:
+        """Keep the writers of the previous release out. Gives False if one of them is inside."""
+        with open(self._folder / _LOCK, "a+b", opener=_private) as lock:
+            has_lock = _share(lock)
+            while not has_lock and self._level() < FOLDER_WAITS_FOR_NOBODY_LEVEL:
+                call.check()
+                time.sleep(_PAUSE_S)
+                has_lock = _share(lock)
             try:
-                yield
+                yield has_lock
             finally:
                 unlock_file(lock.fileno())  # closing is not enough if the process has forked meanwhile
+
+
+def _share(lock: BinaryIO) -> bool:
+    try:
+        lock_file(lock.fileno(), shared=True)
+    except BlockingIOError:
+        return False
+    except OSError as error:
+        raise OSError(f"it has no file locks ({error.strerror}): use another folder or a bucket") from None
+    return True
 
 
 def _private(path: str, flags: int) -> int:

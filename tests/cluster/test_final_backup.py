@@ -13,6 +13,7 @@ import pytest
 
 from storage.kv.messages.protocol import get as get_key
 from storage.kv.messages.protocol import put
+from storage.levels import FOLDER_WAITS_FOR_NOBODY_LEVEL
 from tests.cluster.harness import equals, get
 from tests.support.bad_memory import BAD_MEMORY, FRAGILE
 from tests.support.cluster import Cluster
@@ -90,7 +91,10 @@ def writes(servers: list[Server]) -> Iterator[list[str]]:
 
 @contextmanager
 def hanging(cluster: Cluster) -> Iterator[None]:
-    """Writes of the ownership lease and of the log block, since the test holds their folders' locks."""
+    """Writes of the ownership lease and of the log block, since the test holds their folders' locks.
+
+    The servers need WAITS_FOR_LOCKS.
+    """
     target, name = target_of(cluster), ".quorate-target.lock"
     wait_until("the log has begun", (target / "log").is_dir)
     with (target / name).open("ab") as top, (target / "log" / name).open("ab") as log:
@@ -100,6 +104,7 @@ def hanging(cluster: Cluster) -> Iterator[None]:
 
 
 LONG = pytest.mark.long
+WAITS_FOR_LOCKS = ("--max-level", str(FOLDER_WAITS_FOR_NOBODY_LEVEL - 1))
 
 
 @pytest.mark.parametrize(
@@ -256,7 +261,7 @@ def test_a_backup_of_a_copy_in_doubt_is_stored_but_is_not_final(cluster: Cluster
 @LONG
 def test_a_hanging_target_ends_the_stop_in_time_with_exit_code_74(cluster: Cluster) -> None:
     """The disks still have everything."""
-    servers = form(cluster, 3, "--stop-timeout", "5")
+    servers = form(cluster, 3, "--stop-timeout", "5", *WAITS_FOR_LOCKS)
     with hanging(cluster):
         servers[0].put("kept", "1")
         assert stop_together(*servers) == [74] * 3
@@ -271,7 +276,7 @@ def test_a_hanging_target_ends_the_stop_in_time_with_exit_code_74(cluster: Clust
 @LONG
 def test_the_next_leader_makes_the_final_backup_of_one_that_has_died(cluster: Cluster) -> None:
     """The first one is killed while it waits for the target."""
-    servers = form(cluster, 3)
+    servers = form(cluster, 3, *WAITS_FOR_LOCKS)
     leader, followers = cluster.leader(), cluster.followers()
     with writes(servers) as keys:
         with hanging(cluster):
@@ -359,7 +364,7 @@ def test_erase_on_stop_deletes_a_copy_that_is_safe_elsewhere(cluster: Cluster) -
 
 @LONG
 def test_erase_on_stop_keeps_the_data_without_a_final_backup(cluster: Cluster) -> None:
-    (server,) = form(cluster, 1, LEAVE, "--erase-on-stop", "--stop-timeout", "3")
+    (server,) = form(cluster, 1, LEAVE, "--erase-on-stop", "--stop-timeout", "3", *WAITS_FOR_LOCKS)
     with hanging(cluster):
         with server.client() as client:
             client.propose(put("guest", b"ann@example.org"))

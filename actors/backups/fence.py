@@ -11,7 +11,9 @@ alone pauses nothing, and neither does the loss of a server alone.
 
 The servers that *count* are the voters and the standbys that answer. A server goes on counting when it loses its vote,
 because it cannot know that behind a partition. It stops counting when it is a silent standby while the leader renews
-the lease, since it has then been replaced, or when it leaves the cluster before the pause.
+the lease, since it has then been replaced, or when it is removed before the pause. It also stops counting at any time
+when it has left, because that is its own word or an operator's. A removal alone never ends a pause, because the leader
+also removes servers that may only be cut off.
 
 The rule assumes that clocks run at about the same rate. A virtual machine that is paused, and whose clock stands still
 meanwhile, can serve for the rest of its time when it goes on.
@@ -19,10 +21,11 @@ meanwhile, can serve for the rest of its time when it goes on.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from math import inf
 from typing import Final
 
+from actors.gossip.member import GossipMember, Status
 from actors.raft.status import PeerStatus, RaftStatus
 
 SERVING_SHARE: Final = 0.75
@@ -37,6 +40,14 @@ class Fence:
         self.until = -inf
         self.counted = frozenset(counted)
         """The ids of the servers that count. They outlast a restart, because a whole side may restart."""
+        self._names: dict[str, str] = {}
+        self._left: frozenset[str] = frozenset()
+
+    def members_seen(self, members: Sequence[GossipMember]) -> None:
+        """Take gossip's members, which include servers that Raft has removed."""
+        self._names = {member.id: member.name for member in members}
+        self._left = frozenset(member.id for member in members if member.status == Status.LEFT)
+        self.counted -= self._left
 
     def renewed(self, raft: RaftStatus, asked_at: float) -> None:
         """The target has taken this leader's renewal."""
@@ -56,7 +67,7 @@ class Fence:
     def told(self, left_s: float | None, counted: Iterable[str], asked_at: float) -> None:
         """Take the word of the leader or of a voter. left_s: None if that server does not follow this rule."""
         self.until = max(self.until, asked_at + (self._hold_s if left_s is None else min(left_s, self._hold_s)))
-        self.counted = frozenset(counted) or self.counted
+        self.counted = frozenset(counted) - self._left or self.counted
 
     def is_due(self, now: float) -> bool:
         """Whether a follower should ask its leader, so that it has time to renew the lease if it has to take over."""
@@ -66,10 +77,11 @@ class Fence:
         """The names of the servers that count and that this leader has not heard lately."""
         peers = {peer.id: peer for peer in raft.peers}
         silent = (one for one in self.counted if self._silent_s(peers.get(one)) >= self._hold_s / 2)
-        return sorted(peers[one].name if one in peers else one for one in silent)
+        return sorted(peers[one].name if one in peers else self._names.get(one, one) for one in silent)
 
     def _present(self, raft: RaftStatus) -> frozenset[str]:
-        return frozenset(peer.id for peer in raft.peers if peer.voter or self._silent_s(peer) < self._hold_s / 2)
+        present = frozenset(peer.id for peer in raft.peers if peer.voter or self._silent_s(peer) < self._hold_s / 2)
+        return present - self._left
 
     def _silent_s(self, peer: PeerStatus | None) -> float:
         if peer and peer.id == self._server_id:

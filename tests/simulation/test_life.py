@@ -6,6 +6,7 @@ from math import inf
 import pytest
 from attrs import evolve
 
+from actors.backups.fence import Fence
 from storage.backup.encrypted_target import EncryptedTarget
 from storage.backup.target import Target
 from tests.simulation.life import faults
@@ -86,6 +87,22 @@ def test_a_replaced_server_that_keeps_restarting_does_not_hold_the_founders_back
 
     assert life.counts["the application crashes at its start"]
     assert not life.counts["the platform replaces a replica that is not ready"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_volumes", [False, True], ids=["its servers leave", "its servers may return"])
+def test_a_rollout_during_an_outage_of_the_bucket_pauses_only_for_servers_that_have_not_left(has_volumes):
+    live(faults.the_bucket_is_away, faults.a_rollout, auto_recover=True, has_volumes=has_volumes)
+
+
+@pytest.mark.slow
+def test_the_judge_notices_a_pause_for_servers_that_have_left(monkeypatch):
+    def never_fewer(fence, counted):
+        fence.all_counted = getattr(fence, "all_counted", frozenset()) | counted
+
+    monkeypatch.setattr(Fence, "counted", property(lambda fence: fence.all_counted, never_fewer), raising=False)
+    with pytest.raises(AssertionError, match="the cluster has paused"):
+        live(faults.the_bucket_is_away, faults.a_rollout, auto_recover=True)
 
 
 def test_each_fault_meets_each_option_within_2000_seeds():

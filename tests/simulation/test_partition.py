@@ -10,7 +10,7 @@ from actors.config import OWNERSHIP_S
 from tests.simulation.life.bucket import Fate
 from tests.simulation.life.faults import _cut
 from tests.simulation.life.service import cluster_of, is_ready, until
-from tests.simulation.life.steps import cut_off, restart, serve, writes
+from tests.simulation.life.steps import cut_off, restart, serve, stop, writes
 from tests.simulation.life.story import story
 
 pytestmark = pytest.mark.slow
@@ -88,6 +88,43 @@ async def test_the_pause_ends_when_the_server_or_the_bucket_is_back(world):
         else:
             world.bucket.outage = None
         assert await writes(hosts[0])
+
+
+@pytest.mark.parametrize(("is_removed", "prune"), [(True, False), (True, True), (False, False)])
+def test_only_the_operators_word_ends_a_pause_for_a_dead_server(monkeypatch, is_removed, prune):
+    async def tell(world):
+        settings = SETTINGS | {"dead_server_timeout": 1}
+        *hosts, dead = [server.host for server in await serve(world, **settings)]
+        if is_removed:  # The leader removes a dead server only if three voters remain.
+            hosts.append(world.add_host("app0", bootstrap_expect=3, **settings).start().host)
+            await asyncio.sleep(5)
+        world.bucket.outage = Fate.REFUSED
+        dead.switch_off()
+        await asyncio.sleep(LONG_S)
+        assert (dead.name not in str(await hosts[0].process.ask("raft.peers"))) == is_removed
+        assert not await writes(hosts[0])
+        assert f"nor {dead.name}, so" in str(await hosts[0].process.ask("health"))
+
+        assert await hosts[1].process.ask("force_leave", name=dead.name, prune=prune)
+        assert all([await writes(host) for host in hosts])
+        await restart(hosts)
+        await asyncio.sleep(LONG_S)
+        assert await writes(hosts[0])
+
+    story(tell)(monkeypatch)
+
+
+@story
+async def test_a_server_that_leaves_during_a_pause_is_not_waited_for(world):
+    hosts = await hosts_of(world)
+    leaver = world.add_host("app0", bootstrap_expect=3, leave_on_stop=True, **SETTINGS).start()
+    await asyncio.sleep(5)
+    world.bucket.outage, hosts[-1].island = Fate.REFUSED, 1
+    await asyncio.sleep(LONG_S)
+    assert not await writes(hosts[0])
+    await stop([leaver])
+    hosts[-1].island = 0
+    assert await writes(hosts[0])
 
 
 @story

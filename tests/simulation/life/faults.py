@@ -386,8 +386,9 @@ async def the_bucket_is_away(life):
         since = life.now
         if not await until(lambda: life.serves_since(since), DESPITE_OUTAGE_S):
             why = await life.why_not_ready()
-            # The servers that a rollout has stopped still count, because they could return and begin a successor.
-            if not (life.habits.auto_recover and life.second is a_rollout and "the cluster has paused" in why):
+            # A server that a rollout has stopped counts unless it has left, because it could begin a successor.
+            may_pause = life.habits.auto_recover and life.second is a_rollout and life.app.gone_without_leaving
+            if not (may_pause and "the cluster has paused" in why):
                 violated(Invariant.AVAILABILITY, f"nobody serves while the bucket is away: {why}")
     life.bucket.outage = None
 

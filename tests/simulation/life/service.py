@@ -79,6 +79,8 @@ class Service:
         """Hosts whose process is not restarted at present."""
         self.arriving = set()
         """The hosts of a scale-up that has not ended. No server can tell them from replacements."""
+        self.gone_without_leaving = set()
+        """The hosts that the platform has removed, and whose servers have not left their cluster."""
         self.is_written = True
         self._nodes = {}
         """The latest of each host.  Its id changes when it begins anew."""
@@ -137,6 +139,8 @@ class Service:
             self.strays.remove(host)
             host.listed_until = min(host.listed_until, self.world.now)
             self.world.judge.loses_disk(host)
+            if host.has_log and not host.has_left:
+                self.gone_without_leaving.add(host)
             host.switch_off()
 
     async def stop(self, hosts):

@@ -129,6 +129,7 @@ class Host:
         )
         self.process = self.links = None
         self.is_off = False
+        self.has_log = self.has_left = False
         self.island = 0
         """Hosts reach those on the same island."""
         self.unheard = []

@@ -14,7 +14,7 @@
 - expiry.py: remembering across restarts how long the lease has been unchanged
 - remainder.py, auto_recovery.py: what a server without a quorum ships, and when it may give up its copy
 - uncommitted.py: how such a server ships the entries that it has only stored
-- key_actor.py: putting a backup key into use
+- key_actor.py, key_file.py: putting a backup key into use, and noticing that its file was rewritten
 - founding.py: restoring the latest backup into a new cluster
 - messages.py, lease_messages.py: the messages of these actors
 """

@@ -25,6 +25,7 @@ from actors.config import BACKUP_RETAIN_DEFAULT_S, NodeConfig
 from actors.runtime.actor import AskError
 from storage.backup.catalog import Backup, backups_in, recent_entries, surplus
 from storage.backup.chain import tail_number
+from storage.backup.encryption import LostKeyError
 from storage.backup.replay import TRIES, list_window
 from storage.backup.retention import (
     DAY_S,
@@ -221,7 +222,11 @@ class Compaction:
         """A part's bytes. Its content is noted."""
         if part.name in self._unmerged and part.name in self._contents:
             return self._unmerged.pop(part.name)
-        stored = await self._folder.read(part.name, part.entry.size + SMALL_BYTES)
+        try:
+            stored = await self._folder.read(part.name, part.entry.size + SMALL_BYTES)
+        except LostKeyError:
+            self._contents[part.name] = Content(is_plain=False)  # It stays as it is, until it is old enough to go.
+            return b""
         if stored is None:
             self._parts = []  # The next round lists them all again.
             raise missing(part.first, part.last)

@@ -54,15 +54,23 @@ class BackupStatus(Struct, frozen=True):
 
 @message("backup_key.request")
 class BackupKeysRequest(Struct, frozen=True):
-    """Ask a server for its BackupKeys."""
+    """Ask a server for its BackupKeys. packed_for: the asker's own fingerprint, if it lacks an earlier key."""
+
+    packed_for: str = ""
 
 
 @message("backup_key.keys")
 class BackupKeys(Struct, frozen=True):
-    """Fingerprints. own: of --backup-key, or "". known: of all keys that the server can use."""
+    """The backup keys of a server."""
 
     own: str
+    """The fingerprint of --backup-key, or ""."""
     known: list[str]
+    """The fingerprints of all keys that the server can use."""
+    packed: bytes = b""
+    """Those keys, encrypted with the server's own key, if that is the asker's own key too."""
+    error: str = ""
+    """Why the file of --backup-key cannot be read at present."""
 
 
 @message("backup_key.news", retry=False)

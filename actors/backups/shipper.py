@@ -26,6 +26,7 @@ from actors.raft.apply.changes import Cut, CutNow, CutRequest, Preview, PreviewR
 from actors.raft.core.messages import LeaderChanged, WhoLeads
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from storage.backup.catalog import listing_hints, recent_backups
+from storage.backup.encryption import LostKeyError
 from storage.backup.file_format import BackupError
 from storage.backup.segments import FOLDER, LogError, Part, Segment, part_name, parts_in, segments_in
 from storage.backup.target import PAGE_NAMES, LostRaceError, Target, TargetError, in_thread
@@ -273,6 +274,8 @@ class ShipperActor(Actor):
             if found is None:
                 raise TargetError(f"{self._folder} lists {last.name}, but the file is missing")
             return await in_thread(lambda: [*map(End.of, segments_in(last.name, found.data))][-1])
+        except LostKeyError:
+            return End(last.last)
         except LogError as error:
             _log.warning("%s at %s", error, self._target)
             return End(last.last)

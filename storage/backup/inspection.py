@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from storage.backup.catalog import Backup, backups_in
 from storage.backup.chain import NOTHING, Walk, first_number, last_number, moment_text
+from storage.backup.encryption import LostKeyError
 from storage.backup.file_format import BackupError, BackupKeyError, BackupReader, Head
 from storage.backup.replay import LogReader, Scratch
 from storage.backup.segments import LogError, Segment, segments_in
@@ -37,11 +38,19 @@ class Inspection(Struct):
 async def inspect(target: Target, scratch: Scratch, reaches: int = 0) -> Inspection:
     """Verify each backup and the log. It blocks the loop. Raises TargetError. reaches: as in `replayed`."""
     result, log, backups = Inspection(), LogReader(target), backups_in(await target.entries())
-    bases = [(one, head) for one in backups if (head := await _verified(target, scratch, one, result))]
+    latest = next((one for one in reversed(backups) if one.is_good), None)
+    bases: list[tuple[Backup, Head]] = []
+    for backup in backups:
+        try:
+            if head := await _verified(target, scratch, backup, result):
+                bases.append((backup, head))
+        except LostKeyError as error:
+            if backup == latest:
+                raise
+            _note_lost_key(result, error)
     await log.list()
     last = last_number(log.parts, backups, reaches)
     # Old backups outlive their log. The latest one needs all of its own.
-    latest = next((one for one in reversed(backups) if one.is_good), None)
     number = min([first_number(latest, backups), *(part.first for part in log.parts)])
     walks = _Walks([(1, None, NOTHING), *((first_number(one, backups), one, head) for one, head in bases)])
     while number <= last:
@@ -53,6 +62,10 @@ async def inspect(target: Target, scratch: Scratch, reaches: int = 0) -> Inspect
                         if segment.number == number:
                             walks.take(segment)
                             number, result.segments = number + 1, result.segments + 1
+        except LostKeyError as error:
+            _note_lost_key(result, error)
+            number = log.next_after(number, last)
+            walks.skip_to(number)
         except LogError as error:
             was_pruned = bool(log.parts) and number < min(log.parts[0].first, first_number(latest, backups))
             result.findings += [] if was_pruned else [str(error)]
@@ -64,6 +77,12 @@ async def inspect(target: Target, scratch: Scratch, reaches: int = 0) -> Inspect
         )
     result.spans = walks.spans
     return result
+
+
+def _note_lost_key(result: Inspection, error: LostKeyError) -> None:
+    note = f"the files that need the earlier backup key {error.fingerprint} were not checked"
+    if note not in result.notes:
+        result.notes.append(note)
 
 
 async def _verified(target: Target, scratch: Scratch, backup: Backup, result: Inspection) -> Head | None:

@@ -20,6 +20,7 @@ from tenacity import retry, retry_if_exception_type, stop_after_attempt, wait_in
 
 from storage.backup.catalog import Backup, recent_backups
 from storage.backup.chain import NOTHING, Walk, bases_until, first_number, last_number, moment_text, tail_number
+from storage.backup.encryption import WrongKeyError
 from storage.backup.file_format import BackupError, BackupReader, Head
 from storage.backup.overlay import Overlaid, Overlay
 from storage.backup.retention import LEVELS
@@ -324,6 +325,8 @@ class _Replay:
                     reading = None
                     if walk.next_at is not None:
                         break
+        except WrongKeyError as error:
+            return self._ends_with_key(walk, error), number
         except LogError as error:
             if self._until > walk.moment + SAME_MOMENT_S:
                 may_be_pruned = self._until < inf and await self._log.begins_after(number)
@@ -333,6 +336,12 @@ class _Replay:
                 raise BrokenLogError(text, number, walk.moment, reading, is_spare=is_spare) from None
             return f"later changes cannot be restored: {error}", number
         return _lacks(walk), number
+
+    def _ends_with_key(self, walk: Walk, error: WrongKeyError) -> str:
+        """An earlier key still gives the last state that was stored under it, but never as the latest state."""
+        if self._until == inf or not walk.moment:
+            raise error
+        return f"later changes cannot be restored: {error}"
 
 
 def _is_spare(part: Part, first: int, parts: Sequence[Part]) -> bool:

@@ -1,5 +1,6 @@
 """The backup key with real processes: commands, variables, and where its text must not appear."""
 
+import re
 import shutil
 import time
 
@@ -74,3 +75,44 @@ def test_a_keys_text_in_place_of_its_file_is_refused_and_not_shown(tmp_path):
     done = run("check", str(tmp_path), "--backup-key", text)
     assert "QUORATE_BACKUP_KEY_TEXT" in done.err
     assert text[100:140] not in done.err
+
+
+@pytest.mark.long
+def test_a_rewritten_key_is_used_and_a_lost_one_is_named(cluster, tmp_path):
+    target, file = tmp_path / "target", tmp_path / "backup.key"
+    target.mkdir()
+    for name in ("first", "second", "third"):
+        keys.save(tmp_path / name, keys.generate())
+
+    def put_and_ship(key):
+        server.put(key, "x")
+        wait_until("all is shipped", lambda: (saved := server.ask("backup.ship")) and not saved["why_not"])
+
+    def export(key, *when):
+        return run("export", "-", "--from", str(target), "--backup-key", str(tmp_path / key), *when)
+
+    shutil.copy(tmp_path / "first", file)
+    options = "--backup-to", str(target), "--backup-key", str(file)
+    cluster.servers.append(server := Server(cluster.folder, "a", cluster.port(0), *options))
+    server.start()
+    wait_until("it is ready", lambda: server.cli("health", "--ready").code == 0)
+    put_and_ship("order/1")
+    shutil.copy(tmp_path / "second", file)
+    second = keys.load(file).fingerprint
+    server.wait_log(f"are encrypted with the backup key {second}")
+    put_and_ship("order/2")
+    assert export("second").out.count("order/") == 2
+
+    assert server.stop() == 0
+    stopped_at = moment_text(time.time())
+    shutil.copy(tmp_path / "third", file)
+    server.start()
+    wait_until("health names the lost key", lambda: f"earlier backup key {second}" in server.cli("health").out)
+    put_and_ship("order/3")
+    assert export("third").out.count("order/") == 3
+    checked = run("check", str(target), "--backup-key", str(file))
+    assert (checked.code, f"earlier backup key {second}" in checked.out) == (0, True)
+    assert f"earlier backup key {second}" in export("third", "--at", stopped_at).err
+    assert export("second").code != 0, "the old key must not pass its last state off as the latest"
+    advised = re.search(r"give --at (\S+)", export("second", "--at", stopped_at).err)[1]
+    assert export("second", "--at", advised).out.count("order/") == 2

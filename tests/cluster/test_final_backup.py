@@ -395,8 +395,6 @@ def test_erase_on_stop_deletes_the_last_copy_only_if_the_target_restores(cluster
 
     server.stop()
 
-    if fault == "key replaced":
-        assert has_on_disk(server, b"ann@")
-    else:  # The leader may have stored a new base just in time.
-        start_ready(server)
-        assert "guest" in server.state()
+    # The leader may have stored a new base, or begun to use the new key, just in time.
+    start_ready(server)
+    assert "guest" in server.state()

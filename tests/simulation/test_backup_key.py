@@ -1,8 +1,10 @@
 """A backup key is added, replaced, forgotten and mistaken: stories of real servers in virtual time."""
 
 import asyncio
+import re
 import tempfile
 import time
+from datetime import datetime
 
 import pytest
 from attrs import evolve
@@ -10,12 +12,15 @@ from attrs import evolve
 from actors.backups.lease import NAME
 from actors.backups.lease_messages import LeaseStatusRequest
 from actors.backups.messages import BackUp
+from actors.raft.core.messages import TransferLeadership
 from storage.backup.catalog import backups_in
 from storage.backup.encrypted_target import EncryptedTarget, Keys
-from storage.backup.encryption import fingerprint_in, load_backup_key
+from storage.backup.encryption import LostKeyError, fingerprint_in, load_backup_key
 from storage.backup.file_format import BackupReader
+from storage.backup.inspection import inspect
 from storage.backup.replay import replayed
 from storage.backup.segments import FOLDER, parts_in
+from storage.levels import LOST_BACKUP_KEY_LEVEL
 from tests.simulation.life.story import story
 from transport import keys
 
@@ -173,8 +178,8 @@ async def test_a_new_key_alone_reads_the_span_of_the_one_that_it_replaced(world)
 
 
 @story
-async def test_a_key_that_is_merely_swapped_asks_for_the_old_one_and_prunes_nothing(world):
-    await world.found(1, backup_key=new_key(world, "old"))
+async def test_at_the_previous_level_a_swapped_key_asks_for_the_old_one_and_prunes_nothing(world):
+    await world.found(1, backup_key=new_key(world, "old"), max_level=LOST_BACKUP_KEY_LEVEL - 1)
     await asyncio.sleep(2)
     before = data_of(world)
     await restart(world, world.leader, backup_key=new_key(world, "new"), backup_keep=1, backup_retain=0)
@@ -247,3 +252,178 @@ async def test_a_dead_voter_holds_a_new_key_back_only_until_it_is_replaced(world
     await world.write("card")
     await asyncio.sleep(2)
     assert keys_used(world, since=before) == {keys.load(key).fingerprint}
+
+
+async def with_own_files(world, text, **settings):
+    """Three servers, each of which has the key in a file of its own.  The leader comes first."""
+    hosts = []
+    for number in range(3):
+        keys.save(world.folder / f"{number}.key", text)
+        hosts.append(world.add_host("app0", bootstrap_expect=3, backup_key=world.folder / f"{number}.key", **settings))
+    world.servers = [host.start() for host in hosts]
+    await world.write("first")
+    await asyncio.sleep(3)
+    return sorted(world.servers, key=lambda server: server is not world.leader)
+
+
+async def rewrite(server, text):
+    server.host.config.backup_key.write_text(text)
+    await asyncio.sleep(3)
+
+
+async def key_of_next_write(world):
+    before = data_of(world)
+    await world.write(f"at {world.now}")
+    await asyncio.sleep(2)
+    (fingerprint,) = keys_used(world, since=before)
+    return fingerprint
+
+
+@pytest.fixture
+def story_with_keys(monkeypatch):
+    """Runs a story that also gets the files of an old key and of a new one."""
+
+    def run(tell):
+        story(lambda world: tell(world, new_key(world, "old"), new_key(world, "new")))(monkeypatch)
+
+    return run
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("order", [1, -1], ids=["the leader first", "the leader last"])
+def test_a_rewritten_key_is_used_once_every_server_has_read_it_whole(story_with_keys, order):
+    @story_with_keys
+    async def _(world, old, new):
+        servers = (await with_own_files(world, old.read_text()))[::order]
+        then, written_then = time.time(), dict(world.written)
+        for length in range(0, len(new.read_text().rstrip()), 97):
+            servers[0].host.config.backup_key.write_text(new.read_text()[:length])
+            await asyncio.sleep(1)
+        await asyncio.sleep(6)
+        assert f"{servers[0].host.address} keeps its backup key, but cannot read" in await warnings(world)
+        for server in servers:
+            assert await key_of_next_write(world) == keys.load(old).fingerprint
+            await rewrite(server, new.read_text())
+        assert await key_of_next_write(world) == keys.load(new).fingerprint
+        assert not await warnings(world)
+        assert await restored(world, new) == world.written
+        assert await restored(world, new, at=then) == written_then
+
+
+@pytest.mark.slow
+def test_a_dead_voter_does_not_keep_an_overwritten_key_in_use(story_with_keys):
+    @story_with_keys
+    async def _(world, old, new):
+        *living, dead = await with_own_files(world, old.read_text())
+        dead.host.switch_off()
+        for server in living:
+            await rewrite(server, new.read_text())
+        await asyncio.sleep(10)
+        assert await key_of_next_write(world) == keys.load(new).fingerprint
+
+
+@pytest.mark.slow
+def test_a_leader_that_has_restarted_with_the_new_key_gets_the_old_one_from_the_others(story_with_keys):
+    @story_with_keys
+    async def _(world, old, new):
+        *others, restarted = await with_own_files(world, old.read_text())
+        then, written_then = time.time(), dict(world.written)
+        await restart(world, restarted, backup_key=new)
+        assert (await world.ask("raft", TransferLeadership(restarted.host.name))).value["ok"]
+        await asyncio.sleep(3)
+        before = data_of(world)
+        await world.write("while its key may be wrong")
+        await asyncio.sleep(60)
+        assert "--old-backup-key" in await warnings(world)
+        assert data_of(world) == before
+
+        for server in others:
+            server.host.island = 1  # A silent server may have the right key.
+            await asyncio.sleep(15)
+            server.host.island = 0
+            await asyncio.sleep(5)
+        for server in others:
+            assert keys_used(world) == {keys.load(old).fingerprint}
+            await rewrite(server, new.read_text())
+        await asyncio.sleep(35)
+        assert not await warnings(world)
+        assert await restored(world, new) == world.written
+        assert await restored(world, new, at=then) == written_then
+
+
+async def lose_the_key(world, old, new, size=3, **settings):
+    """Restart all servers with the new key alone.  Returns a time under the old key, and what was written by then."""
+    await world.found(size, backup_key=old, backup_every=86_400, **settings)
+    for number in range(70):  # enough for a merge
+        await world.write(f"old {number}")
+        await asyncio.sleep(1)
+    await asyncio.sleep(2)
+    then = time.time(), dict(world.written)
+    for server in [*world.servers]:
+        await restart(world, server, backup_key=new)
+    await asyncio.sleep(5)
+    return then
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [1, 3])
+def test_backups_go_on_if_a_restart_has_left_nobody_with_the_old_key(story_with_keys, size):
+    @story_with_keys
+    async def _(world, old, new):
+        then, written_then = await lose_the_key(world, old, new, size)
+        assert await restored(world, new) == world.written
+        for number in range(140):
+            await world.write(f"new {number}")
+            await asyncio.sleep(1)
+        (warning,) = [line for line in (await warnings(world)).splitlines() if "backup" in line]
+        assert f"restored only with the earlier backup key {keys.load(old).fingerprint}" in warning
+        begin, end = (datetime.fromisoformat(text).timestamp() for text in re.findall(r"\S+Z", warning))
+        assert begin < then < end
+        assert await restored(world, new, at=end)
+        assert await restored(world, old, at=then) == written_then
+        with pytest.raises(LostKeyError):
+            await restored(world, new, at=then)
+        target = EncryptedTarget(world.bucket.sound_target(), Keys(load_backup_key(new)))
+        checked = await inspect(target, tempfile.TemporaryFile)
+        assert (checked.findings, len(checked.notes)) == ([], 1)
+        assert then < checked.spans[0].begin <= end
+
+        world.lose_all()
+        assert "give the right key" in await refusal(world, backup_key=old)
+        await world.found(1, backup_key=new)
+        await asyncio.sleep(2)
+        assert await restored(world, new) == world.written
+
+
+@pytest.mark.slow
+def test_a_lost_key_that_is_found_again_makes_its_times_readable(story_with_keys):
+    @story_with_keys
+    async def _(world, old, new):
+        then, written_then = await lose_the_key(world, old, new)
+        await restart(world, next(one for one in world.servers if one is not world.leader), old_backup_key=old)
+        assert not await warnings(world)
+        assert await restored(world, new, at=then) == written_then
+
+
+@pytest.mark.slow
+def test_the_warning_of_a_lost_key_ends_when_its_files_are_pruned(story_with_keys):
+    @story_with_keys
+    async def _(world, old, new):
+        await lose_the_key(world, old, new, 1, backup_keep=1, backup_retain=0)
+        await asyncio.sleep(300)
+        assert "backup" not in await warnings(world)
+        records = [name for name in data_of(world) if ".key-" in name]
+        assert keys_used(world, since=records) == {keys.load(new).fingerprint}
+
+
+@pytest.mark.slow
+def test_a_start_with_a_mistaken_key_costs_only_its_own_time(story_with_keys):
+    @story_with_keys
+    async def _(world, right, mistaken):
+        then, written_then = await lose_the_key(world, right, mistaken, 1)
+        await restart(world, world.leader, backup_key=right)
+        await asyncio.sleep(5)
+        assert f"earlier backup key {keys.load(mistaken).fingerprint}" in await warnings(world)
+        assert keys.load(right).fingerprint not in await warnings(world)
+        assert await restored(world, right) == world.written
+        assert await restored(world, right, at=then) == written_then

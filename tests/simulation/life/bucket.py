@@ -7,6 +7,7 @@ from enum import StrEnum
 
 from attrs import evolve
 
+from storage.backup.file_format import BackupKeyError
 from storage.backup.target import LostRaceError, TargetCall, TargetError
 from tests.support.memory_target import MemoryTarget
 
@@ -86,7 +87,7 @@ class _Client(MemoryTarget):
             outcome = await answer
         finally:
             limit.cancel()
-        if isinstance(outcome, LostRaceError):
+        if isinstance(outcome, LostRaceError | BackupKeyError):
             raise outcome
         if isinstance(outcome, Exception):
             raise TargetError(f"cannot {what} {self}: {outcome}")

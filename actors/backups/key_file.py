@@ -1,0 +1,44 @@
+"""Follows the file of --backup-key, which a platform may rewrite while the server runs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from pathlib import Path
+from typing import Final
+
+from storage.backup.encryption import BackupKey
+from transport.errors import KeyFileError
+from transport.util.paths import state_of
+
+WRITING_S: Final = 5.0
+"""For so long a file that holds no key may only be half written."""
+
+
+class KeyFile:
+    """One server's view of the file. A variable cannot change and a pipe cannot be read twice, so neither is followed.
+
+    load: reads the key, or raises KeyFileError.
+    """
+
+    def __init__(self, path: Path | None, load: Callable[[Path], BackupKey]) -> None:
+        self._path = path.absolute() if path and path.is_file() else None
+        self._load = load
+        self._state: object = None
+        self._failing_since = inf
+        self.error = ""
+        """Why the file has held no usable key for a while."""
+
+    def read_if_changed(self, now: float) -> BackupKey | None:
+        """The key in the file, if the file is usable and has changed since the last call."""
+        state = state_of(self._path)
+        if self._path is None or (state and state == self._state):
+            return None
+        try:
+            key = self._load(self._path)
+        except KeyFileError as error:
+            self._state, self._failing_since = None, min(self._failing_since, now)
+            self.error = str(error) if now >= self._failing_since + WRITING_S else ""
+            return None
+        self._state, self._failing_since, self.error = state, inf, ""
+        return key

@@ -30,7 +30,7 @@ def assert_goes_on(server, expected):
         with reporting(market):
             wait_until("a report is due", lambda: market.content() != expected["content"])
         # An index or a schedule that this code named in another way would be a further key.
-        # Only `ignore_case` needs another index than at level 6. A unique mark and a last run are new kinds.
+        # Only `ignore_case` needs another index than at level 6. A mark, a rule and a last run are new kinds.
         state = {key: value for key, (value, _) in server.state().items() if not key.endswith((".unique", ".last"))}
         further = [
             value for key, value in state.items() if "/~" in key and not (key in expected["keys"] or is_rule(key))

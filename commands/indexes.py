@@ -91,8 +91,8 @@ def drop(remote: Remote, name: str, table_name: str, attributes: tuple[str, ...]
 
 def _rules(client: OneServerClient, name: str) -> dict[str, _Index]:
     """The indexes that are unique in all instances of a class, by the keys of their rules."""
-    rules, prefix = {}, f"{ROOT}{path_segment(name, 'a class')}/{RULES}"
-    start = prefix
+    rules: dict[str, _Index] = {}
+    prefix = start = f"{ROOT}{path_segment(name, 'a class')}/{RULES}"
     while start:
         page = result_of(client.read(list_keys(prefix, start, _PAGE_KEYS)), Page)
         rules |= {item.key: one for item in page.items if (one := _index_in(item))}
@@ -103,7 +103,9 @@ def _rules(client: OneServerClient, name: str) -> dict[str, _Index]:
 def _index_in(item: Found) -> _Index | None:
     """The index that a definition or a rule stands for."""
     definition = definition_in(item.value)
-    return definition and _Index(item.key.split("/")[4], tuple(str(part.name) for part in definition.parts))
+    if definition is None:
+        return None
+    return _Index(item.key.split("/")[4], tuple(str(part.name) for part in definition.parts))
 
 
 def _stored_keys(client: OneServerClient, name: str) -> Iterator[tuple[str, _Index | None]]:

@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import socket
-import traceback
 from collections.abc import Callable
 from contextvars import copy_context
 from copy import deepcopy
@@ -24,17 +23,11 @@ from django.utils.timezone import now
 from tenacity import Retrying, retry_if_exception, retry_if_exception_type, wait_fixed
 
 from quorate import Retry, StoreFull, TooLarge, consume
-from quorate.django.outbox import (
-    INSTALL_ADVICE,
-    Outbox,
-    Sweeper,
-    configured_databases,
-    is_from_outbox,
-    is_installed,
-    new_token,
-)
+from quorate.django.outbox import Outbox, is_from_outbox, new_token
+from quorate.django.outbox_tables import INSTALL_ADVICE, configured_databases, is_installed
+from quorate.django.sweeper import Sweeper
 from quorate.django.task_libraries import calling_library, library_of
-from quorate.django.task_store import TRACEBACK_CHARS, Row, Tasks, queue_name_in, shared_client, tasks_of
+from quorate.django.task_store import Row, Tasks, queue_name_in, shared_client, storable_time, tasks_of
 from quorate.django.transactions import open_transaction
 from quorate.django.values import plain_json
 from quorate.internals import method_counts_of
@@ -118,10 +111,10 @@ class TaskBackend(BaseTaskBackend):
         if self.task_class is BaseTaskBackend.task_class:  # A subclass may have its own.
             self.task_class: type[Any] = self._library.base.Task
         self._worker_options = dict(self.options)
-        self._outbox = Outbox(alias)
         self._worker_options.pop("enqueue_on_commit", None)
         self._warn_of_settings()
         self._keep_s = self._worker_options.pop("keep_s", 86400)
+        self._outbox = Outbox(alias, self._keep_s)
         self._attempts = self._worker_options.pop("attempts", 5)
         if not (0 < self._keep_s <= 10 * 365 * 86400 and self._attempts >= 1):
             raise ValueError("in TASKS, keep_s must be above 0 and at most ten years, and attempts must be 1 or more")
@@ -152,7 +145,7 @@ class TaskBackend(BaseTaskBackend):
         arguments = json.dumps(plain_json([args, kwargs], "the arguments of a task"))
         connection = open_transaction()
         task_id = f"{new_token(is_for_outbox=connection is not None)}-{task.queue_name}"
-        row = Row(task_id, task.module_path, arguments, task.run_after, now())
+        row = Row(task_id, task.module_path, arguments, storable_time(task.run_after), now())
         row.check()
         if connection is None:
             self._queue(task.queue_name).add(row)
@@ -287,10 +280,7 @@ class TaskBackend(BaseTaskBackend):
         finished_at = now()
         row.status, row.finished_at = "SUCCESSFUL", finished_at
         if error is not None:
-            row.status, row.value_json = "FAILED", "null"
-            text = "".join(traceback.format_exception(error)).encode(errors="backslashreplace").decode()
-            path = f"{type(error).__module__}.{type(error).__qualname__}"
-            row.errors.append({"exception_class_path": path, "traceback": text[-TRACEBACK_CHARS:]})
+            row.fail(error)
         if self._save_outcome(row):
             # A failed task is not dead-lettered, so the alerts can see it only as a failed call.
             names, trouble = names_of("django-tasks", row.path), (int(error is not None), 0, "")

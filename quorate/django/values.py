@@ -7,7 +7,7 @@ member of `TextChoices`, arrives as an equal value of its base class.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Final
 
 _SCALARS: Final = frozenset({str, int, float, bool, type(None)})
@@ -40,12 +40,23 @@ def _plain(value: object, label: str, *, is_json: bool) -> object:
             return {_key(key, label, is_json): _plain(item, label, is_json=is_json) for key, item in value.items()}
         case bytes() | bytearray() | memoryview() if not is_json:
             return bytes(value)
-        case datetime() if not is_json and type(value) is datetime and value.tzinfo is UTC:
-            return value
+        case datetime() if not is_json:
+            return _in_utc(value, label)
     raise TypeError(
         f"{label} cannot contain a value of type {type(value).__name__}, because it would not arrive as one. Convert "
         "it to a str, a number, a list or a dict"
     )
+
+
+def _in_utc(time: datetime, label: str) -> datetime:
+    """Each library has its own class for UTC, and a subclass of datetime may have nanoseconds."""
+    plain = datetime(time.year, time.month, time.day, time.hour, time.minute, time.second, time.microsecond, UTC)
+    if time.utcoffset() != timedelta(0) or time - plain:
+        raise TypeError(
+            f"{label} cannot contain the datetime {time}, because only a time in UTC with whole microseconds arrives "
+            "as it was sent. Convert it with astimezone(UTC), or send its isoformat()"
+        )
+    return plain
 
 
 def _key(key: object, label: str, is_json: bool) -> object:

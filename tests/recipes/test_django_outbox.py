@@ -5,6 +5,7 @@ import subprocess
 import sys
 from contextlib import closing
 
+import psycopg
 import pytest
 
 from quorate.testing import Servers
@@ -43,6 +44,31 @@ def die_after_commit():
 def work():
     with tasks.default_task_backend.worker():
         wait_until("the task has run", pathlib.Path("notes").exists)
+
+def work_beside_other_databases():
+    # The first never answers. All are added at run time, and so lack Django's defaults.
+    import threading
+    from django.db import connections
+    from django.db.backends.signals import connection_created
+
+    def never_answer(connection, **_):
+        if connection.alias == "silent":
+            threading.Event().wait()
+
+    connection_created.connect(never_answer)
+    default = connections.settings.pop("default")
+    added = {name: value for name, value in default.items() if name != "TEST"}
+    connections.settings.update(silent=added | {"NAME": "silent"}, broken={"ENGINE": "none"}, default=added)
+    work()
+
+def enqueue_as_tenant(then=lambda: None):
+    django.db.connection.set_schema("acme")
+    with atomic():
+        on_commit(then)
+        assert note.get_result(note.enqueue().id).status == "READY"
+
+def die_as_tenant():
+    enqueue_as_tenant(lambda: os._exit(0))
 
 def count_workers_after_a_request():
     import threading, wsgiref.util, django.core.wsgi
@@ -102,6 +128,48 @@ def test_a_separate_worker_runs_the_task_of_a_process_that_has_died(site):
 
     site.install("quorate.django")
     assert "workers: 1" in site.call("count_workers_after_a_request")
+
+
+def test_a_database_that_is_silent_or_broken_stops_no_other_sweep(site):
+    site.install("quorate.django.apps.OutboxOnly")
+    site.manage("migrate")
+    site.call("die_after_commit")
+    assert "cannot sweep the outbox of the database 'broken'" in site.call("work_beside_other_databases")
+
+
+TENANTS = """
+SHARED_APPS = ["django_tenants", "customers", "django.contrib.contenttypes", "quorate.django.apps.OutboxOnly"]
+INSTALLED_APPS, TENANT_APPS = SHARED_APPS, SHARED_APPS[2:%d]
+TENANT_MODEL, DATABASE_ROUTERS = "customers.Customer", ["django_tenants.routers.TenantSyncRouter"]
+DATABASES = {"default": {"ENGINE": "django_tenants.postgresql_backend", "NAME": "postgres", "USER": "shop", "HOST": %r}}
+"""
+
+
+@pytest.mark.long
+def test_an_outbox_of_each_tenant_is_refused_and_the_shared_one_works(site, postgres):
+    def install(*, is_shared):
+        site.install()
+        with (site.folder / "settings.py").open("a") as settings:
+            settings.write(TENANTS % (3 if is_shared else 4, postgres.split()[0].removeprefix("host=")))
+
+    (site.folder / "customers").mkdir()
+    (site.folder / "customers/models.py").write_text(
+        "from django_tenants.models import TenantMixin\nclass Customer(TenantMixin): pass\n"
+    )
+    install(is_shared=False)
+    site.manage("makemigrations", "customers")
+    site.manage("migrate_schemas")
+    site.manage("shell", "-c", "from customers.models import Customer; Customer.objects.create(schema_name='acme')")
+    assert "in SHARED_APPS but not in TENANT_APPS" in site.call("enqueue_as_tenant", code=1)
+
+    install(is_shared=True)
+    assert "drop the tenant's table" in site.call("enqueue_as_tenant", code=1)
+    with psycopg.connect(postgres) as database:
+        database.execute("DROP TABLE acme.quorate_outbox")
+    for function in ("enqueue_as_tenant", "die_as_tenant"):
+        site.call(function)
+        site.call("work")
+        (site.folder / "notes").unlink()
 
 
 def test_each_step_of_the_upgrade_gets_its_advice_and_none_blocks_migrate(site):

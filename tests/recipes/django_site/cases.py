@@ -18,12 +18,15 @@ import pytest
 from asgiref.sync import async_to_sync
 from channels.exceptions import ChannelFull, MessageTooLarge
 from channels.layers import get_channel_layer
+from dateutil.parser import isoparse
 from django.db.models import TextChoices
+from django.forms import DateTimeField
 from django.http import QueryDict
 from django.test import SimpleTestCase, override_settings
 from django.utils.module_loading import import_string
 from django.utils.safestring import mark_safe
-from django.utils.timezone import now
+from django.utils.timezone import now, override
+from pydantic import TypeAdapter
 from web import tasks
 
 from quorate import Compacted, NoLeader, OutcomeUnknown, StoreFull, hosted, listen
@@ -262,9 +265,20 @@ class Layer(SimpleTestCase):
     async def test_a_message_that_would_change_is_refused_at_the_sender(self):
         layer = ChannelLayer()
         for send, value in product((layer.send, layer.group_send), [*CHANGING, {uuid4(): 1}]):
-            with pytest.raises(TypeError, match="a message cannot contain a value of type"):
+            with pytest.raises(TypeError, match=r"a message cannot contain (a value of type|the datetime)"):
                 await send("named", {"deep": [value]})
         assert rows_of("waiting") == rows_of("operations") == 0
+
+    async def test_a_time_in_utc_arrives_whichever_library_has_made_it(self):
+        class Subclass(datetime):
+            pass
+
+        layer, text = ChannelLayer(), "2020-01-02T03:04:05.000006Z"
+        with override("UTC"):
+            from_form = DateTimeField().clean(text.removesuffix("Z"))
+        times = [from_form, TypeAdapter(datetime).validate_python(text), isoparse(text), Subclass.fromisoformat(text)]
+        await layer.send("named", {"times": times})
+        assert await layer.receive("named") == {"times": [datetime.fromisoformat(text)] * 4}
 
     async def test_the_layer_has_what_the_specification_lists(self):
         layer, name = ChannelLayer(), "n" * 100

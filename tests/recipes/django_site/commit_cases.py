@@ -1,9 +1,11 @@
 """The project's tests of the outbox. They need the databases "default", "other" and "third"."""
 
 from contextlib import contextmanager, suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from threading import Thread
+from time import monotonic
 from unittest.mock import patch
+from zoneinfo import ZoneInfo
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -18,8 +20,9 @@ from web import tasks
 
 from quorate import NoLeader, Replicated, TooLarge, command, hosted
 from quorate.django.models import OutboxTask
-from quorate.django.outbox import Outbox
+from quorate.django.outbox import Outbox, _Pause
 from quorate.django.task_store import Tasks
+from quorate.django.tasks import TaskBackend
 from tests.support.waiting import wait_until
 
 client = hosted().start()
@@ -66,7 +69,7 @@ class Commits(TransactionTestCase):
     databases = "__all__"
 
     def setUp(self):
-        # Each test gets a new backend, which has seen no outage.
+        self.enterContext(patch("quorate.django.outbox._pause", _Pause()))  # Each test begins without an outage.
         backend = {"BACKEND": "quorate.django.tasks.TaskBackend", "QUEUES": ["default", "slow"]}
         self.enterContext(override_settings(TASKS={"default": backend | {"OPTIONS": {"keep_s": 60}}}))
 
@@ -185,12 +188,60 @@ class Commits(TransactionTestCase):
                     for number in range(first, first + 150):
                         note.enqueue(number)
             assert receive.call_count == 1
-            with patch("quorate.django.outbox._SWEEP_S", 0.01):
+            with patch("quorate.django.sweeper._SWEEP_S", 0.01):
                 worker = tasks.default_task_backend.worker().start()
                 self.addCleanup(worker.stop)
                 wait_until("the worker tries again", lambda: receive.call_count > 2)
         wait_until("all tasks have run", lambda: len(runs) >= 300)
         assert runs == [*range(300)]
+
+    def test_requests_with_backends_of_their_own_share_the_pause_and_one_of_them_tries_again(self):
+        def request():
+            with atomic():
+                TaskBackend("default", {}).enqueue(note, [1], {})
+
+        def another_request(*_):
+            receive.side_effect = NoLeader("away")
+            request()
+            raise NoLeader("away")
+
+        with outage() as receive, self.assertLogs("quorate.django"):
+            request(), request()
+            assert receive.call_count == 1
+            receive.side_effect = another_request
+            with patch("quorate.django.outbox.monotonic", lambda: monotonic() + 11):
+                request()
+            assert receive.call_count == 2
+        assert run_tasks() == [1] * 4
+        request()
+        assert not OutboxTask.objects.exists()
+
+    def test_a_time_whose_offset_has_seconds_is_stored(self):
+        in_1900 = datetime(1900, 1, 1, 9, tzinfo=ZoneInfo("Europe/Paris"))
+        note.using(run_after=in_1900).enqueue(1)
+        with outage(), self.assertLogs("quorate.django"), atomic():
+            result = note.using(run_after=in_1900).enqueue(2)
+            OutboxTask.objects.update(run_after=in_1900.isoformat())  # as 0.11.0 has left it
+        assert (run_tasks(), note.get_result(result.id).task.run_after) == ([1, 2], in_1900)
+
+    def test_a_task_that_the_store_refuses_fails_alone(self):
+        flaws = [
+            {"run_after": "9999-01-01T00:00:00+00:00"},
+            {"enqueued_at": "yesterday"},
+            {"arguments_json": f'[["{"x" * 2_000_000}"], {{}}]'},
+        ]
+        with self.assertLogs("quorate.django") as logs, atomic():
+            note.enqueue("before")
+            results = [note.enqueue("refused") for _ in flaws]
+            note.enqueue("after")
+            for result, flaw in zip(results, flaws, strict=True):
+                OutboxTask.objects.filter(token=result.id[:24]).update(**flaw)
+        assert (len(logs.output), OutboxTask.objects.count(), run_tasks()) == (3, 0, ["after", "before"])
+        failed = [note.get_result(result.id) for result in results]
+        assert [(one.status, len(one.errors)) for one in failed] == [("FAILED", 1)] * 3
+        assert [one.args for one in failed] == [["refused"], ["refused"], []]
+        client.advance(61)
+        assert rows_of("rows") == 0
 
     def test_a_task_that_is_handed_over_twice_runs_once_even_after_its_result_has_expired(self):
         with patch.object(QuerySet, "_raw_delete", side_effect=OperationalError), self.assertLogs("quorate.django"):
@@ -212,7 +263,7 @@ class Commits(TransactionTestCase):
             note.enqueue(1)
             transaction.commit()
         with connection.execute_wrapper(refuse_writes), pytest.raises(OperationalError):
-            Outbox("default").sweep("default", "default")
+            Outbox("default", 60).sweep("default", "default")
         assert rows_of("rows") == 0
 
     def test_a_task_that_the_store_would_refuse_is_refused_before_the_commit(self):

@@ -27,7 +27,12 @@ FIELD_COLUMNS_MAX: Final = 1_000
 """SQLite allows 2,000 columns, and PostgreSQL 1,600."""
 _KEY_PARTS: Final = 16
 _KEY_COLUMNS: Final = tuple(f"_key{at + 1}" for at in range(_KEY_PARTS))
-_OWN_COLUMNS: Final = ("_instance", "_key", *_KEY_COLUMNS, "_state", "_expires", "_value", "_rest", "_absent")
+_OWN_COLUMNS: Final = (
+    *("_instance", "_key", *_KEY_COLUMNS, "_state", "_expires"),
+    *("_value", "_rest", "_absent", "_offsets"),
+)
+_OFFSET: Final = "\0"
+"""Before the name of a column, it stands for that column's part of `_offsets`. No column has it in its name."""
 _TYPES: Final = {int: "INTEGER", float: "REAL", str: "TEXT", bytes: "BLOB"}
 _INT_KEY: Final = re.compile("(-(?!0{20}))?[0-9]{20}").fullmatch
 _NARROW_INT_KEY: Final = re.compile("00[0-9]{18}").fullmatch
@@ -150,6 +155,15 @@ class _Table:
         if type(cell) is str and _NUMBER(raw):
             self.notes.pitfalls.add((steps, "number"))
         return cell
+
+    def take_offsets(self) -> dict[str, _Cell]:
+        """The offsets of the times that were converted last, each under the _OFFSET of its column."""
+        offsets: dict[str, _Cell] = {}
+        for field, offset in self.notes.offsets.items():
+            column, rest = self._locate((field,) if field != "" or field in self.columns else ())
+            offsets[_OFFSET + column + _json_path(rest)] = offset
+        self.notes.offsets.clear()
+        return offsets
 
     def note_instance(self, cells: dict[str, _Cell]) -> None:
         """Learn which plain fields some instance has not written."""
@@ -326,7 +340,7 @@ class Database:
                 else:
                     plain.setdefault(table, {}).update(cells)
             for table, cells in plain.items():
-                yield table, None, self._plain_defaults(*folder[1:]) | cells
+                yield table, None, _with_offsets(self._plain_defaults(*folder[1:]) | cells)
 
     def _plain_defaults(self, name: str, instance: str) -> dict[str, _Cell]:
         """The cells of an instance that has written none of its plain fields."""
@@ -350,6 +364,8 @@ class Database:
         may_be_job = key_path.state or self._shapes.may_be_queue(key_path)
         for key, value, deadline in rows:
             name, cells = key_path.row if key_path.state else key[skip:], table.cells(convert(value), declared)
+            if table.notes.offsets:
+                cells = _with_offsets(cells | table.take_offsets())
             cells["_instance"] = instance
             if deadline:
                 cells["_expires"] = time_text(deadline)
@@ -363,7 +379,8 @@ class Database:
             table = self._table(key_path.name, "")
             if column := table.column(key_path.field):
                 cell = table.cell(self._conversion(key_path, table, key_path.field)(row.value), key_path.field)
-                return table, None, {"_instance": unquote(key_path.instance), column: cell}
+                offset = table.notes.offsets.pop("", None)  # None replaces the offset of the field's default.
+                return table, None, {"_instance": unquote(key_path.instance), column: cell, _OFFSET + column: offset}
         return self._keys, None, expiry | {"_key": row.key, "_value": _text_or_blob(row.value)}
 
     def _conversion(self, key_path: KeyPath, table: _Table, *steps: str) -> Callable[[bytes], bytes]:
@@ -383,6 +400,13 @@ class Database:
             wanted = "_" + wanted if f"{wanted}_".lower().startswith("sqlite_") else wanted
             self._tables[name, field] = _Table(self._names.new(wanted), "_instance", *(["_key"] if field else []))
         return self._tables[name, field]
+
+
+def _with_offsets(cells: dict[str, _Cell]) -> dict[str, _Cell]:
+    """The cells with the offsets among them joined in one column."""
+    offsets = {name[1:]: cell for name, cell in cells.items() if name.startswith(_OFFSET) and cell}
+    others = {name: cell for name, cell in cells.items() if not name.startswith(_OFFSET)}
+    return others | {"_offsets": msgspec.json.encode(offsets).decode()} if offsets else others
 
 
 def _cell(raw: bytes) -> _Cell:

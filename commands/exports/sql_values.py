@@ -1,5 +1,6 @@
 """Stored values as SQL needs them: a Decimal becomes a number, and a missing field gets its default.
 
+In a column of its own, a duration becomes its seconds, and a time with an offset becomes the same time in UTC.
 What SQL would still misjudge is noted. Only the stored shape tells a Decimal or a time from a text that looks like one.
 """
 
@@ -8,6 +9,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Mapping
+from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Final, Literal, TypeAlias
 
@@ -27,6 +29,8 @@ _HOLDERS: Final = frozenset({"record", "dict", "list", "set", "tuple"})
 _NEVER_TEXT: Final = _HOLDERS | {"None", "bool", "int", "float"}
 _TIMES: Final = frozenset({"datetime", "time", "AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"})
 _TIME_END: Final = re.compile(r":\d\d(\.\d+|)(Z|[+-][\d:]+|)\Z").search
+_WITH_OFFSET: Final = re.compile(r"(\d{4}-\d\d-\d\dT|)(\d\d:\d\d:\d\d)(?:\.(\d+))?(Z|[+-]\d\d:\d\d)").fullmatch
+_ANY_DAY: Final = "2000-01-01T"
 _DURATION: Final = re.compile(r"(-?)P(?:(\d+)Y)?(?:(\d+)D)?T?(?:(\d+)H)?(?:(\d+)M)?(?:([\d.]+)S)?").fullmatch
 _UNITS_S: Final = (365 * 86_400, 86_400, 3_600, 60, 1)
 _SHORT_INT: Final = re.compile(rb"-?[0-9]{1,15}").fullmatch
@@ -40,6 +44,8 @@ class Notes:
         self.pitfalls: set[tuple[Steps, Pitfall]] = set()
         self.durations: dict[str, float] = {}
         """The seconds of each text. The caller empties it."""
+        self.offsets: dict[str | int, str] = {}
+        """The offsets of converted times by their fields, where "" is the whole value. The caller empties it."""
         self._time_forms: dict[Steps, tuple[str, int]] = {}
 
     def time(self, steps: Steps, text: str) -> None:
@@ -51,21 +57,29 @@ class Notes:
 
     def duration(self, steps: Steps, text: str) -> None:
         """Durations never sort as text."""
-        if found := _DURATION(text):
-            sign, *parts = found.groups("0")
-            seconds = sum(Decimal(sign + part) * unit for part, unit in zip(parts, _UNITS_S, strict=True))
+        if (seconds := _seconds(text)) is not None:
             self.durations[text] = float(seconds)
             self.pitfalls.add((steps, "duration"))
 
 
 class Converter:
-    """Converts the values at one path in a table's rows. types: those that they can have."""
+    """Converts the values at one path in a table's rows.
+
+    types: those that they can have. depth: 0 for a whole row, 1 for a column, and more for a part of a column's JSON.
+    """
 
     def __init__(
-        self, shape: Shape, defaults: Mapping[str, bytes], types: Iterable[Type], notes: Notes, steps: Steps = ()
+        self,
+        shape: Shape,
+        defaults: Mapping[str, bytes],
+        types: Iterable[Type],
+        notes: Notes,
+        steps: Steps = (),
+        depth: int | None = None,
     ) -> None:
         self._shape, self._defaults, self._notes, self._steps = shape, defaults, notes, steps
-        self._has_filled = False
+        self._depth = len(steps) if depth is None else depth
+        self._has_filled = self._has_rewritten_time = False
         self._options = [option for one in types for option in one.options()]
         self._text_kinds = {one.kind for one in self._options} - _NEVER_TEXT
         self._is_needed = any(map(_needs_care, self._options))
@@ -73,12 +87,12 @@ class Converter:
         self._arrays = [one for one in self._options if one.kind in _HOLDERS and self._is_array(one)]
         self._plans: dict[Hashable, _Plan] = {}
 
-    def convert(self, raw: bytes) -> bytes:
-        """The JSON with numbers for its Decimals. A value that does not fit its type stays as it is."""
+    def convert(self, raw: bytes, field: str | int = "") -> bytes:
+        """The JSON as SQL needs it. A value that does not fit its type stays as it is. field: the one that has it."""
         first = raw.lstrip()[:1] if self._is_needed else b""
         try:
             if first == b'"':
-                return self._convert_text(json.decode(raw)) or raw
+                return self._convert_text(json.decode(raw), field) or raw
             if first == b"{" and self._convert_parts(members := members_of(raw), self._objects):
                 return json.encode(members)
             if first == b"[":
@@ -89,18 +103,23 @@ class Converter:
         return raw
 
     def end_survey(self) -> None:
-        """All pitfalls are noted, so from now on look only where there are Decimals, durations or missing fields."""
-        self._is_needed = self._has_filled or bool(self._text_kinds & {"Decimal", "timedelta"})
+        """All pitfalls are noted, so from now on look only where something is converted or filled in."""
+        self._is_needed = (
+            self._has_filled or self._has_rewritten_time or bool(self._text_kinds & {"Decimal", "timedelta"})
+        )
         for converters, _ in self._plans.values():
             for one in converters.values():
                 one.end_survey()
                 self._is_needed |= one._is_needed
 
-    def _convert_text(self, text: str) -> bytes | None:
+    def _convert_text(self, text: str, field: str | int) -> bytes | None:
+        is_column = self._depth <= 1
         if self._text_kinds == {"Decimal"} and (number := Decimal(text)).is_finite():
-            # SQL divides integers without a remainder.
-            digits = str(number).encode()
-            return digits + b".0" if _SHORT_INT(digits) else digits
+            return _number(number)
+        if is_column and self._text_kinds == {"timedelta"} and (seconds := _seconds(text)) is not None:
+            return _number(seconds)
+        if is_column and self._text_kinds and self._text_kinds <= _TIMES:
+            return self._convert_time(text, field)
         if "Decimal" in self._text_kinds:
             self._notes.pitfalls.add((self._steps, "number"))
         elif self._text_kinds & _TIMES:
@@ -109,9 +128,18 @@ class Converter:
             self._notes.duration(self._steps, text)
         return None
 
+    def _convert_time(self, text: str, field: str | int) -> bytes | None:
+        in_utc, offset = _in_utc(text) or (text, "Z")
+        self._notes.time(self._steps, in_utc)
+        if offset[1:] not in ("", "00:00"):
+            self._notes.offsets[field] = offset
+        self._has_rewritten_time |= in_utc != text
+        return json.encode(in_utc) if in_utc != text else None
+
     def _convert_parts(self, parts: dict[str, Raw], holders: list[Type]) -> bool:
         """Convert them in place; returns whether any has changed."""
-        key: Hashable = holders is self._arrays
+        is_array = holders is self._arrays
+        key: Hashable = is_array
         if len(holders) > 1:
             holders = [one for one in holders if self._fits(one, parts)]
             key = tuple((one.kind, one.name) for one in holders)
@@ -123,7 +151,7 @@ class Converter:
             has_changed = self._fill(parts, expected, holders)
         for name, part in parts.items():
             if (converter := converters.get(name, of_items)) and converter._is_needed:
-                parts[name] = Raw(converter.convert(bytes(part)))
+                parts[name] = Raw(converter.convert(bytes(part), int(name) if is_array else name))
                 has_changed |= parts[name] != part
         return has_changed
 
@@ -151,9 +179,13 @@ class Converter:
             else:
                 types[None].append(holder.of[-1])
         converters, expected = {}, {}
+        has_columns = all(holder.kind in ("record", "dict") for holder in holders)
+        depth = self._depth + (1 if has_columns else 2)
         for name, own in types.items():
             steps = (*self._steps, int(name) if name and self._is_array(holders[0]) else name)
-            converters[name] = Converter(self._shape, self._defaults, own + types.get(None, []), self._notes, steps)
+            converters[name] = Converter(
+                self._shape, self._defaults, own + types.get(None, []), self._notes, steps, depth
+            )
             if name is not None and len(own) == len(holders):
                 expected[name] = steps
         return converters, expected
@@ -174,6 +206,38 @@ class Converter:
 
 _Plan: TypeAlias = tuple[dict[str | None, Converter], dict[str, Steps]]
 """The converter for each part of a value, and the parts that it should have."""
+
+
+def _number(number: Decimal) -> bytes:
+    """SQL divides integers without a remainder."""
+    digits = str(number).encode()
+    return digits + b".0" if _SHORT_INT(digits) else digits
+
+
+def _seconds(duration: str) -> Decimal | None:
+    found = _DURATION(duration)
+    if not found:
+        return None
+    sign, *parts = found.groups("0")
+    return sum((Decimal(sign + part) * unit for part, unit in zip(parts, _UNITS_S, strict=True)), Decimal(0))
+
+
+def _in_utc(text: str) -> tuple[str, str] | None:
+    """A datetime or a time of day in UTC and of one length, and its offset.
+
+    None if it is naive, or has no such form: its year is out of range, or a time of day passes midnight.
+    """
+    found = _WITH_OFFSET(text)
+    if not found:
+        return None
+    day, clock, fraction, offset = found.groups("")
+    try:
+        whole = datetime.fromisoformat(f"{day or _ANY_DAY}{clock}{offset}").astimezone(UTC).isoformat()[:19]
+    except (ValueError, OverflowError):
+        return None
+    if not (day or whole.startswith(_ANY_DAY)):
+        return None
+    return f"{whole if day else whole.removeprefix(_ANY_DAY)}.{fraction:0<6}Z", offset
 
 
 def _needs_care(one: Type) -> bool:

@@ -1,7 +1,7 @@
 """SQL on an export answers as the application does, or the export says what to write."""
 
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta
+from datetime import datetime, time, timedelta
 from decimal import Decimal
 from typing import NamedTuple
 from uuid import UUID, uuid4
@@ -75,9 +75,6 @@ def test_decimals_are_numbers_at_any_depth_and_texts_stay_texts(tmp_path):
     [
         (Decimal, ["0.3333333333333333333333333333", 9.5]),
         (int, [-(2**70), 1]),
-        (datetime, ["2026-03-01T14:00:00+02:00", "2026-03-01T13:00:00+00:00"]),
-        (datetime, ["2026-03-01T14:00:00Z", "2026-03-01T14:00:00.500000Z"]),
-        (timedelta, ["-P1DT5S", "P0D", "PT9.5S", "PT10S", "PT1H2M", "P2D", "P1Y35D"]),
     ],
 )
 def test_values_that_sort_wrongly_keep_their_text_and_the_advice_sorts_them(tmp_path, kind, rising):
@@ -87,8 +84,73 @@ def test_values_that_sort_wrongly_keep_their_text_and_the_advice_sorts_them(tmp_
     assert export.select("x", "ORDER BY x") != advised
 
 
-def test_times_that_sort_as_text_need_no_advice(tmp_path):
-    assert column_of(tmp_path, datetime, ["2026-03-01T14:00:00+01:00", "2026-03-01T14:00:00.5+01:00"]).advice == {}
+TIMES = [
+    "2026-03-01T14:00:00+02:00",
+    "2026-03-01T12:00:00.000001Z",
+    "2026-03-01T07:00:00.5-05:30",
+    "2026-03-01T13:00:00Z",
+]
+DURATIONS = ["-P1DT5S", "P0D", "PT0.000001S", "PT9.5S", "PT10S", "PT1H2M", "P2D", "P1Y35D"]
+
+
+def test_times_are_in_utc_and_keep_their_offsets(tmp_path):
+    export = column_of(tmp_path, datetime | None, [*TIMES[::-1], None])
+    in_utc = ["12:00:00.000000", "12:00:00.000001", "12:30:00.500000", "13:00:00.000000"]
+    assert export.select("x", "ORDER BY x") == [None, *(f"2026-03-01T{clock}Z" for clock in in_utc)]
+    local = export.select("time(x, json_extract(_offsets, '$.x'))", "WHERE _offsets NOT NULL ORDER BY x")
+    assert (local, export.advice) == (["14:00:00", "07:00:00"], {})
+
+
+def test_durations_are_seconds(tmp_path):
+    export = column_of(tmp_path, timedelta, DURATIONS[::-1])
+    assert export.select("x", "ORDER BY x") == [-86_405, 0, 0.000001, 9.5, 10, 3_720, 172_800, 400 * 86_400]
+    assert (export.select("x / 4", "WHERE x = 10"), export.advice) == ([2.5], {})
+    assert export.select("name", "WHERE name = '_durations'", "sqlite_master") == []
+
+
+@pytest.mark.parametrize(
+    ("kind", "stored", "cell", "has_advice"),
+    [
+        (datetime, "2026-03-01T14:00:00.5", "2026-03-01T14:00:00.5", False),
+        (datetime, "2026-03-01T14:00:00.123456789Z", "2026-03-01T14:00:00.123456789Z", False),
+        (datetime, "0001-01-01T00:00:00+01:00", "0001-01-01T00:00:00+01:00", False),
+        (datetime, "2026-13-01T14:00:00Z", "2026-13-01T14:00:00Z", False),
+        (time, "14:00:00+02:00", "12:00:00.000000Z", False),
+        (time, "01:00:00+02:00", "01:00:00+02:00", False),
+        (str, TIMES[0], TIMES[0], False),
+        (str, "PT10S", "PT10S", False),
+        (timedelta, "P999999999DT0.000001S", "86399999913600.000001", True),
+    ],
+)
+def test_no_time_or_duration_is_rounded_or_guessed(tmp_path, kind, stored, cell, has_advice):
+    export = column_of(tmp_path, kind, [stored])
+    assert (export.select("x"), bool(export.advice)) == ([cell], has_advice)
+
+
+class Visit(NamedTuple):
+    at: datetime
+
+
+@pytest.mark.parametrize(
+    ("kind", "row", "column"),
+    [(datetime, TIMES[0], "_value"), (Visit, [TIMES[0]], "at"), (dict[str, datetime], {"paid": TIMES[0]}, "paid")],
+)
+def test_each_kind_of_column_has_its_offset(tmp_path, kind, row, column):
+    export = Export(tmp_path, kind, [row])
+    assert export.select(f"{column} || _offsets") == [f'2026-03-01T12:00:00.000000Z{{"{column}":"+02:00"}}']
+
+
+def test_plain_fields_have_their_offsets(tmp_path):
+    fields = {"opens": ("value", (datetime,)), "closes": ("value", (datetime,))}
+    plain = {"shop/a/opens": TIMES[0], "shop/a/closes": TIMES[2], "shop/b/opens": TIMES[3], "shop/b/closes": TIMES[3]}
+    export = Export(tmp_path, int, [], plain, [StoredShape("Shop", describe("shop", fields, ()))])
+    assert export.select("_offsets", table="shop") == ['{"closes":"-05:30","opens":"+02:00"}', None]
+
+
+@pytest.mark.parametrize(("kind", "rising"), [(datetime, TIMES[::2] + TIMES[3:]), (timedelta, DURATIONS)])
+def test_times_and_durations_inside_a_list_keep_their_text_and_the_advice_sorts_them(tmp_path, kind, rising):
+    export = column_of(tmp_path, list[kind], [rising[::-1]])
+    assert export.select("value", f", json_each(x) ORDER BY {export.advice['shop_rows.x[*]']}") == rising
 
 
 @pytest.mark.parametrize(

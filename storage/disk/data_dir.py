@@ -32,7 +32,7 @@ from storage.disk.raft_db import FILE_NAME as RAFT_DB
 from storage.disk.raft_db import RaftDb
 from storage.disk.serf_db import FILE_NAME as SERF_DB
 from storage.disk.serf_db import SerfDb, SerfState
-from storage.disk.sqlite_file import can_give_back, companions, rewrite
+from storage.disk.sqlite_file import can_give_back, companions, has_deleted_data, rewrite
 from storage.errors import CorruptFile, DataDirError, InUseError, OtherAppError, StorageError
 from transport.system.disk import lock_file, sync, unlock_file
 from transport.system.forks import cover, tell_forks
@@ -292,9 +292,9 @@ class DataDir:
             raise CorruptFile(self.path / RAFT_DB, error)
 
     def _renew_files(self) -> None:
-        """Rewrite the files of an earlier release, which could not shrink."""
+        """Rewrite the files of an earlier release, which could not shrink or has left deleted data in them."""
         for path in (self.path / RAFT_DB, self.path / SERF_DB):
-            if not can_give_back(path):
+            if not can_give_back(path) or has_deleted_data(path):
                 self.close_files()
                 rewrite(path)
 

@@ -14,13 +14,14 @@ from storage.disk.data_dir import DataDir
 from storage.disk.raft_db import RaftDb
 from storage.disk.raft_messages import HardState
 from storage.disk.serf_db import KnownMember, SerfDb, SerfWrite
-from storage.disk.sqlite_file import PERIOD_LOOKS, can_give_back
+from storage.disk.sqlite_file import PERIOD_LOOKS, can_give_back, has_deleted_data
 from tests.support.releases import unpack
 from tests.unit.actors.harness import house
 from tests.unit.actors.runtime.virtual_time import story
 from tests.unit.storage.disk.journals import content_of, entries, new_journal, snapshot, stored, turn
 
 MIB = 1 << 20
+SECRET = b"erased@example.org "
 
 
 def size_of(folder: Path, name: str = "raft.db") -> int:
@@ -138,6 +139,42 @@ def test_serf_db_shrinks_after_members_are_forgotten(tmp_path: Path) -> None:
     assert (tmp_path / "serf.db").stat().st_size < 5 * MIB
     assert db.load().members == []
     db.close()
+
+
+def write_and_erase(db: RaftDb) -> None:
+    """Entries of all sizes have the secret, and a snapshot replaces them."""
+    db.write(turn(hard_state=1))
+    for index in range(2, 200):
+        db.write(turn(append=[(SECRET * (1 + index**2 % 1500), index, 1)]))
+    db.write(turn(snapshot=snapshot(199, 1, 199, 1)))
+    for _ in range(20):
+        tidy(db)
+
+
+def traces_in(folder: Path) -> int:
+    return sum(file.read_bytes().count(SECRET) for file in folder.glob("raft.db*"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_earlier_release", [False, True])
+def test_deleted_entries_leave_no_trace(tmp_path: Path, is_earlier_release: bool) -> None:
+    """What an earlier release has left goes at the next start, and no later start rewrites the file."""
+    data_dir = DataDir.open(tmp_path)
+    db = data_dir.open_raft()
+    if is_earlier_release:
+        db._file.connection.execute("PRAGMA secure_delete = OFF")
+    write_and_erase(db)
+    expected = content_of(db)
+    data_dir.close()
+    assert bool(traces_in(tmp_path)) == has_deleted_data(tmp_path / "raft.db") == is_earlier_release
+    inode = (tmp_path / "raft.db").stat().st_ino
+
+    data_dir = DataDir.open(tmp_path)
+    assert content_of(data_dir.open_raft()) == expected
+    data_dir.close()
+
+    assert (traces_in(tmp_path), has_deleted_data(tmp_path / "raft.db")) == (0, False)
+    assert ((tmp_path / "raft.db").stat().st_ino != inode) == is_earlier_release
 
 
 class TestFilesOfAnEarlierRelease:

@@ -170,7 +170,7 @@ class _Builder:
         with _attempt(prefixes[0], *map(self._notes, prefixes)):
             indexes = (stored_index(layout, prefix + name) for prefix, name in tables for layout in self._tables[name])
             unique = [one for one in indexes if one.mark]
-            # A key file for one instance must not bind the others.
+            # A key file for one instance can neither read the rules nor bind the other instances.
             rules = {rule_key(one.key): one for one in unique} if may_write(client, class_prefix(prefixes[0])) else {}
             keys = [*rules, *(key for one in unique for key in (one.key, one.mark))]
             answer = await _fetch(client, Fetch(keys, [], spans))
@@ -215,9 +215,10 @@ def _attempt(what: str, *instances: InstanceNotes) -> Iterator[None]:
 
 
 async def add_rules(client: Client, indexes: Iterable[StoredIndex]) -> None:
-    """Have the servers keep these indexes unique in all instances of their class."""
-    for index in indexes:
-        key = rule_key(index.key)
+    """Have the servers keep these indexes unique in all instances of their class, if the client may write them all."""
+    for key, index in {rule_key(one.key): one for one in indexes}.items():
+        if not may_write(client, class_prefix(_instance_prefix(index.table))):
+            continue
         items = (await plain_store(client).list(key.removesuffix(index.definition.digest))).items
         others = [definition for item in items if (definition := definition_in(item.value))]
         if all(item.key != key for item in items) and not has_changing_default(index, others):

@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 from quorate.client import Client
 from quorate.errors import Conflict, HarmfulChange, StoreFull
 from quorate.internals import granted_prefixes, may_write, plain_store
-from quorate.replicated.calls.early_builds import becomes_ready, class_prefix
+from quorate.replicated.calls.early_builds import add_rules, becomes_ready, class_prefix
 from quorate.replicated.calls.links import IndexUnready, decoded
 from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.schema.class_schema import ClassSchema
@@ -285,6 +285,7 @@ class StoreCheck:
             unmarked = {*await self._lacking(indexes, lambda one: one.mark)}
             await self._write({one.mark: None for one in indexes if one not in unmarked})
             raise
+        await add_rules(self._client, indexes)
         return True
 
     async def _lacking(self, indexes: list[StoredIndex], key_of: Callable[[StoredIndex], str]) -> list[StoredIndex]:

@@ -99,7 +99,7 @@ def test_an_import_gives_the_stored_name_and_ignores_dropped_fields_and_skipped_
         rows: Table[str, Address]
         visits: Queue[Closed]
 
-    shapes, entries = Shapes(), Atlas._quorate_declared.added_to(Forgetful._quorate_declared.added_to(None, []), [])
+    shapes, entries = Shapes(), Atlas._quorate_declared.added_to(Forgetful._quorate_declared.added_to(None))
     shapes.add("replicated/~shape.atlas", entries)
     rows = {"rows/a": {"place": "", "zip": 1}, "rows/b": {"city": ""}, "rows/c": {"city": ""}}
     rows[f"visits/{1:024}"] = {"ctiy": ""}

@@ -1,144 +1,234 @@
-"""Random changes of a class are deployed without `check_shape`, and some are rolled back.
+"""Random changes of a class are deployed. Some are rolled back, and some meet a restore of older rows.
 
-The oracle reads a copy of the rows in memory, where nothing is refused. `pytest -m '' -s` prints the counts.
-Validators are left out, because changing what a row reads is their purpose.
+The oracle reads a copy of the rows in memory, where nothing is refused. Each release also goes through `check_shape`,
+which must have given the id of each refusal. `pytest -m '' -s` prints the counts.
 """
 
+import re
+from ast import literal_eval
 from collections import Counter
 from contextlib import suppress
-from copy import copy
-from dataclasses import replace
 from random import Random
 from uuid import uuid4
 
 import pytest
 
 from quorate import HarmfulChange, SyncClient
-from quorate.testing import MemoryClient, Servers
-from tests.unit.quorate.replicated import random_classes
+from quorate.testing import MemoryClient, Servers, check_shape
+from tests.support.command import typed
+from tests.support.waiting import wait_until
+from tests.unit.quorate.replicated import random_classes as classes
 from tests.unit.quorate.replicated.releases import KINDS, with_source
 
 pytestmark = pytest.mark.cluster
 
-CHANGES = [
-    one for one in random_classes.CHANGES if one not in (random_classes.change_validator, random_classes.change_kind)
-]
+CHANGES = [*classes.CHANGES, classes.change_key, classes.remove_field, classes.add_field]
+CHANGES += [classes.change_spelling, classes.change_default_and_spelling, *[classes.reuse_name] * 2] * 2
 UNREADABLE = "unreadable"
-NEW_FLAG = "new rows not judged, because a Flag may drop a bit that it does not know"
 
 
 @pytest.fixture(scope="module")
-def client():
+def server():
     with Servers() as servers, SyncClient(*servers.addresses, timeout_s=60) as client:
-        yield client
+        yield client, servers.addresses[0]
 
 
 class Release:
     """A new class stands for a new process."""
 
     def __init__(self, program, name):
-        self.program, self.name = copy(program), name
-        self.program.columns = [replace(one) for one in program.columns]
+        self.program, self.name = program.copy(), name
         self.module = with_source(self.program.load(name))
+        self.prefix = f"replicated/{name}/default/rows/"
+        self.shape_file = b""
+
+    def refusal(self, client):
+        try:
+            self.module.Bank.on(client).ask(lambda self: len(self.rows))
+        except HarmfulChange as error:
+            return str(error)
+        return ""
 
     def read(self, client):
-        """The values of each row by the first names of their fields."""
-        bank, rows = self.module.Bank.on(client), {}
-        for key in bank.ask(lambda self: [*self.rows]):
-            rows[key] = UNREADABLE
-            with suppress(TypeError):
-                row = bank.ask(lambda self, key=key: self.rows[key])
-                record = row.inner[0] if self.program.is_nested else row
-                get = record.get if isinstance(record, dict) else record.__getattribute__
-                rows[key] = {one.origin: random_classes.plain(get(one.name)) for one in self.program.columns}
+        """By stored key, the key that each row is read with, and its values by the first names of their fields."""
+        rows = {}
+        with MemoryClient() as memory:
+            bank = self.module.Bank.on(memory)
+            for item in client.kv.list(self.prefix).items:
+                memory.kv.put(item.key, item.value)
+                rows[item.key] = UNREADABLE
+                with suppress(TypeError, ValueError):
+                    rows[item.key] = bank.ask(self._only_row)
+                memory.kv.delete(item.key)
         return rows
 
-    def read_unchecked(self, client):
-        with MemoryClient() as memory:
-            for item in client.kv.list(f"replicated/{self.name}/default/rows/").items:
-                memory.kv.put(item.key, item.value)
-            return self.read(memory), self.read(memory)
+    def _only_row(self, bank):
+        ((key, row),) = bank.rows.items()
+        record = row.inner[0] if self.program.is_nested else row
+        get = record.get if isinstance(record, dict) else record.__getattribute__
+        values = {column.origin: classes.plain(get(column.name)) for column in self.program.columns}
+        for column in self.program.columns:
+            if column.is_indexed and not bank.rows.by(column.name).count(get(column.name)):
+                values[column.origin] = "missed by its index"
+        return values | {"key": str(key) if self.program.key in ("str", "UUID") else int(key)}
 
-    def write(self, client, keys):
-        for key in keys:
+    def write(self, client, numbers):
+        for number in numbers:
             with suppress(TypeError, ValueError):
+                key = self.module.Key.ONE if self.program.key == "Key" else classes.KEYS[self.program.key](number)
                 row = {key: self.program.row(self.module)}
                 self.module.Bank.on(client).do(lambda self, row=row: self.rows.update(row))
 
-
-def differs(before, after):
-    """Whether a row that can still be read has another value in a field that both releases have."""
-    pairs = ((row, after[key]) for key, row in before.items() if UNREADABLE not in (row, after[key]))
-    return any(old[name] != new[name] for old, new in pairs for name in old.keys() & new)
-
-
-def has_lost(before, after):
-    return any(after[key] == UNREADABLE != row for key, row in before.items())
-
-
-def has_new_flag(old, new):
-    pairs = zip(old.columns, new.columns, strict=False)
-    return any(one.type == "Flag" and len(other.members) > len(one.members) for one, other in pairs)
-
-
-def delete_unreadable(client, name, rows):
-    for key in (key for key, row in rows.items() if row == UNREADABLE):
-        client.kv.delete(f"replicated/{name}/default/rows/{key:020}")
-
-
-def outcomes(seed, client):
-    rng, name = Random(seed), uuid4().hex
-    program = random_classes.Program(rng, [*KINDS][seed % len(KINDS)])
-    old = Release(program, name)
-    old.write(client, range(20))
-    have_run = {old.program.source}
-    for step in range(1, 7):
-        program.kind, program.columns = old.program.kind, [replace(one) for one in old.program.columns]
-        while (change := rng.choice(CHANGES))(program, rng.choice(program.columns)) is None:
-            pass
-        before, new = old.read(client), Release(program, name)
-        unchecked, again = new.read_unchecked(client)
-        is_harmful = differs(before, unchecked) or has_lost(before, unchecked) or unchecked != again
+    def reported(self, last, file):
+        """The ids that `check_shape` gives after the last release."""
+        file.unlink(missing_ok=True)
+        if last:
+            file.write_bytes(last.shape_file)
+        ids = []
         try:
-            after = new.read(client)
-        except HarmfulChange as error:
-            if not is_harmful:
-                print(f"seed {seed}, {change.__name__}: {error}")
-            yield "harmful and refused" if is_harmful else "HARMLESS BUT REFUSED"
-            continue
-        if new.program.source in have_run:  # The change has undone an earlier one.
-            yield "MISREAD AFTER A ROLLBACK" if differs(before, after) else "rolled back"
-            delete_unreadable(client, name, after)
+            check_shape(self.module.Bank, file)
+        except AssertionError as error:
+            ids = re.findall(r'pass accept=\["(.+?)"\]', str(error))
+            check_shape(self.module.Bank, file, accept=ids)
+        self.shape_file = file.read_bytes()
+        return {*ids}
+
+
+def harmed_keys(old, new, client):
+    """The rows that a new release loses, or reads with other values. A new field must read its default."""
+    before, after, again = old.read(client), new.read(client), new.read(client)
+    defaults = {
+        column.origin: literal_eval(column.default)
+        for column in new.program.columns
+        if column.default not in ("", "uuid4")
+    }
+    if new.program.kind == "typed dict":
+        defaults = dict.fromkeys(defaults)
+    harmed = []
+    for key, row in before.items():
+        if row != UNREADABLE:
+            expected = defaults | row
+            is_unstable = after[key] == UNREADABLE or after[key] != again[key]
+            if is_unstable or any(expected.get(name, value) != value for name, value in after[key].items()):
+                harmed.append(key)
+    return harmed
+
+
+class Story:
+    """The releases of one seed. Each step yields its outcomes, and those in capitals are faults."""
+
+    def __init__(self, seed, client, address, folder):
+        self.seed, self.client, self.address, self.folder = seed, client, address, folder
+        self.rng, self.name = Random(seed), uuid4().hex
+        self.live = Release(classes.Program(self.rng, [*KINDS][seed % len(KINDS)]), self.name)
+        self.live.reported(None, folder / "shape.json")
+        while not client.kv.list(self.live.prefix).items:
+            self.live.write(client, range(8))
+        wait_until("the class is recorded", lambda: client.kv.get(f"replicated/~shape.{self.name}"))
+        self.sources = [self.live.program.source]
+        self.has_rolled_back = False
+
+    def run(self, *words):
+        assert (done := typed(*map(str, words), "--address", self.address)).code == 0, done
+
+    def delete(self, keys):
+        for key in keys:
+            self.client.kv.delete(key)
+
+    def fault(self, outcome, new, detail=""):
+        old_source, new_source = (release.program.source.removeprefix(classes.HEAD) for release in (self.live, new))
+        print(f"seed {self.seed}, {new.program.kind}: {outcome} {detail}\n{old_source}\n{new_source}")
+        return outcome
+
+    def step(self, number):
+        program = self.live.program.copy()
+        while self.rng.choice(CHANGES)(program, self.rng.choice(program.columns)) is None:
+            pass
+        new = Release(program, self.name)
+        if new.program.source in self.sources:
+            return  # This would be a restart or a rollback.
+        reported, harmed = new.reported(self.live, self.folder / "shape.json"), harmed_keys(self.live, new, self.client)
+        refusal = new.refusal(self.client)
+        yield from self.judge(new, harmed, refusal, reported)
+        if "the field is gone" in refusal or (refusal and not harmed):
+            return
+        if refusal:
+            yield from self.repair(new, harmed)
         else:
-            if is_harmful:
-                print(f"seed {seed}, {change.__name__}: {old.program.source} {new.program.source}")
-            yield "HARMFUL BUT SERVED" if is_harmful else "harmless and served"
-        have_run.add(new.program.source)
-        assert is_harmful or after == unchecked
-        new.write(client, range(20 * step, 20 * step + 20))
-        if rng.random() < 0.4:
-            written, old = new.read(client), Release(old.program, name)
-            back = old.read(client)
-            if has_new_flag(old.program, new.program):
-                yield NEW_FLAG
-                written = {}
-            if is_misread := differs(written, back) or differs(before, back):
-                print(f"seed {seed}, rollback of {change.__name__}: {old.program.source} {new.program.source}")
-            yield "MISREAD AFTER A ROLLBACK" if is_misread else "rolled back"
-            delete_unreadable(client, name, back)
+            self.sources.append(new.program.source)
+            new.write(self.client, range(8 * number, 8 * number + 8))
+            if self.rng.random() < 0.3:
+                yield from self.roll_back(new)
+            else:
+                self.live = new
+
+    def judge(self, new, harmed, refusal, reported):
+        ids = {*re.findall(r'this, add accept=\["(.+?)"\]', refusal)}
+        if harmed:
+            yield "harmful and refused" if refusal else self.fault("MISREAD", new, harmed[0])
+        elif not refusal:
+            yield "harmless and served"
+        elif refusal.count("the field is gone") == len(ids):
+            yield "harmless, but asked whether it is a rename"
         else:
-            old = new
+            yield self.fault("FALSELY REFUSED", new, refusal)
+        if refusal and ids <= reported:
+            yield "refused with the ids of check_shape"
+        elif refusal:
+            # The file knows nothing of the rows that a release wrote before it was rolled back.
+            yield "refused for a rolled-back release" if self.has_rolled_back else self.fault("OTHER IDS", new, refusal)
+
+    def repair(self, refused, harmed):
+        """The release serves once the harmed rows are gone, and stops serving when a restore brings them back."""
+        restores = self.rng.random() < 0.25
+        if restores:
+            self.run("backup", backup := self.folder / f"{uuid4()}.backup")
+        self.delete(harmed)
+        new = Release(refused.program, self.name)
+        new.shape_file = refused.shape_file
+        if refusal := new.refusal(self.client):
+            yield self.fault("REFUSED AFTER THE REPAIR", new, refusal)
+        elif restores:
+            self.run("restore", backup, "--replace")
+            yield "refused after a restore" if new.refusal(self.client) else self.fault("MISREAD AFTER A RESTORE", new)
+            if refusal := self.live.refusal(self.client):
+                yield self.fault("FALSELY REFUSED AFTER A RESTORE", new, refusal)
+        else:
+            yield "served after the repair"
+            self.sources.append(new.program.source)
+            self.live = new
+            new.write(self.client, range(100, 108))
+
+    def roll_back(self, new):
+        """The old release cannot know a new type, member or validator, so the rows that use those are removed."""
+        old, self.has_rolled_back = Release(self.live.program, self.name), True
+        refusal = old.refusal(self.client)
+        yield self.fault("ROLLBACK REFUSED", new, refusal) if refusal else "rolled back"
+        written, back = new.read(self.client), old.read(self.client)
+        for key, row in back.items():
+            if UNREADABLE in (row, written[key]) or any(written[key].get(name, it) != it for name, it in row.items()):
+                self.delete([key])
+        # A field of the release that was rolled back is meant to come back with its values.
+        taken = {column.name for column in new.program.columns}
+        old.program.free_names = tuple(name for name in old.program.free_names if name not in taken)
+        old.shape_file, self.live = self.live.shape_file, old
 
 
 @pytest.mark.parametrize(
     "seeds",
     [
-        pytest.param(range(16), marks=pytest.mark.slow, id="few"),
-        pytest.param(range(16, 100), marks=pytest.mark.long, id="many"),
+        pytest.param(range(8), marks=pytest.mark.slow, id="few"),
+        pytest.param(range(8, 100), marks=pytest.mark.long, id="many"),
     ],
 )
 @pytest.mark.usefixtures("unchecked")
-def test_each_read_is_right_or_refused_and_no_harmless_change_is_refused(client, seeds):
-    counts = Counter(one for seed in seeds for one in outcomes(seed, client))
+def test_each_read_is_right_or_refused_and_no_harmless_change_is_refused(server, tmp_path, monkeypatch, seeds):
+    monkeypatch.delenv("CI", raising=False)
+    counts = Counter()
+    for seed in seeds:
+        story = Story(seed, *server, tmp_path)
+        counts.update(outcome for number in range(1, 9) for outcome in story.step(number))
+        story.delete(item.key for item in story.client.kv.list("replicated/").items)
     print(dict(counts))
-    assert counts.keys() - {NEW_FLAG} == {"harmful and refused", "harmless and served", "rolled back"}
+    assert not [outcome for outcome in counts if outcome.isupper()]
+    assert {"harmful and refused", "harmless and served", "rolled back", "refused after a restore"} <= counts.keys()

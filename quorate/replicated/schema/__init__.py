@@ -1,13 +1,28 @@
 """Checks that a changed class fits the data that its earlier releases have stored.
 
-- gate.py: holds back the calls of a class until it has passed the check
-- store_check.py: reads the rows that decide
-- registry.py: the stored list of the versions of a class
-- compatibility.py: the rules, which say what to look for in the rows
-- diff.py: compares the types of two versions
+Take a class whose first release stored users with only a name. The second added `role: str = "user"`, and the third
+changes that default to `Role.ADMIN.value`. Its first call goes like this:
+
+1. gate.py holds the call back, and starts one check for the whole client.
+2. class_schema.py describes the class: its shape, its defaults, its validators, and a digest of its source files.
+3. store_check.py fetches the list of earlier releases (registry.py). None has this digest, so this is no restart.
+4. compatibility.py compares the class with the second release, and finds a *risk*: the default "user" became "admin",
+   which matters if a row lacks `role`.
+5. store_check.py reads the table in all instances, and asks that of each row (row_tests.py). The row {"name": "Ann"}
+   lacks the field, so the call raises HarmfulChange.
+6. The user runs `change_rows` in the second release. The gate's next check finds no such row, adds the third release
+   to the registry, and opens.
+
+`check_shape` runs step 4 too (rehearsal.py), with a committed file in place of the registry and sample rows in place
+of the table (shape_file.py, samples/). That is why it gives the same ids.
+
+The other files describe or compare one aspect of a class:
+
+- diff.py: the types of two versions, and the findings with their ids
 - defaults_and_enums.py: the defaults and the names of members, which a shape lacks
-- coercions.py: says where a class reads more than its shape
-- sql_constraints.py: finds the unique values that a table declares in vain
-- shape_file.py: `check_shape`, which compares a class with a committed file
-- samples/: the sample rows in that file
+- default_values.py: compares two defaults, and conceals those that may be secrets
+- validators.py: finds the code that runs when a row is read, and tells whether it has changed
+- source_files.py: the files whose digest tells a restart from a release
+- sql_constraints.py: the unique values that a table declares in vain
+- coercions.py: where a class reads more than its shape, for `quorate import`
 """

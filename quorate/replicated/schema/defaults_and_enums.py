@@ -21,7 +21,7 @@ import msgspec
 from quorate.replicated.encoding.alignment import children, is_record, members
 from quorate.replicated.encoding.shapes import Describer, Renames
 from quorate.replicated.encoding.values import COLLECTIONS, SCALARS, nested, to_json
-from quorate.replicated.schema.default_values import COMPUTED, LONG_DIGEST, concealed, digest_of, in_order
+from quorate.replicated.schema.default_values import COMPUTED, LONG_DIGEST, concealed, digest_of, in_order, is_same
 from quorate.replicated.schema.source_files import SourceFiles
 
 _DEFAULT_BYTES_MAX: Final = 1_000
@@ -69,7 +69,8 @@ class Defaults:
         self._public: set[str] = set()
         """The texts that stand for values such as dates and members, which are no secrets."""
         self._called_once: dict[str, Any] = {}
-        self._renames, self._files = renames, files
+        self._files = files
+        self._stored_names: dict[Any, Mapping[str, str]] = {get_origin(cls) or cls: names for cls, names in renames}
         given = [(place, default, None) for place, default in plain.items()]
         for place, default, factory in (*given, *_in_records(described, renames)):
             if place in varying:
@@ -84,24 +85,31 @@ class Defaults:
     def __contains__(self, place: str) -> bool:
         return place in self.known or place in self.factories
 
-    def sample(self, place: str) -> Any:
-        """A value of a default, for which its factory is called at most once."""
-        if place in self.known:
-            return self.known[place]
-        if place not in self._called_once:
-            self._called_once[place] = self._call(place)
-        return self._called_once[place]
+    def is_still(self, place: str, old: Any, *, has_records: bool, is_sorted: bool) -> bool:
+        """Whether a default has a recorded value. A factory that still gives that value is called only once.
+
+        is_sorted: whether the old value may have been sorted, as 0.11.0 did wherever the source showed a set.
+        """
+        new = self._first_value(place) if place in self.factories else self.known[place]
+        if new == COMPUTED or is_same(old, new, has_records=has_records):
+            return True
+        # The order of `list(SOME_SET)` differs between processes.
+        may_be_shuffled = is_sorted or all(map(self._may_be_from_set, _lists_in(new)))
+        if may_be_shuffled and is_same(in_order(old), in_order(new), has_records=has_records):
+            return True
+        self.value(place)  # One value of a factory that varies must not be recorded as its default.
+        return False
 
     def value(self, place: str) -> Any:
         """The value of a default, or COMPUTED. A factory is called until it is clear whether its value varies."""
         if place not in self.known:
-            first = self.sample(place)
+            first = self._first_value(place)
             self.known[place] = COMPUTED if self._varies(place, first) else first
         return self.known[place]
 
-    def needs_its_record(self, place: str) -> bool:
-        """Whether a factory makes its value from the record's other fields, so that it cannot be called alone."""
-        return bool(self.sample(place) == COMPUTED)
+    def varies_by_call(self, place: str) -> bool:
+        """Whether a factory gives ever new values. One that needs the record's other fields follows from those."""
+        return bool(self._first_value(place) != COMPUTED and self.value(place) == COMPUTED)
 
     def recorded(self) -> dict[str, Any]:
         """The values for the registry. A field of the class may have a secret default that no row has."""
@@ -116,6 +124,15 @@ class Defaults:
         if isinstance(leaf, str):
             return not leaf or leaf in self._public or self._files.mentions(leaf)
         return leaf is None or abs(leaf) < 10**6 or self._files.mentions(str(leaf))
+
+    def _may_be_from_set(self, items: list[Any]) -> bool:
+        """Only texts have another hash in each process."""
+        return all(isinstance(item, str) for item in items) and not self._files.spells_out(items)
+
+    def _first_value(self, place: str) -> Any:
+        if place not in self._called_once:
+            self._called_once[place] = self._call(place)
+        return self._called_once[place]
 
     def _varies(self, place: str, first: Any) -> bool:
         # A clock may not move between two calls.
@@ -150,12 +167,12 @@ class Defaults:
 
     def _with_stored_names(self, value: Any, tree: Any) -> Any:
         """A rename with `stored_as=` must not look like a change of each default that holds the renamed record."""
-        inner = children(value, tree) if self._renames and isinstance(tree, dict | list) else None
+        inner = children(value, tree) if self._stored_names and isinstance(tree, dict | list) else None
         if inner is None:
             return tree
         if isinstance(tree, list):
             return [self._with_stored_names(inner.get(position), item) for position, item in enumerate(tree)]
-        names = next((names for record, names in self._renames if (get_origin(record) or record) is type(value)), {})
+        names = self._stored_names.get(type(value), {})
         return {names.get(name, name): self._with_stored_names(inner[name], item) for name, item in tree.items()}
 
     def _is_made_at_start(self, default: Any) -> bool:
@@ -179,6 +196,15 @@ def is_near_today(tree: Any) -> bool:
     with suppress(ValueError):
         return -1 <= (date.fromisoformat(str(tree)[:10]) - date.today()).days <= 367
     return False
+
+
+def _lists_in(tree: Any) -> Iterator[list[Any]]:
+    """The lists in a tree that have an order."""
+    if isinstance(tree, list) and len(tree) > 1:
+        yield tree
+    if isinstance(tree, dict | list):
+        for item in tree.values() if isinstance(tree, dict) else tree:
+            yield from _lists_in(item)
 
 
 def _scalars_in(value: Any) -> Iterator[Any]:

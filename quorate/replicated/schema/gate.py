@@ -1,8 +1,10 @@
 """Lets a class serve only once store_check.py has found that it fits the stored data.
 
-A client inspects each class once, before its first call. Only a refusal is checked again, so that a process recovers
-when the rows have been repaired. An outage gives no verdict: the call fails as any call would, and the next one asks
-again. The work is done on the client's loop.
+A client checks each class once, before its first call, and the work is done on the client's loop. From then on:
+
+- A refusal is checked again, so that a process recovers when the rows have been repaired.
+- An outage gives no verdict. The call fails as any call would, and the next one asks again.
+- A restore closes the gate, because it may have brought back rows that the class would misread.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from copy import copy
 from functools import partial
+from math import inf
 from time import monotonic, sleep
 from typing import Final
 from weakref import WeakKeyDictionary, WeakSet
@@ -28,6 +31,7 @@ from quorate.replicated.schema.class_schema import ClassSchema
 from quorate.replicated.schema.store_check import StoreCheck
 from quorate.sync_client import AnyClient
 from storage.kv.messages.layout import shape_keys
+from storage.kv.state.keyspace import PLAUSIBLE_US
 from transport.client.errors import ClientError, NoLeader, OutcomeUnknown, Overloaded, Unreachable
 from transport.system.forks import is_uwsgi_master
 from transport.telemetry.logs import logger
@@ -39,6 +43,12 @@ _GRACE_S: Final = 0.15
 """A caller waits this much past its time, since the error of the request itself says more than its own would."""
 _FIRST_VERDICTS_S: Final = 0.5
 _POLL_S: Final = 0.01
+_RESTORE_LEAP: Final = 50_000
+"""A restore continues at the time in microseconds (`Keyspace.begin_epoch`), so the revision leaps by more than this.
+
+So does it for a process that has been idle for that many writes. That costs it one needless request, and only in a
+store that has been restored before.
+"""
 _PASSING: Final = (NoLeader, OutcomeUnknown, Overloaded, StoreFull, Unreachable)
 
 _log = logger("quorate.calls")
@@ -57,11 +67,23 @@ class SchemaGate:
         self.refusal: HarmfulChange | None = None
         self.of_stale = self if is_stale else SchemaGate(declared, prefix, key, is_stale=True)
         self._task: asyncio.Task[Exception | None] | None = None
-        self._inspection: StoreCheck | None = None
-        self._again_at, self._is_used = 0.0, False
+        self._check: StoreCheck | None = None
+        self._again_at, self._is_used, self._has_served = 0.0, False, False
+        self._revision: float = 0 if key else inf
+        """The latest revision at which the verdict is known to hold."""
+
+    def holds_at(self, revision: int) -> bool:
+        """Whether the class may use what it has read at a revision. If not, a new check has to tell."""
+        if revision > self._revision and self.is_open:
+            if revision > self._revision + _RESTORE_LEAP and revision >= PLAUSIBLE_US.start:
+                self.is_open = self.has_verdict = self.of_stale.is_open = self.is_stored = False
+                self._has_served = True
+            else:
+                self._revision = revision
+        return self.is_open
 
     def begin(self, client: Client) -> None:
-        """Begin an inspection if one is due, from any thread."""
+        """Begin a check if one is due, from any thread."""
         if self._is_due():
             submit(client, partial(self._begin, client))
 
@@ -70,13 +92,13 @@ class SchemaGate:
 
     async def _begin(self, client: Client) -> None:
         if self._is_due():
-            self._inspection = StoreCheck(client, self.declared, self._prefix, is_stale=self._is_stale)
-            self._task = spawn(client, self._inspect(client, self._inspection))
+            self._check = StoreCheck(client, self.declared, self._prefix, is_stale=self._is_stale)
+            self._task = spawn(client, self._run(client, self._check))
             self._task.add_done_callback(self._forget)
 
     def _forget(self, task: asyncio.Task[Exception | None]) -> None:
         if self._task is task:
-            self._task = self._inspection = None
+            self._task = self._check = None
 
     async def wait(self, client: Client) -> None:
         """Return once the class may serve. Time counts towards the timeout only while the servers do not answer."""
@@ -84,13 +106,13 @@ class SchemaGate:
         while not self.is_open:
             is_own = self._is_due()
             await self._begin(client)
-            task, inspection = self._task, self._inspection
+            task, check = self._task, self._check
             if self.refusal and not is_own:
                 raise copy(self.refusal)
-            assert task, "only a refusal delays the next inspection"
-            assert inspection
+            assert task, "only a refusal delays the next check"
+            assert check
             while not task.done():
-                left_s = max(began, inspection.heard_at) + timeout_of(client) + _GRACE_S - monotonic()
+                left_s = max(began, check.heard_at) + timeout_of(client) + _GRACE_S - monotonic()
                 if left_s <= 0:
                     raise NoLeader(self._why_late(client))
                 await asyncio.wait([task], timeout=left_s)
@@ -105,13 +127,13 @@ class SchemaGate:
             "waiting for the cluster. Try again; nothing was written"
         )
 
-    async def _inspect(self, client: Client, inspection: StoreCheck) -> Exception | None:
+    async def _run(self, client: Client, check: StoreCheck) -> Exception | None:
         began, label = monotonic(), self.declared.cls.__name__
         try:
-            if not (self._is_used or await inspection.has_shapes()):
+            if not (self._is_used or await check.has_shapes()):
                 self.has_verdict = True  # The program may never use this class.
                 return None
-            await inspection.run(is_starting=True)
+            await check.run(is_starting=not self._has_served)
         except HarmfulChange as error:
             if str(error) != str(self.refusal):
                 _log.error("%s", error)
@@ -122,9 +144,9 @@ class SchemaGate:
             return error.with_traceback(None)
         except Exception as error:  # Such as a list in the format of a later release. It is no reason to refuse.
             _log.warning("could not compare %s with the stored data: %r", label, error)
-        self.refusal = None
+        self.refusal, self._revision = None, check.revision
         self.is_open = self.has_verdict = self.of_stale.is_open = True
-        if inspection.brings_index and not self._is_stale:
+        if check.brings_index and not self._is_stale:
             self.declared.early_builds.begin_everywhere(client, self._prefix)
         return None
 
@@ -147,14 +169,14 @@ class SchemaGate:
 
 
 class SchemaUnchecked(BaseException):
-    """Stops a method that calls into a class without a verdict. Its caller waits for that, and runs it again."""
+    """Stops a method that has used a class without a verdict. Its caller waits for that, and runs it again."""
 
-    def __init__(self, admission: SchemaGate) -> None:
-        self.admission = admission
+    def __init__(self, gate: SchemaGate) -> None:
+        self.gate = gate
 
 
 class _OfClient:
-    """The admissions of one client."""
+    """The gates of one client."""
 
     def __init__(self) -> None:
         self.by_class: dict[ClassSchema, dict[str, SchemaGate]] = {}
@@ -172,16 +194,16 @@ def _of(client: Client) -> _OfClient:
 
 
 def schema_gate_of(client: Client, declared: ClassSchema, prefix: str) -> SchemaGate:
-    """The admission for an instance. The instances share one, unless the client's key is limited to some of them."""
+    """The gate for an instance. The instances share one, unless the client's key is limited to some of them."""
     granted = granted_prefixes(client)
     # The shapes are as far from the rows as the rights allow, because a program may list or watch its class's prefix.
     key = next((key for key in shape_keys(prefix) if key.startswith(granted)), "")
-    admissions = _of(client).by_class.setdefault(declared, {})
-    return admissions.get(key) or admissions.setdefault(key, SchemaGate(declared, prefix, key))
+    gates = _of(client).by_class.setdefault(declared, {})
+    return gates.get(key) or gates.setdefault(key, SchemaGate(declared, prefix, key))
 
 
 def are_schemas_checked(caller: AnyClient) -> bool:
-    """Whether the program may serve with this client. It begins the inspections that are due.
+    """Whether the program may serve with this client. It begins the checks that are due.
 
     The first time, a blocking client waits briefly for their verdicts, because otherwise each worker that a web server
     replaces would fail a probe. An asyncio client cannot wait here, and relies on `look_ahead` instead.
@@ -202,7 +224,7 @@ def are_schemas_checked(caller: AnyClient) -> bool:
             waiting = _begin_all(client)
     except Unreachable:
         return False
-    # A class that is imported later must not take a replica out of service for the moment of its inspection.
+    # A class that is imported later must not take a replica out of service for the moment of its check.
     own.has_been_ready = own.has_been_ready or all(one.declared in own.plainly_fitting for one in waiting)
     return own.has_been_ready and not any(one.refusal for one in waiting)
 
@@ -215,7 +237,7 @@ async def look_ahead(client: Client, *, waits: bool) -> None:
     """
 
     async def look(declared: ClassSchema, prefix: str) -> None:
-        with suppress(Exception):  # The inspection will meet the same error, and knows what to do with it.
+        with suppress(Exception):  # The check will meet the same error, and knows what to do with it.
             if await StoreCheck(client, declared, prefix, is_stale=False).plainly_fits():
                 _of(client).plainly_fitting.add(declared)
 
@@ -242,9 +264,9 @@ def _classes_to_expect(used_names: set[str]) -> list[tuple[ClassSchema, str]]:
 
 
 def _begin_all(client: Client) -> list[SchemaGate]:
-    """Begin the inspections that are due. Returns the admissions that are refused or have no verdict."""
-    admissions = (one for some in _of(client).by_class.copy().values() for one in some.copy().values())
-    waiting = [one for one in admissions if one.refusal or not one.has_verdict]
+    """Begin the checks that are due. Returns the gates that are refused or have no verdict."""
+    gates = (one for some in _of(client).by_class.copy().values() for one in some.copy().values())
+    waiting = [one for one in gates if one.refusal or not one.has_verdict]
     for one in waiting:
         one.begin(client)
     return waiting

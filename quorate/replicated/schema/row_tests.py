@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import datetime, time, timedelta
 from decimal import Decimal
+from functools import lru_cache
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
@@ -15,12 +17,12 @@ from quorate.replicated.encoding.alignment import canonical
 from quorate.replicated.encoding.missed_rows import missed_rows
 from quorate.replicated.encoding.shapes import Shape, Type
 from quorate.replicated.encoding.values import ValueCodec, to_json
+from quorate.replicated.schema.diff import Place
 from storage.kv.messages.index_entries import tree_of
 
 RowTest: TypeAlias = Callable[[str | None, bytes], bool]
 
 _ABSENT: Final = object()
-_UNKNOWN: Final = "<differs each time>"
 _SPELLED_IN_SEVERAL_WAYS: Final = (datetime, time, timedelta, UUID, Decimal)
 _JSON_KINDS: Final = {"None": type(None), "bool": bool, "int": int, "float": float, "str": str}
 
@@ -77,38 +79,41 @@ class RowTests:
         # If a row fails for another reason, then the advice for this field would not help.
         if self._surely_fits(stored):
             return False
-        try:
-            read = tree_of(self._codec.rewritten(raw))
-        except Exception:  # A record's own code may raise anything.
-            return True
+        rewritten = _rewritten(self._codec, raw)
+        if rewritten is None or rewritten == raw:
+            return rewritten is None
+        read = tree_of(rewritten)
         pairs = zip(self._values(stored), self._values(read), strict=False)
         return any(self._differs(old, new) or self._has_lost_keys(old, new) for old, new in pairs)
 
-    def fails(self, _key: str | None, raw: bytes) -> bool:
-        """Whether the class cannot read the row."""
-        try:
-            self._codec.decode(raw, "")
-        except Exception:  # A record's own code may raise anything.
-            return True
-        return False
+    def fails(self, other_causes: list[RowTest], key: str | None, raw: bytes) -> bool:
+        """Whether the class cannot read the row, and none of the other tests explains that."""
+        return _rewritten(self._codec, raw) is None and not any(test(key, raw) for test in other_causes)
 
-    def is_converted(self, _key: str | None, raw: bytes) -> bool:
-        """Whether the class reads any value of the row as another one."""
-        try:
-            read = self._codec.rewritten(raw)
-            if read == raw:
-                return False
-            again = self._codec.rewritten(raw)
-        except Exception:  # Another test reports such a row.
+    def is_converted(self, defaults: list[tuple[Place, Any]], _key: str | None, raw: bytes) -> bool:
+        """Whether the class reads any value of the row as another one, or one of these defaults that the row lacks."""
+        read = _rewritten(self._codec, raw)
+        if read is None or read == raw:
             return False
-        return self._differs(tree_of(raw), _stable_part(tree_of(read), tree_of(again)))
+        if not self._has_changed_value(defaults, tree_of(raw), tree_of(read)):
+            return False
+        again = tree_of(self._codec.rewritten(raw))
+        return self._has_changed_value(defaults, tree_of(raw), _stable_part(tree_of(read), again))
 
     def is_missed(self, _key: str | None, raw: bytes) -> bool:
         """Whether an index has the row under another value than the class reads."""
         missed = missed_rows(self._codec)
-        with suppress(Exception):  # Another test reports a row that cannot be read.
-            return missed is not None and missed.report(raw, self._codec.decode(raw, ""))
-        return False
+        if missed is None or _rewritten(self._codec, raw) in (None, raw):
+            return False
+        return missed.report(raw, self._codec.decode(raw, ""))
+
+    def _has_changed_value(self, defaults: list[tuple[Place, Any]], *rows: Any) -> bool:
+        for place, default in defaults:
+            records = (records_in(self._shape, self._field.of[-1], row, place.record) for row in rows)
+            for stored, filled in zip(*records, strict=False):
+                if place.key not in stored and self._differs(default, filled.get(place.key, _ABSENT)):
+                    return True
+        return self._differs(*rows)
 
     def _values(self, row: Any) -> list[Any]:
         """What the row has at the path. A path that leads into no record stands for the whole row."""
@@ -129,7 +134,7 @@ class RowTests:
 
     def _differs(self, stored: Any, read: Any) -> bool:
         """Whether a value has changed. A field that only one side has does not count, nor does a value's spelling."""
-        if stored is _ABSENT or read in (_ABSENT, _UNKNOWN, stored):
+        if stored is _ABSENT or read is _ABSENT or stored == read:
             return False
         if isinstance(stored, dict) and isinstance(read, dict):
             return any(self._differs(stored[name], read[name]) for name in stored.keys() & read)
@@ -144,8 +149,17 @@ class RowTests:
             return None in (stored, read)
         for cls in self._spellings:
             with suppress(msgspec.ValidationError):
-                return bool(msgspec.convert(stored, cls) != msgspec.convert(read, cls))
+                return bool(_parsed(stored, cls) != _parsed(read, cls))
         return True
+
+
+@lru_cache(maxsize=1)
+def _rewritten(codec: ValueCodec, raw: bytes) -> bytes | None:
+    """A row as the class would store it again, or None if it cannot read the row. Several tests ask that in turn."""
+    try:
+        return codec.rewritten(raw)
+    except Exception:  # A record's own code may raise anything.
+        return None
 
 
 def records_in(shape: Shape, kind: Type, tree: Any, name: str) -> Iterator[Any]:
@@ -172,6 +186,16 @@ def records_in(shape: Shape, kind: Type, tree: Any, name: str) -> Iterator[Any]:
                 yield from records_in(shape, record.fields[key], item, name)
 
 
+def _parsed(leaf: Any, cls: type) -> Any:
+    """Pydantic writes a long span in years of 365 days, which msgspec does not read."""
+    in_years = re.fullmatch(r"(-?)P(\d+)Y(.*)", str(leaf)) if cls is timedelta else None
+    if in_years is None:
+        return msgspec.convert(leaf, cls)
+    sign, years, rest = in_years.groups()
+    span = timedelta(days=365 * int(years)) + msgspec.convert(f"P{rest or '0D'}", timedelta)
+    return -span if sign else span
+
+
 def _is_plainly_of(kind: Type, value: Any) -> bool:
     """Whether a value is a member or a scalar of a type without constraints. False leaves the question open."""
     for option in kind.options():
@@ -188,7 +212,7 @@ def _stable_part(read: Any, again: Any) -> Any:
         return {name: _stable_part(item, again.get(name)) for name, item in read.items()}
     if isinstance(read, list) and isinstance(again, list):
         return [*map(_stable_part, read, again)]
-    return read if read == again else _UNKNOWN
+    return read if read == again else _ABSENT
 
 
 def _leaves(tree: Any) -> Iterator[Any]:

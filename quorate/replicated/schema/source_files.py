@@ -65,6 +65,12 @@ class SourceFiles:
         encoded = text.encode(errors="replace")
         return any(encoded in content for content in self._contents)
 
+    def spells_out(self, texts: list[str]) -> bool:
+        """Whether the program's files have a list or a tuple of these texts, or of members with these names."""
+        items = (rf"[\w.\s'\"]*?{re.escape(text)}[\w.\s'\"]*" for text in texts)
+        pattern = re.compile(f"[\\[(]{','.join(items)}".encode(errors="replace"), re.IGNORECASE)
+        return any(pattern.search(content) for content in self._contents)
+
     @cached_property
     def _contents(self) -> list[bytes]:
         return [*map(_content_of, self.own_modules.values())]

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import suppress
+from math import inf
 from time import monotonic
 from typing import Final, TypeVar
 
@@ -59,8 +60,8 @@ class StoreCheck:
         self.heard_at = monotonic()
         """When the servers last answered."""
         self._progress_at = monotonic() + _FIRST_PROGRESS_S
-        self.revision = 0
-        """The revision at which it has read the registry."""
+        self.revision: float = inf
+        """The revision at which it has read the registry, or infinity if it has not."""
         self.brings_index = False
         """Whether the class has an index that no version has had. That is so only for a moment after a deploy."""
 

@@ -42,6 +42,11 @@ class StoreSource:
         self.store = store
         store.at_cluster_level(LEVEL)
 
+    @property
+    def revision(self) -> int | None:
+        """The revision at which it reads."""
+        return self.store.revision
+
     def get(self, key: str) -> bytes | None:
         """The value of a key, or None."""
         record = self.store.keyspace.record(key_bytes(key))

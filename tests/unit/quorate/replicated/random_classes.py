@@ -1,6 +1,7 @@
 """Random classes with one table, and random changes of them."""
 
-from dataclasses import dataclass, field
+from copy import copy
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from enum import Enum, Flag
@@ -12,7 +13,7 @@ HEAD = """
 from dataclasses import field
 from datetime import *
 from decimal import Decimal
-from enum import Flag
+from enum import Flag, IntEnum
 from uuid import UUID, uuid4
 from typing_extensions import TypedDict
 
@@ -20,6 +21,12 @@ def need(value, holds):
     if not holds:
         raise ValueError("not allowed")
     return value
+
+def same(value):
+    return value
+
+class Key(IntEnum):
+    ONE = 1
 """
 VALUES = {
     "int": lambda rng: rng.choice([rng.randint(-3, 3), rng.randint(-9999, 9999)]),
@@ -48,11 +55,15 @@ HOOKS = {
     **dict.fromkeys(["dataclass", "struct", "array struct", "pydantic dataclass"], "def __post_init__(self):"),
 }
 FACTORIES = {
-    "dataclass": "field(default_factory=uuid4)",
-    "attrs": "attrs.Factory(uuid4)",
-    "struct": "msgspec.field(default_factory=uuid4)",
-    "pydantic": "pydantic.Field(default_factory=uuid4)",
+    "dataclass": "field(default_factory={})",
+    "attrs": "attrs.Factory({})",
+    "struct": "msgspec.field(default_factory={})",
+    "pydantic": "pydantic.Field(default_factory={})",
 }
+SPELLINGS = ["{value}", "{name}_DEFAULT", "same({value})", "Enum('E', dict(A={value})).A.value", "[{value}].copy()[0]"]
+FACTORY_SPELLINGS = ["lambda: {value}", "lambda: {name}_DEFAULT", "lambda: same({value})"]
+KEYS = {"int": int, "str": str, "UUID": lambda number: UUID(int=number), "Key": int}
+"""How a release with each type of key makes the key of its nth row."""
 
 
 @dataclass
@@ -66,6 +77,8 @@ class Column:
     members: list[str] = field(default_factory=lambda: ["A", "B", "C"])
     """Numbered by their order.  A renamed one gains an underscore."""
     is_indexed: bool = False
+    spelling: str = SPELLINGS[0]
+    """That of its default."""
     origin: str = ""
     """Its first name."""
 
@@ -79,6 +92,14 @@ class Program:
     def __init__(self, rng, kind):
         self.rng, self.kind, self.is_nested, self.names = rng, kind, rng.random() < 0.3, iter(range(999))
         self.columns = [self.new_column() for _ in range(rng.randint(2, 4))]
+        self.key = "int"
+        self.free_names = ()
+        """The names that its earlier releases have used."""
+
+    def copy(self):
+        twin = copy(self)
+        twin.columns = [replace(column) for column in self.columns]
+        return twin
 
     def new_column(self):
         kind = self.rng.choice([*VALUES, "str", "int", "Enum", "Enum", "Flag"])
@@ -92,13 +113,14 @@ class Program:
         enums = [
             f"{one.name.upper()} = {one.type}('E', {one.members})" for one in self.columns if one.type not in VALUES
         ]
-        lines = [HEAD, *enums, "RECORD", *map(self._line, self.columns)]
+        defaults = [f"{one.name.upper()}_DEFAULT = {one.default}" for one in self.columns if one.default]
+        lines = [HEAD, *enums, *defaults, "RECORD", *map(self._line, self.columns)]
         rules = [f"        V = self.{one.name}; self.{one.name} = {one.rule}" for one in self.columns if one.rule]
         if rules and self.kind in HOOKS:
             lines += [f"    {HOOKS[self.kind]}", *rules]
         indexes = [one.name for one in self.columns if one.is_indexed]
         lines += ["@dataclass\nclass Outer:\n    inner: list[Account]", f'class Bank(Base, name="{name}"):']
-        lines += [f"    rows: Table[int, {'Outer' if self.is_nested else 'Account'}] = Table(index={indexes})"]
+        lines += [f"    rows: Table[{self.key}, {'Outer' if self.is_nested else 'Account'}] = Table(index={indexes})"]
         self.source = "\n".join(lines)
         return release(kind=self.kind, source=self.source)
 
@@ -111,8 +133,12 @@ class Program:
         kind = column.holder.format(kind)
         if column.default and self.kind == "typed dict":
             return f"    {column.name}: NotRequired[{kind}]"
-        default = FACTORIES[self.kind] if column.default == "uuid4" else column.default
-        return f"    {column.name}: {kind}" + f" = {default}" * bool(default)
+        default = column.spelling.format(name=column.name.upper(), value=column.default)
+        if column.default == "uuid4":
+            default = FACTORIES[self.kind].format("uuid4")
+        elif column.spelling in FACTORY_SPELLINGS:
+            default = FACTORIES[self.kind].format(default)
+        return f"    {column.name}: {kind}" + f" = {default}" * bool(column.default)
 
     def row(self, module):
         record = module.Account(**{one.name: self._value(module, one) for one in self.columns})
@@ -158,6 +184,7 @@ def add_required_field(program, _):
 
 
 def rename_field(program, column):
+    program.free_names += (column.name,)
     column.name = f"f{next(program.names)}"
     return [column]
 
@@ -165,6 +192,7 @@ def rename_field(program, column):
 def remove_field(program, column):
     if column is not program.columns[-1] or len(program.columns) < 2 or program.kind in ARRAYS:
         return None
+    program.free_names += (column.name,)
     return [program.columns.pop()]
 
 
@@ -174,6 +202,35 @@ def change_default(program, column):
         return None
     column.default = next(one for one in DEFAULTS[column.type] if one != column.default)
     return [column]
+
+
+def change_spelling(program, column):
+    if not column.default:
+        return None
+    column.spelling = program.rng.choice(SPELLINGS + FACTORY_SPELLINGS * (program.kind in FACTORIES))
+    return [column]
+
+
+def change_default_and_spelling(program, column):
+    return change_default(program, column) and change_spelling(program, column)
+
+
+def reuse_name(program, column):
+    """A new field, or a renamed one, gets the name of an earlier field."""
+    if not program.free_names or program.kind in ARRAYS:
+        return None
+    *others, name = program.free_names
+    if program.rng.random() < 0.7:
+        (column,) = add_field(program, column)
+    else:
+        others.append(column.name)
+    program.free_names, column.name = tuple(others), name
+    return [column]
+
+
+def change_key(program, _):
+    program.key = program.rng.choice([key for key in KEYS if key != program.key])
+    return []
 
 
 def change_members(program, column):

@@ -1,0 +1,629 @@
+"""The rules of "Change a class", one by one. Each kind of advice is followed, and `check_shape` gives the same ids."""
+
+import re
+import sys
+from importlib import import_module, invalidate_caches
+from uuid import uuid4
+
+import pytest
+
+from quorate import HarmfulChange, SyncClient, change_rows, transaction
+from quorate.testing import Servers, check_shape
+from tests.support.command import typed
+from tests.support.waiting import wait_until
+from tests.unit.quorate.replicated.releases import IMPORTS, KINDS
+
+pytestmark = pytest.mark.usefixtures("unchecked")
+
+HEAD = """
+import itertools, os, secrets
+from dataclasses import field, replace
+from datetime import date, datetime
+from decimal import Decimal
+from enum import StrEnum
+from uuid import UUID, uuid4
+from quorate import Topic
+"""
+TABLE = "Table[int, Row]"
+
+
+class Release:
+    """A process of one release. `refusal` is the text of its HarmfulChange, or ""."""
+
+    def __init__(self, module, client):
+        self.module, self.app, self.refusal = module, module.App.on(client), ""
+        try:
+            self.ask("None")
+        except HarmfulChange as error:
+            self.refusal = str(error)
+        self.ids = re.findall(r'add accept=\["(.+?)"\]', self.refusal)
+
+    def do(self, statements):
+        self.app.do(lambda app: exec(statements, vars(self.module) | {"app": app}))
+        return self
+
+    def ask(self, expression):
+        return self.app.ask(lambda app: eval(expression, vars(self.module) | {"app": app}))  # noqa: S307
+
+    def change_rows(self, change=None):
+        change_rows(self.app, self.module.App.rows, change, name=None)
+
+
+class Site:
+    """Deploys the releases of one class. Each is a file, and a new import of it stands for a new process."""
+
+    def __init__(self, client, address, folder):
+        self.client, self.address, self.folder, self.name = client, address, folder, "a" + uuid4().hex
+
+    def load(self, row="", *, rows=TABLE, own="", options="", head="", kind="dataclass", cls="App"):
+        record = "\n    ".join([KINDS[kind].format("Row"), "name: str", *row.split("\n")])
+        app = f'class {cls}(Base, name="{self.name}", {options}):\n    rows: {rows}\n    runs: Counter\n    {own}'
+        name = "release_" + uuid4().hex
+        (self.folder / f"{name}.py").write_text("\n".join([IMPORTS, HEAD, head, record, app, f"App = {cls}"]))
+        invalidate_caches()
+        return import_module(name)
+
+    def deploy(self, row="", **parts):
+        release = Release(self.load(row, **parts), self.client)
+        if not release.refusal:
+            release.do("app.runs.add()")
+            wait_until("the class is recorded", lambda: self.client.kv.get(f"replicated/~shape.{self.name}"))
+        return release
+
+    def reported(self, *releases):
+        """The ids that `check_shape` gives for the last of some releases."""
+        file = self.folder / f"{uuid4()}.json"
+        for release in releases:
+            ids = []
+            try:
+                check_shape(release.module.App, file)
+            except AssertionError as error:
+                ids = re.findall(r'pass accept=\["(.+?)"\]', str(error))
+                check_shape(release.module.App, file, accept=ids)
+        return ids
+
+    def run(self, *words):
+        assert (done := typed(*map(str, words), "--address", self.address)).code == 0, done
+
+
+@pytest.fixture(scope="module")
+def server():
+    with Servers() as servers, SyncClient(*servers.addresses, timeout_s=60) as client:
+        yield client, servers.addresses[0]
+
+
+@pytest.fixture
+def site(server, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delenv("CI", raising=False)
+    return Site(*server, tmp_path)
+
+
+def with_ann(site, row="", **parts):
+    return site.deploy(row, **parts).do("app.rows[1] = Row(name='Ann')")
+
+
+# --- 1. stored data must read as before -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "bad", "good"),
+    [
+        ("int | None", "int", None, 0),
+        ("bytes | None", "bytes", None, b"salt"),
+        ("float", "int", 1.5, 1),
+        ("str", "Annotated[str, msgspec.Meta(max_length=2)]", "long", "ok"),
+        ("str", "Literal['a', 'b']", "c", "a"),
+    ],
+)
+def test_a_type_may_narrow_once_the_rows_are_repaired(site, old, new, bad, good):
+    first = site.deploy(f"value: {old}").do(f"app.rows[1] = Row('Ann', {bad!r})")
+    second = site.deploy(f"value: {new}")
+    assert "repair such rows with change_rows" in second.refusal
+    assert {*second.ids} <= {*site.reported(first, second)}
+    first.change_rows(lambda _app, _key, row: setattr(row, "value", good))
+    assert site.deploy(f"value: {new}").ask("app.rows[1].value") == good
+
+
+def test_only_the_field_that_does_not_fit_is_named(site):
+    site.deploy("a: int | None\nb: int | None").do("app.rows[1] = Row('Ann', 1, None)")
+    assert [found.partition(":")[0] for found in site.deploy("a: int\nb: int").ids] == ["rows.b"]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "value", "kind"),
+    [
+        ("str", "int", "'007'", "pydantic"),
+        ("str", "bytes", "'abcd'", "dataclass"),
+        ("list[int]", "set[int]", "[1, 1]", "dataclass"),
+        ("dict[str, int]", "Point", "{'left': 1}", "dataclass"),
+    ],
+)
+def test_a_value_that_would_silently_mean_something_else_is_migrated_to_a_new_field(site, old, new, value, kind):
+    parts = {"kind": kind, "head": "@dataclass\nclass Point:\n    x: int = 0"}
+    site.deploy(f"value: {old}", **parts).do(f"app.rows[1] = Row(name='Ann', value={value})")
+    assert "add one with a new name" in site.deploy(f"value: {new}", **parts).refusal
+    assert not site.deploy(f"value: {old}\nother: {new} | None = None", **parts).refusal
+
+
+@pytest.mark.parametrize(("new", "fitting"), [("UUID", str(uuid4())), ("date", "2030-01-02")])
+def test_a_key_of_another_type_must_read_every_stored_key(site, new, fitting):
+    first = site.deploy(rows="Table[str, Row]").do(f"app.rows['ann'] = app.rows[{fitting!r}] = Row('Ann')")
+    assert "rows/ann'" in site.deploy(rows=f"Table[{new}, Row]").refusal
+    first.do("del app.rows['ann']")
+    assert site.deploy(rows=f"Table[{new}, Row]").ask("[*map(str, app.rows)]") == [fitting]
+
+
+def test_a_member_in_a_key_keeps_its_value(site):
+    def deploy(names):
+        return site.deploy(rows="Table[Role, Row]", head=f"Role = Enum('Role', {names!r})")
+
+    first = deploy("USER GUEST").do("app.rows[Role.GUEST] = Row('Ann')")
+    second = deploy("USER ADMIN GUEST")
+    assert "a stored GUEST would be read as ADMIN" in second.refusal
+    assert {*second.ids} <= {*site.reported(first, second)}
+    assert deploy("USER GUEST ADMIN").ask("[role.name for role in app.rows]") == ["GUEST"]
+
+
+LOWER = "def __post_init__(self): self.name = self.name.lower()"
+VALIDATORS = [
+    ("dataclass", LOWER, ""),
+    ("struct", LOWER, ""),
+    ("attrs", LOWER.replace("__post", "__attrs_post"), ""),
+    ("pydantic", "def model_post_init(self, _): self.name = self.name.lower()", ""),
+    ("pydantic", "@pydantic.field_validator('name')\ndef low(cls, name): return name.lower()", ""),
+    ("pydantic", "name: Annotated[str, pydantic.AfterValidator(str.lower)]", ""),
+    ("pydantic", "name: pydantic.constr(to_lower=True)", ""),
+    ("pydantic", "model_config = {'str_to_lower': True}", ""),
+    ("dataclass", "def __post_init__(self): assert self.name.islower()", ""),
+    ("dataclass", LOWER, " = Table(unique=['name'])"),
+]
+
+
+@pytest.mark.parametrize(("kind", "validator", "index"), VALIDATORS)
+def test_a_new_validator_is_refused_until_the_rows_are_repaired(site, kind, validator, index):
+    parts = {"kind": kind, "rows": TABLE + index}
+    first = with_ann(site, **parts)
+    second = site.deploy(validator, **parts)
+    assert "change_rows" in second.refusal
+    assert {*second.ids} <= {*site.reported(first, second)}
+    first.change_rows(lambda _app, _key, row: setattr(row, "name", "ann"))
+    assert not site.deploy(validator, **parts).refusal
+
+
+def test_a_change_of_a_validators_helper_or_constant_counts(site):
+    def deploy(longest, test="len(name) <= LONGEST"):
+        return site.deploy(
+            "def __post_init__(self): assert fits(self.name)",
+            head=f"LONGEST = {longest}\ndef fits(name): return {test}",
+        )
+
+    deploy(9).do("app.rows[1] = Row('Ann')")
+    assert [bool(release.refusal) for release in (deploy(2), deploy(9, "len(name) > LONGEST"), deploy(3))] == [1, 1, 0]
+
+
+def test_a_validator_may_fill_a_new_field_and_its_index_follows_once_the_rows_are_saved(site):
+    filled, indexed = (
+        "low: str = ''\ndef __post_init__(self): self.low = self.name.lower()",
+        TABLE + " = Table(index=['low'])",
+    )
+    with_ann(site)
+    assert "ship it without the index" in site.deploy(filled, rows=indexed).refusal
+    site.deploy(filled).change_rows()
+    assert site.deploy(filled, rows=indexed).ask("app.rows.by('low').count('ann')") == 1
+
+
+def test_a_validator_must_not_change_the_default_that_a_row_reads(site):
+    with_ann(site)
+    site.deploy("language: str = 'en'")
+    assert site.deploy("language: str = 'en'\ndef __post_init__(self): self.language = self.language.upper()").refusal
+
+
+def test_a_value_in_another_spelling_is_not_taken_for_the_work_of_a_validator(site):
+    fields = "at: datetime\nprice: Decimal\ntags: set[str]"
+    site.deploy(fields)
+    row = '{"name": "ann", "at": "2030-01-02T03:04:05+00:00", "price": 5, "tags": ["c", "a", "b"], "newer": 1}'
+    site.client.kv.put(f"replicated/{site.name}/default/rows/{1:020}", row)
+    assert not site.deploy(f"{fields}\n{LOWER}").refusal
+
+
+def test_bytes_cannot_move_into_a_pydantic_model_but_may_stay_there(site):
+    first = site.deploy("salt: bytes").do("app.rows[1] = Row('Ann', b'abc')")
+    second = site.deploy("salt: bytes", kind="pydantic")
+    assert second.ids == site.reported(first, second) != []
+    assert not site.deploy("salt: bytes", kind="pydantic", options=f"accept={second.ids}").refusal
+    assert not site.deploy("salt: bytes", kind="pydantic", head="# an edit").refusal
+
+
+def test_a_record_that_forbids_unknown_fields_needs_dropped(site):
+    strict = "model_config = {'extra': 'forbid'}"
+    with_ann(site, f"phone: str = ''\n{strict}", kind="pydantic")
+    (advice,) = re.findall(r"add (dropped=\[.*?\])", site.deploy(strict, kind="pydantic").refusal)
+    assert site.deploy(strict, kind="pydantic", options=advice).ask("app.rows[1].name") == "Ann"
+
+
+@pytest.mark.parametrize(
+    ("rows", "write", "advice", "repair"),
+    [
+        ("Queue[int{}]", "app.rows.append(None)", "finish such jobs", "app.rows.popleft()"),
+        ("int{} = 0", "app.rows = None", "assign a value that fits", "app.rows = 1"),
+    ],
+)
+def test_the_advice_for_a_type_suits_the_kind_of_field(site, rows, write, advice, repair):
+    first = site.deploy(rows=rows.format(" | None")).do(write)
+    assert advice in site.deploy(rows=rows.format("")).refusal
+    first.do(repair)
+    assert not site.deploy(rows=rows.format("")).refusal
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fields", [("n: int | None = None", "n: int = 0"), ("n: int = 1", "n: int = 2")])
+def test_a_topics_record_may_change_once_its_messages_have_expired(site, fields):
+    topic = "Topic[Row] = Topic(keep_s=2)"
+    first = site.deploy(fields[0] if "None" in fields[0] else "", rows=topic)
+    old, new = site.deploy(fields[0], rows=topic), site.load(fields[1], rows=topic)
+    first.do("app.rows.publish(Row('Ann'))")
+    assert "have expired" in Release(new, site.client).refusal
+    wait_until("the new release serves", lambda: not Release(new, site.client).refusal)
+    assert not old.refusal
+
+
+# --- 2 and 3. fields that come and go ---------------------------------------------------------------------------------
+
+
+def test_an_accepted_removal_keeps_its_values_for_a_rollback(site):
+    first = site.deploy("enabled: bool = True").do("app.rows[1] = Row('Ann', False)")
+    second = site.deploy("since: date | None = None")
+    assert "dropped" not in second.refusal
+    assert second.ids == site.reported(first, second)
+    site.deploy("since: date | None = None", options=f"accept={second.ids}").do("app.rows[1].name = 'Bo'")
+    assert site.deploy("enabled: bool = True").ask("app.rows[1].enabled") is False
+
+
+@pytest.mark.parametrize("kind", ["float", "int"])
+def test_a_migrated_field_can_take_the_old_name_with_stored_as(site, kind):
+    releases = [site.deploy("price: int = 0").do("app.rows[1] = Row('Ann', 10)")]
+    releases.append(site.deploy(f"price: int = 0\nprice_new: {kind} = 0").do("app.rows[1].price_new = 12"))
+    releases.append(site.deploy(f"price_new: {kind} = 0"))
+    renamed = site.deploy(f"price: {kind} = 0", head="# an edit")
+    assert {*renamed.ids} <= {*site.reported(*releases, renamed)}
+    (advice,) = re.findall(r"if you renamed it, add (stored_as=.*?});", renamed.refusal)
+    last = site.deploy(f"price: {kind} = 0", options=advice)
+    assert last.do("app.rows[1].price += 1").ask("app.rows[1].price") == 13
+
+
+@pytest.mark.parametrize(("where", "read"), [("row", "app.rows[1].body"), ("own", "app.body")])
+def test_a_field_comes_back_empty_under_another_stored_name(site, where, read):
+    def deploy(text, **parts):
+        return site.deploy(**{where: text}, **parts)
+
+    deploy("body: str = ''").do(f"app.rows[1] = Row('Ann'); {read} = 'old'")
+    deploy("")
+    deploy("age: int = 0")
+    (advice,) = re.findall(r"add (stored_as=.*?})", deploy("age: int = 0; body: str = ''").refusal)
+    assert deploy("age: int = 0; body: str = ''", options=advice).ask(read) == ""
+
+
+def test_a_field_comes_back_once_its_values_are_erased(site):
+    with_ann(site, "body: str = ''")
+    site.deploy(options="dropped=['rows.body']").change_rows()
+    site.deploy("age: int = 0")
+    assert not site.deploy("age: int = 0\nbody: int = 0").refusal
+
+
+def test_the_last_change_can_be_reverted_in_edited_files(site):
+    site.deploy("phone: str = ''").do("app.rows[1] = Row('Ann', '555')")
+    site.deploy()
+    assert site.deploy("phone: str = ''", head="# an edit").ask("app.rows[1].phone") == "555"
+
+
+def test_a_renamed_class_does_not_keep_its_old_fields_in_use(site):
+    site.deploy("phone: str = ''", cls="Old").do("app.rows[1] = Row('Ann', '555')")
+    for row in "phone: str = ''", "", "age: int = 0":
+        site.deploy(row)
+    assert "a removed field has left values" in site.deploy("age: int = 0\nphone: str = ''").refusal
+
+
+def stored(site, key=1):
+    return site.client.kv.get(f"replicated/{site.name}/default/rows/{key:020}").value
+
+
+@pytest.mark.parametrize("kind", ["dataclass", "attrs", "struct", "pydantic", "typed dict"])
+@pytest.mark.parametrize("before", ["", "app.rows[1]; "])
+def test_a_new_record_inherits_the_fields_of_a_newer_release_but_no_removed_one(site, kind, before):
+    note = "note: NotRequired[str]" if kind == "typed dict" else "note: str = ''"
+    site.deploy("phone: str", kind=kind).do("for key in 1, 2: app.rows[key] = Row(name='Ann', phone='555')")
+    site.deploy(kind=kind).do(f"{before}app.rows[1] = Row(name='')")
+    assert b"555" not in stored(site)
+    site.deploy(note, kind=kind).do("app.rows[1] = Row(name='Ann', note='kept')")
+    site.deploy(kind=kind).do(f"{before}app.rows[1] = Row(name='')").do("app.rows[3] = app.rows.pop(2)")
+    assert b"kept" in stored(site)
+    assert b"555" in stored(site, 3)
+
+
+def test_a_new_array_inherits_no_removed_position(site):
+    site.deploy("phone: str", kind="array struct").do("app.rows[1] = Row('Ann', '555')")
+    site.deploy(kind="array struct").do("app.rows[1] = Row('')")
+    assert stored(site) == b'[""]'
+
+
+def test_a_nested_record_and_a_copy_inherit_no_removed_field(site):
+    def deploy(fields):
+        return site.deploy("homes: list[Home]", head=f"@dataclass\nclass Home:\n    city: str\n    {fields}")
+
+    deploy("phone: str").do("for key in 1, 2: app.rows[key] = Row('Ann', [Home('Rome', '555'), Home('Oslo', '555')])")
+    deploy("").do("app.rows[1].homes[:] = Home(''), Home(''); app.rows[2].homes[0] = replace(app.rows[2].homes[0])")
+    assert (stored(site).count(b"555"), stored(site, 2).count(b"555")) == (0, 1)
+
+
+def test_a_script_removes_no_field_by_leaving_it_out(site):
+    site.deploy("phone: str = ''").do("app.rows[1] = Row('Ann', '555')")
+    site.deploy(cls="Script").do("app.rows[1] = Row('Bo')")
+    assert b"555" in stored(site)
+
+
+# --- 4. defaults ------------------------------------------------------------------------------------------------------
+
+ROLES = "class Role(StrEnum):\n    user = 'user'\n    admin = 'admin'\nROLES = ['{0}']\ndef role(): return '{0}'"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "role: str = '{0}'",
+        "role: str = Role.{0}.value",
+        "role: Role = Role.{0}",
+        "role: str = role()",
+        "role: Annotated[str, pydantic.Field(default='{0}')]",
+        "role: str = pydantic.Field(default_factory=role)",
+        "role: list[str] = pydantic.Field(default_factory=ROLES.copy)",
+        "role: dict[str, set[str]] = {{'all': {{*ROLES, 'a', 'b'}}}}",
+        "role: str = '{0}' * 999",
+    ],
+)
+def test_a_default_in_any_spelling_can_change_once_it_is_stored(site, line):
+    def deploy(role):
+        return site.deploy(line.format(role), head=ROLES.format(role), kind="pydantic")
+
+    first, second, third = with_ann(site, kind="pydantic"), deploy("user"), deploy("admin")
+    assert "change_rows(..., name=None)" in third.refusal
+    assert third.ids == site.reported(first, second, third)
+    second.change_rows()
+    assert "admin" not in deploy("admin").ask("str(app.rows[1].role)")
+
+
+def test_another_spelling_of_a_default_is_no_change(site):
+    with_ann(site)
+    for default in "'user'", "Role.user.value", "field(default_factory=role)", "field(default_factory=lambda: 'user')":
+        assert not site.deploy(f"role: str = {default}", head=ROLES.format("user")).refusal
+
+
+def test_the_order_of_a_list_counts_if_the_source_spells_it_out(site):
+    def refusal(default):
+        return site.deploy(own=f"languages: list[str] = {default}").refusal
+
+    assert not refusal("['en', 'de']")
+    assert "its default" in refusal("['de', 'en']")
+    assert not refusal("sorted({'de', 'en'})")  # It stands for `list(...)`, whose order this test cannot choose.
+
+
+def test_a_constant_counts_however_many_imports_away_it_is(site, monkeypatch):
+    def deploy(role):
+        (site.folder / "far_constants.py").write_text(f"ROLE = {role!r}")
+        (site.folder / "near_settings.py").write_text("from far_constants import (\n    ROLE,\n)")
+        for name in "far_constants", "near_settings":
+            sys.modules.pop(name, None)
+        return site.deploy(own="role: str = near_settings.ROLE", head="import near_settings")
+
+    assert not deploy("user").refusal
+    assert "its default" in deploy("admin").refusal
+
+
+def test_a_default_follows_the_environment_at_a_restart_and_needs_varies_at_a_deploy(site, monkeypatch):
+    def start(limit, **parts):
+        monkeypatch.setenv("LIMIT", str(limit))
+        return site.deploy(own="limit: int = int(os.environ['LIMIT'])", **parts)
+
+    assert [start(limit).ask("app.limit") for limit in (1, 2)] == [1, 2]
+    assert not start(2, head="# an edit").refusal
+    (advice,) = re.findall(r"accept (\S+:varies)", start(3, head="# another edit").refusal)
+    assert [start(limit, head=f"# {limit}", options=f"accept=[{advice!r}]").ask("app.limit") for limit in (3, 4)] == [
+        3,
+        4,
+    ]
+    assert start(5).ask("app.limit") == 5  # a rollback
+
+
+def test_files_that_a_deploy_replaces_under_a_running_process_are_not_taken_for_its_own(site):
+    site.deploy(own="credits: int = 100")
+    preloaded = site.load(own="credits: int = 100")
+    file = site.folder / f"{preloaded.__name__}.py"
+    file.write_text(file.read_text().replace("= 100", "= 0"))
+    assert not Release(preloaded, site.client).refusal
+    assert site.deploy(own="credits: int = 0").refusal
+
+
+def test_the_time_of_the_start_and_a_random_uuid_are_no_changes(site):
+    for edit in "ab":
+        assert not site.deploy(own="since: datetime = datetime.now(); id: UUID = uuid4()", head=f"# {edit}").refusal
+
+
+def test_a_secret_default_reaches_neither_the_store_nor_the_error_nor_the_file(site, monkeypatch):
+    releases = []
+    for secret in "hunter2", "swordfish":
+        monkeypatch.setenv("KEY", secret)
+        releases.append(site.deploy(own="key: str = os.environ['KEY']", head=f"# {len(releases)}"))
+    assert releases[1].ids == site.reported(*releases) != []
+    texts = [site.client.kv.get(f"replicated/~shape.{site.name}").value.decode(), releases[1].refusal]
+    texts += [file.read_text() for file in site.folder.glob("*.json")]
+    assert not re.search("hunter2|swordfish", "".join(texts))
+
+
+def test_a_factory_is_not_called_while_no_row_lacks_its_field(site):
+    counted = "number: int = field(default_factory=lambda: next(numbers))"
+
+    def first_number(row, head=""):
+        return next(site.deploy(row, head=f"numbers = itertools.count()\n{head}").module.numbers)
+
+    site.deploy("number: int | None = None").do("app.rows[1] = Row('Ann', 7)")
+    starts = [first_number(counted), first_number(counted), first_number(counted, "# an edit")]
+    assert [*starts, first_number(f"{counted}\nage: int = 0")] == [0] * 4
+
+
+def test_a_factory_that_was_never_called_cannot_change_under_an_imported_row(site):
+    def deploy(role, edit=""):
+        return site.deploy(f"roles: list[str] = field(default_factory=lambda: ['{role}'])", head=edit)
+
+    first = deploy("user")
+    site.client.kv.put(f"replicated/{site.name}/default/rows/{1:020}", '{"name": "Ann"}')
+    assert not deploy("user", "# an edit").refusal
+    assert "its default factory has changed" in deploy("admin").refusal
+    first.change_rows()
+    assert deploy("admin").ask("app.rows[1].roles") == ["user"]
+
+
+def test_a_default_that_varies_is_first_shipped_as_none(site):
+    wanted = "salt: bytes = field(default_factory=secrets.token_bytes)"
+    first, second = with_ann(site), site.deploy(wanted)
+    assert "first ship it with the default None" in second.refusal
+    assert second.ids == site.reported(first, second)
+    with SyncClient(site.address, timeout_s=60) as other:
+        assert Release(second.module, other).ids == second.ids
+    site.deploy("salt: bytes | None = None").change_rows(lambda _app, _key, row: setattr(row, "salt", b"x"))
+    assert site.deploy(wanted).ask("app.rows[1].salt") == b"x"
+
+
+@pytest.mark.parametrize(
+    ("rows", "write", "advice", "repair"),
+    [
+        ("Queue[Row]", "app.rows.append(Row('Ann'))", "until the jobs", "app.rows.popleft()"),
+        ("list[Row] = []", "app.rows = [Row('Ann')]", "stored it in rows", "app.rows = [*map(replace, app.rows)]"),
+    ],
+)
+def test_the_advice_for_a_default_suits_the_kind_of_field(site, rows, write, advice, repair):
+    site.deploy(rows=rows).do(write)
+    old, refusal = site.deploy("tries: int = 3", rows=rows), site.deploy("tries: int = 5", rows=rows).refusal
+    assert advice in refusal
+    assert "change_rows" not in refusal
+    old.do(repair)
+    assert not site.deploy("tries: int = 5", rows=rows).refusal
+
+
+def test_a_default_that_is_never_stored_has_to_stay(site):
+    def deploy(tries):
+        return site.deploy(
+            head=f"class Job(msgspec.Struct, omit_defaults=True):\n    tries: int = {tries}", rows="Table[int, Job]"
+        )
+
+    deploy(3).do("app.rows[1] = Job()")
+    assert "keep the old default, because omit_defaults never stores it" in deploy(5).refusal
+
+
+# --- 5. unique indexes ------------------------------------------------------------------------------------------------
+
+
+def test_a_unique_field_can_go_once_its_index_is_dropped(site):
+    first = with_ann(site, "slug: str = ''", rows=TABLE + " = Table(unique=['slug'])")
+    second = site.deploy()
+    assert {*second.ids} <= {*site.reported(first, second)}
+    site.deploy("slug: str = ''")
+    site.run(*re.findall("`quorate (.+?)`", second.refusal)[0].split())
+    site.deploy().do("app.rows[2] = Row('Bo')").do("app.rows[3] = Row('Cy')")
+
+
+# --- other programs, restores and long checks -------------------------------------------------------------------------
+
+
+def test_a_report_that_has_never_written_may_lag_behind_and_have_validators_of_its_own(site):
+    site.deploy("phone: str = ''").do("app.rows[1] = Row('Ann', '555')")
+    site.deploy()
+    report = Release(site.load(f"phone: str = ''\n{LOWER}", cls="Report"), site.client)
+    assert report.ask("app.rows[1].phone") == "555"
+
+
+def in_block(release):
+    with transaction(release.app) as app:
+        app.credits += 1
+
+
+def in_stale_query(release):
+    def read():
+        try:
+            assert release.app.ask.stale(lambda app: app.credits) == 100  # The copy may be from before the restore.
+        except HarmfulChange as error:
+            return error
+
+    raise wait_until("the copy follows", read)
+
+
+def in_blind_commands(release):
+    for _ in range(2):
+        release.do("app.runs.add()")
+
+
+def in_call_that_runs_once(release):
+    seen = []
+    release.app.do(lambda app: seen.append(app.credits))
+
+
+def from_another_class(release):
+    Site(release.app, "", release.folder).load().App.on(release.app).do(lambda _: release.ask("app.credits"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda release: release.ask("app.credits"),
+        lambda release: release.ask("1 / app.credits"),
+        lambda release: release.do("app.credits += 1"),
+        in_stale_query,
+        in_blind_commands,
+        in_call_that_runs_once,
+        in_block,
+        from_another_class,
+    ],
+)
+def test_a_running_process_repeats_the_check_after_a_restore(site, use):
+    first = site.deploy(own="credits: int = 100")
+    site.run("backup", backup := site.folder / "monday.backup")
+    first.do("app.credits = 100")
+    second = site.deploy(own="credits: int = 0")
+    second.folder = site.folder
+    site.run("restore", backup, "--replace")
+    with pytest.raises(HarmfulChange, match="its default 100 became 0"):
+        use(second)
+    assert first.ask("app.credits") == 100
+    first.do("app.credits = 100")
+    wait_until("the refused process serves again", lambda: not Release(second.module, site.client).refusal)
+
+
+@pytest.mark.slow
+def test_a_running_process_is_recorded_again_after_a_restore(site):
+    site.run("backup", backup := site.folder / "empty.backup")
+    first = site.deploy(own="credits: int = 100")
+    site.run("restore", backup, "--replace")
+    first.do("app.runs.add(app.runs.value + 1)")
+    wait_until("the class is recorded", lambda: site.client.kv.get(f"replicated/~shape.{site.name}"))
+    assert site.deploy(own="credits: int = 0").refusal
+
+
+@pytest.mark.parametrize(
+    ("row", "kind", "reads_rows"),
+    [
+        ("", "pydantic", False),
+        ("", "attrs", False),
+        ("age: Annotated[int, pydantic.AfterValidator(abs)] = 0", "pydantic", False),
+        ("name: Annotated[str, pydantic.AfterValidator(str.strip)]", "pydantic", True),
+    ],
+)
+def test_an_edit_reads_the_rows_only_if_an_indexed_field_has_a_validator(
+    site, monkeypatch, caplog, row, kind, reads_rows
+):
+    """A check that reads them shows its progress."""
+    parts = {"kind": kind, "rows": TABLE + " = Table(unique=['name'])"}
+    site.deploy(row, **parts).do("app.rows.update({key: Row(name=str(key)) for key in range(9)})")
+    monkeypatch.setattr("quorate.replicated.schema.store_check._PAGE_ROWS", 4)
+    monkeypatch.setattr("quorate.replicated.schema.store_check._FIRST_PROGRESS_S", 0)
+    assert not site.deploy(row, head="# an edit", **parts).refusal
+    assert bool(re.search(r"checked against the stored data: \d+ of \d+ keys", caplog.text)) == reads_rows

@@ -135,7 +135,7 @@ class Story:
         for key in keys:
             self.client.kv.delete(key)
 
-    def fault(self, outcome, new, detail=""):
+    def show(self, outcome, new, detail=""):
         old_source, new_source = (release.program.source.removeprefix(classes.HEAD) for release in (self.live, new))
         print(f"seed {self.seed}, {new.program.kind}: {outcome} {detail}\n{old_source}\n{new_source}")
         return outcome
@@ -165,18 +165,19 @@ class Story:
     def judge(self, new, harmed, refusal, reported):
         ids = {*re.findall(r'this, add accept=\["(.+?)"\]', refusal)}
         if harmed:
-            yield "harmful and refused" if refusal else self.fault("MISREAD", new, harmed[0])
+            yield "harmful and refused" if refusal else self.show("MISREAD", new, harmed[0])
         elif not refusal:
             yield "harmless and served"
         elif refusal.count("the field is gone") == len(ids):
             yield "harmless, but asked whether it is a rename"
         else:
-            yield self.fault("FALSELY REFUSED", new, refusal)
+            yield self.show("FALSELY REFUSED", new, refusal)
         if refusal and ids <= reported:
             yield "refused with the ids of check_shape"
         elif refusal:
             # The file knows nothing of the rows that a release wrote before it was rolled back.
-            yield "refused for a rolled-back release" if self.has_rolled_back else self.fault("OTHER IDS", new, refusal)
+            outcome = "refused for a rolled-back release" if self.has_rolled_back else "OTHER IDS"
+            yield self.show(outcome, new, f"{reported}\n{refusal}")
 
     def repair(self, refused, harmed):
         """The release serves once the harmed rows are gone, and stops serving when a restore brings them back."""
@@ -187,12 +188,12 @@ class Story:
         new = Release(refused.program, self.name)
         new.shape_file = refused.shape_file
         if refusal := new.refusal(self.client):
-            yield self.fault("REFUSED AFTER THE REPAIR", new, refusal)
+            yield self.show("REFUSED AFTER THE REPAIR", new, refusal)
         elif restores:
             self.run("restore", backup, "--replace")
-            yield "refused after a restore" if new.refusal(self.client) else self.fault("MISREAD AFTER A RESTORE", new)
+            yield "refused after a restore" if new.refusal(self.client) else self.show("MISREAD AFTER A RESTORE", new)
             if refusal := self.live.refusal(self.client):
-                yield self.fault("FALSELY REFUSED AFTER A RESTORE", new, refusal)
+                yield self.show("FALSELY REFUSED AFTER A RESTORE", new, refusal)
         else:
             yield "served after the repair"
             self.sources.append(new.program.source)
@@ -203,7 +204,7 @@ class Story:
         """The old release cannot know a new type, member or validator, so the rows that use those are removed."""
         old, self.has_rolled_back = Release(self.live.program, self.name), True
         refusal = old.refusal(self.client)
-        yield self.fault("ROLLBACK REFUSED", new, refusal) if refusal else "rolled back"
+        yield self.show("ROLLBACK REFUSED", new, refusal) if refusal else "rolled back"
         written, back = new.read(self.client), old.read(self.client)
         for key, row in back.items():
             if UNREADABLE in (row, written[key]) or any(written[key].get(name, it) != it for name, it in row.items()):

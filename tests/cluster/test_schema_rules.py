@@ -7,7 +7,7 @@ from uuid import uuid4
 
 import pytest
 
-from quorate import HarmfulChange, SyncClient, change_rows, transaction
+from quorate import HarmfulChange, SyncClient, change_rows, consume, transaction
 from quorate.testing import Servers, check_shape
 from tests.support.command import typed
 from tests.support.waiting import wait_until
@@ -93,10 +93,11 @@ def server():
 
 
 @pytest.fixture
-def site(server, tmp_path, monkeypatch):
+def site(server, tmp_path, monkeypatch, caplog):
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delenv("CI", raising=False)
-    return Site(*server, tmp_path)
+    yield Site(*server, tmp_path)
+    assert not [record for record in caplog.get_records("call") if "could not compare" in record.message]
 
 
 def with_ann(site, row="", **parts):
@@ -152,6 +153,12 @@ def test_a_key_of_another_type_must_read_every_stored_key(site, new, fitting):
     assert "rows/ann'" in site.deploy(rows=f"Table[{new}, Row]").refusal
     first.do("del app.rows['ann']")
     assert site.deploy(rows=f"Table[{new}, Row]").ask("[*map(str, app.rows)]") == [fitting]
+
+
+def test_a_value_that_is_not_json_does_not_end_the_check(site):
+    site.deploy(rows="Table[int, Role]", head="Role = Enum('Role', 'A B')").do("app.rows[2] = Role.B")
+    site.client.kv.put(f"replicated/{site.name}/default/rows/{1:020}", "?")
+    assert "B would be read as C" in site.deploy(rows="Table[int, Role]", head="Role = Enum('Role', 'A C B')").refusal
 
 
 def test_a_member_in_a_key_keeps_its_value(site):
@@ -445,7 +452,9 @@ def test_files_that_a_deploy_replaces_under_a_running_process_are_not_taken_for_
 
 def test_the_time_of_the_start_and_a_random_uuid_are_no_changes(site):
     for edit in "ab":
-        assert not site.deploy(own="since: datetime = datetime.now(); id: UUID = uuid4()", head=f"# {edit}").refusal
+        assert not site.deploy(
+            own="a: datetime = datetime.now(); b: UUID = uuid4(); c: datetime = datetime.max", head=f"# {edit}"
+        ).refusal
 
 
 def test_a_secret_default_reaches_neither_the_store_nor_the_error_nor_the_file(site, monkeypatch):
@@ -522,8 +531,12 @@ def test_a_default_that_is_never_stored_has_to_stay(site):
 # --- 5. unique indexes ------------------------------------------------------------------------------------------------
 
 
-def test_a_unique_field_can_go_once_its_index_is_dropped(site):
+@pytest.mark.parametrize("is_empty", [False, True])
+def test_a_unique_field_can_go_once_its_index_is_dropped(site, is_empty):
     first = with_ann(site, "slug: str = ''", rows=TABLE + " = Table(unique=['slug'])")
+    if is_empty:
+        wait_until("the rule is stored", lambda: site.client.kv.list(f"replicated/{site.name}//").items)
+        first.do("del app.rows[1]")
     second = site.deploy()
     assert {*second.ids} <= {*site.reported(first, second)}
     site.deploy("slug: str = ''")
@@ -596,6 +609,27 @@ def test_a_running_process_repeats_the_check_after_a_restore(site, use):
     assert first.ask("app.credits") == 100
     first.do("app.credits = 100")
     wait_until("the refused process serves again", lambda: not Release(second.module, site.client).refusal)
+
+
+@pytest.mark.slow
+def test_a_consumer_gets_no_restored_job_that_it_would_misread(site, caplog):
+    first = site.deploy(rows="Queue[Row]").do("app.rows.append(Row('Ann'))")
+    site.deploy("tries: int = 3", rows="Queue[Row]")
+    site.run("backup", backup := site.folder / "monday.backup")
+    first.do("app.rows.popleft()")
+    handled = []
+    with SyncClient(site.address, timeout_s=60) as client:
+        new = Release(site.load("tries: int = 5", rows="Queue[Row]"), client)
+        with consume(new.app.rows, handled.append):
+            new.do("app.rows.append(Row('Bo'))")
+            wait_until("the consumer runs", lambda: handled)
+            site.run("restore", backup, "--replace")
+            wait_until("the class is refused", lambda: "its default 3 became 5" in caplog.text)
+            wait_until("the job is given back", lambda: first.ask("len(app.rows)"))
+            first.do("app.rows.popleft()")
+            site.deploy("tries: int = 3", rows="Queue[Row]").do("app.rows.append(Row('Cy'))")
+            wait_until("the consumer runs again", lambda: len(handled) > 1)
+    assert [(job.name, job.tries) for job in handled] == [("Bo", 5), ("Cy", 3)]
 
 
 @pytest.mark.slow

@@ -70,7 +70,7 @@ class Defaults:
         """The texts that stand for values such as dates and members, which are no secrets."""
         self._called_once: dict[str, Any] = {}
         self._files = files
-        self._stored_names: dict[Any, Mapping[str, str]] = {get_origin(cls) or cls: names for cls, names in renames}
+        self._stored_names = {class_of(record): names for record, names in renames}
         given = [(place, default, None) for place, default in plain.items()]
         for place, default, factory in (*given, *_in_records(described, renames)):
             if place in varying:
@@ -178,7 +178,8 @@ class Defaults:
     def _is_made_at_start(self, default: Any) -> bool:
         """Whether a default is the time of this start, as in `since: datetime = datetime.now()`, or a random UUID."""
         if isinstance(default, datetime):
-            times = [default.timestamp(), default.replace(tzinfo=UTC).timestamp()] if default.year > 2000 else []
+            is_recent = is_near_today(default.isoformat())  # `datetime.max` has no timestamp.
+            times = [default.timestamp(), default.replace(tzinfo=UTC).timestamp()] if is_recent else []
         elif type(default) in (int, float):
             times = [default / unit for unit in (1, 10**3, 10**6, 10**9)]
         else:
@@ -186,6 +187,11 @@ class Defaults:
             is_random = RANDOM_ID.fullmatch(text) is not None
             return is_random and not (self._files.mentions(text) or self._files.mentions(text.replace("-", "")))
         return any(_BEFORE_START <= moment <= time.time() for moment in times)
+
+
+def class_of(annotation: Any) -> Any:
+    """The class of a record, without its type arguments."""
+    return get_origin(annotation) or annotation
 
 
 def is_near_today(tree: Any) -> bool:
@@ -221,7 +227,7 @@ def _scalars_in(value: Any) -> Iterator[Any]:
 def _in_records(described: Describer, renames: Renames) -> Iterator[tuple[str, Any, Any]]:
     """The place, the default and the factory of each field of a record that has one of the two."""
     for annotation, name in described.names:
-        cls, record = get_origin(annotation) or annotation, described.records[name]
+        cls, record = class_of(annotation), described.records[name]
         fields = msgspec.structs.fields(cls) if issubclass(cls, msgspec.Struct) else ()
         encoded_names = {field.name: field.encode_name for field in fields}
         stored_names = next((names for renamed, names in renames if renamed == annotation), {})

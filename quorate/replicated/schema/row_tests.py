@@ -44,28 +44,40 @@ class RowTests:
 
     def has_field(self, _key: str | None, raw: bytes) -> bool:
         """Whether a record in the row has the field."""
-        return any(value is not _ABSENT for value in self._values(tree_of(raw)))
+        return any(value is not _ABSENT for value in self._values(_tree_of(raw)))
 
     def lacks_field(self, _key: str | None, raw: bytes) -> bool:
         """Whether a record in the row reads the field's default."""
-        return any(value is _ABSENT for value in self._values(tree_of(raw)))
+        return any(value is _ABSENT for value in self._values(_tree_of(raw)))
 
     def has_content(self, _key: str | None, raw: bytes) -> bool:
         """Whether the row has anything there but None or an empty value."""
-        return any(value not in (_ABSENT, None, "", [], {}) for value in self._values(tree_of(raw)))
+        return any(value not in (_ABSENT, None, "", [], {}) for value in self._values(_tree_of(raw)))
 
-    def has_member(self, moved: set[str], members: set[str], key: str | None, raw: bytes) -> bool:
-        """Whether the row or its key has one of the members that have moved. The members are given as JSON."""
-        values = [value for value in self._values(tree_of(raw)) if value is not _ABSENT]
+    def has_text(self, _key: str | None, raw: bytes) -> bool:
+        """Whether the row has a text there that is not empty, at any depth. Bytes are stored as text."""
+        values = self._values(_tree_of(raw))
+        return any(isinstance(leaf, str) and leaf for leaf in _leaves(values, has_keys=False))
+
+    def has_member(self, moved: dict[str, tuple[str, str]], members: set[str], key: str | None, raw: bytes) -> bool:
+        """Whether the row or its key has a member that has moved.
+
+        moved: the old and the new name of each such member, by its JSON.
+        members: the JSON of all old members.
+        """
+        values = [value for value in self._values(_tree_of(raw)) if value is not _ABSENT]
         if key is not None and self._codec.key_of and not self._holders:
             with suppress(TypeError):
                 values.append(tree_of(to_json(self._codec.key_of(key))))
-        bits = [int(member) for member in moved if member.isdecimal()]
-        for leaf in _leaves(values):
+        for leaf in _leaves(values, has_keys=True):
             text = to_json(leaf).decode()
-            is_combination = type(leaf) is int and text not in members  # of flags
-            if text in moved or (is_combination and any(bit & leaf for bit in bits)):
+            if text in moved:
                 return True
+            # Any other number is a combination of flags, which stays the same if its members only trade places.
+            if type(leaf) is int and text not in members:
+                names = [pair for bit, pair in moved.items() if bit.isdecimal() and int(bit) & leaf]
+                if {old for old, _ in names} != {new for _, new in names}:
+                    return True
         return False
 
     def misfits_type(self, key: str | None, raw: bytes) -> bool:
@@ -75,7 +87,7 @@ class RowTests:
                 self._codec.key_of(key)
             except Exception:  # An enum's own code may raise anything.
                 return True
-        stored = tree_of(raw)
+        stored = _tree_of(raw)
         # If a row fails for another reason, then the advice for this field would not help.
         if self._surely_fits(stored):
             return False
@@ -153,6 +165,12 @@ class RowTests:
         return True
 
 
+def _tree_of(raw: bytes) -> Any:
+    """A failed job, or a row from `kv put`, need not be JSON."""
+    tree = tree_of(raw)
+    return tree if isinstance(tree, dict | list | str | int | float | None) else _ABSENT
+
+
 @lru_cache(maxsize=1)
 def _rewritten(codec: ValueCodec, raw: bytes) -> bytes | None:
     """A row as the class would store it again, or None if it cannot read the row. Several tests ask that in turn."""
@@ -215,12 +233,13 @@ def _stable_part(read: Any, again: Any) -> Any:
     return read if read == again else _ABSENT
 
 
-def _leaves(tree: Any) -> Iterator[Any]:
-    """The key of a dict may be a member too, and is text even if that is a number."""
+def _leaves(tree: Any, *, has_keys: bool) -> Iterator[Any]:
+    """has_keys: whether the keys of a dict count. Such a key is text even if it stands for a number."""
     if isinstance(tree, dict):
-        tree = [*tree, *(int(key) for key in tree if key.isdecimal()), *tree.values()]
+        keys = [*tree, *(int(key) for key in tree if key.isdecimal())] if has_keys else []
+        tree = [*keys, *tree.values()]
     if isinstance(tree, list):
         for item in tree:
-            yield from _leaves(item)
+            yield from _leaves(item, has_keys=has_keys)
     else:
         yield tree

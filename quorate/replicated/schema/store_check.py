@@ -27,7 +27,7 @@ from quorate.replicated.transactions.index_reads import StoredIndex, stored_inde
 from quorate.replicated.transactions.transaction import prefix_end
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, DuplicateFetch, Fetch, Fetched, Row
 from storage.kv.messages.index_entries import definition_in
-from storage.kv.messages.layout import UNIQUE_MARK, KeyPath, key_path_of, shape_keys
+from storage.kv.messages.layout import RULES, UNIQUE_MARK, KeyPath, is_rule, key_path_of, shape_keys
 from storage.kv.messages.protocol import Answered, Delete, Put, encode, txn
 from transport.client.errors import Refused
 from transport.protocol import ForStore
@@ -52,7 +52,7 @@ class StoreCheck:
     """
 
     def __init__(self, client: Client, declared: ClassSchema, prefix: str, *, is_stale: bool) -> None:
-        self._client, self._declared, self._is_stale = client, declared, is_stale
+        self._client, self._declared, self._prefix, self._is_stale = client, declared, prefix, is_stale
         granted = granted_prefixes(client)
         self._keys = [key for key in shape_keys(prefix) if key.startswith(granted)]
         self._scope = of_class if (of_class := class_prefix(prefix)).startswith(granted) else prefix
@@ -147,9 +147,9 @@ class StoreCheck:
         ]
 
     def _unique(self) -> list[tuple[str, IndexLayout]]:
-        return [
-            one for one in self._new_indexes([], is_unique=True) if one[1].is_unique and one[1].is_stored_as_indexed
-        ]
+        """The indexes that the servers can keep unique, each with its table."""
+        indexes = ((table, layout) for table, codec in self._declared.codecs.items() for layout in codec.indexes)
+        return [(table, layout) for table, layout in indexes if layout.is_unique and layout.is_stored_as_indexed]
 
     def _refusal(self, why: str) -> HarmfulChange:
         return HarmfulChange(f"this version of {self._declared.entry.by} is refused, because {why}")
@@ -248,17 +248,23 @@ class StoreCheck:
 
     async def _left_marks(self, removed: list[str]) -> dict[Finding, str]:
         """The removed fields that are still in a unique index, each with the key of such an index."""
+        fields = sorted({path.partition(".")[0] for path in removed})
+        if not fields:
+            return {}
+        folders = {table.index_folder: table.field for table in await self._tables() if table.field in fields}
+        # The rule of a class holds in tables that have no rows yet too.
+        if self._scope == class_prefix(self._prefix):
+            folders |= {f"{self._scope}{RULES}{field}/": field for field in fields}
         found: dict[Finding, str] = {}
-        fields = {path.partition(".")[0] for path in removed}
-        tables = [table for table in await self._tables() if table.field in fields] if fields else []
-        for some in _in_parts(tables, _INDEXES_AT_ONCE):
-            pages = [(table.index_folder, prefix_end(table.index_folder), False, _PAGE_ROWS) for table in some]
-            answer = await self._fetch(Fetch([], pages, []))
-            for table, (rows, _) in zip(some, answer.pages, strict=True):
+        for some in _in_parts([*folders], _INDEXES_AT_ONCE):
+            pages = [(folder, prefix_end(folder), False, _PAGE_ROWS) for folder in some]
+            for folder, (rows, _) in zip(some, (await self._fetch(Fetch([], pages, []))).pages, strict=True):
                 stored = dict(rows)
                 for key, value in rows:
-                    definition = definition_in(value) if key + UNIQUE_MARK in stored else None
-                    if definition and (finding := still_unique(table.name, table.field, definition.parts, removed)):
+                    definition = definition_in(value)
+                    if definition is None or not (is_rule(key) or key + UNIQUE_MARK in stored):
+                        continue
+                    if finding := still_unique(self._declared.name, folders[folder], definition.parts, removed):
                         found.setdefault(finding, f"; see {key!r}")
         return found
 
@@ -268,13 +274,14 @@ class StoreCheck:
         The servers enforce a mark only in a ready index, so the search that counts comes after the marks. But a first
         search comes before them, because a mark refuses the old release's writes, and this process may be killed.
         """
-        unique, new = self._unique(), {one for _, one in self._new_indexes(entries, is_unique=True)}
-        indexes = [
-            stored_index(one, at.table) for at in await self._tables() for name, one in unique if name == at.field
-        ]
-        unmarked = {*await self._lacking(indexes, lambda one: one.mark)}
+        unique, indexes = self._unique(), list[StoredIndex]()
+        for path in await self._tables():
+            indexes += [stored_index(layout, path.table) for table, layout in unique if table == path.field]
+        unmarked = {*await self._lacking(indexes, lambda index: index.mark)}
         # The mark of a new index may be that of a process that is still searching.
-        if not (indexes := [one for one in indexes if one in unmarked or (entries and one.layout in new)]):
+        new = {layout for _, layout in self._new_indexes(entries, is_unique=True)} if entries else set()
+        indexes = [index for index in indexes if index in unmarked or index.layout in new]
+        if not indexes:
             return False
         self._is_stale = False  # A lookup would mark the index, so even a stale query has to wait for this.
         await self._write({one.key: one.definition.value for one in await self._lacking(indexes, lambda one: one.key)})

@@ -5,7 +5,6 @@ import subprocess
 import sys
 from contextlib import closing
 
-import psycopg
 import pytest
 
 from quorate.testing import Servers
@@ -164,8 +163,8 @@ def test_an_outbox_of_each_tenant_is_refused_and_the_shared_one_works(site, post
 
     install(is_shared=True)
     assert "drop the tenant's table" in site.call("enqueue_as_tenant", code=1)
-    with psycopg.connect(postgres) as database:
-        database.execute("DROP TABLE acme.quorate_outbox")
+    drop = "from django.db import connection; connection.cursor().execute('DROP TABLE acme.quorate_outbox')"
+    site.manage("shell", "-c", drop)
     for function in ("enqueue_as_tenant", "die_as_tenant"):
         site.call(function)
         site.call("work")

@@ -17,7 +17,7 @@ import argparse
 import signal
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
@@ -79,7 +79,7 @@ def _stop(sides: Sequence[CountedCluster]) -> None:
         side.stop()
 
 
-def judge(rows: Iterable[Row], limit_percent: float) -> None:
+def judge(rows: Iterable[Row], limit_percent: float, allowed_percent: Mapping[str, float] | None = None) -> None:
     """Print each row as it arrives, and exit with 1 in the end if a count has risen by more than the limit."""
     print("| thousand instructions | before (client + servers) | now (client + servers) | change |\n|---|---|---|---|")
     over = []
@@ -90,11 +90,11 @@ def judge(rows: Iterable[Row], limit_percent: float) -> None:
             continue
         rise = 100 * (now.total / before.total - 1)
         print(f"| {title} | {_cell(before)} | {_cell(now)} | {rise:+.1f} % |", flush=True)
-        if rise > limit_percent:
+        if rise > limit_percent + (allowed_percent or {}).get(title, 0):
             over.append(title)
     if over:
         raise SystemExit(f"These counts have risen by more than {limit_percent:g} %: {'; '.join(over)}")
-    print(f"No count has risen by more than {limit_percent:g} %.")
+    print(f"No count has risen by more than {limit_percent:g} %, or than its load allows.")
 
 
 def _cell(count: Count | None) -> str:
@@ -110,7 +110,8 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     sources = options.before or commit_of(PREVIOUS), options.now
     print(f"before: {sources[0]}\nnow: {sources[1]}\n")
-    judge(measure(sources, loads, options.users, options.rounds), options.limit)
+    allowed = {load.title: load.allowed_percent for load in loads}
+    judge(measure(sources, loads, options.users, options.rounds), options.limit, allowed)
 
 
 if __name__ == "__main__":

@@ -135,6 +135,7 @@ ROWS: Final = {
     "page": beside_postgres("a page of 100 rows", "page"),
     "query": beside_postgres("a query of one row", "query"),
     "booking-64": beside_postgres("64 bookings in flight", "booking", tasks=64),
+    "tenants-64": beside_postgres("64 bookings in flight over 300 tenants", "tenant's booking", tasks=64),
     "watches": Row(
         "a command beside 1,000 watches of two other rows each",
         Calls(QUORATE, "restock", tasks=1, watches=1_000),

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -271,10 +270,10 @@ def memory_of(client: MemoryClient | AsyncMemoryClient) -> MemoryStore:
     return client._memory
 
 
-def note_consumer(client: Client, queue: str, has_token: Callable[[str], bool], ended: Future[None]) -> None:
+def note_consumer(client: Client, consumer: Consumer, ended: Future[None]) -> None:
     """Tell a store in memory of a consumer, until that has ended.  `drain` waits for it, and its claims do not age."""
     if isinstance(client, AsyncMemoryClient):
-        consumers, consumer = client._memory.consumers, Consumer(queue, has_token)
+        consumers = client._memory.consumers
         consumers.add(consumer)
         ended.add_done_callback(lambda _: consumers.discard(consumer))
 

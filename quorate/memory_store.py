@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from storage.kv.messages.job_keys import Locator, locator_key_of
 from storage.kv.messages.keys import ALL_KEYS, key_bytes, key_text, prefix_span
-from storage.kv.messages.layout import WAITING_KEY, queue_of
+from storage.kv.messages.layout import WAITING_KEY, instance_of, queue_of
 from storage.kv.messages.protocol import delete
 from storage.kv.state.claims import state_prefix
 from storage.kv.state.keyed_jobs import blocked_prefix
@@ -33,6 +33,7 @@ class Consumer(NamedTuple):
     """A running consumer.  queue: the prefix of its ready items.  has_token: whether a claim's token is its own."""
 
     queue: str
+    is_for_all_instances: bool
     has_token: Callable[[str], bool]
 
 
@@ -128,12 +129,26 @@ class MemoryStore:
     def _held_claims(self) -> list[tuple[bytes, bytes]]:
         """The keys and records of the claims of running consumers."""
         held = []
-        for consumer in self.consumers.copy():
-            prefix = key_bytes(state_prefix(consumer.queue, "claimed"))
+        for consumer, queue in self._consumed_queues():
+            prefix = key_bytes(state_prefix(queue, "claimed"))
             for key, record in self.store.keyspace.pairs(prefix_span(prefix)):
                 if consumer.has_token(key_text(key.removeprefix(prefix)).partition("/")[0]):
                     held.append((key, record))
         return held
+
+    def _consumed_queues(self) -> Iterator[tuple[Consumer, str]]:
+        """Each running consumer with the prefix of each queue that it serves."""
+        for consumer in self.consumers.copy():
+            if not consumer.is_for_all_instances:
+                yield consumer, consumer.queue
+                continue
+            root, name, _, field = consumer.queue.split("/", 3)
+            start, end = prefix_span(key_bytes(f"{root}/{name}/"))
+            while first := next(self.store.keyspace.pairs((start, end)), None):
+                instance = instance_of(first[0])
+                start = prefix_span(instance)[1] if instance else first[0] + b"\0"
+                if instance:
+                    yield consumer, key_text(instance) + field
 
     def drain(self, ahead_ms: int, timeout_s: float) -> Iterator[float]:
         """Go from deadline to deadline, whenever consumers have nothing left to do; yields the seconds to sleep."""
@@ -157,9 +172,9 @@ class MemoryStore:
 
     def _busy_queue(self) -> str:
         """A prefix with an item that a running consumer has, or will take; "" if there is none."""
-        for consumer in self.consumers.copy():
-            if next(self.store.keyspace.pairs(prefix_span(key_bytes(consumer.queue))), None):
-                return consumer.queue
+        for _, queue in self._consumed_queues():
+            if next(self.store.keyspace.pairs(prefix_span(key_bytes(queue))), None):
+                return queue
         return next((key_text(key).rsplit("/", 2)[0] for key, _ in self._held_claims()), "")
 
     def revision_of(self, key: str) -> int:

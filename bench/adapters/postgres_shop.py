@@ -34,6 +34,7 @@ _TABLES: Final = """
     CREATE TABLE parts (LIKE items INCLUDING ALL);
     CREATE INDEX ON parts (price);
     CREATE TABLE seats (id text PRIMARY KEY, who text);
+    CREATE TABLE tenants_seats (tenant int, id text, who text, PRIMARY KEY (tenant, id));
     CREATE TABLE orders (id text PRIMARY KEY, total bigint)
 """
 
@@ -56,6 +57,7 @@ def _purchase(table: str) -> Statement:
 
 STATEMENTS: Final = {
     "book": Statement("INSERT INTO seats VALUES (%s, %s) ON CONFLICT DO NOTHING RETURNING 1", bool),
+    "book_for": Statement("INSERT INTO tenants_seats VALUES (%s, %s, %s) ON CONFLICT DO NOTHING RETURNING 1", bool),
     "transfer": Statement(
         "WITH taken AS (UPDATE items SET stock = stock - 1 WHERE id = %s AND stock >= 1 RETURNING 1) "
         "UPDATE items SET stock = stock + 1 WHERE id = %s AND EXISTS (SELECT FROM taken) RETURNING 1",
@@ -84,7 +86,8 @@ STATEMENTS: Final = {
         lambda rows: [Item(*row) for row in rows],
     ),
     "books": Statement(
-        "SELECT (SELECT count(*) FROM seats), (SELECT coalesce(sum(total), 0) FROM orders), "
+        "SELECT (SELECT count(*) FROM seats) + (SELECT count(*) FROM tenants_seats), "
+        "(SELECT coalesce(sum(total), 0) FROM orders), "
         f"(SELECT sum(price * (stock - {STOCK})) FROM items)",
         lambda rows: dict(zip(("seats", "orders", "value"), map(int, rows[0]), strict=True)),
     ),

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 import psutil
 
 from bench.harness.slow_link import Network
-from bench.workloads.shop import ITEMS, PATIENCE_S, WATCHED, AsyncCaller, Caller, Calls, Shop
+from bench.workloads.shop import ITEMS, PATIENCE_S, TENANTS, WATCHED, AsyncCaller, Caller, Calls, Shop
 from quorate import NodeConfig, SyncClient, hosted
 from quorate.hosting.folder import MANAGER, Folder
 from tests.ports import HOST
@@ -45,6 +45,9 @@ class QuorateDoor(NamedTuple):
         shop = Shop.on(await stack.enter_async_context(hosted(NodeConfig(**self.settings), timeout_s=PATIENCE_S)))
         if load.watches:
             await stack.enter_async_context(_watching(shop, load.watches))
+        if load.kind == "tenant's booking":
+            shops = [Shop.on(shop, str(tenant)) for tenant in range(TENANTS)]
+            return [lambda _, tenant, *arguments: shops[tenant].book.aio(*arguments)] * load.tasks
         return [lambda method, *arguments: getattr(shop, method).aio(*arguments)] * load.tasks
 
 

@@ -26,6 +26,8 @@ ITEMS: Final = 10_000
 STOCK: Final = 1_000
 """Of each item, at first."""
 PAGE: Final = 100
+TENANTS: Final = 300
+"""Each has a shop of its own, which only takes bookings."""
 ARTICLES: Final = 100_000
 """What the web application sells. There are so many that a worker has seldom seen the one that it is asked for."""
 SHELF: Final = 20
@@ -161,10 +163,16 @@ class Shop(Replicated, name="shop"):
         return self.items[one].stock + self.items[other].stock
 
     @query
+    def seats_taken(self) -> int:
+        """The bookings of this shop."""
+        return len(self.seats)
+
+    @query
     def books(self) -> dict[str, int]:
         """Sums that every command changes: seats, the orders' totals, and the value of the stock that was added."""
         value = sum(item.price * (item.stock - STOCK) for item in self.items.values())
-        return {"seats": len(self.seats), "orders": sum(self.orders.values()), "value": value}
+        seats = len(self.seats) + sum(Shop.on(self, str(tenant)).seats_taken() for tenant in range(TENANTS))
+        return {"seats": seats, "orders": sum(self.orders.values()), "value": value}
 
 
 class Call(NamedTuple):
@@ -251,6 +259,7 @@ PART_KINDS: Final[Mapping[str, Callable[[], Call]]] = {
 }
 KINDS: Final[Mapping[str, Callable[[], Call]]] = {
     "booking": lambda: Call("book", (uuid4().hex, "ann"), True, {"seats": 1}),
+    "tenant's booking": lambda: Call("book_for", (randrange(TENANTS), uuid4().hex, "ann"), True, {"seats": 1}),
     "transfer": _transfer,
     "order of 10": lambda: _order(10),
     "order of 50": lambda: _order(50),

@@ -17,8 +17,9 @@ from quorate.client import Client
 from quorate.held_locks import HOLDS
 from quorate.replicated.backends import Backend, backend_for, run_marked, run_marked_async
 from quorate.replicated.calls.call import Invocation
+from quorate.replicated.calls.early_builds import class_prefix
 from quorate.replicated.calls.fence import current_guard
-from quorate.replicated.classes import Replicated
+from quorate.replicated.classes import Replicated, backend_of
 from quorate.replicated.encoding.layout import instance_of, path_segment
 from quorate.replicated.methods import is_method_running
 from quorate.replicated.transactions.transaction import Transaction, prefix_end
@@ -51,7 +52,7 @@ def instance_name(instance: Replicated) -> str:
 
     Inside a method, `instance_name(self)` tells you which instance the method is running on. This makes no request.
     """
-    return instance_of(_backend_of(instance, "instance_name").prefix)
+    return instance_of(backend_of(instance, "instance_name").prefix)
 
 
 class _ListInstances:
@@ -108,29 +109,27 @@ list_instances: Final = _ListInstances()
 delete_instance: Final = _DeleteInstance()
 
 
-def _backend_of(instance: object, function: str) -> Backend:
-    if not isinstance(instance, Replicated):
-        raise TypeError(f'{function} takes an object such as Room.on(client, "lobby"), not {instance!r:.80}')
-    backend: Backend = vars(instance)["_quorate_backend"]
-    return backend
-
-
 def _refuse_in_method(function: str) -> None:
     if is_method_running():
         raise TypeError(f"{function} cannot be part of a transaction. Call it outside your commands and queries")
 
 
-def _listing(cls: object, client: AnyClient | Replicated) -> tuple[Backend, Invocation[list[str]]]:
-    _refuse_in_method("list_instances")
+def check_listing(function: str, cls: object) -> None:
+    """Raise TypeError unless a function that looks at all instances may be called here, and with this class."""
+    _refuse_in_method(function)
     if not (isinstance(cls, type) and issubclass(cls, Replicated)):
-        raise TypeError(f"list_instances takes a class that derives from Replicated, not {cls!r:.80}")
-    backend = _backend_of(cls.on(client), "list_instances")
-    prefix = backend.prefix.removesuffix("default/")
-    query = Invocation(partial(_names, prefix), "list_instances", is_query=True, is_built_in=True)
+        raise TypeError(f"{function} takes a class that derives from Replicated, not {cls!r:.80}")
+
+
+def _listing(cls: type[Replicated], client: AnyClient | Replicated) -> tuple[Backend, Invocation[list[str]]]:
+    check_listing("list_instances", cls)
+    backend = backend_of(cls.on(client), "list_instances")
+    prefix = class_prefix(backend.prefix)
+    query = Invocation(partial(names_in, prefix), "list_instances", is_query=True, is_built_in=True)
     return backend_for(backend.client, prefix), query  # Its own batcher: a long list must not hold up an instance.
 
 
-def _names(prefix: str, transaction: Transaction) -> list[str]:
+def names_in(prefix: str, transaction: Transaction) -> list[str]:
     """Search the keys of a class in rounds. Each round fetches one page of every range that is left."""
     transaction.is_query = True
     names: set[str] = set()
@@ -185,7 +184,7 @@ class _Deletion:
         current_guard()
         for hold in HOLDS.get():
             hold.check()
-        self.backend = backend = _backend_of(instance, "delete_instance")
+        self.backend = backend = backend_of(instance, "delete_instance")
         self.client = backend.client
         first, self._end = prefix_span(key_bytes(backend.prefix))
         counters, self.start = prefix_span(key_bytes(backend.prefix + KEY_COUNTERS))

@@ -139,8 +139,11 @@ def _in_function(method: Any, arguments: tuple[Any, ...], *, is_drained: bool) -
 
 
 @asynccontextmanager
-async def consuming(venue: Venue, rng: Random) -> AsyncIterator[None]:
+async def consuming(venue: Venue, rng: Random, *, for_all_instances: bool = False) -> AsyncIterator[None]:
     """Handle tasks with a command, and mails with a coroutine that makes two calls and fails at times."""
+
+    async def send_of(_: Venue, item: int) -> None:
+        await send(item)
 
     async def send(item: int) -> None:
         attempt = rng.getrandbits(60)
@@ -151,7 +154,12 @@ async def consuming(venue: Venue, rng: Random) -> AsyncIterator[None]:
 
     options: dict[str, Any] = {"concurrency": 2, "attempts": 1_000, "retry_s": 0.01, "ttl_s": CLAIM_TTL_S}
     with patch.object(failures, "PAUSE_MAX_S", 1.0):  # An item that has met many faults must not wait for minutes.
-        async with consume(venue.tasks, venue.handle, **options), consume(venue.mails, send, **options):
+        if for_all_instances:
+            options["client"] = vars(venue)["_quorate_backend"].client
+            tasks, mails = consume(Venue.tasks, Venue.handle, **options), consume(Venue.mails, send_of, **options)
+        else:
+            tasks, mails = consume(venue.tasks, venue.handle, **options), consume(venue.mails, send, **options)
+        async with tasks, mails:
             yield
 
 
@@ -161,7 +169,7 @@ async def call_in_every_way(addresses: list[str], seed: str, record: Callable[[C
         async with (
             Client(*addresses, timeout_s=2) as client,
             consuming(Venue.on(client), Random(seed)),
-            consuming(Venue.on(blocking), Random(seed + "/blocking")),
+            consuming(Venue.on(blocking), Random(seed + "/blocking"), for_all_instances=True),
         ):
             clients: list[Client | SyncClient] = [blocking] * 4 + [client] * 3
             callers = [Caller(Venue.on(one), f"{seed}/{number}", record) for number, one in enumerate(clients)]

@@ -157,18 +157,18 @@ class _Budget:
     """How much more a short query's snapshot may pickle. It is also the file that gets the bytes."""
 
     def __init__(self) -> None:
-        self.objects, self._size, self._parts = _QUERY_OBJECTS_MAX, _QUERY_BYTES_MAX, list[bytes]()
+        self.objects, self._size, self._written = _QUERY_OBJECTS_MAX, _QUERY_BYTES_MAX, b""
 
     def write(self, data: Any, /) -> None:
-        self._size -= memoryview(data).nbytes
+        self._size -= len(data)
         if self._size < 0:
             raise TypeError("it is too large")
-        self._parts.append(bytes(data))
+        self._written += data
 
     def getvalue(self) -> bytes:
         """Take out the bytes of one pickle."""
-        parts, self._parts = self._parts, []
-        return b"".join(parts)
+        written, self._written = self._written, b""
+        return written
 
 
 class _Snapshot:

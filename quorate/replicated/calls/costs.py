@@ -242,6 +242,7 @@ def _advice(call: MethodCall, cause: Cause) -> str:
             "read a smaller range of the table": True,
         },
         Cause.FETCHES: {
+            "read many instances with query_instances instead of a loop": len(run.other_scopes) >= fetches / 4,
             "read keys together with get_many(keys)": len(run.read) >= fetches / 2 and not run.used_get_many,
             # With far more lookups than fetches, the loop is already fetching ahead.
             "collect the values that you look up in a list before the loop": fetches / 2 <= lookups <= 2 * fetches,

@@ -2,6 +2,7 @@
 
 - consumers.py: `consume`, which takes jobs and works them off
 - job_states.py: the states of a job, and their transitions
+- ready_queues.py: which queue is next, for a consumer of one instance or of all
 - claims.py: takes items and ends their claims
 - claim_sender.py: sends and retries those requests
 - renewals.py: keeps claims from running out

@@ -27,7 +27,7 @@ from quorate.client import Client
 from quorate.replicated.calls.call import Invocation
 from quorate.replicated.calls.client_loop import call_soon
 from quorate.replicated.calls.fence import FENCE, ClaimFence
-from quorate.replicated.methods import BoundMethod, BoundQuery, call_of, parts_of
+from quorate.replicated.methods import BoundMethod, BoundQuery, Command, Query, call_of, parts_of
 from quorate.replicated.transactions.transaction import Pending, Transaction
 from quorate.replicated.workers.django_connections import await_as_request, call_as_request
 from quorate.replicated.workers.job_states import NEXT_STATE, Event, State
@@ -124,6 +124,8 @@ class Job(ClaimFence):
     """A claimed item in this process. prefix: that of its queue's claims."""
 
     client: Client
+    queue: str
+    """The prefix of its queue's ready items."""
     ttl_s: float
     state: State = "claimed"
     began_at = deadline = lost_at = inf
@@ -213,21 +215,28 @@ class Job(ClaimFence):
 
 
 class Handler:
-    """A program's handler. Raises TypeError for one that cannot work."""
+    """A program's handler. Raises TypeError for one that cannot work.
 
-    def __init__(self, function: Callable[[Any], object], client: AnyClient) -> None:
-        self._function, self._client = function, client
+    instance_of: for a consumer of all instances, makes the object that has a queue. The handler gets it first.
+    """
+
+    def __init__(
+        self, function: Callable[..., object], client: AnyClient, instance_of: Callable[[str], Any] | None = None
+    ) -> None:
+        self._function, self._client, self._instance_of = function, client, instance_of
         inner, self._args, self._kwargs = function, tuple[Any, ...](), dict[str, Any]()
         if isinstance(function, partial):
             inner, self._args, self._kwargs = function.func, function.args, function.keywords
         if getattr(inner, "__func__", None) is BoundMethod.aio:
             inner = inner.__self__  # type: ignore[attr-defined]
         self._command = inner if isinstance(inner, BoundMethod) else None
-        self.is_command = self._command is not None
+        self._method = inner if instance_of and isinstance(inner, Command) and not self._args else None
+        """A command of the class, as in `Desk.fire`, which runs on the job's own instance."""
+        self.is_command = self._command is not None or self._method is not None
         self.command_s = inf
         """How long the command has lately run for one item, without its requests."""
         self._is_async = inspect.iscoroutinefunction(function)
-        if isinstance(inner, BoundQuery):
+        if isinstance(inner, BoundQuery | Query):
             raise TypeError(f"consume takes a function or a @command as its handler, but {inner!r} is a query")
         if self._command is not None:
             backend, method = parts_of(self._command)
@@ -237,7 +246,20 @@ class Handler:
                     "objects to the same client"
                 )
             function = partial(method, None, *self._args, **self._kwargs)
-        _check_function(function)
+        elif self._method is not None:
+            function = partial(self._method.function, **self._kwargs)
+        _check_function(function, takes_instance=instance_of is not None)
+
+    def _arguments(self, job: Job) -> tuple[Any, ...]:
+        return (self._instance_of(job.queue), job.item) if self._instance_of else (job.item,)
+
+    def _command_for(self, job: Job) -> tuple[BoundMethod[..., Any], tuple[Any, ...]]:
+        """The command that handles a job, and its arguments."""
+        arguments = self._arguments(job)
+        if self._method is not None:
+            return BoundMethod(self._method, arguments[0]), arguments[1:]
+        assert self._command is not None
+        return self._command, (*self._args, *arguments)
 
     async def call(self, workers: Workers, job: Job, go_on: Callable[[], Job | None]) -> BaseException | None:
         """Call the function or the coroutine; returns what it has raised for the last job.
@@ -252,9 +274,9 @@ class Handler:
                 return None
             job.end_span()
             job, context = following, following.new_context()
-            return job, context, partial(call_as_request, partial(self._function, job.item))
+            return job, context, partial(call_as_request, partial(self._function, *self._arguments(job)))
 
-        call: Callable[[], Any] = partial(self._function, job.item)
+        call: Callable[[], Any] = partial(self._function, *self._arguments(job))
         if self._is_async:
             return (await workers.on_loop(job, context, partial(await_as_request, call)))[1]
         value, error = await workers.on_thread(job, context, partial(call_as_request, call), next_call)
@@ -268,8 +290,7 @@ class Handler:
         The commit may end before any item but the first. It has `take_next` only if it gets to the last. It is repeated
         until its outcome is known: only one can take effect, since it ends the claims.
         """
-        command, raised, spent_s = self._command, list[BaseException](), dict[Job, float]()
-        assert command is not None
+        raised, spent_s = list[BaseException](), dict[Job, float]()
 
         def run(job: Job, invocation: Invocation[Any], transaction: Transaction) -> None:
             if job is not jobs[0] and sum(spent_s.values()) > HELD_S:
@@ -287,11 +308,12 @@ class Handler:
             transaction.end_claim(job.guard.key, take_next if job is jobs[-1] else None)
 
         def call_for(job: Job) -> Invocation[Any]:
-            invocation = call_of(command, (*self._args, job.item), self._kwargs, job.kept)
+            invocation = call_of(*self._command_for(job), self._kwargs, job.kept)
             assert isinstance(invocation, Invocation)
             return replace(invocation, run=partial(run, job, invocation))
 
-        call, backend, context = call_for(jobs[0]), parts_of(command)[0], jobs[0].new_context()
+        backend, _ = parts_of(self._command_for(jobs[0])[0])
+        call, context = call_for(jobs[0]), jobs[0].new_context()
         call.chained = [(call_for(job), job.guard) for job in jobs[1:]]
         while True:
             if isinstance(self._client, SyncClient):
@@ -559,16 +581,17 @@ def _resolve(done: asyncio.Future[Result], result: Result) -> None:
         done.set_result(result)
 
 
-def _check_function(function: Callable[..., object]) -> None:
+def _check_function(function: Callable[..., object], *, takes_instance: bool) -> None:
     if not callable(function):
         raise TypeError(f"consume takes a function as its handler, not {type(function).__name__}")
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError("the handler of consume cannot use `yield`, because nothing would iterate over the generator")
+    given = ["an instance", "one item"] if takes_instance else ["one item"]
     try:
         with suppress(ValueError):  # some built-in functions have no signature
-            signature_of(function, follow_wrapped=False).bind(None)
+            signature_of(function, follow_wrapped=False).bind(*given)
     except TypeError as error:
         raise TypeError(
-            f"consume calls its handler with one item, but this handler cannot be called that way ({error}). Use "
-            "functools.partial to supply other arguments"
+            f"consume calls its handler with {' and '.join(given)}, but this handler cannot be called that way "
+            f"({error}). Use functools.partial to supply other arguments"
         ) from None

@@ -55,10 +55,12 @@ class LateJobs:
             self._has_others = True
 
     async def _oldest(self) -> str | None:
-        found = await self._claims.client.kv.list(self._claims.queue, limit=1)
-        if found.items:
-            return found.items[0].key
-        self._claims.empty_at = found.revision
+        queues = self._claims.queues
+        if queue := queues.peek():
+            found = await self._claims.client.kv.list(queue, limit=1)
+            if found.items:
+                return found.items[0].key
+            queues.note_look(queue, found.revision, is_drained=True)
         return None
 
     def _has_time(self) -> bool:

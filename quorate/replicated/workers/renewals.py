@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import suppress
@@ -21,6 +22,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from quorate.client import Client
+from quorate.errors import Conflict
 from quorate.internals import loop_of, second_client
 from quorate.replicated.workers.claim_sender import RESEND_MAX_S, log
 from quorate.replicated.workers.claims import LOOK_S, Claims
@@ -38,7 +40,7 @@ LONG_S: Final = 60.0
 
 
 class _Renewal:
-    """One request that renews jobs of the same TTL. It is made just before it is sent."""
+    """One request that renews jobs of one queue and TTL. It is made just before it is sent."""
 
     def __init__(self, queue: str, ttl_s: float, jobs: list[Job]) -> None:
         self.jobs = jobs
@@ -74,10 +76,12 @@ class Renewer:
         return [job for job in self._claims.jobs() if job.renewed_at <= since and (job.ending or not job.is_over)]
 
     def _renewals(self, jobs: list[Job]) -> Iterator[_Renewal]:
-        for ttl_s in sorted({job.ttl_s for job in jobs}):
-            alike = [job for job in jobs if job.ttl_s == ttl_s]
+        groups: dict[tuple[float, str], list[Job]] = defaultdict(list)
+        for job in jobs:
+            groups[job.ttl_s, job.queue].append(job)
+        for (ttl_s, queue), alike in sorted(groups.items()):
             for at in range(0, len(alike), CLAIMS_MAX):
-                yield _Renewal(self._claims.queue, ttl_s, alike[at : at + CLAIMS_MAX])
+                yield _Renewal(queue, ttl_s, alike[at : at + CLAIMS_MAX])
 
     def _log_long_jobs(self) -> None:
         for job in self._claims.jobs():
@@ -93,8 +97,8 @@ class Renewer:
         """Whether a job still has its claim. That is renewed first if the job was held up, or needs a longer TTL."""
         if not self.is_fresh(job):
             job.ttl_s = self._claims.longer_ttls_s.pop(job.item_name.place, job.ttl_s)
-            renewal = _Renewal(self._claims.queue, job.ttl_s, [job])
-            renewal.apply(await self._claims.sender.send_until_answered(renewal.request))
+            renewal = _Renewal(job.queue, job.ttl_s, [job])
+            renewal.apply(await self._claims.send(renewal.request))
         return not job.is_over
 
     async def run(self) -> None:
@@ -110,10 +114,16 @@ class Renewer:
                 self._cancel_expired_tasks()
 
     async def _renew_on_loop(self) -> None:
-        for renewal in self._renewals(self._unrenewed_for(self.interval_s)):
-            first_end = min(job.renewed_at for job in renewal.jobs) + self._claims.ttl_s
-            timeout_s = max(RESEND_MAX_S, first_end - renewal.sent_at)
-            renewal.apply(await self._claims.sender.send(renewal.request, timeout_s))
+        """The requests go out together, so that the queue of one instance does not delay or fail the others."""
+        renewals = self._renewals(self._unrenewed_for(self.interval_s))
+        for error in await asyncio.gather(*map(self._renew, renewals), return_exceptions=True):
+            if error:
+                raise error
+
+    async def _renew(self, renewal: _Renewal) -> None:
+        first_end = min(job.renewed_at for job in renewal.jobs) + self._claims.ttl_s
+        timeout_s = max(RESEND_MAX_S, first_end - renewal.sent_at)
+        renewal.apply(await self._claims.sender.send(renewal.request, timeout_s))
 
     def _cancel_expired_tasks(self) -> None:
         # Others may have these items by now. A function runs on anyway, and its claim may outlast an outage.
@@ -135,12 +145,16 @@ class Renewer:
             if not job.ending and monotonic() >= job.deadline:
                 job.time_out()
         # The loop may have yet to read the answer that brings a token's item.
-        unread = [token for token, job in claims.tokens.copy().items() if job is None]
+        unread: dict[str, list[str]] = defaultdict(list)
+        for token, queue in claims.queue_of.copy().items():
+            if claims.tokens.get(token, False) is None:
+                unread[queue].append(token)
         with suppress(ClientError):
             for renewal in self._renewals(self._unrenewed_for(0)):
-                renewal.apply(_send(spare, renewal.request))
-            if unread:
-                _send(spare, replace(claims.request(), renewals=unread))
+                with suppress(Conflict):  # Its instance is being deleted.
+                    renewal.apply(_send(spare, renewal.request))
+            for queue, tokens in unread.items():
+                _send(spare, replace(claims.request(queue), renewals=tokens))
 
     def run_after_close(self, spare: SyncClient, ended: Future[None]) -> None:
         """Keep the claims of functions that still run, and end each when its function returns."""
@@ -165,7 +179,7 @@ class Renewer:
         with suppress(ClientError):
             if job.poison_flag:
                 spare.kv.txn([job.comparison], [Delete(job.poison_flag)])
-            _send(spare, self._claims.request(endings=[ending]))
+            _send(spare, self._claims.request(job.queue, endings=[ending]))
 
 
 class Watchdog:

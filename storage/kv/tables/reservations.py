@@ -23,7 +23,7 @@ from msgspec import Meta, Struct, json
 from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.commit_protocol import Range, Ticket, WideTicket
 from storage.kv.messages.index_entries import index_of, is_lookup
-from storage.kv.messages.keys import key_bytes, key_text, prefix_span
+from storage.kv.messages.keys import all_key_bytes, key_bytes, key_text, prefix_span
 from storage.kv.messages.layout import RESERVATIONS_KEY
 from storage.kv.messages.protocol import VALUE_BYTES_MAX
 from storage.kv.state.claims import MayTake, queues_holding_back
@@ -384,10 +384,13 @@ class WideReservations:
         return parts
 
 
-def reservations_of(keys: Keyspace, ticket: Ticket, level: int) -> SpanReservations | WideReservations:
-    """What a ticket's holder sees, by the rules of the cluster's level."""
+def reservations_of(keys: Keyspace, ticket: Ticket, level: int) -> SpanReservations | WideReservations | None:
+    """What a ticket's holder sees, by the rules of the cluster's level. None if it neither meets nor makes any."""
     kind = FairReservations if level >= FAIR_RESERVATIONS_LEVEL else Reservations
     if type(ticket) is WideTicket and ticket.other_keys:
+        # A batch of many instances names all their keys, and nearly always finds none.
+        if ticket.hold_ms <= 0 and not any(keys.records.get_all(all_key_bytes(ticket.keys))):
+            return None
         return WideReservations(keys, ticket, kind)
     return (kind if level >= ROW_RESERVATIONS_LEVEL else SpanReservations)(keys, ticket)
 

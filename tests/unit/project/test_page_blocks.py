@@ -32,6 +32,7 @@ TOOLS = "operating/test_page_commands.py::"
 GUIDE = "recipes/test_guide.py::"
 HOSTED = "recipes/test_hosted.py::"
 EXPORTS = "cluster/test_export.py::test_the_pages_undo_ask_and_erase"
+TENANTS = "unit/quorate/replicated/test_tenants_page.py::test_the_help_desk_runs"
 EXPIRY = "unit/quorate/replicated/test_expiry.py::"
 FROM_POSTGRES = "recipes/test_move_a_table_in.py::test_a_table_moves_in_from_postgres_also_twice"
 FROM_CSV = "recipes/test_move_a_table_in.py::test_a_spreadsheet_moves_in_once_its_bad_cell_is_repaired"
@@ -240,6 +241,13 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             "unit/quorate/replicated/test_blocks.py::test_the_manuals_storage_writes_only_if_its_lock_ends_well"
         ],
         "Savepoints": ["unit/quorate/replicated/test_savepoints.py::test_the_example_in_the_manual"],
+    },
+    "docs/applications/tenants.md": {
+        "Tenants": [TENANTS],
+        "Run the jobs of all tenants": [TENANTS],
+        "Log in across tenants": [TENANTS],
+        "Report and migrate": [TENANTS] * 2,
+        "Erase, export and restore one tenant": [TENANTS],
     },
     "docs/applications/live-updates.md": {
         "Watching a query": [REPLICATED],

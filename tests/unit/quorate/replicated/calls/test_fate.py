@@ -232,7 +232,7 @@ def test_a_call_leaves_a_batch_in_which_a_method_hangs(address: str, monkeypatch
         may_end.wait()
 
     with SyncClient(address, timeout_s=30) as client, ThreadPoolExecutor(3) as pool:
-        batcher = runner_of(client)._batchers.of_commands(ThreadBatcher, "", None)
+        batcher = runner_of(client)._batchers.of_commands(ThreadBatcher, "", None).own("")
         batcher._permit_s = 600
         try:
             pool.submit(run, client, steps(lambda _: has_begun.set(), lambda _: may_start.wait()))
@@ -339,7 +339,7 @@ def test_a_call_goes_on_at_once_if_no_thread_can_start(address: str, monkeypatch
     monkeypatch.setattr(calls, "monotonic", lambda: 1e12)
     has_begun, may_end = threading.Event(), threading.Event()
     with SyncClient(address, timeout_s=30) as client, ThreadPoolExecutor(2) as pool:
-        batcher = runner_of(client)._batchers.of_commands(ThreadBatcher, "", None)
+        batcher = runner_of(client)._batchers.of_commands(ThreadBatcher, "", None).own("")
         batcher._permit_s = 600
         try:
             pool.submit(run, client, steps(lambda _: has_begun.set(), lambda _: may_end.wait()))
@@ -382,7 +382,7 @@ def test_a_crowd_sleeps_through_an_election_and_shares_its_commits(
     monkeypatch.setattr(calls.MethodCall, "review", note_review)
     monkeypatch.setattr(batchers, "_SLEEP_MAX_S", 0.1 if waited_s else 600)
     with SyncClient(address, timeout_s=600) as client, ThreadPoolExecutor(threads) as pool:
-        batcher = runner_of(client)._batchers.of_commands(ThreadBatcher, "", None)
+        batcher = runner_of(client)._batchers.of_commands(ThreadBatcher, "", None).own("")
         batcher._permit_s = 600
         try:
             answers = pool.map(run, [client] * threads, [lambda tx: tx.add(key, 1)] * threads)

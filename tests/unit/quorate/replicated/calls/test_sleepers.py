@@ -160,7 +160,9 @@ def check_blocking_calls(address):
         assert is_asleep.wait(10)
         later = [pool.submit(runner.run, increment("busy")) for _ in range(5)]
         assert runner.run(increment("quiet")).value == 1
-        (sleeper,) = runner._batchers.of_commands(batchers.ThreadBatcher, "", hub_of_caller())._sleepers.values()
+        (sleeper,) = (
+            runner._batchers.of_commands(batchers.ThreadBatcher, "", hub_of_caller()).own("")._sleepers.values()
+        )
         while len(sleeper.parked) < len(later):
             assert not first.done()
             time.sleep(0.001)

@@ -600,7 +600,8 @@ def test_mistakes_are_refused_at_once(memory: MemoryClient) -> None:
     with pytest.warns(RuntimeWarning, match="never started"):
         consume(work.jobs, work.count)
     for queue, handler, why in [
-        (Work.jobs, print, "takes a queue of a replicated object"),
+        ([1], print, "takes a queue of a replicated object"),
+        (Work.jobs, print, "needs client="),
         (work.jobs, None, "takes a function"),
         (work.jobs, lambda: None, "with one item"),
         (work.jobs, work.settle, "with one item"),

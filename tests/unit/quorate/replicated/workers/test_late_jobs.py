@@ -43,7 +43,7 @@ def ready(client):
 
 
 def wait_idle(consumer):
-    wait_until("it has found its queue empty", lambda: consumer._consumer._claims.empty_at is not None)
+    wait_until("it has found its queue empty", lambda: consumer._consumer._claims.queues.is_empty)
 
 
 def test_a_lone_consumer_does_a_new_job_though_an_earlier_one_was_long(memory, announce):

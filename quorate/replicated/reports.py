@@ -1,0 +1,173 @@
+"""`query_instances`: runs one function on many instances of a class, as one query.
+
+A loop over instances makes a round trip for each, because nothing can predict what it will read next. Here the function
+runs on all instances side by side, as the calls of a batch do. Each run stops at the first row that it lacks, and one
+fetch brings what all of them have missed. So the number of requests follows the steps of the function, and not the
+number of instances.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Final, Generic, TypeVar, cast
+
+from quorate.replicated.backends import run_marked, run_marked_async
+from quorate.replicated.calls.call import Invocation, NeedsThread
+from quorate.replicated.calls.captured import run_checked, shared_function
+from quorate.replicated.calls.early_builds import class_prefix
+from quorate.replicated.classes import Replicated, backend_of, unprepared
+from quorate.replicated.functions import FunctionMethod
+from quorate.replicated.instances import check_listing, names_in
+from quorate.replicated.methods import BoundMethod, unchecked_run
+from quorate.replicated.transactions.guesses import Guesses
+from quorate.replicated.transactions.transaction import Restart, Transaction
+from quorate.replicated.transactions.working_set import WorkingSet, is_long_scan
+from quorate.sync_client import AnyClient
+from storage.kv.messages.commit_protocol import RANGES_MAX
+from transport.util.text import shortened
+
+S = TypeVar("S", bound=Replicated)
+R = TypeVar("R")
+
+_ROUNDS_MAX: Final = 16
+"""Each round runs the function from its start. An instance that needs more rounds goes on alone, and waits for rows."""
+
+
+class _QueryInstances:
+    """Run `function(state)` on many instances of a class, and return a dict of the results by the instances' names.
+
+        class Desk(Replicated, name="desk"):
+            tickets: Table[int, str]
+
+        query_instances(Desk, client, lambda desk: len(desk.tickets))
+
+    All results are of one moment, and the instances share their requests, so a report over a thousand instances takes
+    only a few. The rules of `query` apply to the function. It runs several times for each instance, so it may only read
+    what it captures. From asyncio, write `await query_instances.aio(...)`.
+
+    client: A client, or a replicated object whose client is used, as in `Replicated.on`.
+    function: A function of an instance's state, or a query of the class such as `Desk.count`.
+    instances: The names of the instances. By default they are all that hold data, as `list_instances` finds them.
+    """
+
+    def __call__(
+        self,
+        cls: type[S],
+        client: AnyClient | Replicated,
+        function: Callable[[S], R],
+        *,
+        instances: Iterable[str] | None = None,
+    ) -> dict[str, R]:
+        report = _Report(cls, client, function, instances)
+        report.backend.check_blocking("`await query_instances.aio(...)`")
+        return run_marked(report.backend, report.query)
+
+    async def aio(
+        self,
+        cls: type[S],
+        client: AnyClient | Replicated,
+        function: Callable[[S], R],
+        *,
+        instances: Iterable[str] | None = None,
+    ) -> dict[str, R]:
+        """The same from asyncio."""
+        report = _Report(cls, client, function, instances)
+        return await run_marked_async(report.backend, report.query)
+
+
+query_instances: Final = _QueryInstances()
+
+
+class _Report(Generic[S, R]):
+    """One call of `query_instances`."""
+
+    def __init__(
+        self, cls: type[S], client: AnyClient | Replicated, function: Callable[[S], R], names: Iterable[str] | None
+    ) -> None:
+        check_listing("query_instances", cls)
+        if isinstance(function, BoundMethod) or not callable(cast("object", function)):
+            raise TypeError(
+                f"query_instances takes a function of an instance's state, such as `lambda desk: ...` or a query of "
+                f"the class as in `{cls.__name__}.method`, not {function!r:.80}"
+            )
+        if isinstance(names, str):
+            raise TypeError(f"instances takes a list of names, as in [{names!r:.80}]")
+        self._cls, self._function = cls, function
+        self._method = FunctionMethod(cls, function, is_query=True)
+        self._names = None if names is None else [*dict.fromkeys(names)]
+        # A key that is limited to some instances may have no right to the default one.
+        self._first = cls.on(client, self._names[0]) if self._names else cls.on(client)
+        self.backend = backend_of(self._first, "query_instances")
+        # Its captured objects are checked once for all instances, because each check pickles them.
+        check = partial(run_checked, self._method.label, function, [shared_function(function)], [])
+        self.query: Invocation[dict[str, R]] = Invocation(
+            lambda transaction: check(partial(self._run, transaction)),
+            self._method.label,
+            is_query=True,
+            is_built_in=True,
+        )
+
+    def _run(self, transaction: Transaction) -> dict[str, R]:
+        working_set = transaction.guesses.working_set if transaction.guesses else None
+        is_in_memory = working_set is None and not transaction.keeps_pages
+        if not is_in_memory and (working_set is None or working_set.on_miss is None or working_set.is_near):
+            raise NeedsThread  # The rounds below wait for their fetches, in a working set that no other call uses.
+        names = names_in(class_prefix(self.backend.prefix), transaction) if self._names is None else self._names
+        if working_set is None:
+            return {name: self._run_one(self._handle(name), name, transaction.beside()) for name in names}
+        working_set.spares_small_tables = True
+        results: dict[str, R] = {}
+        for first in range(0, len(names), RANGES_MAX):
+            results |= self._run_side_by_side(names[first : first + RANGES_MAX], working_set)
+            working_set.drop_answers()
+        self.backend.confirm_admission(transaction, None)
+        return {name: results[name] for name in names}
+
+    def _run_side_by_side(self, names: list[str], working_set: WorkingSet) -> dict[str, R]:
+        results: dict[str, R] = {}
+        waiting = {name: self._handle(name) for name in names}
+        alone: dict[str, S] = {}
+        for _ in range(_ROUNDS_MAX):
+            with working_set.collecting_misses():
+                for name, handle in [*waiting.items()]:
+                    misses = len(working_set.missed)
+                    if self._finishes(handle, name, working_set, results):
+                        del waiting[name]
+                    elif is_long_scan(working_set.missed[-1]):
+                        del working_set.missed[misses:]
+                        alone[name] = waiting.pop(name)
+            if not waiting:
+                break
+            working_set.fetch_missed()
+        for name, handle in (alone | waiting).items():
+            results[name] = self._run_one(handle, name, _transaction_on(working_set))
+        return results
+
+    def _finishes(self, handle: S, name: str, working_set: WorkingSet, results: dict[str, R]) -> bool:
+        """Make one run, and note its result. Returns False if it has missed a row, even if it caught the Restart."""
+        misses = len(working_set.missed)
+        try:
+            result = self._run_one(handle, name, _transaction_on(working_set))
+        except (Restart, Exception):
+            if len(working_set.missed) == misses:
+                raise
+            return False
+        if len(working_set.missed) > misses:
+            return False
+        results[name] = result
+        return True
+
+    def _handle(self, name: str) -> S:
+        return unprepared(self._cls, self._first, name)
+
+    def _run_one(self, handle: S, name: str, transaction: Transaction) -> Any:
+        try:
+            return unchecked_run(self._method, handle, transaction)
+        except Exception as error:
+            error.add_note(f"query_instances was at the instance {shortened(name)}")
+            raise
+
+
+def _transaction_on(working_set: WorkingSet) -> Transaction:
+    return Transaction(working_set, guesses=Guesses(working_set, None, is_allowed=False))

@@ -1,0 +1,153 @@
+"""Calls to many instances share their requests, and one instance's trouble stays its own. All times are virtual."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from threading import Barrier
+from unittest.mock import Mock
+
+import pytest
+
+from quorate import Conflict, Refused, Replicated, SyncClient, Table, TooLarge, command, query
+from quorate.replicated.calls.mixed_batches import MixedBatch
+from storage.kv.messages import protocol as kv
+from storage.kv.messages.keys import prefix_span
+from storage.kv.state.keyspace import Sweep
+from tests.unit.actors.runtime.virtual_time import story
+from tests.unit.quorate.replicated.rivals import HOP_S, Bank, Process, World, bump, now, pause_in_reservation
+
+TENANTS = [f"tenant {number}" for number in range(60)]
+CALL_S = 10 * HOP_S
+"""More than a fetch and a commit take."""
+
+
+@dataclass
+class Ticket:
+    owner: str
+
+
+class Desk(Replicated, name="desk"):
+    tickets: Table[int, Ticket] = Table(index=["owner"])
+    files: Table[int, str]
+
+    @command
+    def open(self, keys):
+        self.tickets.update({key: Ticket("ann") for key in keys})
+        return len(self.tickets)
+
+    @command
+    def attach(self, size):
+        self.files[len(self.files)] = "x" * size
+
+    @query
+    def count(self, owner=None):
+        return self.tickets.by("owner").count(owner) if owner else len(self.tickets)
+
+
+async def for_all(process, call, last):
+    """Call for each tenant, and `last` for a further instance; returns its outcome, and the longest other wait."""
+
+    async def timed(tenant):
+        began = now()
+        await process.call(lambda _: call(tenant))
+        return now() - began
+
+    *waits, outcome = await asyncio.gather(*map(timed, TENANTS), process.call(last), return_exceptions=True)
+    assert all(isinstance(wait_s, float) for wait_s in waits), waits
+    return outcome, max(waits)
+
+
+@story
+async def test_the_calls_of_many_instances_share_their_requests(monkeypatch):
+    world = World(monkeypatch, 1)
+    process = Process(world, timeout_s=30)
+    desks = [Desk.on(process, tenant) for tenant in TENANTS]
+    assert await asyncio.gather(*(desk.open.aio(range(at)) for at, desk in enumerate(desks))) == [*range(60)]
+    assert world.commits <= 6
+    world.reads = 0
+    assert await asyncio.gather(*(desk.count.aio() for desk in desks)) == [*range(60)]
+    assert world.reads <= 6
+
+
+@story
+async def test_no_call_waits_for_the_reservation_in_another_instance(monkeypatch):
+    world = World(monkeypatch, 1)
+    await pause_in_reservation(world, bump("a", 4), bump("a"))
+    process = Process(world, timeout_s=1)
+    for _ in range(2):  # The second time, the instance is kept apart.
+        outcome, wait_s = await for_all(process, lambda tenant: Bank.on(process, tenant).bump.aio("a"), bump("a"))
+        assert (type(outcome), wait_s < 4 * CALL_S) == (Conflict, True)
+    rows = kv.decode_result(world.store.read(kv.list_keys("replicated/bank/tenant", "", 100))).items
+    assert [row.value for row in rows] == [b"2"] * 60
+
+
+@story
+async def test_only_the_instance_that_has_lost_leaves_the_batch(monkeypatch):
+    world = World(monkeypatch, 1)
+    process, propose = Process(world, timeout_s=30), Process.propose
+
+    async def after_a_rival(self, command, **options):
+        if b"/default/" in command and b"tenant" in command:
+            world.store.apply(kv.put("replicated/bank/default/accounts/a", b"7"))
+        return await propose(self, command, **options)
+
+    monkeypatch.setattr(Process, "propose", after_a_rival)
+    outcome, _ = await for_all(process, lambda tenant: Bank.on(process, tenant).bump.aio("a"), bump("a"))
+    rows = kv.decode_result(world.store.read(kv.list_keys("replicated/bank/", "", 100))).items
+    assert (outcome, [row.value for row in rows], world.commits <= 8) == (None, [b"8", *[b"1"] * 60], True)
+
+
+@pytest.mark.parametrize("trouble", ["right", "limit", "index", "deletion"])
+@story
+async def test_the_trouble_of_one_instance_fails_and_delays_no_other(monkeypatch, trouble):
+    world = World(monkeypatch, 1)
+    process = Process(world, timeout_s=30)
+    odd, rows = Desk.on(process, "odd"), "replicated/desk/odd/"
+    world.store.apply(kv.put_many({f"{rows}tickets/{key:020}": b'{"owner":"ann"}' for key in range(100)}))
+    call, last, expected = (lambda tenant: Desk.on(process, tenant).attach.aio(1)), odd.attach.aio, type(None)
+    argument = 1
+    if trouble == "right":
+
+        def check(request):
+            async def checked(self, body, **options):
+                if rows.encode() in body:
+                    raise Refused("this key file does not allow that instance")
+                return await request(self, body, **options)
+
+            return checked
+
+        monkeypatch.setattr(Process, "read", check(Process.read))
+        expected = Refused
+    elif trouble == "limit":
+        argument, expected = 2 << 20, TooLarge
+    else:
+        for first in range(100, 12_000 if trouble == "index" else 0, 100):
+            rows_of = {f"{rows}tickets/{key:020}": b'{"owner":"ann"}' for key in range(first, first + 100)}
+            world.store.apply(kv.put_many(rows_of))
+        call, last, argument = (lambda tenant: Desk.on(process, tenant).count.aio()), odd.count.aio, "ann"
+        if trouble == "deletion":
+            argument = None
+            monkeypatch.setattr(world.store, "advance", lambda _: None)  # The deletion gets no further.
+            world.store.keyspace.sweeps.append(Sweep(*prefix_span(rows.encode()), world.store.revision))
+    waiting = asyncio.ensure_future(for_all(process, call, lambda _: last(argument)))
+    await asyncio.sleep(4 * CALL_S)
+    assert len(process.took_s) >= len(TENANTS)
+    if expected is type(None):
+        assert not waiting.done(), "the odd instance still waits"
+        waiting.cancel()
+    else:
+        assert type((await waiting)[0]) is expected
+
+
+def test_the_threads_of_many_instances_share_their_commits(quorate_servers, monkeypatch):
+    mixed, try_commit = Mock(), MixedBatch.try_commit
+    monkeypatch.setattr(MixedBatch, "try_commit", lambda *all: (mixed(len(all[1])), try_commit(*all))[1])
+    all_are_there = Barrier(30)
+
+    def open_tickets(tenant):
+        all_are_there.wait(30)
+        return [Desk.on(client, tenant).open([key]) for key in range(5)]
+
+    with SyncClient(*quorate_servers.addresses, timeout_s=30) as client, ThreadPoolExecutor(30) as pool:
+        assert [*pool.map(open_tickets, TENANTS[:30])] == [[1, 2, 3, 4, 5]] * 30
+    assert max(call.args[0] for call in mixed.call_args_list) > 1

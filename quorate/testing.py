@@ -186,6 +186,7 @@ def check_shape(cls: type[Replicated], path: str | os.PathLike[str], *, accept: 
 
     accept: The ids of the findings that you want to allow, copied from the error message. An id accepts only that one
         change, so a later change to the same field is reported again. The ids in the `accept` of the class count too.
+        If a deploy would refuse the change, its error has the same id.
     """
     __tracebackhide__ = True
     if Replicated not in getattr(cls, "__mro__", ()):

@@ -13,7 +13,7 @@ from tests.support.command import typed
 from tests.support.waiting import wait_until
 from tests.unit.quorate.replicated.releases import IMPORTS, KINDS
 
-pytestmark = pytest.mark.usefixtures("unchecked")
+pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("unchecked")]
 
 HEAD = """
 import itertools, os, secrets

@@ -92,7 +92,7 @@ def release(edits=None, kind="dataclass", source=FIRST):
 
 
 def with_source(module):
-    """As for a real program, the source shows which defaults are spelled out."""
+    """As for a real program, the source tells a release from a restart."""
     module.__file__ = file = f"<{module.__name__}>"
     linecache.cache[file] = 0, None, module.SOURCE.splitlines(keepends=True), file
     return module

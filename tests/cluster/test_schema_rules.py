@@ -2,7 +2,7 @@
 
 import re
 import sys
-from importlib import import_module, invalidate_caches
+from importlib import import_module, invalidate_caches, reload
 from uuid import uuid4
 
 import pytest
@@ -448,6 +448,13 @@ def test_files_that_a_deploy_replaces_under_a_running_process_are_not_taken_for_
     file.write_text(file.read_text().replace("= 100", "= 0"))
     assert not Release(preloaded, site.client).refusal
     assert site.deploy(own="credits: int = 0").refusal
+
+
+def test_a_module_that_is_reloaded_after_an_edit_is_a_new_release(site):
+    module = site.deploy(own="credits: int = 100").module
+    file = site.folder / f"{module.__name__}.py"
+    file.write_text(file.read_text().replace("= 100", "= 0"))
+    assert "its default 100 became 0" in Release(reload(module), site.client).refusal
 
 
 def test_the_time_of_the_start_and_a_random_uuid_are_no_changes(site):

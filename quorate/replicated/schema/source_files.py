@@ -16,7 +16,7 @@ from hashlib import sha256
 from importlib.util import resolve_name
 from pathlib import Path
 from types import ModuleType
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 _DIGEST_CHARS: Final = 12
@@ -27,6 +27,8 @@ _IMPORT: Final = re.compile(r"^(?:from ([\w.]+) )?import (\([^)]*\)|.*)", re.MUL
 class _SourceFile(NamedTuple):
     digest: bytes
     imports: list[str]
+    spec: object
+    """That of the module, which gets a new one when it is reloaded."""
 
 
 _files: Final[WeakKeyDictionary[ModuleType, _SourceFile]] = WeakKeyDictionary()
@@ -76,9 +78,14 @@ class SourceFiles:
         return [*map(_content_of, self.own_modules.values())]
 
 
-def _path_of(module: ModuleType) -> str:
+def _globals_of(module: ModuleType) -> dict[str, Any]:
     """A lazy module would load itself if it were asked for an attribute."""
-    return str(object.__getattribute__(module, "__dict__").get("__file__") or "")
+    names: dict[str, Any] = object.__getattribute__(module, "__dict__")
+    return names
+
+
+def _path_of(module: ModuleType) -> str:
+    return str(_globals_of(module).get("__file__") or "")
 
 
 def _content_of(module: ModuleType) -> bytes:
@@ -87,14 +94,15 @@ def _content_of(module: ModuleType) -> bytes:
     with suppress(OSError, ValueError):
         return Path(path).read_bytes()
     # This finds a module in a zip file.
-    return "".join(linecache.getlines(path, vars(module))).encode(errors="replace") if path else b""
+    return "".join(linecache.getlines(path, _globals_of(module))).encode(errors="replace") if path else b""
 
 
 def _file_of(module: ModuleType) -> _SourceFile:
-    if module in _files:
+    spec = _globals_of(module).get("__spec__")
+    if module in _files and _files[module].spec is spec:
         return _files[module]
     content = _content_of(module)
-    file = _SourceFile(sha256(content).digest(), _imports_in(content.decode(errors="replace"), module))
+    file = _SourceFile(sha256(content).digest(), _imports_in(content.decode(errors="replace"), module), spec)
     if content:
         _files[module] = file
     return file
@@ -107,7 +115,7 @@ def _imports_in(source: str, module: ModuleType) -> list[str]:
         names = re.findall(r"[\w.]+", listed)
         if origin:
             with suppress(ImportError):  # The line may be a part of a docstring.
-                package = resolve_name(origin, module.__package__)
+                package = resolve_name(origin, _globals_of(module).get("__package__"))
                 found += [package, *(f"{package}.{name}" for name in names)]
         else:
             found += names

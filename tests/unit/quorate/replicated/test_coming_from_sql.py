@@ -43,6 +43,16 @@ def test_the_cascade_takes_more_items_than_its_command_and_leaves_the_others(pag
     assert run_query(shop, page["items_with_owners"]) == [("Tea", "bob")] * 2
 
 
+def test_the_search_finds_every_word_of_a_long_text_until_the_text_changes(page):
+    search = page["Searching"].in_memory()
+    words = [f"Word{number}" for number in range(2_500)] + ["x" * 3_000]
+    search.set_text(7, " ".join(words * 2))
+    search.set_text(8, "word0")
+    assert [search.with_word(word) for word in ("word0", "WORD999", "Word2499", words[-1])] == [[7, 8], [7], [7], [7]]
+    search.set_text(7, "word1")
+    assert [search.with_word(word) for word in ("word0", "word1", "word999")] == [[8], [7], []]
+
+
 def test_the_feed_has_the_newest_posts_and_takes_few_fetches(page):
     blog, rng = page["Blog"].in_memory(), Random(1)
     posts = [(second, rng.choice([0, rng.randrange(60)])) for second in rng.sample(range(1_000), 150)]

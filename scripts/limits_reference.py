@@ -70,6 +70,12 @@ SECTIONS: Final = {
             "a value, or the body of an HTTP request", _size, "storage.kv.messages.protocol VALUE_BYTES_MAX", "refused"
         ),
         Limit(
+            "the `bytes` in a value of a replicated class, which are stored as base64",
+            lambda limit: f"{limit * 3 / 4 / 2**20:g} MiB",
+            "storage.kv.messages.protocol VALUE_BYTES_MAX",
+            "refused",
+        ),
+        Limit(
             "the keys and new rows of one `@command`, together", _size, "transport.limits COMMAND_BYTES_MAX", "refused"
         ),
         Limit("rows that one `@command` reads", _count, "storage.kv.messages.commit_protocol ROWS_READ_MAX", "refused"),
@@ -284,6 +290,18 @@ SECTIONS: Final = {
             _count,
             "transport.method_stats CONTESTED_MAX",
             "the least contested table is forgotten",
+        ),
+        Limit(
+            "instances with their own statistics, in each client and server",
+            _count,
+            "transport.instance_stats INSTANCES_MAX",
+            "the less busy half is forgotten",
+        ),
+        Limit(
+            "characters of an instance's stored prefix in those statistics",
+            _count,
+            "transport.instance_stats PREFIX_CHARS_MAX",
+            "the name is cut",
         ),
         Limit("characters in a job's key", _count, "quorate.replicated.queues KEY_CHARS_MAX", "refused"),
         Limit("a consumer's concurrency", _count, "quorate.replicated.workers.consumers CONCURRENCY_MAX", "refused"),

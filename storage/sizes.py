@@ -52,8 +52,8 @@ class TableSize(Struct, gc=False):
     """The part of `size` that its indexes take."""
 
 
-class _Piece(NamedTuple):
-    """Some pairs of one table, and one of their keys."""
+class Piece(NamedTuple):
+    """Some pairs of one table or instance, and one of their keys."""
 
     key: bytes
     pairs: float
@@ -73,7 +73,7 @@ class Survey:
 
     def steps(self, keys: Keyspace) -> Iterator[None]:
         """Go through the store. A step handles at most one block. Raises DamagedPageError."""
-        for pieces in _MapWalk(keys.records, for_quota=self._for_quota):
+        for pieces in MapWalk(keys.records, for_quota=self._for_quota):
             for key, pairs, size in pieces:
                 self._add(key, size, pairs=pairs)
             yield
@@ -86,12 +86,12 @@ class Survey:
     def _other_memory(self, keys: Keyspace) -> Iterator[None]:
         """Count the closed indexes, the deadlines, and the keys that leases hold."""
         overhead = keys.indexes.overhead_bytes()
-        for pieces in _MapWalk(keys.indexes.closed):
+        for pieces in MapWalk(keys.indexes.closed):
             for key, pairs, size in pieces:
                 self._add(key, size + pairs * overhead, is_index=True)
             yield
         for timers, overhead in keys.records.timers.sets_with_overhead():
-            for pieces in _MapWalk(timers, key_at=DEADLINE_BYTES):
+            for pieces in MapWalk(timers, key_at=DEADLINE_BYTES):
                 for key, pairs, size in pieces:
                     self._add(key, size + pairs * (DEADLINE_BYTES + overhead))
                 yield
@@ -115,7 +115,7 @@ class Survey:
         table.index_size += size if is_index else 0
 
 
-class _MapWalk:
+class MapWalk:
     """Divides one sorted map among the tables. key_at: where the store's key begins in a key of this map."""
 
     def __init__(self, pairs: SortedMap, *, for_quota: bool = False, key_at: int = 0) -> None:
@@ -126,7 +126,7 @@ class _MapWalk:
         self._random = Random(0).random
         self._credits = [self._random() for _ in range(_STRATA)]
 
-    def __iter__(self) -> Iterator[Iterable[_Piece]]:
+    def __iter__(self) -> Iterator[Iterable[Piece]]:
         """The pieces of each block, after a first pass that counts the pairs from which the sample is drawn."""
         mixed = 1
         for start, end, block in self._pairs.walk_blocks():
@@ -140,26 +140,26 @@ class _MapWalk:
         place = None if self._key_at else match_place(start)
         return place is not None and place[0].endswith(b"/") and end.startswith(place[0])
 
-    def _whole(self, start: bytes, block: MapBlock) -> _Piece:
+    def _whole(self, start: bytes, block: MapBlock) -> Piece:
         unpacked: float = sum(map(len, block.hot)) + sum(map(len, block.hot.values()))
         if block.stale and (pages := [page for page in block.pages if not page.is_large]):
             mean = sum(page.content_bytes() for page in pages) / sum(page.count for page in pages)
             unpacked -= len(block.stale) * mean
         memory, content = sum(page.memory() for page in block.pages), sum(page.content_bytes() for page in block.pages)
-        return _Piece(start, block.count, self._packed_size(memory, content) + unpacked * self._ratio)
+        return Piece(start, block.count, self._packed_size(memory, content) + unpacked * self._ratio)
 
-    def _sampled(self, block: MapBlock, least_chance: float) -> Iterator[_Piece]:
+    def _sampled(self, block: MapBlock, least_chance: float) -> Iterator[Piece]:
         for key, value in block.hot.items():
             size, drawn = (len(key) + len(value)) * self._ratio, self._random()
             if drawn < least_chance or drawn < size * self._chance_per_byte:
                 chance = min(1, max(least_chance, size * self._chance_per_byte))
-                yield _Piece(key[self._key_at :], 1 / chance, size / chance)
+                yield Piece(key[self._key_at :], 1 / chance, size / chance)
         for page in block.pages:
             size = page.content_bytes() if self._for_quota else page.memory()
             chance = size * self._chance_per_byte / PAGE_RECORDS
             chance = least_chance if chance < least_chance else 1 if chance > 1 else chance  # quicker than min and max
             if self._is_drawn(page, chance):
-                yield from (_Piece(one.key, one.pairs / chance, one.size / chance) for one in self._parts(page, block))
+                yield from (Piece(one.key, one.pairs / chance, one.size / chance) for one in self._parts(page, block))
 
     def _is_drawn(self, page: CompressedPage, chance: float) -> bool:
         """Draw every nth of the pages that begin with the same table. Random pages would need a much larger sample."""
@@ -168,7 +168,7 @@ class _MapWalk:
         drawn, self._credits[stratum] = divmod(self._credits[stratum] + chance, 1)
         return bool(drawn)
 
-    def _parts(self, page: CompressedPage, block: MapBlock) -> Iterator[_Piece]:
+    def _parts(self, page: CompressedPage, block: MapBlock) -> Iterator[Piece]:
         """Divide a page among its tables. Each part is compressed again, because some may compress much better."""
         parts: defaultdict[object, dict[bytes, bytes]] = defaultdict(dict)
         # A large page has one pair, and unpacking it would compute the checksum of megabytes.
@@ -183,7 +183,7 @@ class _MapWalk:
             sizes = [*map(self._packed_size, sizes, _divided(page.content_bytes(), [*map(len, contents)]))]
         for part, size in zip(parts.values(), sizes, strict=True):
             stale = [len(key) + len(part[key]) for key in part.keys() & block.stale.keys()]
-            yield _Piece(next(iter(part))[self._key_at :], len(part) - len(stale), size - sum(stale) * self._ratio)
+            yield Piece(next(iter(part))[self._key_at :], len(part) - len(stale), size - sum(stale) * self._ratio)
 
     def _packed_size(self, memory: float, content: float) -> float:
         """What pages count that take this memory, and hold so many bytes.

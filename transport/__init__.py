@@ -3,7 +3,7 @@
 - links/: the sockets of a server; client/: those of a client, and its retries
 - protocol.py, operations.py: what clients and servers say to each other, and the table of operations
 - local_socket.py: how a client's threads reach the server on their host
-- method_stats.py: the statistics of methods, which clients report and servers add up
+- method_stats.py, instance_stats.py: the statistics of calls, which clients report and servers add up
 - frozen_texts.py: the only texts on which behaviour depends, which must never be reworded
 - wire.py: frames and message classes; mailbox.py: where frames for one actor wait
 - address.py, host_names.py, address_choice.py: addresses, and which one of a host name is connected to

@@ -390,6 +390,15 @@ class HttpApi:
         """Answer with the estimated sizes of the largest tables."""
         return json_response(await self._ask(request, "sizes", _readable(request)))
 
+    async def busiest_instances(self, request: web.Request) -> web.Response:
+        """Answer with the instances whose calls have taken the most time."""
+        return json_response(await self._ask(request, "methods.instances", _readable(request)))
+
+    async def largest_instances(self, request: web.Request) -> web.Response:
+        """Answer with the sizes of the largest instances, of all or of those from `first` to `last`."""
+        bounds = {name: request.query[name] for name in ("first", "last") if name in request.query}
+        return json_response(await self._ask(request, "sizes.instances", bounds | _readable(request)))
+
     async def document(self, _request: web.Request) -> web.Response:
         """Answer with the OpenAPI document."""
         return json_response(DOCUMENT)

@@ -433,7 +433,7 @@ _PAGING: Final = (
         "find",
         _STRING,
         "Start at this name or key instead of `start`. Write it in its readable form; the first few characters are "
-        "enough.",
+        "enough. In a list of names, an exact match comes first.",
     ),
 )
 
@@ -595,7 +595,20 @@ PATHS: Final[Json] = {
     "/v1/info": _report("getInfo", "Get a detailed report on this server.", _ref("Report")),
     "/v1/requests": _report("getRequests", "Get the counts and durations of requests.", _ref("Report")),
     "/v1/sizes": _report("getSizes", "Estimate the sizes of the largest tables.", _ref("Report"), errors=(404,)),
+    "/v1/sizes/instances": _report(
+        "getLargestInstances",
+        "Estimate the sizes of the 50 largest instances that the caller may read.",
+        _ref("Report"),
+        _parameter("first", _STRING, "Leave out the instances before the class or instance with this `prefix`."),
+        _parameter("last", _STRING, "Leave out the instances after the class or instance with this `prefix`."),
+        errors=(404,),
+    ),
     "/v1/methods": _report("getMethods", "Get the method statistics of the whole cluster.", _ref("Report")),
+    "/v1/methods/instances": _report(
+        "getBusiestInstances",
+        "Get the statistics of the 50 busiest instances that the caller may read.",
+        _ref("Report"),
+    ),
     "/v1/actors": _report("listActors", "List this server's actors.", _list(_ref("Actor"))),
     "/v1/actors/mailboxes": _report("listMailboxes", "List the actors' mailboxes.", _list(_ref("Mailbox"))),
     "/v1/events": _report(

@@ -11,7 +11,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
-from urllib.parse import quote, unquote
+from urllib.parse import unquote
 
 from aiohttp import web
 
@@ -22,7 +22,7 @@ from actors.http.backlog import Census, JobBacklog, QueueCounts
 from actors.http.callers import CALLER
 from actors.http.checks import ApiError
 from storage.kv.messages.catalog_protocol import Browse, Catalog, Row
-from storage.kv.messages.layout import QUEUES, ROOT, queue_of
+from storage.kv.messages.layout import QUEUES, ROOT, queue_of, stored_name
 from storage.kv.messages.row_keys import (
     DIGITS,
     SEPARATOR,
@@ -60,13 +60,19 @@ class ReplicatedApi:
     async def names(self, request: web.Request) -> web.Response:
         """Answer with a page of the classes, or of the instances of one."""
         prefix, within = _scope(request, depths=(1, 2))
-        start = prefix + quote(request.query["find"], safe="@") if "find" in request.query else _start(request)
+        start = await self._place_of(request, prefix, within) if "find" in request.query else _start(request)
         page = await self._browse(Browse("names", prefix, within, start, flag(request, "reverse")), request)
         items = [
             {"name": unquote(group.prefix[len(prefix) : -1]), "prefix": group.prefix, "keys": group.count}
             for group in page.groups
         ]
         return json_response({"items": items, **_around(page)})
+
+    async def _place_of(self, request: web.Request, prefix: str, within: list[str]) -> str:
+        """Where the name in `find` is, or else the names that begin with it. `acme-2/` sorts before `acme/`."""
+        start = prefix + stored_name(request.query["find"])
+        page = await self._browse(Browse("names", prefix, within, f"{start}/"), request)
+        return f"{start}/" if page.groups and page.groups[0].prefix == f"{start}/" else start
 
     async def fields(self, request: web.Request) -> web.Response:
         """Answer with the fields of an instance that have something stored."""

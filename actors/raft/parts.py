@@ -9,6 +9,7 @@ from actors.raft.apply.applier import Applier
 from actors.raft.apply.comparison import Comparison
 from actors.raft.core.core import RaftCore
 from actors.raft.duplicates import DuplicateWatch
+from actors.raft.instance_sizes import InstanceSizes
 from actors.raft.memory.guard import MemoryGuard
 from actors.raft.memory.headroom import Headroom
 from actors.raft.proposals import Proposals
@@ -62,6 +63,7 @@ class RaftParts:
             core, config, loaded_keyspace, send, now, machine=lambda: applier.machine, meter=identity.memory
         )
         self.sizes = TableSizes(context, loaded_keyspace, self.quota, self.guard)
+        self.instance_sizes = InstanceSizes(context, loaded_keyspace, self.quota)
         self.duplicates = DuplicateWatch(context, loaded_keyspace)
         self.rules = RuleSpreader(loaded_keyspace)
         self.proposals = Proposals(core, applier, log_clock, self.scheduler, now, self.guard)

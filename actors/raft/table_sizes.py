@@ -7,7 +7,8 @@ somebody asks for it or the store is nearly full.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from math import inf
 from time import monotonic, thread_time
 from typing import Any, Final
@@ -33,7 +34,7 @@ _NAME_CHARS_MAX: Final = 100
 _NAMED_SEGMENT_BYTES: Final = 256 << 10
 _STEP_S: Final = 0.005
 _PAUSE_S: Final = 0.001
-_REST: Final = 100
+REST: Final = 100
 """A result serves this many times as long as its survey has computed."""
 _DRIFT_SHARE: Final = 0.05
 """If the store's size has changed by this share, the next survey does not wait for the end of that time."""
@@ -125,24 +126,16 @@ class TableSizes:
         survey = Survey(for_quota=bool(self._quota.limit))
         revision, charged_bytes, begun_at = keys.revision, keys.charged_bytes, monotonic()
         total = self._total(keys)
-        steps, worked_s = survey.steps(keys), 0.0
         try:
-            # A snapshot or a restore may replace the store, and the old store must then be freed.
-            while self._keyspace() is keys:
-                before_s, pause_at = thread_time(), monotonic() + _STEP_S
-                is_done = all(monotonic() < pause_at for _ in steps)
-                worked_s += thread_time() - before_s
-                if is_done:
-                    tables, due_at = survey.largest(), monotonic() + _REST * worked_s
-                    other_bytes = total - sum(table.size for table in tables)
-                    self._result = _Result(tables, other_bytes, revision, charged_bytes, begun_at, due_at)
-                    return
-                await asyncio.sleep(_PAUSE_S)
-            self._result = None
-        except DamagedPageError:  # The Raft actor sees the count of damaged pages, and puts the store in quarantine.
-            self._result = None
+            worked_s = await run_survey(survey.steps(keys), lambda: self._keyspace() is keys, nullcontext())
         finally:
             self._surveying = None
+        if worked_s is None:
+            self._result = None
+            return
+        tables, due_at = survey.largest(), monotonic() + REST * worked_s
+        other_bytes = total - sum(table.size for table in tables)
+        self._result = _Result(tables, other_bytes, revision, charged_bytes, begun_at, due_at)
 
     def _total(self, keys: Keyspace) -> int:
         return keys.charged_bytes if self._quota.limit else memory_of(keys)
@@ -168,6 +161,31 @@ class TableSizes:
             "limit_bytes": quota or (int(usage.allowed) if usage.limit else 0),
             "age_s": 0.0 if keys.revision == result.revision else round(monotonic() - result.begun_at, 1),
         }
+
+
+async def run_survey(
+    steps: Iterator[None], is_current: Callable[[], bool], turn: AbstractAsyncContextManager[None]
+) -> float | None:
+    """Take a survey's steps a few at a time. Return how long they have computed, or None if the survey is given up.
+
+    is_current: whether the surveyed store is still in use. A snapshot or a restore may replace it, and the old store
+        must then be freed.
+    turn: keeps several surveys from adding their steps up to one long stall.
+    """
+    worked_s = 0.0
+    # The Raft actor sees the count of damaged pages, and puts the store in quarantine.
+    with suppress(DamagedPageError):
+        while True:
+            async with turn:
+                if not is_current():
+                    break
+                before_s, pause_at = thread_time(), monotonic() + _STEP_S
+                is_done = all(monotonic() < pause_at for _ in steps)
+                worked_s += thread_time() - before_s
+                if is_done:
+                    return worked_s
+                await asyncio.sleep(_PAUSE_S)
+    return None
 
 
 def may_be_secret(line: dict[str, Any]) -> bool:

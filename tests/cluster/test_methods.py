@@ -186,6 +186,47 @@ def test_every_way_to_call_is_counted_once(cluster):
     figures(server, "Till.put", 40)
 
 
+def test_the_busiest_instances_are_added_up_over_the_servers_within_the_readers_rights(cluster, tmp_path):
+    cluster.key, tokens = tmp_path / "cluster.key", str(tmp_path / "tokens.toml")
+    keys.save(cluster.key, keys.generate())
+    prefix, odd = "replicated/the%20till/small/", "Müller\x1b/GmbH"
+    keys.save(tmp_path / "small", keys.limited_client(keys.load(cluster.key), "read", (prefix,)))
+    every = typed("tokens", "generate", tokens, "--name", "every").out.strip()
+    small = typed("tokens", "generate", tokens, "--name", "small", "--prefix", prefix).out.strip()
+    first, second = servers = [cluster.add("--http-tokens", tokens) for _ in range(2)]
+    for server in servers:
+        server.start()
+    cluster.agree()
+    for server in servers:
+        with SyncClient(server.address, key=cluster.key, timeout_s=60) as client:
+            Till.on(client, odd).fill(0, 3_000)
+            with pytest.raises(KeyError):
+                Till.on(client, odd).get(-1)
+    with SyncClient(first.address, key=tmp_path / "small", timeout_s=60) as client:
+        Till.on(client, "small").total()
+        forged = [["the till", "Till.total"], *first.ask("methods.local")["methods"][0][1:-1]]
+        client.call("methods.report", {"methods": [[*forged, [["replicated/the%20till/forged/", 1, 99.0]]]]})
+
+    def reported():
+        return {row["instance"]: row for row in second.ask("methods.instances")["instances"]}
+
+    wait_until(
+        "all is reported", lambda: {name: row["calls"] for name, row in reported().items()} == {odd: 4, "small": 1}
+    )
+    assert (reported()[odd]["errors"], reported()[odd]["rows_written"]) == (2, 6_000)
+    for command_name in ("methods", "sizes"):
+        shown = second.cli(command_name, "--instances").out
+        assert "Müller" in shown
+        assert "\x1b" not in shown
+        assert "Müller" in page(second, f"/v1/{command_name}/instances", every)
+        with SyncClient(second.address, key=tmp_path / "small") as client:
+            limited = str(client.call(f"{command_name}.instances", {"prefixes": [""]}))
+        for text in (limited, page(second, f"/v1/{command_name}/instances", small)):
+            assert "ller" not in text
+            assert ("small" in text) == (command_name == "methods")
+    assert "ller" not in page(first, "/metrics", every).replace("caller", "").replace("smaller", "")
+
+
 def test_one_instance_is_enough_to_report_but_only_a_whole_class_reveals_names(cluster, tmp_path):
     cluster.key, tokens = tmp_path / "cluster.key", str(tmp_path / "tokens.toml")
     keys.save(cluster.key, keys.generate())

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from selenium.webdriver.common.keys import Keys
 
+from quorate import SyncClient
 from tests.page.browser import NARROW, WIDE, Browser
 from tests.page.example import HOSTILE, Site, fill
 from tests.support.command import run
@@ -71,6 +72,40 @@ def test_a_visitor_goes_from_the_classes_to_rows_and_failed_items(browser, clust
             assert browser.run("return document.documentElement.scrollWidth <= innerWidth")
             browser.resize(WIDE)
     assert browser.run("return window.taken") is None
+
+
+def test_instances_have_sizes_and_are_found_by_their_names(browser, cluster, tmp_path):
+    """More than a page of names begin with `acme`, and all of them are stored before it."""
+    (server,) = cluster.form(1).servers
+    with SyncClient(server.address, timeout_s=60) as client:
+        client.kv.put_many({f"replicated/desk/acme-{number:02}/note": "1" for number in range(70)})
+        client.kv.put_many({"replicated/desk/acme/note": "1", "replicated/desk/Z%C3%BCrich/note": bytes(300 << 10)})
+        client.kv.put_many({"replicated/desk/zoo/note": bytes(900 << 10), "replicated/other/huge/note": "1"})
+    browser.open(server)
+    browser.reveal()
+    browser.run("document.getElementById('classes').scrollIntoView()")
+    browser.wait("the classes", lambda seen: seen["names"])
+    opens(browser, "desk", "names")
+    seen = browser.wait("every size", lambda seen: all(row[2].endswith("B") for row in seen["names"]))
+    assert seen["names"][0] == ["Zürich", "1", "300 KiB"]
+
+    browser.click("Largest first")
+    seen = browser.wait("the largest", lambda seen: seen["data_said"] == "The 50 largest instances")
+    assert seen["names"][:2] == [["zoo", "1", "900 KiB"], ["Zürich", "1", "300 KiB"]]
+    browser.save_part("classes-panel", tmp_path / "largest.png")
+
+    browser.run("document.getElementById('find').focus()")
+    browser.press("acme", Keys.ENTER)
+    browser.wait("the exact match", lambda seen: column(seen["names"]) == ["acme", "zoo"])
+    browser.press("-", Keys.ENTER)
+    seen = browser.wait("no match", lambda seen: seen["data_said"].startswith("No instance is named “acme-”."))
+    assert seen["names"][0][0] == "acme-00"
+    browser.resize(NARROW)
+    assert browser.run("return document.documentElement.scrollWidth <= innerWidth")
+    browser.save_part("classes-panel", tmp_path / "narrow.png")
+    browser.click("Hide keys and values")
+    assert "acme" not in browser.run("return document.body.textContent")
+    assert browser.problems() == []
 
 
 def test_keys_and_values_are_shown_only_on_request(browser, cluster):

@@ -6,13 +6,15 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable
 from itertools import accumulate
 from typing import Any, Final
-from urllib.parse import quote
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from actors.gateway.operations.metrics import Samples
-from storage.kv.messages.layout import ROOT
+from actors.raft.instance_sizes import InstanceQuestion
+from actors.raft.table_sizes import LISTED_MAX
+from storage.kv.messages.layout import ROOT, names_in, stored_name
+from transport.instance_stats import SUMS, InstanceStats
 from transport.method_stats import BOUNDS_S, COUNTERS, OTHERS, MethodReport, MethodStats, MethodTable
 
 _METRIC_BOUNDS_S: Final = (0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 10.0)
@@ -27,14 +29,15 @@ class ReaderArguments(Struct, frozen=True, forbid_unknown_fields=True):
 
 def within_rights(arguments: object, prefixes: tuple[str, ...]) -> object:
     """Apply the prefixes of a key file to the arguments of an operation, if the operation names classes."""
-    if isinstance(arguments, ReaderArguments):
-        return ReaderArguments(prefixes)
+    if isinstance(arguments, ReaderArguments | InstanceQuestion):
+        return replace(arguments, prefixes=prefixes)
     if isinstance(arguments, MethodReport):
         # The right to one instance is enough to call the methods of a class, so it is enough to report them.
         def may_call(start: str) -> bool:
             return any(start.startswith(prefix) or prefix.startswith(start) for prefix in prefixes)
 
-        return MethodReport(_named_only(arguments.methods, may_call))
+        instances = [row for row in arguments.instances if may_call(row.prefix)]
+        return MethodReport.of(_named_only(arguments.methods, may_call), instances)
     return arguments
 
 
@@ -48,7 +51,7 @@ def _named_only(rows: Iterable[MethodStats], allows: Callable[[str], bool]) -> l
     """Sum up, without any names, the rows of the classes whose prefix is not allowed."""
     table = MethodTable()
     for row in rows:
-        is_allowed = allows(f"{ROOT}{quote(row.names[0], safe='@')}/")
+        is_allowed = allows(f"{ROOT}{stored_name(row.names[0])}/")
         table.add([row if is_allowed else replace(row, names=OTHERS, contested={})])
     return table.take()
 
@@ -67,7 +70,26 @@ def methods_report(rows: Iterable[MethodStats], missing: Iterable[tuple[str, str
         }
         for row in sorted(rows, key=lambda row: (-row.total_s, row.names))
     ]
-    return {"methods": methods, "missing": [{"name": name, "why": why} for name, why in sorted(missing)]}
+    return {"methods": methods, "missing": _missing_report(missing)}
+
+
+def visible_instances(rows: Iterable[InstanceStats], prefixes: tuple[str, ...]) -> list[InstanceStats]:
+    """The rows of the instances that a reader may read whole."""
+    return [row for row in rows if row.prefix.startswith(prefixes)]
+
+
+def instances_report(rows: Iterable[InstanceStats], missing: Iterable[tuple[str, str]]) -> dict[str, Any]:
+    """The answer to `methods.instances`, which lists those that have taken the most time."""
+    instances = []
+    for row in sorted(rows, key=lambda row: (-row.total_s, row.prefix))[:LISTED_MAX]:
+        class_name, name = names_in(row.prefix)
+        sums = {figure: round(getattr(row, figure), 6) for figure in SUMS}
+        instances.append({"class": class_name, "instance": name, **sums})
+    return {"instances": instances, "missing": _missing_report(missing)}
+
+
+def _missing_report(missing: Iterable[tuple[str, str]]) -> list[dict[str, str]]:
+    return [{"name": name, "why": why} for name, why in sorted(missing)]
 
 
 def _p99_s(row: MethodStats) -> float | None:

@@ -1,11 +1,14 @@
 // Browsing replicated classes: their instances, an instance's fields, and the rows of a table or a queue.
 
 import { Gone, Refused, get } from "./api.js";
-import { NONE, byId, count, counted, duration, make, readable, reconcile, say, sayOrEmpty, set } from "./dom.js";
+import { NONE, byId, count, counted, duration, make, readable, reconcile, say, sayOrEmpty, set, size } from "./dom.js";
 import { onShowsData, queueNames, showsData } from "./privacy.js";
 
 const ROOT = "replicated/";
 const PERIOD_MS = 2_000;
+const SIZES_TIMEOUT_S = 10; // A large class takes a few seconds.
+const FRESH_S = 15;
+const LARGEST_MAX = 50;
 const VALUE_CHARS_MAX = 200_000;
 const INDENT_MAX = 20;
 const STATES = ["ready", "delayed", "claimed", "failed"];
@@ -20,6 +23,8 @@ let shownTrail = trail; // It lags while a step loads, so that a second click do
 let page = null;
 let chosen = null; // The row whose whole value is shown.
 let asked = 0; // Counts loads: of answers that overtake each other only the last one's is shown.
+let sizes = new Map(); // The bytes of the instances on the last page that was measured, by their prefixes.
+let measuring = null; // The page whose sizes are on their way.
 let isInSight = false;
 let isRefused = false; // Asking again would not help: the server has no store, or the token no right.
 
@@ -32,6 +37,7 @@ export function startClasses() {
   turns.previous.addEventListener("click", () => turn({ start: page.previous, reverse: true }));
   turns.next.addEventListener("click", () => turn({ start: page.next }));
   turns.last.addEventListener("click", () => turn({ reverse: true }));
+  byId("data-order").addEventListener("click", () => turn(here().at?.isBySize ? undefined : { isBySize: true }));
   byId("find-form").addEventListener("submit", (event) => {
     event.preventDefault();
     turn(find.value ? { find: find.value } : {});
@@ -62,6 +68,8 @@ export function forgetClasses(why) {
   asked += 1;
   trail = [TOP];
   chosen = null;
+  sizes = new Map();
+  measuring = null;
   find.value = "";
   show(TOP, { items: [] }, null, true);
   sayOrEmpty(byId("data-said"), why);
@@ -97,12 +105,15 @@ async function load(isMoved = false) {
     return;
   }
   const isNames = step.view === "classes" || step.view === "instances";
+  if (isMoved && step.at?.isBySize) sayOrEmpty(byId("data-said"), "Measuring the instances…");
   try {
     const [answer, queues] = await Promise.all([
-      get(`v1/replicated/${isNames ? "names" : step.view}`, { prefix: step.prefix, ...step.at }),
+      step.at?.isBySize ? largestOf(step) : get(`v1/replicated/${isNames ? "names" : step.view}`, { prefix: step.prefix, ...step.at }),
       isNames ? get("v1/replicated/queues", { prefix: step.prefix }) : null,
     ]);
-    if (mine === asked) show(step, answer, queues, isMoved);
+    if (mine !== asked) return;
+    show(step, answer, queues, isMoved);
+    if (step.view === "instances" && !step.at?.isBySize) void measure(answer.items);
   } catch (error) {
     if (mine !== asked || error instanceof Gone) return;
     if (!(error instanceof Refused)) throw error;
@@ -115,6 +126,32 @@ async function load(isMoved = false) {
     }
     sayOrEmpty(byId("data-said"), error.status === 403 && step === TOP ? "Your rights cover no replicated class." : error.message);
   }
+}
+
+const sizesBetween = (first, last) => get("v1/sizes/instances", { first, last, timeout: SIZES_TIMEOUT_S });
+
+/** The largest instances of a class, in the form of a page of names. */
+async function largestOf({ prefix }) {
+  const { instances, age_s } = await sizesBetween(prefix, prefix);
+  return { items: instances.map((one) => ({ ...one, name: one.instance })), age_s };
+}
+
+/** Add the sizes to a page of instances.  The names do not wait for them, because they take longer. */
+async function measure(instances) {
+  if (!instances.length) return;
+  const bounds = [instances[0].prefix, instances.at(-1).prefix];
+  if (String(measuring) === String(bounds)) return;
+  measuring = bounds;
+  let measured = [];
+  try {
+    measured = (await sizesBetween(...bounds)).instances;
+  } catch (error) {
+    if (!(error instanceof Gone || error instanceof Refused)) throw error;
+  }
+  if (measuring !== bounds) return;
+  measuring = null;
+  sizes = new Map(measured.map((one) => [one.prefix, one.bytes]));
+  if (shownTrail.at(-1).view === "instances") showNames(shownTrail.at(-1), page.items);
 }
 
 function show(step, answer, queues, isMoved) {
@@ -154,6 +191,13 @@ function summary(step, answer) {
     if (shown === answer.total) return counted(shown, noun);
     return `${count(answer.before + 1)} to ${count(answer.before + shown)} of ${counted(answer.total, noun)}`;
   }
+  if (step.at?.isBySize) {
+    const which = shown === LARGEST_MAX ? `The ${shown} largest instances` : `${counted(shown, "instance")}, the largest first`;
+    return answer.age_s > FRESH_S ? `${which}, measured ${duration(answer.age_s)} ago` : which;
+  }
+  if (step.at?.find && answer.items[0]?.name !== step.at.find) {
+    return `No ${step === TOP ? "class" : "instance"} is named “${step.at.find}”.${shown ? " These names come after it." : ""}`;
+  }
   if (!shown && step.at) return "Nothing from here on";
   if (!shown) return step === TOP ? "None has stored anything yet." : "Nothing is stored here.";
   const many = step === TOP ? `${count(shown)} ${shown === 1 ? "class" : "classes"}` : counted(shown, step.view.slice(0, -1));
@@ -179,7 +223,10 @@ function showTrail() {
 function showTurns(step, answer) {
   const isPaged = step.view !== "fields" && Boolean(answer.next || answer.previous || step.at?.find);
   byId("data-turn").hidden = !isPaged;
-  byId("find-form").hidden = !isPaged || Boolean(step.state) || step.kind === "topic";
+  const isBySize = Boolean(step.at?.isBySize);
+  byId("find-form").hidden = !(isPaged || isBySize) || Boolean(step.state) || step.kind === "topic";
+  byId("data-order").hidden = step.view !== "instances" || isConcealed(step);
+  say(byId("data-order"), isBySize ? "Sort by name" : "Largest first");
   sayOrEmpty(byId("find-label"), step.view === "rows" ? "Go to key" : "Go to name");
   turns.first.disabled = turns.previous.disabled = !answer.previous;
   turns.next.disabled = turns.last.disabled = !answer.next;
@@ -206,11 +253,17 @@ function line(head, ...classes) {
 
 function showNames(step, names) {
   sayOrEmpty(byId("names-title"), step === TOP ? "Class" : "Instance");
+  byId("names-size").hidden = step === TOP;
   const view = step === TOP ? "instances" : "fields";
   reconcile(byId("names-table").tBodies[0], names, {
     key: (one) => one.prefix,
-    build: ({ name, prefix }) => line(link(name, () => go([...shownTrail, { view, name, prefix }])), "num"),
-    update: (row, one) => say(row.cells[1], count(one.keys)),
+    build: ({ name, prefix }) => line(link(name, () => go([...shownTrail, { view, name, prefix }])), "num", "num"),
+    update: (row, one) => {
+      const bytes = one.bytes ?? sizes.get(one.prefix);
+      say(row.cells[1], count(one.keys));
+      say(row.cells[2], bytes === undefined ? null : size(bytes));
+      row.cells[2].hidden = step === TOP;
+    },
   });
 }
 

@@ -1,7 +1,7 @@
 """Shows what calls cost: as spans, as warnings, and as counts in a test.
 
-A warning or a span names a method and a field, which are the program's own words. Neither holds a key, an argument or a
-value.
+A warning or a span names a method and a field, which are the program's own words. A warning also names the instance.
+Neither holds a row's key, an argument or a value.
 """
 
 from __future__ import annotations
@@ -16,11 +16,12 @@ from time import perf_counter
 from typing import TYPE_CHECKING, Final
 
 from quorate.replicated.calls.call import Invocation, MethodCall
-from quorate.replicated.calls.statistics import count_call, names_of, rows_read
+from quorate.replicated.calls.statistics import count_call, rows_read
 from quorate.replicated.encoding.layout import field_of
 from quorate.replicated.transactions.transaction import Scan
+from storage.kv.messages.layout import instance_of, names_in
 from transport.client.errors import ClientError
-from transport.method_stats import MethodTable
+from transport.method_stats import NAME_CHARS_MAX, MethodTable
 from transport.telemetry import tracing
 from transport.telemetry.logs import logger
 
@@ -120,11 +121,11 @@ def is_observed() -> bool:
     return any(_counts.get()) or tracing.is_on()
 
 
-def check_short_query(label: str, took_s: float, waited_s: float) -> None:
+def check_short_query(label: str, scope: str, took_s: float, waited_s: float) -> None:
     """Warn of a slow query on the short path, which has no meter. waited_s: how long its one fetch took."""
     if took_s >= SLOW_S:
         cause = Cause.METHOD if waited_s < took_s / 2 else Cause.CLUSTER
-        _warn_once(label, cause, took_s, (1, 1, 0), running_s=took_s - waited_s)
+        _warn_once(label, scope, cause, took_s, (1, 1, 0), running_s=took_s - waited_s)
 
 
 def start_meter(call: MethodCall) -> float:
@@ -156,10 +157,10 @@ def stop_meter(
                 count.commits += call.commits
                 count.runs += call.runs
     if statistics is not None:
-        count_call(statistics, names_of(scope, call.label), call, took_s, error)
+        count_call(statistics, scope, call, took_s, error)
     is_costly = call.conflicts or call.fetches >= MANY_FETCHES or took_s >= SLOW_S
     if is_costly and (cause := _cause(call, took_s, error)):
-        _warn(call, took_s, cause)
+        _warn(call, scope, took_s, cause)
 
 
 def _attributes(call: MethodCall) -> dict[str, str | int]:
@@ -256,7 +257,7 @@ def _advice(call: MethodCall, cause: Cause) -> str:
     return text[:1].upper() + text[1:]
 
 
-def _warn(call: MethodCall, took_s: float, cause: Cause) -> None:
+def _warn(call: MethodCall, scope: str, took_s: float, cause: Cause) -> None:
     is_built_in = isinstance(call.method, Invocation) and call.method.is_built_in
     if (call.label, cause) in _warned or (is_built_in and cause is not Cause.CLUSTER):
         return
@@ -265,14 +266,17 @@ def _warn(call: MethodCall, took_s: float, cause: Cause) -> None:
     details = {"field": field, "table": table, "rows": scan.rows, "running_s": call.running_s}
     # An interrupted call may still be running in another thread, which changes its transaction.
     with suppress(RuntimeError):
-        _warn_once(call.label, cause, took_s, counts, advice=_advice(call, cause), **details)
+        _warn_once(call.label, scope, cause, took_s, counts, advice=_advice(call, cause), **details)
 
 
-def _warn_once(label: str, cause: Cause, took_s: float, counts: tuple[int, int, int], **details: object) -> None:
+def _warn_once(
+    label: str, scope: str, cause: Cause, took_s: float, counts: tuple[int, int, int], **details: object
+) -> None:
     first = object()
     if _warned.setdefault((label, cause), first) is first:
-        form = "%s took %.2f s (runs: %d, fetches: %d, lost commits: %d); %s. This is logged once"
-        _log.warning(form, label, took_s, *counts, cause.format(**details))
+        place = f" in the instance {names_in(scope)[1][:NAME_CHARS_MAX]!r}" if instance_of(scope.encode()) else ""
+        form = "%s took %.2f s%s (runs: %d, fetches: %d, lost commits: %d); %s. This is logged once"
+        _log.warning(form, label, took_s, place, *counts, cause.format(**details))
 
 
 def traced_for(calls: list[MethodCall]) -> AbstractContextManager[None]:

@@ -29,20 +29,22 @@ def rows_read(run: Transaction) -> int:
     return len(run.read) + scanned
 
 
-def count_call(counts: MethodTable, names: Names, call: MethodCall, took_s: float, error: BaseException | None) -> None:
-    """Count a call, and the jobs that its commit took along."""
+def count_call(counts: MethodTable, scope: str, call: MethodCall, took_s: float, error: BaseException | None) -> None:
+    """Count a call, and the jobs that its commit took along. scope: the prefix of its instance."""
+    names = names_of(scope, call.label)
     if call.followers:
         followers, call.followers = call.followers, ()
         committed = () if error is not None else call.transaction.pending.writes
         runs = [job.transaction for job in followers if job.guard and job.guard.key in committed and job.runs]
         took_s /= 1 + len(runs)  # One consumer has handled all of these jobs in that time.
         for run in runs:
-            counts.count(names, took_s, rows_read(run), len(run.writes), 0)
+            counts.count(names, took_s, rows_read(run), len(run.writes), 0, None, scope)
     if error is None and not call.was_turned_back:
         run = call.transaction
-        counts.count(names, took_s, rows_read(run) if run.scanned else len(run.read), len(run.writes), call.fetches)
+        read = rows_read(run) if run.scanned else len(run.read)
+        counts.count(names, took_s, read, len(run.writes), call.fetches, None, scope)
         return
     read = rows_read(call.transaction) if call.runs else 0
     written = len(call.transaction.writes) if error is None else 0
     trouble = isinstance(error, Exception), call.conflicts, field_of(call.contested)[:NAME_CHARS_MAX]
-    counts.count(names, took_s, read, written, call.fetches, trouble)
+    counts.count(names, took_s, read, written, call.fetches, trouble, scope)

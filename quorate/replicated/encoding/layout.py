@@ -13,13 +13,13 @@ from datetime import UTC, date, datetime
 from enum import Enum
 from operator import call
 from typing import Any, NewType, get_args, get_origin
-from urllib.parse import quote, unquote
+from urllib.parse import unquote
 from uuid import UUID
 
 from msgspec import ValidationError, convert
 
 from quorate.replicated.encoding.values import real_class
-from storage.kv.messages.layout import instance_folder, key_path_of
+from storage.kv.messages.layout import instance_folder, key_path_of, stored_name
 from storage.kv.messages.row_keys import (
     DIGITS,
     INT_END,
@@ -52,8 +52,7 @@ def path_segment(name: object, of: str) -> str:
         raise TypeError(f"the name of {of} must be a str, not {type(name).__name__}")
     if not name:
         raise ValueError(f"the name of {of} must not be empty")
-    # HTTP clients remove "." and ".." from a path.
-    return name.replace(".", "%2E") if name in (".", "..") else quote(name, safe="@")
+    return stored_name(name)
 
 
 def _datetime_text(key: datetime) -> str:

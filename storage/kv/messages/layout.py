@@ -29,6 +29,7 @@ from __future__ import annotations
 
 import re
 from typing import Final, NamedTuple
+from urllib.parse import quote, unquote
 
 ROOT: Final = "replicated/"
 
@@ -98,6 +99,18 @@ class KeyPath(NamedTuple):
 def instance_folder(name: str, instance: str) -> str:
     """The prefix of all keys of an instance, whose names are already escaped."""
     return f"{ROOT}{name}/{instance}/"
+
+
+def stored_name(name: str) -> str:
+    """The name of a class or an instance as one segment of a key."""
+    # HTTP clients remove "." and ".." from a path.
+    return name.replace(".", "%2E") if name in (".", "..") else quote(name, safe="@")
+
+
+def names_in(prefix: str) -> tuple[str, str]:
+    """The names of the class and the instance in an instance's prefix, as the program spells them."""
+    _, name, instance = prefix.split("/")[:3]
+    return unquote(name), unquote(instance)
 
 
 def key_path_of(key: str) -> KeyPath | None:

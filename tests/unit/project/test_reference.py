@@ -41,6 +41,7 @@ def test_the_reference_is_up_to_date(file: str, made: Callable[[], str]) -> None
 
 
 MET_BY_NOBODY = {
+    "SUM_MAX",
     "ACCUSERS_MAX",
     "AGE_S_MAX",
     "CLAIMS_MAX",

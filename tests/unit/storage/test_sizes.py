@@ -8,8 +8,9 @@ from msgspec import Struct
 from quorate import Queue, Replicated, Table, Topic, command
 from quorate.memory import MemoryClient
 from quorate.memory import memory_of as store_of
-from storage import sizes
+from storage import instance_sizes, sizes
 from storage.growth import memory_of
+from storage.instance_sizes import InstanceSurvey
 from storage.kv.state.pages import CompressedPage
 from storage.kv.state.sorted_map import Budget, SortedMap
 from storage.sizes import Survey
@@ -172,6 +173,54 @@ def test_large_rows_do_not_make_a_survey_unpack_more_pages(client, monkeypatch):
     monkeypatch.setattr(CompressedPage, "unpack", lambda page: unpacked.append(page) or unpack(page))
     assert estimate(client)["photos"].rows == pytest.approx(500, rel=0.1)
     assert len(unpacked) < 60
+
+
+def by_instance(client, span=(b"", b"\xff"), within=(b"",), for_quota=False):
+    survey = InstanceSurvey(span, within, for_quota=for_quota)
+    for _ in survey.steps(keys_of(client)):
+        pass
+    return {instance.prefix.split(b"/")[2].decode(): instance for instance in survey.largest()}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_packed", [False, True])
+def test_instances_are_measured_with_their_indexes(client, monkeypatch, is_packed):
+    monkeypatch.setattr("storage.kv.state.index_maps.OPEN_MAX", 4)
+    keys, rows = keys_of(client), {"a": 40, "b": 400, "c": 3, "d": 120}
+    charged = {}
+    for name, count in rows.items():
+        before = keys.charged_bytes
+        Mixed.on(client, name).use_indexes()
+        Mixed.on(client, name).fill(0, count)
+        keys.indexes.catch_up()
+        charged[name] = keys.charged_bytes - before
+    if is_packed:
+        keys.records.pack()
+    client.kv.put("replicated/mixed/a/packed/00000000000000000001", '"rewritten"')
+    in_memory, under_quota = by_instance(client), by_instance(client, for_quota=True)
+    assert [*in_memory] == [*under_quota] == ["b", "d", "a", "c"]
+    for name in rows:
+        prefix = f"replicated/mixed/{name}".encode()
+        assert in_memory[name].keys == keys.count((prefix + b"/", prefix + b"0"))
+        assert 0 < in_memory[name].index_size < in_memory[name].size
+    for name in "bd":
+        assert under_quota[name].size == pytest.approx(charged[name], rel=0.2)
+
+
+def test_the_largest_instances_are_found_among_more_than_are_kept_and_within_the_rights(client, monkeypatch):
+    monkeypatch.setattr(instance_sizes, "INSTANCES_MAX", 20)
+    for number in range(1_500):
+        client.kv.put(f"replicated/c/{number}/note", bytes({7: 30_000, 1_234: 20_000}.get(number, 1)))
+    client.kv.put("replicated/c/erased/.keys/rows", bytes(90_000))
+    keys_of(client).records.pack()
+    assert [*by_instance(client)][:2] == ["7", "1234"]
+    assert len(by_instance(client)) <= 20
+    assert {*by_instance(client, within=(b"replicated/c/3/", b"replicated/c/7/no", b"replicated/c/999"))} == {
+        "3",
+        "999",
+    }
+    assert {*by_instance(client, span=(b"replicated/c/70/", b"replicated/c/7010"))} == {"70", "700", "701"}
+    assert by_instance(client, within=()) == {}
 
 
 def test_the_store_may_shrink_between_steps(client):

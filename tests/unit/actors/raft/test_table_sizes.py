@@ -41,7 +41,7 @@ def test_neither_an_innocent_table_nor_a_small_segment_is_named(keys):
 
 
 def test_an_emptied_table_is_no_longer_named(monkeypatch):
-    monkeypatch.setattr(table_sizes, "_REST", 1e9)
+    monkeypatch.setattr(table_sizes, "REST", 1e9)
     assert "'b/'" in warning_after({"a/1": 400_000, "b/1": 300_000}, {"a/1": 0})
 
 

@@ -3,15 +3,17 @@
 from math import inf, nan
 from pathlib import Path
 
+from msgspec import defstruct
 from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
 from actors.config import NodeConfig
-from actors.gateway.operations.methods import method_samples, methods_report
+from actors.gateway.operations.methods import instances_report, method_samples, methods_report
 from actors.http.metrics import exposition
 from tests.unit.actors.gateway.fakes import Server
 from tests.unit.actors.runtime.virtual_time import story
-from transport.method_stats import CONTESTED_MAX, METHODS_MAX, REPORT, MethodReport, MethodTable
+from transport.instance_stats import INSTANCES_MAX
+from transport.method_stats import CONTESTED_MAX, METHODS_MAX, REPORT, MethodReport, MethodStats, MethodTable
 from transport.protocol import encode_payload
 from transport.util.decoding import decoder
 
@@ -47,6 +49,38 @@ def test_methods_over_the_limit_share_one_row():
     rows = summed(*table.take(), calls("late", 1), calls("m0", 1))
     assert len(rows) == METHODS_MAX + 1
     assert [(row["method"], row["calls"]) for row in rows[:2]] == [("", 11), ("m0", 2)]
+
+
+def test_an_instance_that_becomes_busy_late_is_found_in_bounded_memory():
+    table = MethodTable()
+
+    def call(instance, took_s):
+        table.count(("desk", "book"), took_s, 0, 0, 0, scope=f"replicated/desk/{instance}/")
+
+    for number in range(INSTANCES_MAX):
+        call(f"early{number}", 20)
+    for number in range(40 * INSTANCES_MAX):
+        call(number, 1)
+        if number % 100 == 0:
+            call("late", 1)
+        assert len(table.instances.rows) <= INSTANCES_MAX
+    busiest = instances_report(table.take_report().instances, [])["instances"][0]
+    assert busiest["instance"] == "late"
+    assert 300 < busiest["calls"] <= 410
+
+
+def test_a_long_name_or_a_call_without_an_instance_leaves_the_report_valid_also_for_the_previous_release():
+    counts, unsent = MethodTable(), MethodTable()
+    for scope in ("", "replicated/desk/", f"replicated/desk/{'x' * 1_000}/"):
+        counts.count(("desk", "book"), -1, 0, 0, 0, scope=scope)
+    unsent.add_report(counts.take_report())
+    payload = encode_payload(unsent.take_report())
+    (row,) = instances_report(decoder(MethodReport)(payload).instances, [])["instances"]
+    assert (row["instance"][:3], row["calls"], row["total_s"]) == ("xxx", 1, 0)
+
+    old_row = defstruct("OldRow", MethodStats.__struct_fields__[:9], array_like=True)
+    old_report = defstruct("OldReport", [("methods", list[old_row])], forbid_unknown_fields=True)
+    assert sum(decoder(old_report)(payload).methods[0].buckets) == 3
 
 
 def test_a_table_that_becomes_hot_late_is_still_named():

@@ -1,0 +1,120 @@
+"""Says which instances fill the store, for `sizes --instances` and the status page.
+
+Readers differ in their rights and in the instances that they look at, so each question has a survey of its own
+(storage/instance_sizes.py). The surveys take turns in short steps, and the latest results are kept.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from time import monotonic
+from typing import Any, Final
+
+from msgspec import Struct
+
+from actors.raft.table_sizes import LISTED_MAX, REST, run_survey
+from actors.runtime.actor import Context, Sender
+from storage.instance_sizes import InstanceSize, InstanceSurvey
+from storage.kv.messages.keys import key_bytes, key_text, prefix_span
+from storage.kv.messages.layout import ROOT, names_in
+from storage.kv.state.keyspace import Keyspace
+from storage.quota import Quota
+from transport.wire import Json, message
+
+QUESTIONS_MAX: Final = 16
+_REST_MAX_S: Final = 60.0
+"""A survey runs only on request, and whoever has erased a large instance wants to see the effect."""
+
+
+class InstanceQuestion(Struct, frozen=True, forbid_unknown_fields=True):
+    """The instances from those under the prefix `first` to those under `last`, for a reader of `prefixes`."""
+
+    first: str = ROOT
+    last: str = ROOT
+    prefixes: tuple[str, ...] = ("",)
+
+
+@message("raft.instance_sizes")
+class InstanceSizesRequest(Struct, frozen=True):
+    """Asks for the largest instances. After `wait_s`, an older result will do."""
+
+    question: InstanceQuestion
+    wait_s: float
+
+
+@dataclass
+class _Answer:
+    largest: list[InstanceSize] | None = None
+    revision: int = -1
+    begun_at: float = 0.0
+    due_at: float = 0.0
+    surveying: asyncio.Task[None] | None = None
+
+
+class InstanceSizes:
+    """The measurements of one server. keyspace: gives the store, or None while the store is loading."""
+
+    def __init__(self, context: Context, keyspace: Callable[[], Keyspace | None], quota: Quota) -> None:
+        self._context, self._keyspace, self._quota = context, keyspace, quota
+        self._answers: dict[InstanceQuestion, _Answer] = {}
+        self._turn = asyncio.Lock()
+
+    async def answer(self, request: InstanceSizesRequest, sender: Sender) -> None:
+        """Reply with the report of `sizes.instances`, or with None if there is no result yet."""
+        answer = self._refreshed(request.question)
+        if answer.surveying:
+            await asyncio.wait([answer.surveying], timeout=request.wait_s)
+        self._context.reply(sender, Json(self._report(answer)))
+
+    def _refreshed(self, question: InstanceQuestion) -> _Answer:
+        """Begin a survey, unless the last result will do or too many surveys are running."""
+        answer = self._answers.pop(question, None) or _Answer()
+        if len(self._answers) == QUESTIONS_MAX:
+            idle = [asked for asked, kept in self._answers.items() if not kept.surveying]
+            if not idle:
+                return answer
+            del self._answers[idle[0]]
+        self._answers[question] = answer
+        keys = self._keyspace()
+        if keys is not None and not answer.surveying and monotonic() >= answer.due_at:
+            answer.surveying = self._context.spawn(self._survey(keys, question, answer), name="sizes")
+        return answer
+
+    async def _survey(self, keys: Keyspace, question: InstanceQuestion, answer: _Answer) -> None:
+        span = key_bytes(max(question.first, ROOT)), prefix_span(key_bytes(question.last))[1]
+        survey = InstanceSurvey(span, tuple(map(key_bytes, question.prefixes)), for_quota=bool(self._quota.limit))
+        revision, begun_at = keys.revision, monotonic()
+        try:
+            worked_s = await run_survey(survey.steps(keys), lambda: self._keyspace() is keys, self._turn)
+        finally:
+            answer.surveying = None
+        if worked_s is None:
+            answer.largest = None
+            return
+        answer.largest, answer.revision, answer.begun_at = survey.largest()[:LISTED_MAX], revision, begun_at
+        answer.due_at = monotonic() + min(REST * worked_s, _REST_MAX_S)
+
+    def _report(self, answer: _Answer) -> dict[str, Any] | None:
+        keys = self._keyspace()
+        if keys is None or answer.largest is None:
+            return None
+        return {
+            "instances": [*map(_line, answer.largest)],
+            "is_compressed": not self._quota.limit,
+            "age_s": 0.0 if keys.revision == answer.revision else round(monotonic() - answer.begun_at, 1),
+        }
+
+
+def _line(instance: InstanceSize) -> dict[str, Any]:
+    prefix = key_text(instance.prefix)
+    class_name, name = names_in(prefix)
+    return {
+        "class": class_name,
+        "instance": name,
+        "prefix": prefix,
+        "keys": round(instance.keys),
+        "bytes": max(0, round(instance.size)),
+        "index_bytes": max(0, round(instance.index_size)),
+    }

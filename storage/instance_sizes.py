@@ -1,0 +1,134 @@
+"""Finds the largest instances of replicated classes, and measures their keys, values and indexes.
+
+The survey of tables (sizes.py) reads a sample, which says little about one instance among thousands. This one visits
+every block in its range, but it unpacks a page only if an instance ends there, because an instance's keys are adjacent.
+Deadlines and leases are left out, because they are not ordered by instance.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final
+
+from msgspec import Struct
+
+from storage.kv.messages.keys import Span, prefix_span
+from storage.kv.messages.layout import KEY_COUNTERS, instance_of
+from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.map_block import MapBlock
+from storage.sizes import MapWalk, Piece
+
+INSTANCES_MAX = 2_000
+"""A survey that has found more instances forgets all but the larger half of this number."""
+
+_KEY_COUNTERS: Final = KEY_COUNTERS.encode()
+
+
+class InstanceSize(Struct, gc=False):
+    """What one instance takes."""
+
+    prefix: bytes
+    keys: float = 0
+    size: float = 0
+    index_size: float = 0
+    """The part of `size` that its indexes take."""
+    exists: bool = False
+    """Whether it has more than the counters of `Table.add`, which outlive their instance."""
+
+
+class InstanceSurvey:
+    """One measurement of the instances that lie in `span`, and wholly under one of the prefixes in `within`."""
+
+    def __init__(self, span: Span, within: tuple[bytes, ...], *, for_quota: bool) -> None:
+        self._within, self._for_quota = within, for_quota
+        self._start = max(span[0], min(within, default=span[1]))
+        self._end = min(span[1], max((prefix_span(prefix)[1] for prefix in within), default=span[0]))
+        self._instances: dict[bytes, InstanceSize] = {}
+
+    def largest(self) -> list[InstanceSize]:
+        """The instances that were found, beginning with the largest."""
+        found = (instance for instance in self._instances.values() if instance.exists)
+        return sorted(found, key=lambda instance: (-instance.size, instance.prefix))
+
+    def steps(self, keys: Keyspace) -> Iterator[None]:
+        """Go through the store. A step handles at most one block. Raises DamagedPageError."""
+        for pieces in _InstanceWalk(keys.records, for_quota=self._for_quota).between(self._start, self._end):
+            for key, pairs, size in pieces:
+                self._add(key, size, pairs=pairs)
+            self._forget_smaller()
+            yield
+        for key, size in keys.indexes.sizes(for_quota=self._for_quota):
+            self._add(key, size, is_index=True)
+            self._forget_smaller()
+            yield
+        if not self._for_quota:
+            overhead = keys.indexes.overhead_bytes()
+            for pieces in _InstanceWalk(keys.indexes.closed).between(self._start, self._end):
+                for key, pairs, size in pieces:
+                    self._add(key, size + pairs * overhead, is_index=True)
+                self._forget_smaller()
+                yield
+
+    def _add(self, key: bytes, size: float, *, pairs: float = 0, is_index: bool = False) -> None:
+        prefix = instance_of(key)
+        if not (self._start <= prefix < self._end and prefix.startswith(self._within)):
+            return
+        if (instance := self._instances.get(prefix)) is None:
+            instance = self._instances[prefix] = InstanceSize(prefix)
+        instance.keys += pairs
+        instance.size += size
+        instance.index_size += size if is_index else 0
+        instance.exists |= not key.startswith(_KEY_COUNTERS, len(prefix))
+
+    def _forget_smaller(self) -> None:
+        if len(self._instances) > INSTANCES_MAX:
+            unfinished = self._instances[max(self._instances)]  # It may go on in the next block.
+            larger = sorted(self._instances.values(), key=lambda instance: -instance.size)[: INSTANCES_MAX // 2]
+            self._instances = {instance.prefix: instance for instance in (*larger, unfinished)}
+
+
+class _InstanceWalk(MapWalk):
+    """Divides one sorted map among the instances."""
+
+    def between(self, start: bytes, end: bytes) -> Iterator[Iterable[Piece]]:
+        """The pieces of each block that overlaps a range."""
+        for low, high, block in self._pairs.walk_blocks():
+            if low >= end:
+                return
+            if high and high <= start:
+                yield ()
+            elif _is_one_instance(low, high):
+                yield [self._whole(low, block)] if block.count else ()
+            else:
+                yield self._pieces(block, high)
+
+    def _pieces(self, block: MapBlock, end: bytes) -> Iterator[Piece]:
+        yield from _by_instance(sorted(block.hot), block.hot, self._ratio)
+        for number, page in enumerate(block.pages, 1):
+            page_end = block.pages[number].first if number < len(block.pages) else end
+            content = page.content_bytes()
+            size = self._packed_size(page.memory(), content)
+            if page.is_large or (_is_one_instance(page.first, page_end) and not block.stale):
+                yield Piece(page.first, page.count, size)
+            else:
+                pairs = page.unpack()
+                yield from _by_instance([key for key in pairs if key not in block.stale], pairs, size / content)
+
+
+def _is_one_instance(start: bytes, end: bytes) -> bool:
+    prefix = instance_of(start)
+    # A piece is known by one key, and a counter would not show that the instance exists.
+    return bool(prefix) and end.startswith(prefix) and not start.startswith(_KEY_COUNTERS, len(prefix))
+
+
+def _by_instance(keys: list[bytes], values: Mapping[bytes, bytes], size_per_byte: float) -> Iterator[Piece]:
+    """One piece for each instance among some sorted keys."""
+    start = 0
+    while start < len(keys):
+        prefix = instance_of(keys[start])
+        end = bisect_left(keys, prefix_span(prefix)[1], start) if prefix else start + 1
+        own = keys[start:end]
+        content = sum(map(len, own)) + sum(map(len, map(values.__getitem__, own)))
+        yield Piece(own[-1], len(own), content * size_per_byte)
+        start = end

@@ -20,7 +20,7 @@ Commands for a running server:
 - join_leave.py: `join`, `leave` and `force-leave`
 - members.py, tags.py, events.py, raft.py, actors.py, keys.py: members, events, Raft, actors and cluster keys
 - kv.py, verify.py, replicas.py: the key-value store, comparing its replicas, and choosing among them
-- backups/: `backup` and `restore`
+- backups/, restore/: `backup` and `restore`
 - exports/: `export` and `import`
 - move/: `move` copies a running etcd into Quorate, or back
 - locks.py, lock_guardian.py: `lock`, `elect` and `lease`, and the process between `lock` and its command

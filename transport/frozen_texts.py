@@ -223,3 +223,8 @@ MSGSPEC_AT_TOKEN: Final = "`$.token`"
 PYDANTIC_HIDDEN_SECRET: Final = "'**********'"
 TOML_PLACE: Final = r"\(at line (\d+), column (\d+)\)"
 TOML_BAD_VALUE: Final = "Invalid value", "Expected newline"
+
+# --- since 0.12.0: results of commands --------------------------------------------------------------------------------
+
+NOT_AN_INSTANCE: Final = "the prefix of an instance has the form replicated/CLASS/INSTANCE/"
+QUEUE_BEING_RESTORED: Final = "the instance of queue {} is being restored"

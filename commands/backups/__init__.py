@@ -1,10 +1,8 @@
-"""The commands `backup` and `restore`.
+"""The command `backup`, and what all commands need that read backups.
 
 - backup.py, backup_source.py: `backup`, and reading a cluster at one revision
-- locations.py: folders and buckets as the FILE of both; moment.py: the time of `restore --at`
-- key.py: their option --backup-key
-- restore.py: `restore` checks a backup, and chooses one of the ways below
-- restore_keys.py, restore_batches.py: the key-value store, all at once or by ordinary writes
-- restore_state.py: a program's own state machine
-- restore_upload.py: sending a backup through the log
+- locations.py: folders and buckets as the FILE of these commands; moment.py: the time of `--at`
+- opening.py: opens the backup that a FILE means
+- key.py: the option --backup-key
+- restore_upload.py: sending a backup through the log, and having the cluster ship its writes
 """

@@ -163,18 +163,33 @@ class ClusterConnection:
         """Have a cluster that ships its changes save its state before a restore, and the result after it."""
         before = self.ship() if self.ask(lambda client: client.call("status")).get("backups") else None
         if before is not None and before.why_not:
-            why = escaped(before.why_not)
-            say(
-                "warning: the latest writes have not reached the backup target, so they may be missing if you undo "
-                f"the restore: {why}",
-                err=True,
-            )
+            self.warn_unshipped(before)
         yield
         if before is None:
             return
-        after = self.ship(base_s=0.0, slow_s=0.0 if before.why_not else SLOW_S)
+        after = self.ship_again(before)
         if not before.why_not:
-            self._say_undo(before, after or before, is_atomic=is_atomic)
+            # Programs have written on until the commit, which breaks the log.
+            at = max(before.at, (after or before).before_break) if is_atomic else before.at
+            # Where changes are shipped, only a key file for some prefixes needs batches. It cannot replace the store.
+            self.say_undo(before.target, at, self.server.key_file if is_atomic else "KEY_FOR_ALL_PREFIXES")
+        self.wait_until_saved(after)
+
+    @staticmethod
+    def warn_unshipped(before: Saved) -> None:
+        """Say why the state before a restore is not at the target."""
+        say(
+            "warning: the latest writes have not reached the backup target, so they may be missing if you undo "
+            f"the restore: {escaped(before.why_not)}",
+            err=True,
+        )
+
+    def ship_again(self, before: Saved) -> Saved | None:
+        """Ship the result of a restore, without waiting for a whole backup or for a target that has failed before."""
+        return self.ship(base_s=0.0, slow_s=0.0 if before.why_not else SLOW_S)
+
+    def wait_until_saved(self, after: Saved | None) -> None:
+        """Wait for a whole backup if the result of a restore needs one, and warn if the result is not at the target."""
         if after and after.is_coming:
             after = self.ship()
         if after and after.why_not:
@@ -185,12 +200,9 @@ class ClusterConnection:
                 err=True,
             )
 
-    def _say_undo(self, before: Saved, after: Saved, *, is_atomic: bool) -> None:
-        # Programs have written on until the commit, which breaks the log.
-        at = max(before.at, after.before_break) if is_atomic else before.at
-        # Where changes are shipped, only a key file for some prefixes needs batches. It cannot replace the store.
-        key = self.server.key_file if is_atomic else "KEY_FOR_ALL_PREFIXES"
-        words = ["quorate", "restore", before.target, "--at", moment_text(at), "--replace"]
+    def say_undo(self, target: str, at: float, key: object, *options: str) -> None:
+        """Print the command that goes back to a time. key: the key file for it."""
+        words = ["quorate", "restore", target, "--at", moment_text(at), "--replace", *options]
         for option, file in ("--key", key), ("--backup-key", backup_key_file()):
             if file:
                 words += option, str(file)

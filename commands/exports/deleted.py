@@ -13,6 +13,7 @@ from typing import BinaryIO, Final
 
 from commands.backups.backup_source import ProgressLine
 from commands.backups.locations import backups_at, lease_at, scratch_file, why_latest_is_gone
+from commands.common.instance_names import SeenInstances
 from commands.common.printing import say
 from commands.exports.rows import Shapes, is_passing, is_schema
 from storage.backup.chain import moment_text
@@ -40,9 +41,17 @@ _LEASED: Final = 1
 
 @contextmanager
 def deleted_rows(
-    target: Target, since: float, until: float | None, prefixes: tuple[str, ...], shapes: Shapes
+    target: Target,
+    since: float,
+    until: float | None,
+    prefixes: tuple[str, ...],
+    shapes: Shapes,
+    instances: tuple[str, ...] = (),
 ) -> Iterator[BinaryIO]:
-    """A backup of these rows. It adds their shapes to `shapes`, and warns of what the target does not know."""
+    """A backup of these rows. It adds their shapes to `shapes`, and warns of what the target does not know.
+
+    instances: those among the prefixes that must have had data in that time.
+    """
     lease = lease_at(target)
     if why := why_latest_is_gone(lease, backups_at(target)):
         say(f"warning: {why}", err=True)
@@ -53,6 +62,7 @@ def deleted_rows(
                     ledger = _Ledger(database, prefixes, shapes, progress)
                     timeline = Timeline(target, scratch_file, ledger, until, lease.shipped if lease else 0)
                     head = asyncio.run(timeline.run(since))
+                ledger.seen.check(instances, "that span of the backups")
                 ledger.write(file, head)
                 say(f"read the changes up to {moment_text(head.made_at)} at {escaped(str(target))}", err=True)
                 for warning in (*map(_gap_text, timeline.gaps), *ledger.warnings()):
@@ -90,6 +100,7 @@ class _Ledger:
         database.executescript(_SCHEMA)
         self._database, self._prefixes, self._shapes, self._progress = database, prefixes, shapes, progress
         self._run = database.execute
+        self.seen = SeenInstances(prefixes)
         self._loads = self._bytes = 0
 
     async def load(self, state: BackupReader | Overlaid) -> None:
@@ -135,6 +146,7 @@ class _Ledger:
 
     def _note(self, key: str, value: bytes) -> None:
         self._shapes.add(key, value)
+        self.seen.note(key)
         self._bytes += len(key) + len(value)
 
     def _delete(self, at: float, where: str, *arguments: object) -> int:

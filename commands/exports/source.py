@@ -13,12 +13,14 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 from msgspec import convert
 
 from commands.backups.backup_source import BackupSource, ProgressLine
+from commands.common.instance_names import shown_name
 from commands.common.remote import Remote
-from commands.exports.rows import ExportRow, check_server
+from commands.exports.rows import ExportRow, check_server, restored_among
 from storage.backup.file_format import BackupPage, BackupWriter, Head
 from storage.kv.messages.commit_protocol import Fetch
 from storage.kv.messages.etcd_protocol import DeadlinesRequest, EtcdError, RangeFrom, RangePage, RangeRequest
 from storage.kv.messages.keys import Span, key_bytes, key_text, prefix_span
+from storage.kv.messages.layout import BEING_RESTORED, instance_of
 from storage.kv.messages.protocol import Failed, decode_result, encode, etcd_result
 from storage.kv.state.records import deadline_of
 from transport.client.errors import NotFound
@@ -40,8 +42,12 @@ class PrefixSource(BackupSource):
     def __init__(self, remote: Remote, prefixes: Iterable[str], *, is_limited: bool) -> None:
         super().__init__(remote)
         self._pages = _ranged if is_limited else _viewed
+        self._prefixes = tuple(prefixes)
+        # A view has to show whether a table's instance is being restored. With a limited key, a fetch tells that.
+        instances = [] if is_limited else [instance_of(key_bytes(prefix)) for prefix in self._prefixes]
+        markers = [instance + BEING_RESTORED.encode() for instance in instances if instance]
         self._spans: list[Span] = []
-        for span in sorted(prefix_span(key_bytes(prefix)) for prefix in prefixes):
+        for span in sorted(map(prefix_span, [*map(key_bytes, self._prefixes), *markers])):
             if not self._spans or span[0] >= self._spans[-1][1]:
                 self._spans.append(span)
 
@@ -57,6 +63,11 @@ class PrefixSource(BackupSource):
         head = Head(first.revision, status["cluster_id"], now.wall_ms / 1000, __version__, doubt=doubt)
         writer = BackupWriter(file, head)
         for _, rows, leased in chain([first], pages):
+            for row in rows:
+                if mixed := restored_among(row.key, self._prefixes):
+                    raise NotFound(
+                        f"{shown_name(mixed)} is being restored. Run the command again when that has finished"
+                    )
             deadlines = {row.key: row.deadline for row in rows if row.deadline}
             writer.add([row[:2] for row in rows], dict.fromkeys(leased, 1), None, deadlines)
             progress.show(writer.keys, writer.bytes)

@@ -1,7 +1,7 @@
 """The file of a backup: every key with its value, as they were at one revision.
 
 It is written and read as a stream. commands/backups/backup.py and actors/etcd/snapshot.py write it, and
-commands/backups/restore.py reads it.
+commands/restore/command.py reads it.
 
     QUORATE BACKUP 1\n                      the format and its version
     blocks, each: length, CRC-32, payload   both big-endian, 4 bytes; the payload is MessagePack

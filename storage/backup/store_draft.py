@@ -47,6 +47,7 @@ from storage.kv.state.records import (
     value_of,
     with_deadline,
 )
+from storage.kv.state.restoring import restores_of
 from storage.levels import BUILD_LEVEL, DEADLINES_LEVEL, LEVEL, PIECES_LEVEL, SURVEY_LEVEL
 from transport import frozen_texts
 from transport.util.decoding import decoder
@@ -258,7 +259,7 @@ class Draft:
         store, plan = self._store, self._plan
         if plan.mode == "add" and self._overwritten:
             return frozen_texts.RESTORED_KEY_EXISTS
-        if store.sweeps:
+        if store.sweeps or restores_of(store).replacing:
             return frozen_texts.DELETE_IN_PROGRESS
         if 0 < plan.quota < self.size:
             return frozen_texts.STORE_FULL

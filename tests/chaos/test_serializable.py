@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from functools import partial
 from pathlib import Path
 from random import Random
 from time import monotonic_ns
 
 import pytest
 
+from quorate import SyncClient
 from quorate.testing import Servers
 from tests.serializability.callers import call_in_every_way, check_against, read_history
 from tests.serializability.checker import Call
-from tests.serializability.venue import EVERYTHING
+from tests.serializability.venue import EVERYTHING, Annex
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM
+from tests.support.instance_restores import InstanceRestore
 from tests.support.process import Process, stop_all
 from tests.support.waiting import pass_time, wait_until
 
@@ -133,6 +136,46 @@ def test_processes_under_kills_pauses_and_a_restore(
             callers.wait_for_commits()
     finally:
         stop_all(callers.processes)
+    check_against(addresses, callers.history(), callers.undone)
+    cluster.same_state()
+    cluster.check_no_alarm()
+
+
+@pytest.mark.long
+@pytest.mark.alone
+def test_restores_of_one_instance_under_faults(
+    cluster: Cluster, seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The command or the servers die amid the replacement. Another instance keeps every write meanwhile."""
+    monkeypatch.setenv("WITHOUT_GOLD", "1")
+    rng, addresses = Random(seed), [server.address for server in cluster.form().servers]
+    callers, paid = Callers(tmp_path, addresses, seed), 0
+
+    def meet(fault: str, command: Process) -> None:
+        nonlocal paid
+        paid += 1
+        assert neighbour.pay_in(0, 1) == paid
+        if fault == "kill command":
+            command.kill()
+        else:
+            inflict(fault, cluster, callers, rng)
+
+    with SyncClient(*addresses, timeout_s=60) as client:
+        neighbour = Annex.on(client, "neighbour")
+        venue = InstanceRestore(client, addresses, tmp_path, "venue/default")
+        try:
+            for fault in rng.sample(["kill command", "kill leader", "kill all servers"], 3):
+                print(fault)
+                callers.wait_for_commits()
+                began = monotonic_ns()
+                venue.back_up()
+                callers.wait_for_commits()
+                venue.restore(partial(meet, fault))
+                callers.undone.append((began, monotonic_ns()))
+            callers.wait_for_commits()
+        finally:
+            stop_all(callers.processes)
+        assert neighbour.total() == paid
     check_against(addresses, callers.history(), callers.undone)
     cluster.same_state()
     cluster.check_no_alarm()

@@ -61,7 +61,7 @@ def test_a_restore_skips_keys_only_in_another_cluster(cluster, tmp_path, monkeyp
     assert first.cli("backup", file).code == 0
     assert order(first) == 2
     if in_batches:
-        monkeypatch.setattr("commands.backups.restore.restore_keys", lambda *_, **__: None)
+        monkeypatch.setattr("commands.restore.command.restore_keys", lambda *_, **__: None)
     for server in first, other:
         assert typed("restore", file, "--replace", "--address", server.address).code == 0
     assert (order(first), order(other)) == (33, 1_000_036)

@@ -2,9 +2,9 @@
 
 import pytest
 
-from commands.backups.restore_batches import restore_batches
-from commands.backups.restore_keys import restore_keys
 from commands.common.remote import Remote
+from commands.restore.batches import restore_batches
+from commands.restore.keys import restore_keys
 from quorate import NotFound, SyncClient
 from storage.backup.file_format import BackupReader, BackupWriter, Head
 from storage.backup.upload import Survey
@@ -99,7 +99,7 @@ def test_a_restore_waits_for_a_large_delete(cluster, tmp_path, monkeypatch, rest
 
     monkeypatch.setattr(Remote, "audit", delete_at_start)
     # The spare parts that search the store for counters would give the delete time to finish.
-    monkeypatch.setattr("commands.backups.restore_keys.PART_KEYS_MAX", 1_000_000)
+    monkeypatch.setattr("commands.restore.keys.PART_KEYS_MAX", 1_000_000)
     with open(written(tmp_path / "b", 2, (counter, b"32")), "rb") as file:
         survey = Survey(BackupReader(file, "it"))
         restore(Remote(server.address, None, DEADLINE_S, "table"), file, survey, force=True, replace=False, owner="")

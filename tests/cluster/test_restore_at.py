@@ -9,9 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 from actors.backups.lease import NAME, decode
-from commands.backups.restore_keys import restore_keys
 from commands.backups.restore_upload import ClusterConnection
 from commands.common.remote import Remote
+from commands.restore.keys import restore_keys
 from quorate import Duplicate, Replicated, SyncClient, Table, command, query
 from storage.backup.chain import moment_text
 from storage.backup.file_format import BackupReader
@@ -19,18 +19,16 @@ from storage.backup.segments import FOLDER, part_name
 from storage.backup.staging import Commit
 from storage.backup.upload import Survey
 from storage.kv.messages.protocol import put
-from tests.support.command import PROGRAM, run
+from tests.support.command import run
+from tests.support.going_back import PATIENTLY, founder, shipped, undo
 from tests.support.guests import APP
 from tests.support.pages import commands
 from tests.support.releases import LEVEL_4, program_of
-from tests.support.server import Server
 from tests.support.shipped import Shipped
 from tests.support.waiting import DEADLINE_S, wait_until
 from transport.client.errors import Refused
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
-
-PATIENTLY = "--timeout", str(DEADLINE_S)
 
 
 @pytest.fixture
@@ -39,30 +37,8 @@ def target(tmp_path):
     return tmp_path / "our backups"
 
 
-def founder(cluster, target, *options, program=PROGRAM):
-    port = cluster.port(len(cluster.servers))
-    server = Server(cluster.folder, f"s{port}", port, "--backup-to", str(target), "--backup-every", "24h", *options)
-    server.program, server.key = program, cluster.key
-    cluster.servers.append(server)
-    server.start()
-    return server
-
-
 def wait_ready(server):
     server.wait_ready()
-
-
-def shipped(server):
-    """A time by which all writes so far are at the target."""
-    wait_until("all is shipped", lambda: (saved := server.ask("backup.ship")) and not saved["why_not"])
-    now = time.time()
-    wait_until("the moment, which is rounded up, is over", lambda: time.time() > now + 0.001)
-    return moment_text(now)
-
-
-def undo(printed):
-    done = run(*shlex.split(printed.partition("to undo it: quorate ")[2].splitlines()[0]), *PATIENTLY)
-    assert (done.code, "warning" in done.err) == (0, False), done
 
 
 def test_a_mistake_is_taken_back_and_so_is_that_restore(cluster, target):

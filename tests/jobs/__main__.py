@@ -1,4 +1,4 @@
-"""`make jobs`: a job service goes through rolling deploys, through faults, and through a soak.
+"""`make jobs`: a job service goes through rolling deploys, faults, restores of one instance, and a soak.
 
 This file has the stages. fleet.py runs their replicas, service.py is the application, and ticks.py judges its schedule.
 """
@@ -20,6 +20,8 @@ import psutil
 from quorate import StoreFull
 from tests.jobs.fleet import Fleet
 from tests.jobs.service import ATTEMPTS, QUEUES
+from tests.support.instance_restores import InstanceRestore
+from tests.support.process import Process
 
 STYLES = "in_blocks", "until_exit", "on_a_loop"
 EXIT_CODES = {"in_blocks": 0, "until_exit": 128 + SIGTERM, "on_a_loop": 128 + SIGKILL}
@@ -27,6 +29,8 @@ EXIT_CODES = {"in_blocks": 0, "until_exit": 128 + SIGTERM, "on_a_loop": 128 + SI
 SHORTEST_S = 0.001
 FULL_S = 15
 """The store stays full for longer than all attempts of a quick job take."""
+RESTORED_JOB_S = 30
+"""Such a job runs both when the backup is made and when it is restored."""
 LARGE = "x" * 200_000
 WAIT_MAX_S = 2
 """Less than a job of the soak blocks or hangs."""
@@ -90,6 +94,51 @@ def faults(fleet, *, longest, **_):
     return f"{deaths} workers were killed, and {refused} jobs met a full store; {ticked}"
 
 
+def restores(fleet, **_):
+    """One instance goes back in time, once with a killed command and once with a killed leader.
+
+    Its later jobs are gone, and each earlier one has its effect once, also one that was running all the while.
+    """
+    fleet.start(STYLES)
+    restored, other = QUEUES
+    instance = InstanceRestore(fleet.client, [one.address for one in fleet.replicas], fleet.folder, f"jobs/{restored}")
+    fleet.restarts_the_dead, killed, undone = True, set(), set()
+
+    def kill_leader(_command):
+        leader = next(one for one in fleet.replicas if one.status()["role"] == "leader")
+        killed.add(fleet.worker_pid(leader))
+        leader.kill()
+
+    for fault in Process.kill, kill_leader:
+        first = len(fleet.jobs)
+        for queue in QUEUES:
+            for seconds in RESTORED_JOB_S, 5, 2, SHORTEST_S:
+                fleet.submit(queue, "sound", seconds)
+        fleet.until("the long job runs", lambda job=first: fleet.story(job))
+        instance.back_up()
+        undone.add(len(fleet.jobs))
+        for queue in QUEUES:
+            fleet.submit(queue, "sound", 1)
+        fleet.go_on(2)
+        instance.restore(fault)
+        fleet.until("all have had an effect", lambda: all(all(fleet.effects_in(one).values()) for one in QUEUES), 300)
+        fleet.expect(fleet.story(first).count("began") > 1, "a job that was running has kept its claim")
+
+    effects = fleet.effects_in(restored) | fleet.effects_in(other)
+    # A handler that is killed right after its effect runs again.
+    spared = {job for job in effects if not any(note.pid in killed for note in fleet.notes[job])}
+    fleet.expect_none("were lost", fleet.jobs.keys() - undone - effects.keys())
+    fleet.expect_none("came after the backup, and stayed", undone & effects.keys())
+    fleet.expect_none("took effect twice", [job for job in spared if effects[job] > 1])
+    untouched = spared & fleet.effects_in(other).keys()
+    fleet.expect_none(
+        "of the other instance ran again", [job for job in untouched if fleet.story(job) != ["began", "done"]]
+    )
+    fenced = sum("LeaseLost" in fleet.story(job) for job in fleet.jobs)
+    fleet.expect(fenced, "no handler was stopped by a restore")
+    return f"{fenced} handlers lost their claims, and {len(undone)} jobs were undone"
+
+
 def fill_store(fleet):
     def is_full():
         try:
@@ -142,7 +191,7 @@ def judge_use(fleet, unit, samples):
     return f"{early} then {late} {unit} (at most {max(samples)})"
 
 
-STAGES = {stage.__name__: stage for stage in (deploys, faults, soak)}
+STAGES = {stage.__name__: stage for stage in (deploys, faults, restores, soak)}
 
 
 def leave(*_):

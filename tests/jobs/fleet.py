@@ -47,7 +47,7 @@ class Fleet:
     """One stage's replicas, which end with the stack."""
 
     def __init__(self, folder, stack):
-        self._folder, self._stack = folder, stack
+        self.folder, self._stack = folder, stack
         self._record = stack.enter_context((folder / "record").open("a+"))
         self._unread = ""
         self._queues = {}
@@ -67,7 +67,7 @@ class Fleet:
         self._stack.callback(self._stop)
         options = "--grace", GRACE_S, "--http", "off", "--profile", "lan", *options
         for number, style in enumerate(styles):
-            self.replicas.append(Replica(self._folder, style, ports.first + 2 * number, time_limit_s, *options))
+            self.replicas.append(Replica(self.folder, style, ports.first + 2 * number, time_limit_s, *options))
         if len(styles) > 1:
             found_together(self.replicas, *options)
         start_all(self.replicas)
@@ -147,6 +147,12 @@ class Fleet:
         for jobs in self._queues.values():
             with suppress(ClientError):
                 jobs.drop_failed()
+
+    def effects_in(self, queue):
+        """How often each job that an instance knows of has taken effect."""
+        found = {}
+        self.insist("the effects are read", lambda: found.update(self._queues[queue].outcome()[0]))
+        return found
 
     def _open_jobs(self):
         self.drop_failed()

@@ -21,6 +21,7 @@ from random import Random
 from typing import Any
 
 import msgspec
+from zstandard import ZstdCompressor
 
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
@@ -507,6 +508,30 @@ def with_unique_rules(run: Callable[[int, Plain], Plain]) -> None:
         run(0, {40: ["delete", pause], 100: ["delete", rule]}.get(number) or rng.choice(commands))
 
 
+def with_restored_instance(run: Callable[[int, Plain], Plain]) -> None:
+    """An instance with an index and jobs goes back, while calls and a delete wait. Another upload is abandoned."""
+    instance, definition = "replicated/b/i/", b'[["e","plain",null]]'
+    index = f"{instance}~index/t/{sha256(definition).hexdigest()[:16]}"
+    writes = {f"{instance}t/{number:04d}": b'{"e":%d}' % number for number in range(700)}
+    delayed = f"{instance}~queue/q/delayed/a/"
+    writes |= {index: definition, f"{instance}.keys/t": b"700", delayed: b"1"}
+    run(0, ["commit_timed", 0, [], [], [], [], writes, [], None, {delayed: 50}])
+    rows = [
+        [b".keys/t", b"9", 0],
+        *([b"t/%04d" % number, b'{"e":%d}' % (number // 2), 0] for number in range(0, 900, 3)),
+    ]
+    items = [[b"~queue/q/delayed/b/", b"2", 1], [b"~queue/q/claimed/c/", b"3", 5_000]]
+    parts = [ZstdCompressor().compress(encode(part)) for part in ([rows, b""], [items, None])]
+    steps: list[Plain] = [[1, "begin"], [1, "part", 0, parts[0]], [2, "begin"], [1, "commit", 1], [2, "part", 1]]
+    steps += [[2, "part", 0, b"?"], [2, "part", 0, parts[0]], [2, "commit", 2], [2, "part", 1, parts[1]], [2, "hold"]]
+    for step in steps:
+        run(0, ["restore_instance", instance, *step])
+    for _ in range(100):
+        run(1, ["commit_txn", 0, [], [], [], [], {f"{instance}n": 1}])
+        run(0, ["e.delete", f"{instance}u".encode(), f"{instance}v".encode()])
+        run(0, ["restore_instance", instance, 2, "commit", 2])
+
+
 SCENARIOS = (
     (4, at_level_4),
     (4, with_deadlines),
@@ -526,6 +551,7 @@ SCENARIOS = (
     (9, with_topics),
     (10, with_unique_values),
     (11, with_unique_rules),
+    (11, with_restored_instance),
     (4, with_indexes),
 )
 """Each with its first level. `with_indexes` comes last, because it leaves a build unfinished for the snapshot."""
@@ -537,7 +563,7 @@ def advance(machine: SessionMachine, level: int, time_ms: int) -> None:
     if level > 3:
         machine.advance_wall(WALL_MS + time_ms)
     if level > 7 and machine.any_store is not None:
-        machine.any_store.take_background_step(time_ms % 7)  # The numbers 1 to 4 are kinds of work.
+        machine.any_store.take_background_step(time_ms % 7)  # The numbers 1 to 5 are kinds of work.
 
 
 def main(level: int, folder: Path) -> None:

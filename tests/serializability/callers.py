@@ -6,6 +6,7 @@ As a program it calls until it is killed: `python -m tests.serializability.calle
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -28,6 +29,7 @@ from tests.serializability.venue import (
     EVERYTHING,
     INSTANCES,
     READERS,
+    WITHOUT_GOLD,
     Annex,
     DeclinedError,
     Journal,
@@ -60,7 +62,7 @@ class Caller:
         self._seed, self._record, self._rng = seed, record, Random(seed)
         self._operations, self._clock_ns = operations, clock_ns
         self._entrances: list[Venue | Annex] = [venue]
-        if INSTANCES[0] in operations:
+        if INSTANCES[-1] in operations:
             self._entrances += [venue, Annex.on(venue)]
 
     def run(self, calls: int) -> None:
@@ -163,7 +165,13 @@ async def consuming(venue: Venue, rng: Random, *, for_all_instances: bool = Fals
             yield
 
 
-async def call_in_every_way(addresses: list[str], seed: str, record: Callable[[Call], object], calls: int) -> None:
+async def call_in_every_way(
+    addresses: list[str],
+    seed: str,
+    record: Callable[[Call], object],
+    calls: int,
+    operations: Sequence[Operation] = EVERYTHING,
+) -> None:
     """Call from threads and tasks that share a SyncClient, also in blocks and functions, and from a Client's tasks."""
     with SyncClient(*addresses, timeout_s=2) as blocking:
         async with (
@@ -172,7 +180,9 @@ async def call_in_every_way(addresses: list[str], seed: str, record: Callable[[C
             consuming(Venue.on(blocking), Random(seed + "/blocking"), for_all_instances=True),
         ):
             clients: list[Client | SyncClient] = [blocking] * 4 + [client] * 3
-            callers = [Caller(Venue.on(one), f"{seed}/{number}", record) for number, one in enumerate(clients)]
+            callers = [
+                Caller(Venue.on(one), f"{seed}/{number}", record, operations) for number, one in enumerate(clients)
+            ]
             for caller in callers[1:4]:
                 caller.block_share = 0.4
             for caller in callers[:3]:
@@ -210,12 +220,13 @@ def read_history(path: Path) -> list[Call]:
 
 def main(seed: str, path: str, *addresses: str) -> None:
     """Write each record at once, so that a kill loses none."""
+    operations = WITHOUT_GOLD if os.environ.get("WITHOUT_GOLD") else EVERYTHING
     with Path(path).open("ab", buffering=0) as file:
 
         def record(call: Call) -> None:
             file.write(msgspec.json.encode(call) + b"\n")
 
-        asyncio.run(call_in_every_way(list(addresses), seed, record, sys.maxsize))
+        asyncio.run(call_in_every_way(list(addresses), seed, record, sys.maxsize, operations))
 
 
 if __name__ == "__main__":

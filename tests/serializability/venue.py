@@ -513,6 +513,8 @@ CONSUMERS: Final[list[Operation]] = [add_task, add_mail]
 """Their second argument is unique."""
 INSTANCES: Final[list[Operation]] = [deposit, audit_gold]
 EVERYTHING: Final = ROWS + MADE_UP_KEYS + EXPIRY + INDEXES + CONSUMERS + INSTANCES + [buy_seat]
+WITHOUT_GOLD: Final = [operation for operation in EVERYTHING if operation not in (deposit, buy_seat)]
+"""These leave the annex as it is, so the venue can go back in time without it."""
 READERS: Final = {
     balance,
     audit_money,

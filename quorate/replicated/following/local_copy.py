@@ -25,9 +25,10 @@ from quorate.results import exception_of
 from quorate.watch import is_transient
 from storage.kv.messages.commit_protocol import Fetch, Fetched, IndexFetch
 from storage.kv.messages.keys import key_bytes, prefix_span
+from storage.kv.messages.layout import BEING_RESTORED
 from storage.kv.messages.protocol import LIST_BYTES_MAX, ChangesIn, Failed, encode, watch
 from storage.kv.state.history import CHANGE_BYTES, KeyChanges
-from transport.client.errors import ClientError
+from transport.client.errors import ClientError, Overloaded
 from transport.client.requests import TIMEOUT_MAX_S, WATCH
 from transport.client.stale_reads import OLD_S
 from transport.protocol import ForStore, Stale
@@ -167,6 +168,10 @@ class LocalCopy:
                 raise exception_of(answer)
             await self._begin_anew()
             return True
+        marker = key_bytes(self._prefix + BEING_RESTORED)
+        if any(change.key == marker for change in answer.changes):
+            await self._begin_anew()  # Until the restore is complete, queries read the state before it.
+            return True
         excerpt, fresh_at = self._with_fetched(), self.view.fresh_at
         size_before = excerpt.size
         size = len(stale.answer) + CHANGE_BYTES * len(answer.changes)
@@ -213,11 +218,22 @@ async def open_view(client: Client, prefix: str) -> CopyView:
 
 async def load(client: Client, prefix: str, limit: int, seen: int = 0) -> CopyView:
     """The first rows with a prefix, as one server has them now.  seen: a revision that queries have read."""
+    until = boot_time() + timeout_of(client)
+    while (view := await _load_unless_mixed(client, prefix, limit, seen)) is None:
+        if boot_time() >= until:
+            raise Overloaded("the instance is being restored. Try again when that has finished")
+        await asyncio.sleep(HEARTBEAT_S)
+    return view
+
+
+async def _load_unless_mixed(client: Client, prefix: str, limit: int, seen: int) -> CopyView | None:
     asked_at = boot_time()
     stale = await client.kv.list_stale(prefix, limit=limit)
     if stale.answer.revision < seen:
         stale = await ask_quorum_instead(client, stale, partial(client.kv.list, prefix, limit=limit))
     page, (start, end) = stale.answer, prefix_span(key_bytes(prefix))
+    if any(row.key == prefix + BEING_RESTORED for row in page.items):
+        return None
     excerpt = Excerpt(page.revision)
     excerpt.set_span((start, key_bytes(page.next) or end))
     for row in page.items:

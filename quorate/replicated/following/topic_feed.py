@@ -29,7 +29,7 @@ from quorate.results import result_of
 from quorate.watch import Watch, is_transient
 from storage.kv.messages.commit_protocol import Fetch, Fetched
 from storage.kv.messages.protocol import encode
-from storage.kv.messages.topic_keys import ids_in, last_id_in, last_id_key, message_key, number_of
+from storage.kv.messages.topic_keys import TOPIC_RESTORED, ids_in, last_id_in, last_id_key, message_key, number_of
 from transport.client.errors import ClientError
 from transport.protocol import ForStore
 
@@ -159,7 +159,7 @@ class TopicFeed:
             try:
                 fetched = result_of(await self._client.read(query), Fetched)
                 break
-            except Compacted:  # The instance is being deleted.
+            except Compacted:  # The instance is being deleted or restored.
                 await asyncio.sleep(RETRY_S)
         last_id = last_id_in(fetched.rows[0][0])
         links = self._links(row for rows, _ in fetched.pages for row in rows)
@@ -203,10 +203,13 @@ class TopicFeed:
     async def _watch_until_gap(self) -> None:
         _, last_id, revision = await self._fetch("")
         self._move(last_id, revision)
+        restored = self._topic + TOPIC_RESTORED
         watch = Watch(self._client, self._topic, is_prefix=True, after=revision, result=result_of)
         while True:
             answer = await next_changes(watch)
             watch.revision = max(watch.revision, answer.revision)
+            if any(change.key == restored for change in answer.changes):
+                return
             if not (links := self._links((change.key, change.value) for change in answer.changes)):
                 continue
             if len(messages := _chain(links, last_id, "", len(links))) < len(links):

@@ -9,6 +9,7 @@ from datetime import datetime, time, timedelta
 from decimal import Decimal
 from functools import lru_cache
 from typing import Any, Final, TypeAlias
+from urllib.parse import unquote
 from uuid import UUID
 
 import msgspec
@@ -19,6 +20,7 @@ from quorate.replicated.encoding.shapes import Shape, Type
 from quorate.replicated.encoding.values import ValueCodec, to_json
 from quorate.replicated.schema.diff import Place
 from storage.kv.messages.index_entries import tree_of
+from storage.kv.messages.row_keys import SEPARATOR
 
 RowTest: TypeAlias = Callable[[str | None, bytes], bool]
 
@@ -32,15 +34,13 @@ def any_row(_key: str | None, _raw: bytes) -> bool:
     return True
 
 
-class RowTests:
-    """The tests for one path in a class, such as "users" or "users.address.zip". codec: that of its first step."""
+class ShapeTests:
+    """The tests that need no code of the class, for one path in it, such as "users" or "users.address.zip"."""
 
-    def __init__(self, shape: Shape, path: str, codec: ValueCodec) -> None:
-        self._shape, self._codec = shape, codec
+    def __init__(self, shape: Shape, path: str) -> None:
+        self._shape = shape
         self._field = shape.fields[path.partition(".")[0]]
         self._holders, self._name = shape.holders(path), path.rpartition(".")[2]
-        types = [self._field, *(kind for record in shape.records.values() for kind in record.fields.values())]
-        self._spellings = [cls for cls in _SPELLED_IN_SEVERAL_WAYS if cls.__name__.lower() in str(types).lower()]
 
     def has_field(self, _key: str | None, raw: bytes) -> bool:
         """Whether a record in the row has the field."""
@@ -66,9 +66,8 @@ class RowTests:
         members: the JSON of all old members.
         """
         values = [value for value in self._values(_tree_of(raw)) if value is not _ABSENT]
-        if key is not None and self._codec.key_of and not self._holders:
-            with suppress(TypeError):
-                values.append(tree_of(to_json(self._codec.key_of(key))))
+        if key is not None and not self._holders:
+            values += self._values_in_key(key)
         for leaf in _leaves(values, has_keys=True):
             text = to_json(leaf).decode()
             if text in moved:
@@ -79,6 +78,35 @@ class RowTests:
                 if {old for old, _ in names} != {new for _, new in names}:
                     return True
         return False
+
+    def _values_in_key(self, key: str) -> list[Any]:
+        """Without the key's type, each of its parts may be a text or a number."""
+        if '"member"' not in to_json(self._field.of[0]).decode():
+            return []
+        parts = [unquote(part) for part in key.split(SEPARATOR)]
+        return [*parts, *(int(part) for part in parts if part.isdecimal())]
+
+    def _values(self, row: Any) -> list[Any]:
+        """What the row has at the path. A path that leads into no record stands for the whole row."""
+        if not self._holders:
+            return [row]
+        records = (found for name in self._holders for found in records_in(self._shape, self._field.of[-1], row, name))
+        return [record.get(self._name, _ABSENT) for record in records]
+
+
+class RowTests(ShapeTests):
+    """All tests for one path. codec: that of its first step."""
+
+    def __init__(self, shape: Shape, path: str, codec: ValueCodec) -> None:
+        super().__init__(shape, path)
+        self._codec = codec
+        types = [self._field, *(kind for record in shape.records.values() for kind in record.fields.values())]
+        self._spellings = [cls for cls in _SPELLED_IN_SEVERAL_WAYS if cls.__name__.lower() in str(types).lower()]
+
+    def _values_in_key(self, key: str) -> list[Any]:
+        with suppress(TypeError):
+            return [tree_of(to_json(self._codec.key_of(key)))] if self._codec.key_of else []
+        return []
 
     def misfits_type(self, key: str | None, raw: bytes) -> bool:
         """Whether the key or the value at the path fails under its new type, or is read as something else."""
@@ -126,13 +154,6 @@ class RowTests:
                 if place.key not in stored and self._differs(default, filled.get(place.key, _ABSENT)):
                     return True
         return self._differs(*rows)
-
-    def _values(self, row: Any) -> list[Any]:
-        """What the row has at the path. A path that leads into no record stands for the whole row."""
-        if not self._holders:
-            return [row]
-        records = (found for name in self._holders for found in records_in(self._shape, self._field.of[-1], row, name))
-        return [record.get(self._name, _ABSENT) for record in records]
 
     def _surely_fits(self, row: Any) -> bool:
         kinds = [self._shape.records[name].fields.get(self._name) for name in self._holders] or [self._field.of[-1]]

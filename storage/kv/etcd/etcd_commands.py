@@ -22,11 +22,12 @@ from storage.kv.etcd.etcd_txn import (
 )
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.etcd_protocol import EtcdError, KeyValue, ResponseHeader
-from storage.kv.messages.keys import KEY_BYTES_MAX, Span, span_of
+from storage.kv.messages.keys import KEY_BYTES_MAX, Span, is_one_key, span_of
 from storage.kv.messages.protocol import LIST_BYTES_MAX, LIST_LIMIT_MAX, NUMBER_MAX, TXN_ANSWER_BYTES_MAX
 from storage.kv.state.keyspace import Keyspace, Sweep
 from storage.kv.state.leases import LEASES_MAX, Lease
 from storage.kv.state.records import REVISION_MAX
+from storage.kv.state.restoring import restores_of
 from storage.levels import ENTRY_STEPS_LEVEL, SCHEDULER_LEVEL
 from transport import frozen_texts
 
@@ -122,6 +123,9 @@ class EtcdKv:
         span = start, end = span_of(request.key, request.range_end)
         if start == end and any(sweep.end == end for sweep in keys.sweeps):
             return etcd.DeleteStep(etcd.DeleteRangeResponse(self._header()), end)
+        if start < end and not is_one_key(span) and restores_of(keys).closes(span):
+            # The restore would bring some of the keys back. Nothing is removed, and the client asks again.
+            return etcd.DeleteStep(etcd.DeleteRangeResponse(self._header()), start)
         room = maxsize if request.prev_kv else keys.indexes.step_limit(is_first=True)
         doomed, following = self._step(span, room, with_values=request.prev_kv)
         if following and request.prev_kv:

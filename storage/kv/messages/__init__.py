@@ -2,6 +2,7 @@
 
 - protocol.py: commands, queries and results, and the level of each
 - commit_protocol.py, claim_protocol.py: those of transactions, and of consumers
+- restore_protocol.py: those that restore one instance
 - etcd_protocol.py, watch_protocol.py, catalog_protocol.py: those of etcd's API, of watches and of the status page
 - keys.py: keys as bytes and as text
 - layout.py: where replicated classes keep their data

@@ -4,6 +4,7 @@ Every key of an instance begins with `replicated/CLASS/INSTANCE/`, and goes on l
 
     FIELD                         a plain field or a counter
     FIELD/KEY                     a table's row (row_keys.py), a queue's ready item, a topic's message (topic_keys.py)
+    .being-restored               exists while a restore replaces the instance (storage/kv/tables/restores.py)
     .keys/TABLE                   the highest key that `Table.add` has reserved (key_counters.py)
     .keys/TOPIC/last              the id of a topic's last message
     ~changes/TABLE/CHANGE         how far `change_rows` has come
@@ -20,7 +21,8 @@ Every key of an instance begins with `replicated/CLASS/INSTANCE/`, and goes on l
 A field's name is an identifier. So `.keys/` sorts before all fields, and one range deletes the rest of an instance. The
 shapes of a class are stored outside its instances where the rights allow that (`shape_keys`). No instance has an empty
 name, so `replicated/CLASS//~index/TABLE/DIGEST` can hold the rule that makes an index unique in all of them
-(storage/kv/tables/unique_rules.py).
+(storage/kv/tables/unique_rules.py). No class has an empty name either, so `replicated//~index/~restore/` can hold the
+restores of instances that are in progress (storage/kv/state/restoring.py).
 
 The store's commands use some of these patterns, so changing one would make old logs replay differently.
 """
@@ -40,6 +42,11 @@ KEY_BLOCKS: Final = "~keys/"
 QUEUES: Final = "~queue/"
 SCHEDULES: Final = "~schedule/"
 RESERVATIONS_KEY: Final = "~turns"
+BEING_RESTORED: Final = ".being-restored"
+"""It sorts before the other keys of its instance, so a reader meets it before any row."""
+RESTORES: Final = f"{ROOT}/{INDEXES}~restore/"
+"""It is named like a folder of indexes, because the store notices each change in those at no cost to other writes."""
+RAW_RESTORES: Final = RESTORES.encode()
 
 _NAMES: Final = f"{ROOT}([^/]+)/([^/]+)/"
 _INSTANCE: Final = f"{ROOT}[^/]+/[^/]+/"
@@ -130,6 +137,12 @@ def instance_of(key: bytes) -> bytes:
 def within_instance(key: str) -> str:
     """What follows the prefix of the instance in a key; "" for a key outside of all instances."""
     return key[found.end() :] if (found := _IN_INSTANCE(key)) else ""
+
+
+def restored_instance(key: str) -> str:
+    """The prefix of an instance if this key says that it is being restored; "" for any other key."""
+    is_marker = key.endswith(BEING_RESTORED) and within_instance(key) == BEING_RESTORED
+    return key.removesuffix(BEING_RESTORED) if is_marker else ""
 
 
 # --- queues and topics ------------------------------------------------------------------------------------------------

@@ -20,6 +20,9 @@ STAMP_BYTES: Final = 6
 START: Final = "0-000000000000"
 """The place before a topic's first message."""
 
+TOPIC_RESTORED: Final = "~restored"
+"""Follows a topic's prefix. The restore of an instance writes and removes this key if it changes the last id."""
+
 _PADDED_CHARS: Final = 29
 _ID: Final = re.compile("(0|[1-9][0-9]{0,15})-[0-9a-f]{12}").fullmatch
 _MESSAGE: Final = re.compile(r"([0-9]{16})-([0-9a-f]{12})\.([0-9a-f]{12})").fullmatch
@@ -44,6 +47,12 @@ def last_id_key(topic: str) -> str:
     """The key of the last id of the topic with this prefix."""
     instance, _, name = topic[:-1].rpartition("/")
     return f"{instance}/.keys/{name}/last"
+
+
+def topic_of_last_id(key: str) -> str:
+    """The reverse of `last_id_key`."""
+    instance, _, name, _ = key.rsplit("/", 3)
+    return f"{instance}/{name}/"
 
 
 def last_id_in(value: bytes | None) -> str:

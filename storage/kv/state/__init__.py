@@ -14,6 +14,7 @@
 - queue_timers.py: those timers by queue, so that the queues take turns
 - overdue.py: how reads skip keys that are due and not removed yet
 - expiry_debt.py: how many of those keys a commit has to remove
+- restoring.py: which instances are being restored
 - leases.py: leases and their keys
 - history.py, history_block.py: the latest changes
 - tombstones.py, read_views.py: what watches and paged reads need beyond those

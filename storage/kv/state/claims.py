@@ -37,11 +37,12 @@ from storage.kv.messages.job_keys import (
     without_tag,
 )
 from storage.kv.messages.keys import KEY_BYTES_MAX, key_bytes, key_text, prefix_span
-from storage.kv.messages.layout import QUEUES, WAITING_KEY, is_queue, side_prefix
+from storage.kv.messages.layout import QUEUES, WAITING_KEY, instance_of, is_queue, side_prefix
 from storage.kv.messages.protocol import LIST_BYTES_MAX, Failed, shown
 from storage.kv.state.deadlines import EXPIRY_MAX_MS, is_waiting_item
 from storage.kv.state.keyed_jobs import TAG_BYTE, JobsOfKey
 from storage.kv.state.records import deadline_of, value_of
+from storage.kv.state.restoring import restores_of
 from storage.levels import JOB_KEYS_LEVEL
 from transport import frozen_texts
 from transport.util.decoding import UNDECODABLE
@@ -119,6 +120,10 @@ def apply_claim(keys: Keyspace, claim: Claim, may_take: MayTake) -> Claimed | Fa
         return error
     if keys.sweeps and any(_is_being_deleted(keys, prefix.encode()) for prefix in claim.named_keys):
         return Failed("conflict", frozen_texts.QUEUE_BEING_DELETED.format(shown(claim.queue)))
+    # A hold does not stop claims. Consumers take a refusal for their end, and a restore that is held may still fail.
+    replacing = restores_of(keys).replacing
+    if replacing and instance_of(claim.queue.encode()) in replacing:
+        return Failed("conflict", frozen_texts.QUEUE_BEING_RESTORED.format(shown(claim.queue)))
     if claim.endings or claim.renewals:
         return apply_claims(keys, [claim], may_take)
     is_free = may_take(keys, claim)
@@ -154,6 +159,9 @@ def make_ready(keys: Keyspace, revision: int, key: bytes, record: bytes) -> None
     found = WAITING_KEY.match(key)
     assert found is not None
     if any(sweep.takes(key, record) for sweep in keys.sweeps):
+        return
+    plan = restores_of(keys).replacing.get(found[1])
+    if plan and plan.phase == "rows":  # The item is of the state that is being replaced.
         return
     name = _name_in(keys, key[found.end() :])
     if found[3] == b"claimed":

@@ -101,6 +101,8 @@ class Keyspace:
     """The large deletes in progress. The first takes the next step."""
     swept: deque[tuple[Sweep, int]] = field(factory=deque, eq=False)
     """The latest steps of large deletes, each with the revision after it. Only this server's reads depend on them."""
+    restored_at: int = field(default=0, eq=False)
+    """No restore of an instance has ended after this revision. Only this server's reads depend on it."""
     has_spelled_keys: bool = False
     """Whether a key of level 1 is not its text (storage/kv/messages/keys.py).
     Snapshots of that level are in the order of the texts."""

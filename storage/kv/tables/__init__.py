@@ -8,6 +8,7 @@
 - lookups.py: reads an index as a range of keys
 - unique.py: refuses duplicates in unique indexes, and finds old ones
 - unique_rules.py: gives a unique index to every instance of its class
+- restores.py: replaces one instance by its state in a backup
 - offsets.py: finds the row at which a page with an offset begins
 - catalog.py: finds the classes, fields and queues among the keys, for the status page
 """

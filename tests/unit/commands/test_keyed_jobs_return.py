@@ -6,13 +6,13 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
-from commands.backups import restore_batches
 from commands.exports.checked_file import CheckedFile
 from commands.exports.command import _BackupRows
 from commands.exports.importer import Importer, Options
 from commands.exports.lines import Line
 from commands.exports.rows import ExportRow, Shapes
 from commands.exports.store import Store
+from commands.restore import batches as restore_batches
 from quorate.memory import memory_of
 from quorate.testing import MemoryClient
 from storage.backup.file_format import BackupReader, BackupWriter, Head

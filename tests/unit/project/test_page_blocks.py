@@ -85,6 +85,9 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Check the backups": [SHIPPING],
         "Erase a person": [EXPORTS],
         "Back up and restore": [OPERATORS],
+        "Restore one instance": [
+            "cluster/test_restore_instance.py::test_one_tenant_goes_back_and_forth_as_the_manual_says"
+        ],
         "Back up without a quorum": [SURVIVOR],
         "Back up with etcdctl": [TOOLS + "test_a_backup_by_etcdctl_is_restored"],
     },

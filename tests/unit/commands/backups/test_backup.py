@@ -11,10 +11,11 @@ import pytest
 from msgspec import to_builtins
 
 from actors.raft.apply import backups
-from commands.backups import backup_source, restore_batches
+from commands.backups import backup_source
 from commands.backups.backup_source import ProgressLine
-from commands.backups.restore_batches import BATCH_BYTES_MAX
 from commands.common.remote import Remote
+from commands.restore import batches as restore_batches
+from commands.restore.batches import BATCH_BYTES_MAX
 from storage.backup.file_format import MAGIC, BackupError, Pair
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.protocol import (

@@ -3,7 +3,7 @@
 import asyncio
 from unittest.mock import AsyncMock, MagicMock
 
-from commands.backups.restore_batches import _put_but_higher_counters, _RestoredRow
+from commands.restore.batches import _put_but_higher_counters, _RestoredRow
 from quorate.testing import MemoryClient
 
 COUNTER = "replicated/shop/default/.keys/orders"

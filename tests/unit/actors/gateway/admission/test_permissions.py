@@ -44,8 +44,8 @@ def test_arguments_of_operations_keep_their_names() -> None:
     assert all(shape.__struct_config__.forbid_unknown_fields for shape, _ in table.values())
     assert {op: names for op, names in given.items() if names} == {
         "backup": "view start= of= keep=",
-        "restore": "stage revision force= replace=",
-        "compact": "stage revision force= replace=",
+        "restore": "stage revision force= replace= instance=",
+        "compact": "stage revision force= replace= instance=",
         "members": "why=",
         "health": "prefixes=",
         "sizes": "prefixes=",

@@ -17,9 +17,9 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, Protocol
 
 from commands.backups.backup_source import BackupSource, ProgressLine
-from commands.backups.restore_keys import HAS_KEYS, check_cluster, holds_only_locks, new_epoch
 from commands.backups.restore_upload import ClusterConnection
 from commands.common.remote import Remote
+from commands.restore.keys import HAS_KEYS, check_cluster, holds_only_locks, new_epoch
 from quorate.errors import Conflict, StoreFull
 from quorate.replicated.calls.links import decoded
 from storage.backup.file_format import BackupError, BackupReader, Head

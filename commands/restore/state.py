@@ -6,9 +6,9 @@ from contextlib import closing
 from typing import BinaryIO
 
 from commands.backups.backup_source import state_page
-from commands.backups.restore_keys import warn_of_clock
 from commands.backups.restore_upload import ClusterConnection
 from commands.common.remote import Remote
+from commands.restore.keys import warn_of_clock
 from storage.backup.file_format import BackupError, BackupReader, Head
 from storage.backup.upload import upload_of_state
 from transport.util.text import shortened

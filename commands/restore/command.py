@@ -3,34 +3,34 @@
 from __future__ import annotations
 
 import os
-import sys
-import tempfile
-from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import closing
 from pathlib import Path
-from shutil import copyfileobj
-from typing import BinaryIO
 
 import click
 
 from commands.backups.backup import report_of, summary, warn_of_flags
-from commands.backups.key import backup_key_option, decrypted, with_key
-from commands.backups.locations import InputLocation, downloaded, lease_at, split, state_at, target_at
+from commands.backups.key import backup_key_option
+from commands.backups.locations import InputLocation, lease_at, split, target_at
 from commands.backups.moment import Moment
-from commands.backups.restore_batches import restore_batches
-from commands.backups.restore_keys import restore_keys
-from commands.backups.restore_state import restore_state
+from commands.backups.opening import backup_at, shown_file
 from commands.backups.restore_upload import ClusterConnection, Saved, current_status
+from commands.common.instance_names import InstanceName, amid_restore, name_of, shown_name
 from commands.common.printing import say
 from commands.common.remote import Remote, remote_command
+from commands.restore.batches import restore_batches
+from commands.restore.instance import restore_instance
+from commands.restore.instance_parts import InstanceBackup
+from commands.restore.keys import restore_keys
+from commands.restore.state import restore_state
 from quorate.settings.option_types import STDIO
 from storage.backup.catalog import number_of
+from storage.backup.chain import moment_text
 from storage.backup.encryption import BackupKey
 from storage.backup.file_format import BackupError, BackupReader, Head
 from storage.backup.folder_target import FolderTarget
 from storage.backup.location import Bucket
 from storage.backup.upload import Survey
-from transport.system.disk import temporary_file
+from transport.util.text import counted
 
 
 @click.command()
@@ -52,6 +52,19 @@ from transport.system.disk import temporary_file
     type=Moment(),
     help="Restore the state that DIR or URL has for this time, such as '10min ago' or '2026-03-01 14:05 UTC'.",
 )
+@click.option(
+    "--instance",
+    type=InstanceName(),
+    help="With --replace, reset only this instance of a replicated class, such as desk/acme. All other keys stay as "
+    "they are.",
+)
+@click.option(
+    "--accept",
+    multiple=True,
+    metavar="ID",
+    help="With --instance, restore the rows in spite of this change of their class. The refusal gives the id. Can be "
+    "repeated.",
+)
 @backup_key_option
 @click.option("--restore-plain", is_flag=True, help="Use unencrypted files in DIR or URL even though you have a key.")
 @remote_command()
@@ -61,6 +74,8 @@ def restore(
     force: bool,
     replace: bool,
     at: float | None,
+    instance: str | None,
+    accept: tuple[str, ...],
     backup_key: BackupKey | None,
     restore_plain: bool,
 ) -> None:
@@ -79,14 +94,27 @@ def restore(
 
     The backup is checked first, and is then restored completely or not at all. There are two exceptions: the keys
     arrive in batches if your key file is limited to some prefixes, or if the cluster runs a subclass of the store.
-    If such a restore is interrupted, run it again with --force.
+    If such a restore is interrupted, run it again with --force. The restore of one instance is always atomic.
     """
+    if instance and not replace:
+        raise click.UsageError("--instance needs --replace, because it also deletes the instance's later rows")
+    if accept and not instance:
+        raise click.UsageError("--accept needs --instance")
     saved = _ship_to(location, remote) if force or replace else None
     with backup_at(location, at, backup_key, saved, takes_plain=restore_plain) as (file, wanted):
-        owner = _owner_of(location) if replace and at is not None and not force else ""
+        owner = (
+            _owner_of(location)
+            if replace and (at is not None or (instance and target_at(location))) and not force
+            else ""
+        )
         try:
-            checked = BackupReader(wanted, _shown(file))
+            checked = BackupReader(wanted, shown_file(file))
             warn_of_flags(checked.head)
+            if instance:
+                backup = InstanceBackup(wanted, shown_file(file), instance)
+                keys = restore_instance(remote, backup, accepted=accept, force=force, owner=owner)
+                _report_instance(remote, file, backup, keys)
+                return
             _say_if_final(checked.head, is_of_series=number_of(os.path.basename(file)) > 0)
             if checked.head.app:
                 checked.check()
@@ -97,13 +125,21 @@ def restore(
             survey = Survey(checked, lacks_writes=not _is_own(checked.head, remote))
             deleted = restore_keys(remote, wanted, survey, force=force, replace=replace, owner=owner)
             if deleted is None:
+                if survey.mixed_instance:  # Only an atomic restore lets the servers complete it.
+                    raise amid_restore(survey.mixed_instance, "the backup")
                 with closing(ClusterConnection(remote)) as cluster, cluster.shipping_around(is_atomic=False):
                     deleted = restore_batches(remote, wanted, survey, force=force, replace=replace, owner=owner)
         except OSError as error:
-            raise BackupError(f"cannot restore {_shown(file)}: {error.strerror or error}") from None
+            raise BackupError(f"cannot restore {shown_file(file)}: {error.strerror or error}") from None
     report = report_of(file, checked) | ({"deleted": deleted} if replace else {})
     report |= {} if at is None else {"at": checked.head.made_at}
     line = f"restored {summary(report)}" + (f", and deleted {deleted}" if replace else "")
+    remote.show(report, lambda _: line, err=file == STDIO)
+
+
+def _report_instance(remote: Remote, file: str, backup: InstanceBackup, keys: int) -> None:
+    report = {"file": file, "instance": name_of(backup.prefix), "keys": keys, "at": backup.head.made_at}
+    line = f"restored {counted(keys, 'key')} of {shown_name(backup.prefix)} as of {moment_text(backup.head.made_at)}"
     remote.show(report, lambda _: line, err=file == STDIO)
 
 
@@ -139,62 +175,3 @@ def _say_if_final(head: Head, *, is_of_series: bool) -> None:
         say("the backup is final: its cluster had stopped accepting writes when it was made", err=True)
     elif is_of_series:
         say("the backup is not final: any writes that its cluster accepted later are missing", err=True)
-
-
-@contextmanager
-def backup_at(
-    location: str | Bucket,
-    at: float | None,
-    key: BackupKey | None,
-    saved: Saved | None = None,
-    *,
-    takes_plain: bool = True,
-) -> Iterator[tuple[str, BinaryIO]]:
-    """The name of the backup that is meant, and its content.  saved: as for `state_at`."""
-    with ExitStack() as opened:
-        if target := target_at(location):
-            target = with_key(target, key, takes_plain=takes_plain)
-            name, file = opened.enter_context(state_at(target, at, saved))
-            path = os.path.join(location, name) if isinstance(location, str) else f"{target}/{name}"
-            is_plain_file = isinstance(location, str) and not key
-            yield path, file or opened.enter_context(_read(path, None) if is_plain_file else downloaded(target, name))
-        elif at is not None:
-            raise click.UsageError("--at needs the folder or the URL that the servers back up to, not a single file")
-        elif isinstance(location, Bucket):
-            home, name = split(location)
-            file = decrypted(opened.enter_context(downloaded(home, name)), f"{home}/{name}", key, home)
-            yield f"{home}/{name}", file if file.seekable() else opened.enter_context(_copied(file))
-        else:
-            yield location, opened.enter_context(_read(location, key))
-
-
-@contextmanager
-def _read(name: str, key: BackupKey | None) -> Iterator[BinaryIO]:
-    """The file, open for reading it twice.  A pipe or an encrypted file is copied to a temporary file first."""
-    if name == STDIO and sys.stdin is None:
-        raise BackupError("cannot read the backup: stdin is closed")
-    with ExitStack() as opened:
-        try:
-            file = sys.stdin.buffer if name == STDIO else opened.enter_context(open(name, "rb"))
-            file = decrypted(file, _shown(name), key, FolderTarget(Path(name).parent))
-            if not file.seekable() or name == STDIO:
-                file = opened.enter_context(_copied(file))
-        except OSError as error:
-            raise BackupError(f"cannot read {_shown(name)}: {error.strerror or error}") from None
-        yield file
-
-
-@contextmanager
-def _copied(pipe: BinaryIO) -> Iterator[BinaryIO]:
-    with temporary_file() as copy:
-        try:
-            copyfileobj(pipe, copy, 1 << 20)
-            copy.seek(0)
-        except OSError as error:
-            where = tempfile.gettempdir()
-            raise BackupError(f"cannot copy the backup to {where}: {error.strerror or error}") from None
-        yield copy
-
-
-def _shown(name: str) -> str:
-    return "stdin" if name == STDIO else name

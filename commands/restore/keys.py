@@ -8,7 +8,9 @@ from contextlib import closing
 from typing import BinaryIO, Final
 
 from actors.app import STORE
+from commands.backups.moment import CLOCK_SKEW_S
 from commands.backups.restore_upload import ClusterConnection, current_status
+from commands.common.instance_names import amid_restore
 from commands.common.printing import say
 from commands.common.remote import Remote
 from quorate.errors import StoreFull
@@ -28,11 +30,11 @@ from storage.kv.messages.etcd_protocol import (
 from storage.kv.messages.keys import key_bytes, key_text
 from storage.kv.messages.protocol import Failed, Page, decode_result, encode, etcd_result, list_keys
 from storage.kv.state.records import is_lock
+from storage.levels import INSTANCE_RESTORE_LEVEL
 from transport.client.errors import BadRequest, Refused
 from transport.frozen_texts import RESTORE_GIVEN_UP, STORE_FULL
 from transport.util.text import counted
 
-CLOCK_SKEW_S: Final = 300
 HAS_KEYS: Final = (
     "the store already has keys. Use --replace to reset the store to the backup, or --force to add the backup's keys "
     "to it"
@@ -63,6 +65,8 @@ def restore_keys(
                 err=True,
             )
             return None
+        if survey.mixed_instance and status["level"] < INSTANCE_RESTORE_LEVEL:
+            raise amid_restore(survey.mixed_instance, "the backup")
         count = status["store_keys"]
         if count and not force and not holds_only_locks(lambda query: cluster.ask(lambda client: client.read(query))):
             if not replace:

@@ -1,0 +1,126 @@
+"""Picks one instance out of a backup, and packs it into the parts of a restore (storage/kv/tables/restores.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from typing import BinaryIO, Final
+
+from commands.backups.backup_source import ProgressLine
+from commands.common.instance_names import SeenInstances, amid_restore
+from commands.exports.rows import ExportRow
+from storage.backup.file_format import BackupError, BackupReader
+from storage.kv.messages.keys import key_bytes
+from storage.kv.messages.layout import BEING_RESTORED, INDEXES, shape_keys
+from storage.kv.messages.restore_protocol import PART_ROWS_MAX, InstancePart, encode_instance_part
+from storage.kv.state.deadlines import is_claim, is_waiting_item
+
+_PART_BYTES: Final = 256 << 10
+_PART_ITEMS: Final = 128
+"""A step adds all items of a part, and each costs several changes if it is due."""
+
+
+class InstanceBackup:
+    """One instance in a backup. Making it reads and checks the whole file, and copies nothing yet."""
+
+    def __init__(self, file: BinaryIO, name: str, prefix: str) -> None:
+        self._file, self._name, self.prefix = file, name, prefix
+        self.shapes: dict[str, bytes] = {}
+        self.index_folder: dict[str, bytes] = {}
+        reader, seen = self._reader(), SeenInstances([prefix])
+        self.head = reader.head
+        if self.head.app:
+            raise BackupError(f"{name} contains the state of {self.head.app}, which has no instances")
+        wanted_shapes, indexes, marker = shape_keys(prefix), prefix + INDEXES, prefix + BEING_RESTORED
+        for pairs in reader.pairs():
+            for key, value in pairs:
+                if key in wanted_shapes:
+                    self.shapes[key] = value
+                seen.note(key)
+                if key == marker:
+                    raise amid_restore(prefix, "the backup")
+                if key.startswith(indexes):
+                    self.index_folder[key] = value
+        seen.check([prefix], "the backup")
+
+    def _reader(self) -> BackupReader:
+        self._file.seek(0)
+        return BackupReader(self._file, self._name)
+
+    def rows(self) -> Iterator[ExportRow]:
+        """The instance's keys in order, except those with a lease."""
+        reader, count = self._reader(), 0
+        with closing(ProgressLine("checked")) as progress:
+            for pairs in reader.pairs():
+                rows = [
+                    ExportRow(key, value, reader.deadlines.get(key, 0))
+                    for key, value in pairs
+                    if key.startswith(self.prefix) and key not in reader.ttls_ms
+                ]
+                if count and pairs and not rows and not pairs[-1][0].startswith(self.prefix):
+                    return
+                yield from rows
+                count += len(rows)
+                progress.show(count, reader.bytes)
+
+
+class PackedParts:
+    """The parts, in a temporary file, because their size has to be known before the first is sent."""
+
+    def __init__(self, file: BinaryIO, prefix: str, rows: Iterable[ExportRow]) -> None:
+        self._file, self._skipped = file, len(key_bytes(prefix))
+        self._lengths: list[int] = []
+        self.keys = self.size = 0
+        waiting: list[ExportRow] = []
+        batches = _batches(_without_waiting(rows, waiting), PART_ROWS_MAX)
+        batch = next(batches, [])
+        for following in batches:
+            self._write(batch, key_bytes(following[0].key)[self._skipped :])
+            batch = following
+        self._write(batch, b"")
+        # Items that are overdue join their queues in this order. A claim comes last, as it gives way to a newer job.
+        waiting.sort(key=lambda row: (is_claim(key_bytes(row.key)), row.deadline))
+        for batch in _batches(waiting, _PART_ITEMS):
+            self._write(batch, None)
+
+    def __len__(self) -> int:
+        return len(self._lengths)
+
+    def __iter__(self) -> Iterator[bytes]:
+        self._file.seek(0)
+        return map(self._file.read, self._lengths)
+
+    @property
+    def packed_size(self) -> int:
+        """The bytes of all parts."""
+        return sum(self._lengths)
+
+    def _write(self, batch: list[ExportRow], end: bytes | None) -> None:
+        rows = [(key_bytes(key)[self._skipped :], value, deadline) for key, value, deadline in batch]
+        data = encode_instance_part(InstancePart(rows, end))
+        self._file.write(data)
+        self._lengths.append(len(data))
+        self.keys += len(rows)
+        self.size += sum(self._skipped + len(name) + len(value) for name, value, _ in rows)
+
+
+def _without_waiting(rows: Iterable[ExportRow], waiting: list[ExportRow]) -> Iterator[ExportRow]:
+    for row in rows:
+        if "/~" in row.key and is_waiting_item(key_bytes(row.key)):
+            waiting.append(row)
+        else:
+            yield row
+
+
+def _batches(rows: Iterable[ExportRow], most: int) -> Iterator[list[ExportRow]]:
+    """A large row is a batch by itself."""
+    batch: list[ExportRow] = []
+    size = 0
+    for row in rows:
+        size += len(row.key) + len(row.value)
+        if batch and (len(batch) >= most or size > _PART_BYTES):
+            yield batch
+            batch, size = [], len(row.key) + len(row.value)
+        batch.append(row)
+    if batch:
+        yield batch

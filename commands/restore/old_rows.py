@@ -1,0 +1,235 @@
+"""Checks that today's class can serve the rows of one instance's backup, before they are restored.
+
+A deploy has checked the class against the rows that were stored then (quorate/replicated/schema/), and those may have
+been migrated for it. The backup's rows have not, so the questions of the deploys since are asked again. The command has
+none of the application's code, and goes by the versions that the class has recorded.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import partial
+from hashlib import blake2b
+from typing import NamedTuple
+
+from commands.exports.row_check import FieldCheck
+from quorate.replicated.encoding.values import to_json
+from quorate.replicated.schema.default_values import COMPUTED
+from quorate.replicated.schema.diff import Finding, Harm, Place, compare, declares, paired_places
+from quorate.replicated.schema.registry import Registry, SchemaVersion, parts_of
+from quorate.replicated.schema.row_tests import RowTest, ShapeTests, any_row
+from quorate.replicated.schema.validators import has_changed
+from storage.kv.messages.index_entries import Definition, IndexPart, definition_in, has_none, tree_of
+from storage.kv.messages.layout import INDEXES, UNIQUE_MARK, KeyPath
+
+
+class _Risk(NamedTuple):
+    finding: Finding
+    is_shown_by: RowTest | None
+    """None: it is shown by an instance that has not stored this plain field."""
+
+
+def _risk(path: str, change: str, test: RowTest | None, harm: Harm = Harm.MEANING) -> _Risk:
+    return _Risk(Finding(path, harm, change, ""), test)
+
+
+def latest_releases(registry: Registry) -> list[SchemaVersion]:
+    """The release of each program that has served last. Scripts count only if there is nothing else."""
+    latest = [*{entry.program: entry for entry in registry.in_turns}.values()]
+    return [entry for entry in latest if not entry.is_script] or latest
+
+
+class OldRowCheck:
+    """Takes the rows of a backup, and collects what today's class would misread. then: the backup's registry."""
+
+    def __init__(self, then: Registry, now: Registry, accepted: Collection[str]) -> None:
+        self._waiting: defaultdict[str, list[_Risk]] = defaultdict(list)
+        self._found: dict[Finding, str] = {}
+        self.unchecked: set[str] = set()
+        """The fields whose validators have changed. Only the class itself could run those."""
+        for today in latest_releases(now) if then.entries else ():
+            old = then.last_release(today)
+            since = [entry for entry in now.releases_of(today) if not any(map(partial(_is_same, entry), then.entries))]
+            for risk in _risks(old, since, today):
+                if not risk.finding.is_among(accepted):
+                    self._waiting[risk.finding.path.partition(".")[0]].append(risk)
+            if old.reads and today.reads and old.by == today.by:
+                fields = old.shape.fields.keys() & today.validators.keys()
+                self.unchecked |= {
+                    one for one in fields if has_changed(old.validators.get(one, ""), today.validators[one])
+                }
+
+    def add(self, key: str, path: KeyPath, value: bytes) -> None:
+        """Test one value. A job may have failed because it cannot be read."""
+        if path.field not in self._waiting or path.state in ("failed", "errors"):
+            return
+        left = []
+        for risk in self._waiting[path.field]:
+            if risk.is_shown_by and risk.is_shown_by(path.row if path.is_row else None, value):
+                self._found.setdefault(risk.finding, f"see {key!r}")
+            elif risk.is_shown_by:
+                left.append(risk)
+        self._waiting[path.field] = left
+
+    def findings(self) -> list[str]:
+        """A line for each harm, after the last row."""
+        absent = (risk for risks in self._waiting.values() for risk in risks if risk.is_shown_by is None)
+        found = {risk.finding: "the backup has no value there" for risk in absent} | self._found
+        return [
+            f"{finding.path}: {finding.change}; {where} (if that does no harm, add --accept {finding.id})"
+            for finding, where in found.items()
+        ]
+
+
+def _is_same(one: SchemaVersion, other: SchemaVersion) -> bool:
+    return one.looks_like(other) and one.facts.defaults == other.facts.defaults
+
+
+def _risks(old: SchemaVersion, since: list[SchemaVersion], today: SchemaVersion) -> Iterator[_Risk]:
+    """since: the releases that have first served after the backup."""
+    yield from _of_types(old, today)
+    yield from _of_moved_values(old, since, today)
+    # A field may have come with one default, been filled in by `change_rows`, and then have got another.
+    for version in old, *since:
+        for before, after in paired_places(version.shape, today.shape):
+            if before.type and after.type:
+                yield from _of_default(version, before, today, after)
+    for before, after in paired_places(old.shape, today.shape):
+        if before.type and after.type:
+            yield from _of_meaning(old, before, today, after)
+        elif after.type and after.record and today.facts.defaults.get(after.name) == COMPUTED:
+            change = "each query would give an old row another default"
+            yield _risk(after.path, change, ShapeTests(today.shape, after.path).lacks_field)
+
+
+def _of_types(old: SchemaVersion, today: SchemaVersion) -> Iterator[_Risk]:
+    for finding in compare(old.shape, today.shape):
+        if finding.harm is Harm.ROLLBACK or (finding.is_removal and finding.harm is Harm.HIDES):
+            continue
+        field = finding.path.partition(".")[0]
+        if finding.is_silent:
+            yield _Risk(finding, ShapeTests(today.shape, finding.path).has_content)
+        elif finding.harm is Harm.HIDES:
+            yield _Risk(finding, any_row)
+        else:
+            leeway = None if today.leeway is None else {*today.leeway}
+            yield _Risk(finding, partial(_misfits, FieldCheck([today.shape], field, leeway)))
+
+
+def _misfits(check: FieldCheck, key: str | None, value: bytes) -> bool:
+    """A value that the class may convert counts too, because nothing says what it would become."""
+    return check.misfit(key or "", value) is not None
+
+
+def _of_moved_values(old: SchemaVersion, since: list[SchemaVersion], today: SchemaVersion) -> Iterator[_Risk]:
+    """`price` was migrated to `price_cents` and then removed, or it was removed and is now another field."""
+    places = [*paired_places(old.shape, today.shape)]
+    for before, after in places:
+        if not before.type:
+            continue
+        has_values = ShapeTests(old.shape, before.path).has_content if before.record else any_row
+        if after.type:
+            if not all(declares(entry.shape, after.path) for entry in since):
+                yield _risk(after.path, "the field was removed, and its name has been used again", has_values)
+            continue
+        heirs = sorted(new.path for gone, new in places if not gone.type and new.table == after.table)
+        if heirs:
+            change = f"the field is gone, and its values may have moved to {', '.join(heirs)}"
+            yield _risk(before.path, change, has_values, Harm.HIDES)
+        elif before.record:
+            # The backup may be from the middle of a migration, when only some rows had the new field.
+            others = [new.path for gone, new in places if gone.type and new.type and new.record == after.record]
+            lacks = [ShapeTests(today.shape, path).lacks_field for path in others]
+            change = "the field is gone, and its values may have moved to a field that the old row lacks"
+            yield _risk(before.path, change, partial(_has_but_lacks, has_values, lacks), Harm.HIDES)
+
+
+def _has_but_lacks(has_values: RowTest, lacks: Sequence[RowTest], key: str | None, value: bytes) -> bool:
+    return any(test(key, value) for test in lacks) and has_values(key, value)
+
+
+def _of_default(version: SchemaVersion, before: Place, today: SchemaVersion, after: Place) -> Iterator[_Risk]:
+    was = version.facts.defaults.get(before.name, COMPUTED)
+    if was == COMPUTED:
+        return
+    if after.name in today.facts.defaults:
+        has_changed_default = to_json(today.facts.defaults[after.name]) != to_json(was)
+    else:
+        has_changed_default = after.name in today.facts.factories and before.name not in version.facts.factories
+    if has_changed_default:
+        test = ShapeTests(today.shape, after.path).lacks_field if after.record else None
+        yield _risk(after.path, "its default has changed, and old data would get the new one", test)
+
+
+def _of_meaning(old: SchemaVersion, before: Place, today: SchemaVersion, after: Place) -> Iterator[_Risk]:
+    """An enum's member has another value, or bytes have another encoding."""
+    old_members, members = dict(old.facts.members.get(before.name, ())), dict(today.facts.members.get(after.name, ()))
+    names = {value: name for name, value in members.items()}
+    moved = {}
+    for name, value in old_members.items():
+        read_as = names.get(value, name)
+        if members.get(name) != value and read_as != name and (name in members or read_as in old_members):
+            moved[value] = name, read_as
+    if moved:
+        test = partial(ShapeTests(today.shape, after.path).has_member, moved, {*old_members.values()})
+        yield _risk(after.path, "a stored {} would be read as {}".format(*next(iter(moved.values()))), test)
+    has_bytes = old.reads and "bytes" in str(before.type) and "bytes" in str(after.type)
+    if has_bytes and (before.name in old.text_bytes) != (after.name in today.text_bytes):
+        change = "msgspec stores bytes as base64, and Pydantic as text"
+        yield _risk(after.path, change, ShapeTests(today.shape, after.path).has_text)
+
+
+# --- indexes ----------------------------------------------------------------------------------------------------------
+
+
+class StoredDefinition(NamedTuple):
+    """An index of an instance, or the rule of a class."""
+
+    table: str
+    definition: Definition
+    is_unique: bool
+
+
+def definitions_in(stored: Mapping[str, bytes], *, are_rules: bool = False) -> dict[str, StoredDefinition]:
+    """The definitions among the keys of a folder of indexes."""
+    found = {}
+    for key, value in stored.items():
+        table, slash, _ = key.partition(f"/{INDEXES}")[2].partition("/")
+        if slash and (definition := definition_in(value)):
+            found[key] = StoredDefinition(table, definition, are_rules or key + UNIQUE_MARK in stored)
+    return found
+
+
+class DuplicateCheck:
+    """Finds two rows that share a value in an index that has become unique since the backup."""
+
+    def __init__(
+        self, then: Collection[StoredDefinition], now: Collection[StoredDefinition], releases: list[SchemaVersion]
+    ) -> None:
+        unique = {(index.table, parts_of(index.definition)): index.definition for index in now if index.is_unique}
+        for release in releases:
+            for table, indexes in release.indexes.items():
+                for parts in (index.parts for index in indexes if index.unique):
+                    unique.setdefault((table, parts), Definition([IndexPart(*part) for part in parts]))
+        known = {(index.table, index.definition.digest) for index in then if index.is_unique}
+        self._seen: defaultdict[str, dict[Definition, set[bytes]]] = defaultdict(dict)
+        for (table, _), definition in unique.items():
+            if (table, definition.digest) not in known:
+                self._seen[table][definition] = set()
+        self.findings: list[str] = []
+        """A line for each index with duplicates."""
+
+    def add(self, key: str, path: KeyPath, value: bytes) -> None:
+        """Take one row that has not expired."""
+        if not (path.is_row and self._seen.get(path.field)):
+            return
+        tree, indexes = tree_of(value), self._seen[path.field]
+        for definition, seen in [*indexes.items()]:
+            entries = (entry for entry in definition.entries_of_tree(tree) or () if not has_none(entry))
+            digests = {blake2b(entry.encode(), digest_size=16).digest() for entry in entries}
+            if not seen.isdisjoint(digests):
+                names = "+".join(str(part.name) for part in definition.parts)
+                self.findings.append(f"{path.field}.{names}: it is unique now, but {key!r} repeats an earlier value")
+                del indexes[definition]
+            seen |= digests

@@ -1,0 +1,103 @@
+"""Which instances are being restored (storage/kv/tables/restores.py), as the keys under `RESTORES` say.
+
+Those keys are the whole state of a restore. So snapshots and backups need nothing else, and a cluster that is restored
+from such a backup completes the replacement.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from storage.kv.messages.keys import Span, prefix_span
+from storage.kv.messages.layout import RAW_RESTORES, ROOT, instance_of
+from storage.kv.messages.restore_protocol import RestorePlan, plan_in
+from storage.kv.state.records import value_of
+from storage.levels import INSTANCE_RESTORE_LEVEL
+
+if TYPE_CHECKING:
+    from storage.kv.state.keyspace import Keyspace
+    from storage.kv.state.overdue import View
+
+PLANS: Final = RAW_RESTORES + b"plans/"
+HOLDS: Final = RAW_RESTORES + b"holds/"
+PARTS: Final = RAW_RESTORES + b"parts/"
+
+_ROOT: Final = ROOT.encode()
+
+
+class Restores(NamedTuple):
+    """What the store has to know of the restores in progress."""
+
+    replacing: dict[bytes, RestorePlan]
+    """By the prefix of the instance."""
+    closed: list[Span]
+    """The instances that take no commit, because they are held or being replaced."""
+    abandoned: Span | None
+    """Some parts that no plan needs any more."""
+
+    @property
+    def has_steps(self) -> bool:
+        """Whether there is background work."""
+        return bool(self.replacing or self.abandoned)
+
+    def closes(self, span: Span) -> bool:
+        """Whether a range has keys of a closed instance."""
+        return any(start < span[1] and span[0] < end for start, end in self.closed)
+
+
+_NONE: Final = Restores({}, [], None)
+
+
+def key_in(folder: bytes, instance: bytes) -> bytes:
+    """The key of an instance's plan or hold."""
+    return folder + instance.removeprefix(_ROOT)
+
+
+def parts_prefix(instance: bytes, upload: int) -> bytes:
+    """The prefix of an upload's parts."""
+    return b"%s%016x/" % (key_in(PARTS, instance), upload)
+
+
+def restores_of(keys: Keyspace) -> Restores:
+    """The restores as of now. An overdue key counts until it is removed, because only a change renews the answer."""
+    if keys.level < INSTANCE_RESTORE_LEVEL:
+        return _NONE
+    if keys.indexes.restores is None:
+        keys.indexes.restores = _find_restores(keys)
+    return keys.indexes.restores
+
+
+def _find_restores(keys: Keyspace) -> Restores:
+    plans = _plans_in(keys.records.pairs(*prefix_span(PLANS)))
+    replacing = {instance: plan for instance, plan in plans.items() if plan.is_replacing}
+    held = (_instance_in(HOLDS, key) for key, _ in keys.records.pairs(*prefix_span(HOLDS)))
+    closed = [prefix_span(instance) for instance in (*replacing, *held) if instance]
+    start, end = prefix_span(PARTS)
+    needed = (parts_prefix(instance, plan.upload) for instance, plan in plans.items() if plan.phase != "done")
+    for first, last in [*sorted(map(prefix_span, needed)), (end, end)]:
+        if keys.records.count(start, first):
+            return Restores(replacing, closed, (start, first))
+        start = last
+    return Restores(replacing, closed, None)
+
+
+def _instance_in(folder: bytes, key: bytes) -> bytes:
+    """Empty for a key that names no instance."""
+    instance = _ROOT + key.removeprefix(folder)
+    return instance if instance_of(instance) == instance else b""
+
+
+def _plans_in(pairs: Iterable[tuple[bytes, bytes]]) -> dict[bytes, RestorePlan]:
+    found = ((_instance_in(PLANS, key), plan_in(value_of(record))) for key, record in pairs)
+    return {instance: plan for instance, plan in found if instance and plan}
+
+
+def mixed_at(keys: Keyspace, revision: int, view: View | None) -> list[Span]:
+    """The instances that were being replaced at a revision which the history knows, or of which this is the view."""
+    if 0 < revision < keys.restored_at and keys.level >= INSTANCE_RESTORE_LEVEL:
+        span = prefix_span(PLANS)
+        plans = _plans_in(keys.page_pairs(span, revision) if view is None else view.pairs(*span))
+        return [prefix_span(instance) for instance, plan in plans.items() if plan.is_replacing]
+    replacing = restores_of(keys).replacing
+    return [prefix_span(instance) for instance, plan in replacing.items() if plan.began <= revision]

@@ -1,0 +1,258 @@
+"""Restores one instance while the others serve, from level 11 on (storage/kv/messages/restore_protocol.py).
+
+1. The old state arrives in compressed parts, which are stored beside the instance. Calls go on meanwhile. An upload
+   that gets no step for IDLE_MS is dropped.
+2. The commit closes the instance: calls wait, as they do during a large delete. The servers now need no client.
+3. Steps in the log go through the instance and write what differs. These are ordinary changes at new revisions, so
+   indexes, watches, backups and the validation of commits follow them as they follow any other write.
+4. Further steps add the delayed items. They come last because they move by themselves when they are due. A job that was
+   claimed returns to its queue, so that a handler which is still running has lost its claim.
+
+Three kinds of keys do not go back: a counter of `Table.add` only rises, the folder of the indexes only gains keys, and
+a key with a lease stays unless the backup has that key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from heapq import merge
+from itertools import groupby, islice
+from operator import itemgetter
+from typing import Final
+
+from msgspec.msgpack import encode
+from msgspec.structs import replace
+
+from storage.kv.messages.commit_protocol import Retry
+from storage.kv.messages.key_counters import is_ahead
+from storage.kv.messages.keys import KEY_BYTES_MAX, Span, key_bytes, key_text, prefix_span
+from storage.kv.messages.layout import BEING_RESTORED, INDEXES, RAW_RESTORES, instance_of, is_counter, is_last_id_key
+from storage.kv.messages.protocol import VALUE_BYTES_MAX, Changed, Failed, put_error
+from storage.kv.messages.restore_protocol import InstancePart, RestoreInstance, RestorePlan, instance_part_in, plan_in
+from storage.kv.messages.topic_keys import TOPIC_RESTORED, topic_of_last_id
+from storage.kv.state.deadlines import is_claim, is_waiting_item
+from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.records import deadline_of, first_head, value_of
+from storage.kv.state.restoring import HOLDS, PLANS, key_in, parts_prefix, restores_of
+from transport import frozen_texts
+
+IDLE_MS: Final = 600_000
+"""The outcome of a restore is kept for as long."""
+HOLD_MS: Final = 10_000
+STEP_KEYS_MAX = 1_000
+_STEP_BYTES_MAX: Final = 4 << 20
+_DROPPED_PARTS: Final = 16
+_POLL_MS: Final = 100
+_MARKER: Final = BEING_RESTORED.encode()
+_INDEXES: Final = INDEXES.encode()
+
+_Row = tuple[bytes, int]
+"""A value and its deadline."""
+
+
+# --- commands ---------------------------------------------------------------------------------------------------------
+
+
+def apply_restore(keys: Keyspace, command: RestoreInstance) -> Changed | Retry | Failed:
+    """Carry out one step that a client has sent."""
+    instance = key_bytes(command.instance)
+    if not instance or instance_of(instance) != instance:
+        return Failed("bad_request", frozen_texts.NOT_AN_INSTANCE)
+    part_key = _part_key(instance, command.upload, command.number)
+    if error := put_error(key_text(part_key), command.data):
+        return error
+    plan_key, hold_key = key_in(PLANS, instance), key_in(HOLDS, instance)
+    if keys.overdue_ms:
+        keys.settle([plan_key, hold_key, part_key, instance + _MARKER])
+    record = keys.records.get(plan_key)
+    plan = plan_in(value_of(record)) if record else None
+    is_own = plan is not None and plan.upload == command.upload
+    if not is_own and command.step != "begin":
+        return Failed("not_found", frozen_texts.RESTORE_GONE.format(IDLE_MS // 60_000))
+    if plan and plan.is_replacing:
+        return Retry(_POLL_MS, is_blocked=True)
+    if plan is None or not is_own:
+        plan = RestorePlan(command.upload)
+    return Changed(keys.revision) if plan.phase == "done" else _go_on_with_upload(keys, instance, plan, command)
+
+
+def _go_on_with_upload(
+    keys: Keyspace, instance: bytes, plan: RestorePlan, command: RestoreInstance
+) -> Changed | Retry | Failed:
+    revision, hold_key = keys.revision + 1, key_in(HOLDS, instance)
+    match command.step:
+        case "abort":
+            keys.remove_all(revision, [key_in(PLANS, instance), hold_key])
+            return Changed(keys.revision)
+        case "part" if command.number > plan.parts:
+            return Failed("bad_request", frozen_texts.PART_OUT_OF_ORDER.format(command.number))
+        case "part" if command.number == plan.parts:
+            if _part_in(instance, command.data) is None:
+                return Failed("bad_request", frozen_texts.IMPOSSIBLE_BACKUP)
+            keys.put(revision, _part_key(instance, plan.upload, plan.parts), command.data, deadline=0)
+            plan = replace(plan, parts=plan.parts + 1)
+        case "hold" | "commit" if _is_being_deleted(keys, instance):
+            # The delete would go on to remove the rows that need no change.
+            _save(keys, revision, instance, plan)
+            return Retry(_POLL_MS, is_blocked=True)
+        case "hold":
+            keys.put(revision, hold_key, b"", deadline=keys.wall_ms + HOLD_MS)
+        case "commit":
+            stored = keys.records.count(*prefix_span(parts_prefix(instance, plan.upload)))
+            if not 0 < command.number == plan.parts == stored:
+                return Failed("bad_request", frozen_texts.PARTS_MISSING.format(stored, command.number))
+            keys.put(revision, instance + _MARKER, b"", deadline=0)
+            keys.remove(revision, hold_key)
+            _save(keys, revision, instance, replace(plan, phase="rows", began=revision))
+            return Retry(_POLL_MS)
+    _save(keys, revision, instance, plan)
+    return Changed(keys.revision)
+
+
+def _save(keys: Keyspace, revision: int, instance: bytes, plan: RestorePlan) -> None:
+    deadline = 0 if plan.is_replacing else keys.wall_ms + IDLE_MS
+    keys.put(revision, key_in(PLANS, instance), encode(plan), deadline=deadline)
+
+
+def _part_key(instance: bytes, upload: int, number: int) -> bytes:
+    return b"%s%012d" % (parts_prefix(instance, upload), number)
+
+
+def _part_in(instance: bytes, data: bytes) -> InstancePart | None:
+    """None unless the store can take every row of it."""
+    part = instance_part_in(data)
+    if part is None:
+        return None
+    for name, value, _ in part.rows:
+        if len(instance) + len(name) > KEY_BYTES_MAX or len(value) > VALUE_BYTES_MAX:
+            return None
+    return part
+
+
+def _is_being_deleted(keys: Keyspace, instance: bytes) -> bool:
+    spans = prefix_span(instance), prefix_span(RAW_RESTORES)
+    return any(sweep.start < end and start < sweep.end for sweep in keys.sweeps for start, end in spans)
+
+
+# --- steps ------------------------------------------------------------------------------------------------------------
+
+
+def take_restore_step(keys: Keyspace) -> None:
+    """Take the next step, if there is one. The instance with the fewest parts left goes first."""
+    restores = restores_of(keys)
+    if restores.replacing:
+        _replace_some(keys, *min(restores.replacing.items(), key=lambda pair: pair[1].parts - pair[1].part))
+    elif restores.abandoned:
+        parts = [key for key, _ in islice(keys.records.pairs(*restores.abandoned), _DROPPED_PARTS)]
+        keys.settle(parts)
+        keys.remove_all(keys.revision + 1, parts)
+
+
+def _replace_some(keys: Keyspace, instance: bytes, plan: RestorePlan) -> None:
+    part_key = _part_key(instance, plan.upload, plan.part)
+    if keys.overdue_ms:
+        keys.settle([key_in(PLANS, instance), part_key, instance + _MARKER])
+    record = keys.records.get(part_key)
+    part = _part_in(instance, value_of(record)) if record else None
+    if part is None:
+        _finish(keys, instance, plan)
+        return
+    if part.end is not None:
+        cursor = _replace_rows(keys, instance, part, plan.cursor)
+        if cursor is not None:
+            _save(keys, keys.revision + 1, instance, replace(plan, cursor=cursor))
+            return
+    elif plan.phase == "rows":
+        _save(keys, keys.revision + 1, instance, replace(plan, phase="items"))
+        return
+    else:
+        _add_items(keys, instance, part)
+    keys.remove(keys.revision + 1, part_key)
+    _save(keys, keys.revision, instance, replace(plan, part=plan.part + 1, cursor=part.end or b""))
+
+
+def _finish(keys: Keyspace, instance: bytes, plan: RestorePlan) -> None:
+    revision = keys.restored_at = keys.revision + 1
+    keys.remove(revision, instance + _MARKER)
+    _save(keys, revision, instance, replace(plan, phase="done"))
+    keys.indexes.are_rules_spread = False  # A table may have its first rows.
+
+
+def _replace_rows(keys: Keyspace, instance: bytes, part: InstancePart, cursor: bytes) -> bytes | None:
+    """Make the keys from the cursor on equal to the part's. Returns the next cursor, or None at the part's end."""
+    span = instance + cursor, instance + part.end if part.end else prefix_span(instance)[1]
+    wanted = {
+        instance + name: (value, deadline)
+        for name, value, deadline in part.rows
+        if span[0] <= instance + name < span[1] and not 0 < deadline <= keys.wall_ms
+    }
+    changes: dict[bytes, _Row | None] = {}
+    room, size, following = keys.indexes.step_limit(), 0, None
+    for visited, (key, record) in enumerate(_side_by_side(keys, span, wanted)):
+        if room <= 0 or len(changes) >= STEP_KEYS_MAX or visited >= 2 * STEP_KEYS_MAX or size >= _STEP_BYTES_MAX:
+            following = key[len(instance) :]
+            break
+        size += len(record)
+        row = wanted.get(key)
+        if _stays(keys, instance, key, record, row):
+            continue
+        changes[key] = row
+        if keys.indexes.of_table:
+            room -= keys.indexes.step_cost(key, record) if record else 0
+            room -= keys.indexes.step_cost(key, first_head(1) + row[0]) if row else 0
+    _write(keys, changes)
+    return following
+
+
+def _side_by_side(keys: Keyspace, span: Span, wanted: dict[bytes, _Row]) -> Iterator[tuple[bytes, bytes]]:
+    """Each key that the store has or should have, in order, with its present record or an empty one."""
+    both = merge(keys.records.pairs(*span), ((key, b"") for key in sorted(wanted)), key=itemgetter(0))
+    return (next(same) for _, same in groupby(both, itemgetter(0)))
+
+
+def _stays(keys: Keyspace, instance: bytes, key: bytes, record: bytes, row: _Row | None) -> bool:
+    """Whether a key needs no change."""
+    if key == instance + _MARKER:
+        return True
+    if not record:
+        return False
+    if key.startswith(_INDEXES, len(instance)):
+        return True
+    if is_counter(key):
+        return row is None or not is_ahead(row[0], value_of(record))
+    if key in keys.leases.of_key:
+        return row is None
+    return row == (value_of(record), deadline_of(record))
+
+
+def _write(keys: Keyspace, changes: dict[bytes, _Row | None]) -> None:
+    if keys.overdue_ms:
+        keys.settle(changes)
+    revision = keys.revision + 1
+    if rows := {key: row for key, row in changes.items() if row}:
+        deadlines = [deadline for _, deadline in rows.values()]
+        has_deadlines = any(deadlines) or any(map(deadline_of, keys.records.get_all([*rows])))
+        values = [value for value, _ in rows.values()]
+        keys.put_all([revision] * len(rows), [*rows], values, deadlines if has_deadlines else ())
+    keys.remove_all(revision, [key for key, row in changes.items() if row is None])
+    for key in changes:
+        if key.endswith(b"/last") and is_last_id_key(key_text(key)):
+            _wake_listeners(keys, key_bytes(topic_of_last_id(key_text(key)) + TOPIC_RESTORED))
+
+
+def _wake_listeners(keys: Keyspace, key: bytes) -> None:
+    """Listeners watch only a topic's messages, and those that the restore has undone may have expired long ago."""
+    if keys.records.get(key) is None:
+        keys.put(keys.revision + 1, key, b"")
+        keys.remove(keys.revision + 1, key)
+
+
+def _add_items(keys: Keyspace, instance: bytes, part: InstancePart) -> None:
+    for name, value, deadline in part.rows:
+        key = instance + name
+        if not is_waiting_item(key) or keys.records.get(key):
+            continue
+        is_due = is_claim(key) or 0 < deadline <= keys.wall_ms
+        keys.put(keys.revision + 1, key, value, deadline=0 if is_due else deadline)
+        if is_due:
+            keys.expire(keys.revision + 1, key)

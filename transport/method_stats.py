@@ -119,14 +119,19 @@ class MethodTable:
         row and changing it, so Python does not switch threads there.
         """
         bucket = bisect_left(BOUNDS_S, took_s)
-        while names not in (rows := self.rows):
-            names = self._row_for(names).names
-        row = rows[names]
+        try:
+            row = self.rows[names]
+        except KeyError:
+            while names not in (rows := self.rows):
+                names = self._row_for(names).names
+            row = rows[names]
         row.buckets[bucket] += 1
         row.total_s += took_s
         row.rows_read += rows_read
-        row.rows_written += rows_written
-        row.fetches += fetches
+        if rows_written:
+            row.rows_written += rows_written
+        if fetches:
+            row.fetches += fetches
         if trouble:
             errors, lost_commits, table = trouble
             row.errors += errors

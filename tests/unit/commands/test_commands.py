@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from actors.gateway.operations.verdict import with_verdict
 from quorate.version import __version__
 from tests.unit.commands.fakes import Play
 from transport.client.errors import ClientError, NoLeader, OutcomeUnknown, Refused, RequestFailed, Unreachable
@@ -119,9 +120,11 @@ def test_raft_peers_show_a_snapshot_on_its_way(play: Play) -> None:
 def test_health_has_its_own_exit_code(play: Play) -> None:
     """0 when well, 5 when not; the report is on stdout both times."""
     check = {"name": "leader", "ok": True, "detail": "one leads"}
-    play.answers["health"] = {"node": "one", "healthy": True, "ready": True, "checks": [check]}
+    play.answers["health"] = with_verdict({"node": "one", "healthy": True, "ready": True, "checks": [check]})
     assert play.text("health") == "one is healthy\n[+]leader: one leads\n"
-    play.answers["health"] = {"node": "one", "healthy": False, "ready": False, "checks": [check | {"ok": False}]}
+    play.answers["health"] = with_verdict(
+        {"node": "one", "healthy": False, "ready": False, "checks": [check | {"ok": False}]}
+    )
     result = play.run("health", "--format", "json")
 
     assert result.exit_code == 5
@@ -130,7 +133,9 @@ def test_health_has_its_own_exit_code(play: Play) -> None:
 
 
 def test_stalled_commits_fail_health_but_not_the_readiness_probe(play: Play) -> None:
-    play.answers["health"] = {"node": "one", "healthy": True, "ready": True, "checks": [], "commit_stall": "for 6 s"}
+    play.answers["health"] = with_verdict(
+        {"node": "one", "healthy": True, "ready": True, "checks": [], "commit_stall": "for 6 s"}
+    )
     result = play.run("health")
 
     assert (result.exit_code, result.stdout) == (5, "one is UNHEALTHY\n[-]commits: for 6 s\n")
@@ -140,7 +145,7 @@ def test_stalled_commits_fail_health_but_not_the_readiness_probe(play: Play) -> 
 def test_health_tells_a_server_that_is_not_ready_from_an_unhealthy_one(play: Play) -> None:
     """The first line and the error agree, so that nobody stops the next server of an upgrade too early."""
     check = {"name": "applied", "ok": False, "detail": "it is behind"}
-    play.answers["health"] = {"node": "one", "healthy": True, "ready": False, "checks": [check]}
+    play.answers["health"] = with_verdict({"node": "one", "healthy": True, "ready": False, "checks": [check]})
     report = "one is healthy, but not ready\n[-]applied: it is behind\n"
     result = play.run("health", "--ready")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import closing, suppress
 from typing import Any, Final
 
@@ -19,9 +19,9 @@ from commands.common.remote import Remote
 from commands.exports.rows import ExportRow, check_server
 from commands.restore.instance_parts import InstanceBackup, PackedParts
 from commands.restore.keys import check_cluster
-from commands.restore.old_rows import DuplicateCheck, OldRowCheck, definitions_in, latest_releases
+from commands.restore.old_rows import DuplicateCheck, OldRowCheck, StoredDefinition, definitions_in, latest_releases
 from quorate.errors import StoreFull
-from quorate.replicated.schema.registry import Registry, parts_of
+from quorate.replicated.schema.registry import Registry, SchemaVersion, parts_of
 from quorate.replicated.transactions.transaction import prefix_end
 from quorate.results import exception_of, result_of
 from storage.backup.file_format import BackupError
@@ -92,37 +92,39 @@ def _checked_rows(
     with suppress(Refused):  # The recorded versions name the unique indexes too, though without their defaults.
         present += definitions_in(_stored(cluster, rule_key(prefix + INDEXES)), are_rules=True).values()
     releases = latest_releases(now)
-    checks = OldRowCheck(then, now, accepted), DuplicateCheck(old_indexes.values(), present, releases)
+    misread, duplicates = OldRowCheck(then, now, accepted), DuplicateCheck(old_indexes.values(), present, releases)
 
-    # An index comes back only if the instance has lost it and the class still declares it.
-    kept = {*shape_keys(prefix)}
-    has_now = {(index.table, parts_of(index.definition)) for index in indexes.values()}
-    for key, (table, definition, _) in old_indexes.items():
-        parts = parts_of(definition)
-        for stored, is_unique in (key, False), (key + UNIQUE_MARK, True):
-            is_declared = any(release.has_index(table, parts, is_unique=is_unique) for release in releases)
-            if (table, parts) not in has_now and (is_declared or not releases):
-                kept.add(stored)
-
+    kept = {*shape_keys(prefix), *_returning_indexes(old_indexes, indexes.values(), releases)}
     for row in backup.rows():
         if path := key_path_of(row.key):
             if path.state or not 0 < row.deadline <= backup.head.made_at * 1000:
-                for check in checks:
-                    check.add(row.key, path, row.value)
+                misread.add(row.key, path, row.value)
+                duplicates.add(row.key, path, row.value)
             yield row
         elif lacks_writes and is_counter(key_bytes(row.key)):
             yield row._replace(value=after_gap(row.value))
         elif row.key in kept or not row.key.startswith((INDEXES, KEY_BLOCKS, RESERVATIONS_KEY), len(prefix)):
             yield row
 
-    if findings := [*checks[0].findings(), *checks[1].findings]:
+    if findings := [*misread.findings(), *duplicates.findings]:
         lines = "".join(f"\n- {escaped(line)}" for line in findings)
         raise BackupError(
-            f"today's class does not fit the old rows of {shown_name(prefix)}, so {_UNCHANGED}:{lines}\nChoose a later "
+            f"today's class may not fit the old rows of {shown_name(prefix)}, so {_UNCHANGED}:{lines}\nChoose a later "
             "time, or get the rows with `quorate export --from`, change them, and add them with `quorate import`"
         )
-    for field in sorted(checks[0].unchecked):
-        say(f"warning: the validators of {escaped(field)} have changed, and have not seen the old rows", err=True)
+
+
+def _returning_indexes(
+    then: dict[str, StoredDefinition], now: Iterable[StoredDefinition], releases: list[SchemaVersion]
+) -> Iterator[str]:
+    """The keys of the definitions and marks that the instance has lost, and that the class still declares."""
+    present = {(index.table, parts_of(index.definition)) for index in now}
+    for key, (table, definition, _) in then.items():
+        parts = parts_of(definition)
+        for stored, is_unique in (key, False), (key + UNIQUE_MARK, True):
+            is_declared = any(release.has_index(table, parts, is_unique=is_unique) for release in releases)
+            if (table, parts) not in present and (is_declared or not releases):
+                yield stored
 
 
 def _registry_in(prefix: str, shapes: dict[str, bytes]) -> Registry:

@@ -46,19 +46,12 @@ class OldRowCheck:
     def __init__(self, then: Registry, now: Registry, accepted: Collection[str]) -> None:
         self._waiting: defaultdict[str, list[_Risk]] = defaultdict(list)
         self._found: dict[Finding, str] = {}
-        self.unchecked: set[str] = set()
-        """The fields whose validators have changed. Only the class itself could run those."""
         for today in latest_releases(now) if then.entries else ():
             old = then.last_release(today)
             since = [entry for entry in now.releases_of(today) if not any(map(partial(_is_same, entry), then.entries))]
             for risk in _risks(old, since, today):
                 if not risk.finding.is_among(accepted):
                     self._waiting[risk.finding.path.partition(".")[0]].append(risk)
-            if old.reads and today.reads and old.by == today.by:
-                fields = old.shape.fields.keys() & today.validators.keys()
-                self.unchecked |= {
-                    one for one in fields if has_changed(old.validators.get(one, ""), today.validators[one])
-                }
 
     def add(self, key: str, path: KeyPath, value: bytes) -> None:
         """Test one value. A job may have failed because it cannot be read."""
@@ -89,6 +82,7 @@ def _is_same(one: SchemaVersion, other: SchemaVersion) -> bool:
 def _risks(old: SchemaVersion, since: list[SchemaVersion], today: SchemaVersion) -> Iterator[_Risk]:
     """since: the releases that have first served after the backup."""
     yield from _of_types(old, today)
+    yield from _of_validators(old, today)
     yield from _of_moved_values(old, since, today)
     # A field may have come with one default, been filled in by `change_rows`, and then have got another.
     for version in old, *since:
@@ -120,6 +114,15 @@ def _of_types(old: SchemaVersion, today: SchemaVersion) -> Iterator[_Risk]:
 def _misfits(check: FieldCheck, key: str | None, value: bytes) -> bool:
     """A value that the class may convert counts too, because nothing says what it would become."""
     return check.misfit(key or "", value) is not None
+
+
+def _of_validators(old: SchemaVersion, today: SchemaVersion) -> Iterator[_Risk]:
+    """A row that they refuse or convert would also get the next release refused, for all instances."""
+    if not (old.reads and today.reads and old.by == today.by):
+        return
+    for field, code in today.validators.items():
+        if code and field in old.shape.fields and has_changed(old.validators.get(field, ""), code):
+            yield _risk(field, "its validators have changed, and this command cannot run them on the old rows", any_row)
 
 
 def _of_moved_values(old: SchemaVersion, since: list[SchemaVersion], today: SchemaVersion) -> Iterator[_Risk]:

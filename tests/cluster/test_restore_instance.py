@@ -113,6 +113,7 @@ def test_one_tenant_goes_back_and_forth_as_the_manual_says(server, client, targe
     assert (done.code, "warning" in done.err) == (0, False), done
     assert (acme.titles(), other.titles()) == (["printer"], ["kept"])
     assert client.kv.list(limit=1).revision < revision + 100
+    server.wait_log("action=restore .*instance=desk/acme .*stage=done")
 
     undo(done.err)
     assert acme.titles() == ["printer", "mistake"]
@@ -299,6 +300,7 @@ def test_commands_take_an_instance_by_its_name(server, client, restore, target, 
         assert "stored as 'replicated/desk/M%C3%BCller%20GmbH/'" in misspelled.err
         assert "stored as" not in server.cli("export", "-", "--prefix", "replicated/desk/No body/", *source).err
 
+    assert "stored as replicated/desk/M%C3%BCller%20GmbH/" in server.cli("kv", "list", f"replicated/desk/{MULLER}/").err
     unknown = restore(before, "desk/Muller GmbH")
     assert (unknown.code, f"resembles 'desk/{MULLER}'" in unknown.err) == (1, True), unknown
     assert server.cli("restore", str(target), "--instance", "desk/other").code == 2

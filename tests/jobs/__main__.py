@@ -29,8 +29,6 @@ EXIT_CODES = {"in_blocks": 0, "until_exit": 128 + SIGTERM, "on_a_loop": 128 + SI
 SHORTEST_S = 0.001
 FULL_S = 15
 """The store stays full for longer than all attempts of a quick job take."""
-RESTORED_JOB_S = 30
-"""Such a job runs both when the backup is made and when it is restored."""
 LARGE = "x" * 200_000
 WAIT_MAX_S = 2
 """Less than a job of the soak blocks or hangs."""
@@ -110,19 +108,21 @@ def restores(fleet, **_):
         leader.kill()
 
     for fault in Process.kill, kill_leader:
-        first = len(fleet.jobs)
-        for queue in QUEUES:
-            for seconds in RESTORED_JOB_S, 5, 2, SHORTEST_S:
-                fleet.submit(queue, "sound", seconds)
-        fleet.until("the long job runs", lambda job=first: fleet.story(job))
+        gated = len(fleet.jobs), len(fleet.jobs) + 1
+        for kind, seconds in ("gated", 0), ("sound", 5), ("sound", 2), ("sound", SHORTEST_S):
+            for queue in QUEUES:
+                fleet.submit(queue, kind, seconds)
+        fleet.until("the gated jobs run", lambda jobs=gated: all(map(fleet.story, jobs)))
         instance.back_up()
         undone.add(len(fleet.jobs))
         for queue in QUEUES:
             fleet.submit(queue, "sound", 1)
         fleet.go_on(2)
         instance.restore(fault)
+        for job in gated:
+            (fleet.folder / f"record.{job}").touch()
         fleet.until("all have had an effect", lambda: all(all(fleet.effects_in(one).values()) for one in QUEUES), 300)
-        fleet.expect(fleet.story(first).count("began") > 1, "a job that was running has kept its claim")
+        fleet.expect(fleet.story(gated[0]).count("began") > 1, "a job that was running has kept its claim")
 
     effects = fleet.effects_in(restored) | fleet.effects_in(other)
     # A handler that is killed right after its effect runs again.
@@ -134,7 +134,7 @@ def restores(fleet, **_):
     fleet.expect_none(
         "of the other instance ran again", [job for job in untouched if fleet.story(job) != ["began", "done"]]
     )
-    fenced = sum("LeaseLost" in fleet.story(job) for job in fleet.jobs)
+    fenced = sum(not {"LeaseLost", "CancelledError"}.isdisjoint(fleet.story(job)) for job in fleet.jobs)
     fleet.expect(fenced, "no handler was stopped by a restore")
     return f"{fenced} handlers lost their claims, and {len(undone)} jobs were undone"
 

@@ -29,7 +29,7 @@ _streaming = threading.Lock()
 
 @dataclass
 class Job:
-    """kind: sound, killer, hung, failing, blocking (its loop), or cut (slow only in its first run)."""
+    """kind: sound, killer, hung, failing, blocking (its loop), gated (by a file), or cut (slow in its first run)."""
 
     id: int
     kind: str
@@ -97,6 +97,10 @@ def seconds_of(job):
     return job.seconds
 
 
+def is_gated(job):
+    return job.kind == "gated" and not os.path.exists(f"{os.environ['JOBS_RECORD']}.{job.id}")
+
+
 def misbehave(job):
     if job.kind == "killer":
         os.kill(os.getpid(), signal.SIGKILL)
@@ -108,6 +112,8 @@ def function(jobs, job):
     with noted(job):
         _buffer = job.payload * 10  # It lives as long as a traceback keeps this frame.
         time.sleep(seconds_of(job))
+        while is_gated(job):
+            time.sleep(0.1)
         misbehave(job)
         jobs.finish(job.id)
 
@@ -119,6 +125,8 @@ async def coroutine(jobs, job):
             time.sleep(job.seconds)  # noqa: ASYNC251
         else:
             await asyncio.sleep(seconds_of(job))
+        while is_gated(job):  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
         misbehave(job)
         await jobs.finish.aio(job.id)
 

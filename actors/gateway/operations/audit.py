@@ -10,7 +10,7 @@ from transport.protocol import Code, decode_payload
 from transport.telemetry.audit import OK, REFUSED, UNKNOWN, VALUE_CHARS_MAX, Change
 from transport.wire import WireError
 
-_SHOWN: Final = "actor address force member name peers prune replace revision stage target"
+_SHOWN: Final = "actor address force instance member name peers prune replace revision stage target"
 """The arguments that may be logged.  Others may be secret, like the key of a rotation."""
 
 _OUTCOMES: Final[dict[str, str]] = {

@@ -131,8 +131,11 @@ def _add_names(answer: Catalog, view: _PermittedKeys, start: bytes) -> None:
         if len(answer.groups) == PAGE:
             answer.next = key_text(key)
             return
+        prefix = _named(view, key)
+        if prefix.endswith(b"//"):  # The empty name holds restores, or the rules of a class.
+            view.skip(prefix)
         # The counters of `Table.add` outlive their instance.
-        if (prefix := _named(view, key)) and not (prefix.count(b"/") == 3 and key.startswith(prefix + b".keys/")):
+        elif prefix and not (prefix.count(b"/") == 3 and key.startswith(prefix + b".keys/")):
             answer.groups.append(Group(key_text(prefix), "name", view.count(*prefix_span(prefix))))
             view.skip(prefix)
 

@@ -2,6 +2,7 @@
 
 from dataclasses import field, make_dataclass
 from enum import Enum
+from itertools import filterfalse
 from uuid import UUID, uuid4
 
 import pytest
@@ -18,11 +19,26 @@ OLD_ROLES, NEW_ROLES = Enum("Role", "USER GUEST"), Enum("Role", "USER ADMIN GUES
 NAME = "name", str
 
 
+def is_field(item):
+    return item[0] != "__post_init__"
+
+
+def lower(user):
+    user.name = user.name.lower()
+
+
 def registry(*releases, unique=()):
     """Each release is a list of the fields of a row."""
     value = None
     for fields in releases:
-        namespace = {"__annotations__": {"users": Table[str, make_dataclass("User", fields)]}}
+        namespace = {
+            "__annotations__": {
+                "users": Table[
+                    str,
+                    make_dataclass("User", [*filter(is_field, fields)], namespace=dict(filterfalse(is_field, fields))),
+                ]
+            }
+        }
         namespace["users"] = Table(unique=[*unique] if fields is releases[-1] else [])
         cls = type("Desk", (Replicated,), namespace, name="old-rows")
         schema = next(schema for schema in DECLARED if schema.cls is cls)
@@ -87,6 +103,12 @@ def test_a_change_is_refused_only_if_a_row_shows_its_harm(releases, harmed, word
 )
 def test_an_ordinary_change_passes(later):
     assert not findings(b'{"name":"a","fax":"1"}', [NAME, ("fax", str)], later)
+
+
+def test_a_new_validator_needs_consent_and_an_unchanged_one_does_not():
+    validated = [NAME, ("__post_init__", lower)]
+    assert "validators have changed" in findings(b'{"name":"A"}', [NAME], validated)
+    assert not findings(b'{"name":"a"}', validated, [*validated, ("age", int, 0)])
 
 
 @pytest.mark.parametrize(("second", "count"), [(b'{"name":"a"}', 1), (b'{"name":"b"}', 0)])

@@ -9,6 +9,7 @@ from commands.exports.rows import ExportRow
 from commands.restore.instance_parts import PackedParts
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
+from storage.kv.messages.catalog_protocol import Browse
 from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.commit_protocol import BEING_DELETED, Commit, Fetch, Fetched, Retry, TimedCommit
 from storage.kv.messages.index_entries import Definition, IndexPart
@@ -233,6 +234,16 @@ def test_a_bad_step_changes_nothing(command):
     revision = replicas.run(RestoreInstance(ACME, 1, "begin")).revision
     assert replicas.run(command).code == "bad_request"
     assert replicas.keys.revision == revision
+
+
+def test_the_status_page_lists_no_class_for_a_restore():
+    replicas = Replicas()
+    replicas.write({ACME + "a": b"1"})
+    replicas.upload({"a": (b"0", 0)})
+    catalog = kv.decode_result(
+        replicas.stores[0].read(kv.encode(Browse(of="names", prefix="replicated/", within=[""])))
+    )
+    assert len(catalog.groups) == 1
 
 
 def test_a_lower_level_does_not_know_the_command():

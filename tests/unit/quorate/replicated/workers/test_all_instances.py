@@ -25,6 +25,9 @@ from quorate import (
 from quorate.memory import AsyncMemoryClient, memory_of
 from quorate.testing import MemoryClient
 from storage.kv.messages.keys import prefix_span
+from storage.kv.messages.layout import BEING_RESTORED
+from storage.kv.messages.protocol import encode
+from storage.kv.messages.restore_protocol import InstancePart, RestoreInstance, encode_instance_part
 from storage.kv.state.keyspace import Sweep
 from storage.kv.store import KeyValueStore
 from tests.support.waiting import wait_until
@@ -152,6 +155,25 @@ def test_an_instance_that_is_being_deleted_holds_up_no_other(desk_class, monkeyp
         other.add([1, 2, 3])
         wait_until("the other instance is served", lambda: len(other.state()[0]) == 3)
         assert memory_of(client).store.keyspace.sweeps
+
+
+def test_a_consumer_that_starts_during_a_restore_serves_the_others_and_then_that_instance(desk_class, monkeypatch):
+    with MemoryClient() as client:
+        restored, *others = (desk_class.on(client, name) for name in ("b", "a", "c"))
+        for desk in restored, *others:
+            desk.add([1])
+        prefix = vars(restored)["_quorate_backend"].prefix
+        part = encode_instance_part(InstancePart([(b"timers/1", b"7", 0)], b""))
+        with monkeypatch.context() as patch:
+            patch.setattr(KeyValueStore, "next_end_ms", None)  # The restore gets no further.
+            patch.setattr(KeyValueStore, "advance", lambda *_: None)
+            for step in ("begin",), ("part", 0, part), ("commit", 1):
+                client.propose(encode(RestoreInstance(prefix, 1, *step)))
+            with consume(desk_class.timers, desk_class.fire, client=client):
+                wait_until("the others are served", lambda: all(desk.state()[0] for desk in others))
+                assert client.kv.get(prefix + BEING_RESTORED)
+                patch.undo()
+                wait_until("the restored job has run", lambda: restored.state() == ({7: 1}, 0, []))
 
 
 def test_erasing_an_instance_erases_its_jobs(desk_class):

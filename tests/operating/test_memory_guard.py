@@ -230,3 +230,20 @@ def test_the_guard_can_be_turned_off(cluster, limit, option):
     server.start()
     cluster.agree()
     assert burst(server, 12) == 12
+
+
+def test_an_instance_is_restored_only_if_memory_has_room_for_both_copies(cluster, limit, tmp_path):
+    server, backup = limit(cluster.add(), 256), str(tmp_path / "backup")
+    server.start()
+    server.wait_ready()
+    server.put("replicated/desk/small/n", "1")
+    for number in range(1_000):
+        if server.status().get("store_budget_ratio", 0) > 0.5:
+            break
+        server.put(f"replicated/desk/large/files/{number}", os.urandom(1 << 20))
+    assert server.cli("backup", backup).code == 0
+    server.put("replicated/desk/small/n", "2")
+    refused = server.cli("restore", backup, "--replace", "--instance", "desk/large")
+    assert "no room for a second copy" in refused.err
+    assert server.cli("restore", backup, "--replace", "--instance", "desk/small").code == 0
+    assert server.get("replicated/desk/small/n") == b"1"

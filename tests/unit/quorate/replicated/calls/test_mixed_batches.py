@@ -3,12 +3,13 @@
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from threading import Barrier
+from threading import Barrier, Event
 from unittest.mock import Mock
 
 import pytest
 
 from quorate import Conflict, Refused, Replicated, SyncClient, Table, TooLarge, command, query
+from quorate.replicated.calls import mixed_batches
 from quorate.replicated.calls.mixed_batches import MixedBatch
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.keys import prefix_span
@@ -38,6 +39,11 @@ class Desk(Replicated, name="desk"):
     @command
     def attach(self, size):
         self.files[len(self.files)] = "x" * size
+
+    @command
+    def set_password(self):
+        Event().wait(0.02)  # Hashing releases the GIL too.
+        self.files[0] = "hash"
 
     @query
     def count(self, owner=None):
@@ -151,3 +157,20 @@ def test_the_threads_of_many_instances_share_their_commits(quorate_servers, monk
     with SyncClient(*quorate_servers.addresses, timeout_s=30) as client, ThreadPoolExecutor(30) as pool:
         assert [*pool.map(open_tickets, TENANTS[:30])] == [[1, 2, 3, 4, 5]] * 30
     assert max(call.args[0] for call in mixed.call_args_list) > 1
+
+
+@pytest.mark.slow
+def test_the_threads_of_many_instances_run_a_slow_method_side_by_side(quorate_servers, monkeypatch):
+    mixed, run = Mock(), MixedBatch._run
+    monkeypatch.setattr(MixedBatch, "_run", lambda *all: (mixed(), run(*all))[1])
+    monkeypatch.setattr(mixed_batches, "APART_S", 3_600)
+    all_are_there = Barrier(30)
+
+    def set_passwords(tenant):
+        for _ in range(3):
+            all_are_there.wait(30)
+            Desk.on(client, tenant).set_password()
+
+    with SyncClient(*quorate_servers.addresses, timeout_s=30) as client, ThreadPoolExecutor(30) as pool:
+        [*pool.map(set_passwords, TENANTS[30:])]
+    assert 0 < mixed.call_count < 10

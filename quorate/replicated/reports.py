@@ -120,7 +120,9 @@ class _Report(Generic[S, R]):
         results: dict[str, R] = {}
         for first in range(0, len(names), RANGES_MAX):
             results |= self._run_side_by_side(names[first : first + RANGES_MAX], working_set)
+            unready = working_set.unready
             working_set.drop_answers()
+            working_set.unready = unready  # The report starts again after a refused index, and must then scan.
         self.backend.confirm_admission(transaction, None)
         return {name: results[name] for name in names}
 

@@ -2,6 +2,7 @@
 
 import logging
 from dataclasses import dataclass
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -18,6 +19,7 @@ from quorate import (
     query_instances,
     run_query,
 )
+from quorate.replicated import reports
 from quorate.testing import MemoryClient, count_requests
 from storage.kv.messages import protocol as kv
 from tests.unit.quorate.replicated.sites import Local
@@ -151,3 +153,19 @@ def test_the_warning_about_a_loop_over_instances_names_the_call(caplog):
     with caplog.at_level(logging.WARNING, "quorate.calls"), count_requests():
         run_query(Desk.in_memory(), loop_over_instances)
     assert "Read many instances with query_instances" in caplog.text
+
+
+async def test_a_report_does_not_start_again_for_each_index_that_it_lacks():
+    client, sizes = Local(), dict.fromkeys("abcdefghijkl", 130)
+    fill(client.store.apply, sizes)
+    with count_requests() as cost:
+        assert await query_instances.aio(Desk, client, Desk.summary) == dict.fromkeys(sizes, summary_of(130))
+    assert cost.runs <= 6
+
+
+async def test_a_report_that_may_define_no_index_scans_also_beyond_its_first_instances(monkeypatch):
+    monkeypatch.setattr(reports, "RANGES_MAX", 2)
+    client, sizes = Local(), dict.fromkeys("abcde", 130)
+    fill(client.store.apply, sizes)
+    client.propose = AsyncMock(side_effect=Refused("this key file allows only reads"))
+    assert await query_instances.aio(Desk, client, Desk.summary) == dict.fromkeys(sizes, summary_of(130))

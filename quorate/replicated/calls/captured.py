@@ -78,7 +78,7 @@ class Sharing:
     @property
     def is_empty(self) -> bool:
         """Whether the call reaches only constants and code, so that it shares nothing after all."""
-        return self._before is not None and not self._before.has_objects
+        return self._before is not None and not self._before.pickles
 
     def may_run_again(self) -> bool:
         """Whether all objects are known to be as they were. The next run then needs no check."""
@@ -156,8 +156,7 @@ def _refusal(label: str, why: str) -> TypeError:
 class _Budget:
     """How much more a short query's snapshot may pickle. It is also the file that gets the bytes."""
 
-    def __init__(self) -> None:
-        self.objects, self._size, self._written = _QUERY_OBJECTS_MAX, _QUERY_BYTES_MAX, b""
+    objects, _size, _written = _QUERY_OBJECTS_MAX, _QUERY_BYTES_MAX, b""
 
     def write(self, data: Any, /) -> None:
         self._size -= len(data)
@@ -178,18 +177,17 @@ class _Snapshot:
         self._label = label
         while isinstance(function, partial):
             function = function.func
-        self._own_package = str(getattr(function, "__module__", "")).partition(".")[0]
-        """That of the call's function or method, because the program itself may be installed like a library."""
+        self._own_module = str(getattr(function, "__module__", ""))
         self._waiting = deque(shared)
         self._searched: set[Any] = set()
         self._attributes = {"__call__"}
         """The attributes that the searched functions read. Only methods with these names can be called by them."""
-        self._pickles: list[tuple[str, Any, bytes]] = []
+        self.pickles: list[tuple[str, Any, bytes]] = []
         methods: list[Shared] = []
         while self._waiting:
             name, value = self._waiting.popleft()
             if not issubclass(type(value), _CODE):
-                self._pickles.append((name, value, self._pickled(name, value, budget)))
+                self.pickles.append((name, value, self._pickled(name, value, budget)))
             elif value not in self._searched:
                 self._searched.add(value)
                 if type(value) is FunctionType:
@@ -199,13 +197,9 @@ class _Snapshot:
             if methods and not self._waiting:
                 self._waiting += (one for one in methods if one[0] in self._attributes and one[1] not in self._searched)
 
-    @property
-    def has_objects(self) -> bool:
-        return bool(self._pickles)
-
     def changes(self) -> Iterator[str]:
         """The names of the objects that have changed since."""
-        for name, value, before in self._pickles:
+        for name, value, before in self.pickles:
             with suppress(TypeError):
                 if self._pickled(name, value) == before:
                     continue
@@ -225,9 +219,8 @@ class _Snapshot:
 
     def _search(self, function: FunctionType) -> None:
         # A library's decorator gives its wrapper the `__module__` of the program's function.
-        code, package = function.__code__, str(function.__globals__.get("__name__")).partition(".")[0]
-        is_installed = "-packages" in code.co_filename or code.co_filename.startswith(_STANDARD_LIBRARY)
-        if package == "quorate" or (is_installed and package != self._own_package):
+        code = function.__code__
+        if _is_library(code.co_filename, str(function.__globals__.get("__name__")), self._own_module):
             if wrapped := vars(function).get("__wrapped__"):
                 self._waiting.append(shared_function(wrapped))
             return
@@ -239,6 +232,14 @@ class _Snapshot:
             kind: Any = type(value)
             if issubclass(kind, type) or not is_harmless(kind):
                 self._waiting.append((f"the variable {name!r}", value))
+
+
+@lru_cache(maxsize=1_024)
+def _is_library(file: str, module: str, own_module: str) -> bool:
+    """own_module: that of the call's function or method, because the program may be installed like a library."""
+    package = module.partition(".")[0]
+    is_installed = "-packages" in file or file.startswith(_STANDARD_LIBRARY)
+    return package == "quorate" or (is_installed and package != own_module.partition(".")[0])
 
 
 class _Pickler(pickle.Pickler):
@@ -304,8 +305,10 @@ def _variables_of(function: FunctionType, names: _Names) -> dict[str, Any]:
     if function.__defaults__:
         variables.update(zip(code.co_varnames[: code.co_argcount][::-1], function.__defaults__[::-1], strict=False))
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-        with suppress(ValueError):  # The variable has no value yet.
+        try:
             variables[name] = cell.cell_contents
+        except ValueError:  # The variable has no value yet.
+            continue
     for name, value in [*variables.items()]:
         if type(value) is ModuleType:  # as in `flask.session`
             variables |= {f"{name}.{one}": vars(value).get(one) for owner, one in names.dotted if owner == name}

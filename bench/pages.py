@@ -53,6 +53,7 @@ LARGE = "large-store.json"
 CALLS = "calls.json"
 WORK = "work.json"
 MILLION = "million.json"
+WIDE = "wide.json"
 BACKUPS = "backups.json"
 EXPORTS = "exports.json"
 BUCKET = "bucket.json"
@@ -182,6 +183,7 @@ RESULTS: Mapping[str, tuple[str, Callable[[Path], str]]] = {
     "make bench-calls": (CALLS, lambda path: calls_table(read(path, CallsResult))),
     "make bench-work": (WORK, lambda path: calls_table(read(path, CallsResult))),
     "make bench-million": (MILLION, lambda path: calls_table(read(path, CallsResult))),
+    "make bench-wide": (WIDE, _of_figures),
     "make failover": (FAILOVERS, lambda path: of_failovers(read(path, FailoverResult))),
     "make bench-serf": (MEMBERSHIP, lambda path: of_membership(read(path, SerfResult))),
     "make growth": (GROWTH, _of_figures),

@@ -14,6 +14,7 @@ from dataclasses import astuple
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+import psutil
 import psycopg
 
 from bench.harness.slow_link import Network
@@ -178,6 +179,11 @@ class PostgresShop:
     def settle(self) -> None:
         """Return when all standbys count for a commit."""
         wait_for(self._servers, "the synchronous standbys", self._has_standbys, period_s=0.05)
+
+    def processor_s(self) -> float:
+        """The processor time that the servers have used so far, including their processes that have ended."""
+        mains = [psutil.Process(server.pid) for server in self._servers]
+        return sum(sum(process.cpu_times()[:4]) for main in mains for process in (main, *main.children()))
 
     def _has_standbys(self) -> bool:
         with suppress(psycopg.OperationalError), psycopg.connect(self.door.dsn) as database:

@@ -1,0 +1,113 @@
+"""The loops of `make bench-wide` take few requests, and fetch little that they do not use, at two sizes."""
+
+import asyncio
+from itertools import count
+
+import pytest
+
+from bench.workloads.loops import FORMS, LOOPS, Ledger, fill
+from quorate import SyncClient, query, run_command, run_query
+from quorate.replicated.tables import indexes
+from quorate.replicated.transactions.transaction import LONG_SCAN_ROWS
+from quorate.replicated.transactions.working_set import WorkingSet
+from quorate.testing import MemoryClient, Servers, count_requests
+
+ROWS = 3_300
+SIZES = 30, 300
+ANSWERS_EACH = dict.fromkeys(LOOPS, 3) | {"children": 12, "find": 70}
+"""How many rows, ranges and counts a pass may fetch. A `find` of three rows counts as four."""
+first_keys = count(0, 1_000)
+
+
+@pytest.fixture(scope="module")
+def ledger():
+    with Servers(1) as servers, SyncClient(*servers.addresses, timeout_s=60) as client:
+        fill(Ledger.on(client), ROWS)
+        yield Ledger.on(client)
+
+
+@pytest.fixture
+def fetched(monkeypatch):
+    sizes, learn = [], WorkingSet.learn
+
+    def counting(self, query, answer):
+        sizes.append(len(answer.rows) + len(answer.counts) + sum(1 + len(rows) for rows, _ in answer.pages))
+        return learn(self, query, answer)
+
+    monkeypatch.setattr(WorkingSet, "learn", counting)
+    return sizes
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("name", [name for name in LOOPS if name != "sum"])
+def test_requests_and_fetched_rows_grow_no_faster_than_the_work(ledger, fetched, name, form):
+    loop = LOOPS[name]
+
+    def call(size):
+        first = 0 if loop.is_query else next(first_keys)
+        with asyncio.Runner() as runner:
+            loop.run(ledger, range(first, first + size), form, runner)
+
+    call(SIZES[0])
+    for size in SIZES:
+        fetched.clear()
+        with count_requests() as cost:
+            call(size)
+        # No forecast can know the values of `find`, and a long call from asyncio begins again in a thread.
+        assert cost.requests <= (2 * size if name == "find" else 10)
+        assert sum(fetched) <= 600 + ANSWERS_EACH[name] * size
+
+
+class WatchedLedger(Ledger, name="ledger"):
+    @query
+    def amounts(self, reverse):
+        return [(key, row.amount) for key, row in self.children.range(reverse=reverse)]
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_long_scan_yields_each_row_once_and_a_watch_follows_its_far_end(reverse):
+    with MemoryClient() as client:
+        ledger = WatchedLedger.on(client)
+        fill(ledger, ROWS)
+        keys = sorted(range(ROWS), reverse=reverse)
+        answers = iter(ledger.amounts.watch(reverse))
+        assert next(answers) == [(key, 1) for key in keys]
+        run_command(ledger, lambda ledger, key: setattr(ledger.children[key], "amount", 2), keys[-1])
+        assert next(answers)[-1] == (keys[-1], 2)
+
+
+def test_a_long_scan_raises_only_when_it_gets_to_an_unreadable_row():
+    def keys_until(ledger, last):
+        return next(key for key, _ in ledger.children.items() if key == last)
+
+    with MemoryClient() as client:
+        ledger, broken = Ledger.on(client), LONG_SCAN_ROWS + 100
+        fill(ledger, 2_000)
+        client.kv.put(f"replicated/ledger/default/children/{broken:020}", b"[]")
+        assert run_query(ledger, keys_until, broken - 1) == broken - 1
+        with pytest.raises(TypeError, match=str(broken)):
+            run_query(ledger, keys_until, broken + 1)
+
+
+@pytest.mark.parametrize("way", ["kept", "asked again", "its __dict__", "let go after the change"])
+def test_a_lookup_among_many_written_rows_finds_one_that_was_changed_in_place(monkeypatch, way):
+    monkeypatch.setattr(indexes, "_COMPARED_ROWS_MAX", 20)
+
+    def move_one(ledger):
+        table, kept = ledger.indexed, None
+        for key in range(100):
+            table[key] = ledger.record("entry", key)
+            assert table.by("parent").count(key) == 1
+            if key == 40 and way != "asked again":
+                kept = vars(table[key]) if way == "its __dict__" else table[key]
+        assert len(table.by("parent")._index._changes._records) < 10
+        if way == "its __dict__":
+            kept["parent"] = -1
+        else:
+            (kept or table[40]).parent = -1
+        if way == "let go after the change":
+            del kept
+        return [key for key, _ in table.by("parent").find(-1)], table.by("parent").count(40)
+
+    assert run_command(Ledger.in_memory(), move_one) == ([40], 0)

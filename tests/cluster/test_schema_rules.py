@@ -2,12 +2,13 @@
 
 import re
 import sys
+from datetime import date, timedelta
 from importlib import import_module, invalidate_caches, reload
 from uuid import uuid4
 
 import pytest
 
-from quorate import HarmfulChange, SyncClient, change_rows, consume, transaction
+from quorate import Duplicate, HarmfulChange, SyncClient, change_rows, consume, transaction
 from quorate.testing import Servers, check_shape
 from tests.support.command import typed
 from tests.support.waiting import wait_until
@@ -18,9 +19,10 @@ pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("unchecked")]
 HEAD = """
 import itertools, os, secrets
 from dataclasses import field, replace
-from datetime import date, datetime
+from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import StrEnum
+from pathlib import Path
 from uuid import UUID, uuid4
 from quorate import Topic
 """
@@ -226,6 +228,13 @@ def test_a_validator_must_not_change_the_default_that_a_row_reads(site):
     assert site.deploy("language: str = 'en'\ndef __post_init__(self): self.language = self.language.upper()").refusal
 
 
+@pytest.mark.parametrize("line", ["salt: bytes = b'ab'", "size: Annotated[int, pydantic.PlainSerializer(str)] = 5"])
+def test_the_stored_form_of_a_default_is_not_taken_for_the_work_of_a_validator(site, line):
+    with_ann(site, kind="pydantic")
+    site.deploy(line, kind="pydantic")
+    assert not site.deploy(f"{line}\nhome: pydantic.HttpUrl | None = None", kind="pydantic").refusal
+
+
 def test_a_value_in_another_spelling_is_not_taken_for_the_work_of_a_validator(site):
     fields = "at: datetime\nprice: Decimal\ntags: set[str]"
     site.deploy(fields)
@@ -399,6 +408,26 @@ def test_a_default_in_any_spelling_can_change_once_it_is_stored(site, line):
     assert "admin" not in deploy("admin").ask("str(app.rows[1].role)")
 
 
+@pytest.mark.parametrize(
+    ("kind", "line", "old", "new"),
+    [
+        ("pydantic dataclass", "value: str = pydantic.Field({})", "'user'", "'admin'"),
+        ("pydantic dataclass", "value: list[str] = pydantic.Field(default_factory={})", "list", "lambda: ['admin']"),
+        ("pydantic", "value: Path = Path({})", "'/home'", "'/'"),
+        ("pydantic", "value: pydantic.HttpUrl = pydantic.HttpUrl({})", "'https://a.test'", "'https://b.test'"),
+        ("dataclass", "value: datetime | None = {}", "None", "datetime.now()"),
+        ("struct", "value: str | msgspec.UnsetType = {}", "msgspec.UNSET", "'admin'"),
+        ("dataclass", "value: dict[str, Right] = field(default_factory={})", "dict", "lambda: {'admin': Right()}"),
+    ],
+)
+def test_a_default_of_any_type_is_compared(site, kind, line, old, new):
+    parts = {"kind": kind, "head": "@dataclass\nclass Right:\n    level: int = 0"}
+    releases = [with_ann(site, **parts), *(site.deploy(line.format(default), **parts) for default in (old, new))]
+    assert not releases[1].refusal
+    assert "its default" in releases[2].refusal
+    assert {*releases[2].ids} <= {*site.reported(*releases)}
+
+
 def test_another_spelling_of_a_default_is_no_change(site):
     with_ann(site)
     for default in "'user'", "Role.user.value", "field(default_factory=role)", "field(default_factory=lambda: 'user')":
@@ -462,6 +491,30 @@ def test_the_time_of_the_start_and_a_random_uuid_are_no_changes(site):
         assert not site.deploy(
             own="a: datetime = datetime.now(); b: UUID = uuid4(); c: datetime = datetime.max", head=f"# {edit}"
         ).refusal
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "since: str = datetime.now().isoformat()",
+        "until: datetime = datetime.now() + timedelta(days=30)",
+        "day: date = date.today() - timedelta(days={days_ago})",
+    ],
+)
+def test_a_default_that_follows_from_the_time_of_the_start_is_no_change(site, line):
+    for days_ago in 1, 0:
+        assert not site.deploy(own=line.format(days_ago=days_ago), head=f"# {days_ago}").refusal
+
+
+@pytest.mark.parametrize("default", ["{}", "field(default_factory=lambda: {})"])
+def test_a_day_that_the_source_spells_out_is_a_constant(site, default):
+    def refusal(days_ahead):
+        day = date.today() + timedelta(days=days_ahead)
+        return site.deploy("until: date = " + default.format(f"date({day.year}, {day.month}, {day.day})")).refusal
+
+    with_ann(site)
+    assert not refusal(1)
+    assert "its default" in refusal(90)
 
 
 def test_a_secret_default_reaches_neither_the_store_nor_the_error_nor_the_file(site, monkeypatch):
@@ -551,6 +604,14 @@ def test_a_unique_field_can_go_once_its_index_is_dropped(site, is_empty):
     site.deploy().do("app.rows[2] = Row('Bo')").do("app.rows[3] = Row('Cy')")
 
 
+def test_a_unique_index_on_an_empty_table_holds_after_a_rollback(site):
+    first = site.deploy()
+    assert not Release(site.load(rows=TABLE + " = Table(unique=['name'])"), site.client).refusal
+    first.do("app.rows[1] = Row('Ann')")
+    with pytest.raises(Duplicate):
+        first.do("app.rows[2] = Row('Ann')")
+
+
 # --- other programs, restores and long checks -------------------------------------------------------------------------
 
 
@@ -616,6 +677,18 @@ def test_a_running_process_repeats_the_check_after_a_restore(site, use):
     assert first.ask("app.credits") == 100
     first.do("app.credits = 100")
     wait_until("the refused process serves again", lambda: not Release(second.module, site.client).refusal)
+
+
+@pytest.mark.slow
+def test_a_first_command_that_reads_nothing_does_not_make_a_restored_store_admit_its_class(site):
+    first = site.deploy(own="credits: int = 100")
+    site.run("backup", backup := site.folder / "monday.backup")
+    first.do("app.credits = 100")
+    with SyncClient(site.address, timeout_s=60) as client:
+        second = Release(site.load(own="credits: int = 0"), client)
+        site.run("restore", backup, "--replace")
+        second.do("app.runs.add()")
+    assert "its default 100 became 0" in Release(second.module, site.client).refusal
 
 
 @pytest.mark.slow

@@ -51,12 +51,17 @@ def has_digests(tree: Any) -> bool:
     return _DIGEST.search(to_json(tree).decode()) is not None
 
 
-def is_same(old: Any, new: Any, *, has_records: bool) -> bool:
-    """Whether two defaults are equal. has_records: whether a dict may be a record, which can gain or lose a field."""
+def is_same(old: Any, new: Any, *, has_records: bool, is_dict: bool = False) -> bool:
+    """Whether two defaults are equal.
+
+    has_records: whether a dict in them may be a record, which can gain or lose a field.
+    is_dict: whether the outermost one is known to be no record.
+    """
     if isinstance(old, dict) and isinstance(new, dict):
         pairs = [(old[key], new[other]) for key in old for other in new if is_same(key, other, has_records=False)]
         has_same_keys = len(pairs) == len(old) == len(new)
-        return (has_records or has_same_keys) and all(is_same(*pair, has_records=has_records) for pair in pairs)
+        may_be_record = has_records and not is_dict
+        return (may_be_record or has_same_keys) and all(is_same(*pair, has_records=has_records) for pair in pairs)
     if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         return all(is_same(*pair, has_records=has_records) for pair in zip(old, new, strict=True))
     if lengths := [len(found[1]) for found in (_DIGEST.fullmatch(str(old)), _DIGEST.fullmatch(str(new))) if found]:

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import dataclasses
 import re
+import sys
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
-from datetime import UTC, date, datetime, timedelta
+from datetime import date, timedelta
 from decimal import Decimal
 from enum import Enum
 from typing import Any, Final, get_origin
@@ -32,6 +33,7 @@ _FACTORY_S: Final = 0.05
 _DAY_S: Final = 86_400
 _BEFORE_START: Final = time.time() - 600
 """The program has not yet read the clock at this time."""
+_MICROSECONDS: Final = re.compile(r":\d\d\.\d{6}")
 RANDOM_ID: Final = re.compile(r"[0-9a-f]{8}-?[0-9a-f]{4}-?[147][0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}")
 
 
@@ -69,14 +71,18 @@ class Defaults:
         self._public: set[str] = set()
         """The texts that stand for values such as dates and members, which are no secrets."""
         self._called_once: dict[str, Any] = {}
+        self._of_this_start: dict[str, Any] = {}
+        """The values that are not recorded because each start makes its own. They still differ from a constant."""
         self._files = files
         self._stored_names = {class_of(record): names for record, names in renames}
         given = [(place, default, None) for place, default in plain.items()]
         for place, default, factory in (*given, *_in_records(described, renames)):
             if place in varying:
                 self.known[place] = COMPUTED
+            elif factory is None and self._is_made_at_start(default):
+                self.known[place], self._of_this_start[place] = COMPUTED, self._tree_of(default)
             elif factory is None:
-                self.known[place] = COMPUTED if self._is_made_at_start(default) else self._tree_of(default)
+                self.known[place] = self._tree_of(default)
             elif factory in (*SCALARS, *COLLECTIONS):
                 self.known[place] = self._tree_of(factory())
             else:
@@ -85,17 +91,18 @@ class Defaults:
     def __contains__(self, place: str) -> bool:
         return place in self.known or place in self.factories
 
-    def is_still(self, place: str, old: Any, *, has_records: bool, is_sorted: bool) -> bool:
+    def is_still(self, place: str, old: Any, *, has_records: bool, is_sorted: bool, is_dict: bool = False) -> bool:
         """Whether a default has a recorded value. A factory that still gives that value is called only once.
 
         is_sorted: whether the old value may have been sorted, as 0.11.0 did wherever the source showed a set.
+        is_dict: whether the default is itself no record, so that its keys count even if it has records.
         """
-        new = self._first_value(place) if place in self.factories else self.known[place]
-        if new == COMPUTED or is_same(old, new, has_records=has_records):
+        new = self._first_value(place) if place in self.factories else self._of_this_start.get(place, self.known[place])
+        if new == COMPUTED or is_same(old, new, has_records=has_records, is_dict=is_dict):
             return True
         # The order of `list(SOME_SET)` differs between processes.
         may_be_shuffled = is_sorted or all(map(self._may_be_from_set, _lists_in(new)))
-        if may_be_shuffled and is_same(in_order(old), in_order(new), has_records=has_records):
+        if may_be_shuffled and is_same(in_order(old), in_order(new), has_records=has_records, is_dict=is_dict):
             return True
         self.value(place)  # One value of a factory that varies must not be recorded as its default.
         return False
@@ -136,7 +143,7 @@ class Defaults:
 
     def _varies(self, place: str, first: Any) -> bool:
         # A clock may not move between two calls.
-        if is_near_today(first):
+        if self._may_be_from_clock(first):
             return True
         until = time.monotonic() + _FACTORY_S
         for _ in range(_FACTORY_CALLS_MAX - 1):
@@ -146,6 +153,14 @@ class Defaults:
                 break
         return False
 
+    def _may_be_from_clock(self, tree: Any) -> bool:
+        """A time that the program spells out is a constant, however near it is."""
+        if not is_near_today(tree):
+            return False
+        if isinstance(tree, str):
+            return not self._files.spells_out_day(date.fromisoformat(tree[:10]))
+        return not self._files.mentions(str(tree))
+
     def _call(self, place: str) -> Any:
         try:
             return self._tree_of(self.factories[place]())
@@ -154,8 +169,8 @@ class Defaults:
 
     def _tree_of(self, default: Any) -> Any:
         try:
-            raw = to_json(default)
-        except Exception:  # Some defaults cannot be stored, such as `msgspec.UNSET`.
+            raw = _json_of(default)
+        except Exception:  # Some defaults cannot be stored.
             return COMPUTED
         tree = self._with_stored_names(default, msgspec.json.decode(raw))
         if any(isinstance(holder, set | frozenset) for holder in nested(default)):
@@ -177,16 +192,15 @@ class Defaults:
 
     def _is_made_at_start(self, default: Any) -> bool:
         """Whether a default is the time of this start, as in `since: datetime = datetime.now()`, or a random UUID."""
-        if isinstance(default, datetime):
-            is_recent = is_near_today(default.isoformat())  # `datetime.max` has no timestamp.
-            times = [default.timestamp(), default.replace(tzinfo=UTC).timestamp()] if is_recent else []
-        elif type(default) in (int, float):
-            times = [default / unit for unit in (1, 10**3, 10**6, 10**9)]
-        else:
-            text = str(self._tree_of(default))
-            is_random = RANDOM_ID.fullmatch(text) is not None
-            return is_random and not (self._files.mentions(text) or self._files.mentions(text.replace("-", "")))
-        return any(_BEFORE_START <= moment <= time.time() for moment in times)
+        if type(default) in (int, float):
+            return any(_BEFORE_START <= default / unit <= time.time() for unit in (1, 10**3, 10**6, 10**9))
+        text = str(self._tree_of(default))
+        if RANDOM_ID.fullmatch(text):
+            return not (self._files.mentions(text) or self._files.mentions(text.replace("-", "")))
+        if not self._may_be_from_clock(text):
+            return False
+        # A later time may be a setting, unless it has microseconds, as `datetime.now() + timedelta(days=30)` has.
+        return (date.fromisoformat(text[:10]) - date.today()).days <= 1 or _MICROSECONDS.search(text) is not None
 
 
 def class_of(annotation: Any) -> Any:
@@ -202,6 +216,18 @@ def is_near_today(tree: Any) -> bool:
     with suppress(ValueError):
         return -1 <= (date.fromisoformat(str(tree)[:10]) - date.today()).days <= 367
     return False
+
+
+def _json_of(default: Any) -> bytes:
+    """Only Pydantic can write some of the values that its models hold, such as a path or a URL."""
+    if default is msgspec.UNSET:
+        return b"null"
+    try:
+        return to_json(default)
+    except TypeError:
+        if "pydantic_core" not in sys.modules:
+            raise
+        return to_json(sys.modules["pydantic_core"].to_jsonable_python(default))
 
 
 def _lists_in(tree: Any) -> Iterator[list[Any]]:
@@ -240,9 +266,9 @@ def _in_records(described: Describer, renames: Renames) -> Iterator[tuple[str, A
 
 def _defaults_of(cls: Any) -> Iterator[tuple[str, Any, Any]]:
     """The name, the default and the factory of each field that has one of the two."""
-    if hasattr(cls, "model_fields"):
-        given = [(name, one.default, one.default_factory) for name, one in cls.model_fields.items()]
-        yield from (one for one in given if not cls.model_fields[one[0]].is_required())
+    # A dataclass of Pydantic has no `model_fields`, and its own fields have `Field(...)` itself as their default.
+    if infos := getattr(cls, "model_fields", None) or vars(cls).get("__pydantic_fields__"):
+        yield from ((name, one.default, one.default_factory) for name, one in infos.items() if not one.is_required())
     elif issubclass(cls, msgspec.Struct):
         for one in msgspec.structs.fields(cls):
             if not one.required:

@@ -152,6 +152,8 @@ class SchemaGate:
 
     def note_writes(self, client: Client, prefix: str, written: Collection[str]) -> None:
         """Store the class's shape in the background, if a call has changed its instance."""
+        if not self.is_open:  # After a restore, the entry would let the class pass its new check as a restart.
+            return
         # uWSGI's master must have no thread when it forks.
         if self.is_stored or is_uwsgi_master() or not any(key.startswith(prefix) for key in written):
             return

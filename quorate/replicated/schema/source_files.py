@@ -11,6 +11,7 @@ import re
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
+from datetime import date
 from functools import cached_property
 from hashlib import sha256
 from importlib.util import resolve_name
@@ -72,6 +73,11 @@ class SourceFiles:
         items = (rf"[\w.\s'\"]*?{re.escape(text)}[\w.\s'\"]*" for text in texts)
         pattern = re.compile(f"[\\[(]{','.join(items)}".encode(errors="replace"), re.IGNORECASE)
         return any(pattern.search(content) for content in self._contents)
+
+    def spells_out_day(self, day: date) -> bool:
+        """Whether the program's files have a day, as in `date(2030, 6, 1)` or "2030-06-01"."""
+        pattern = rf"""[("']\s*(year=)?{day.year}\W+(month=)?0?{day.month}\W+(day=)?0?{day.day}(?!\d)""".encode()
+        return any(re.search(pattern, content) for content in self._contents)
 
     @cached_property
     def _contents(self) -> list[bytes]:

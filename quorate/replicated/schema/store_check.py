@@ -281,7 +281,10 @@ class StoreCheck:
         # The mark of a new index may be that of a process that is still searching.
         new = {layout for _, layout in self._new_indexes(entries, is_unique=True)} if entries else set()
         indexes = [index for index in indexes if index in unmarked or index.layout in new]
+        # A table may get its first rows only after a rollback.
+        unused = [stored_index(layout, f"{self._prefix}{table}/") for table, layout in unique if layout in new]
         if not indexes:
+            await add_rules(self._client, () if self._is_stale else unused)
             return False
         self._is_stale = False  # A lookup would mark the index, so even a stale query has to wait for this.
         await self._write({one.key: one.definition.value for one in await self._lacking(indexes, lambda one: one.key)})
@@ -293,7 +296,7 @@ class StoreCheck:
             unmarked = {*await self._lacking(indexes, lambda one: one.mark)}
             await self._write({one.mark: None for one in indexes if one not in unmarked})
             raise
-        await add_rules(self._client, indexes)
+        await add_rules(self._client, [*indexes, *unused])
         return True
 
     async def _lacking(self, indexes: list[StoredIndex], key_of: Callable[[StoredIndex], str]) -> list[StoredIndex]:

@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing
 from os import PathLike
+from pathlib import Path
 from typing import Final
 
 from attrs import evolve, fields
@@ -62,6 +63,9 @@ def announce(config: NodeConfig, given: list[str]) -> tuple[int, dict[str, str]]
         variables[environment("--key")] = f"env:{name}"
     elif key_file and os.path.isfile(key_file):  # A pipe cannot be read twice.
         variables[environment("--key")] = key_file
+    # `hosted()` reads this file too, perhaps after the application has changed its directory.
+    if config_file := os.environ.get(environment("--config")):
+        variables[environment("--config")] = str(Path(config_file).absolute())
     return locks.descriptor, variables
 
 

@@ -130,3 +130,11 @@ def test_run_refuses_an_application_whose_variables_ask_for_more(host, with_toke
     assert "asks for QUORATE_HTTP_TOKENS" in host.log
     with host.running("-m", "quorate", "run", "--", *program, under=("env", variable)) as process:
         assert process.wait(60) == 0
+
+
+@pytest.mark.slow
+def test_an_application_under_run_may_leave_the_folder_of_its_settings(host, with_tokens):
+    (host.folder / "quorate.toml").write_text(f'http-tokens = "{with_tokens.http_tokens}"\n')
+    program = (sys.executable, "-c", "import os, quorate; os.chdir('..'); quorate.hosted().start()")
+    with host.running("-m", "quorate", "run", "--", *program, under=("env", "QUORATE_CONFIG=quorate.toml")) as process:
+        assert process.wait(60) == 0, host.log

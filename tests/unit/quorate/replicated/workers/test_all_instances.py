@@ -23,6 +23,7 @@ from quorate import (
     query_instances,
 )
 from quorate.memory import AsyncMemoryClient, memory_of
+from quorate.replicated.workers.handlers import Handler
 from quorate.testing import MemoryClient
 from storage.kv.messages.keys import prefix_span
 from storage.kv.messages.layout import BEING_RESTORED
@@ -102,6 +103,35 @@ def test_a_long_queue_starves_no_short_one_and_the_limit_holds_for_all(client, d
         wait_until("the late one is done", lambda: "late" in handled)
     assert max(handled.index(f"small {number}") for number in range(5)) < 50
     assert (handled.index("late") - added_at < 200, running["most"] <= 2) == (True, True)
+
+
+def test_an_instance_keeps_its_turn_while_another_one_needs_several_commits(quorate_servers, desk_class, monkeypatch):
+    commit, committed = Handler.commit, []
+
+    async def commit_first(self, workers, jobs, take_next):
+        committed.append(jobs[0].item)
+        result = await commit(self, workers, jobs[:1], None if jobs[1:] else take_next)
+        self.command_s = 0.001
+        return result
+
+    monkeypatch.setattr(Handler, "commit", commit_first)
+    with SyncClient(*quorate_servers.addresses, timeout_s=30) as client:
+        desk_class.on(client, "large").add([0] * 1_000)
+        with consume(desk_class.timers, desk_class.fire, client=client):
+            for item in 1, 2, 3, 4:
+                wait_until("the large one is served", lambda: committed[-3:] == [0, 0, 0])
+                desk_class.on(client, "small").add([item])
+                added_at = len(committed)
+                wait_until("the small one is served", partial(committed.__contains__, item))
+                assert committed.index(item) - added_at < 100
+
+
+def test_a_name_that_is_too_long_for_a_claim_holds_up_no_other_instance(client, desk_class, caplog):
+    desk_class.on(client, "東" * 180).add([1])
+    with consume(desk_class.timers, desk_class.fire, client=client):
+        wait_until("the log tells why", lambda: "name is too long" in caplog.text)
+        desk_class.on(client, "acme").add([1])
+        wait_until("the other instance is served", lambda: desk_class.on(client, "acme").state()[0])
 
 
 async def test_a_coroutine_gets_its_instance_from_an_asyncio_client(quorate_servers, desk_class):

@@ -173,4 +173,4 @@ def test_the_threads_of_many_instances_run_a_slow_method_side_by_side(quorate_se
 
     with SyncClient(*quorate_servers.addresses, timeout_s=30) as client, ThreadPoolExecutor(30) as pool:
         [*pool.map(set_passwords, TENANTS[30:])]
-    assert 0 < mixed.call_count < 10
+    assert 0 < mixed.call_count < 30

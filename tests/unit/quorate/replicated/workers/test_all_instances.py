@@ -4,7 +4,7 @@ import asyncio
 from collections import Counter
 from functools import partial
 from threading import Event, Lock
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
 import pytest
@@ -23,8 +23,10 @@ from quorate import (
     query_instances,
 )
 from quorate.memory import AsyncMemoryClient, memory_of
+from quorate.replicated.workers.claims import Claims
 from quorate.replicated.workers.handlers import Handler
 from quorate.testing import MemoryClient
+from storage.kv.messages.claim_protocol import Claimed
 from storage.kv.messages.keys import prefix_span
 from storage.kv.messages.layout import BEING_RESTORED
 from storage.kv.messages.protocol import encode
@@ -212,6 +214,20 @@ def test_erasing_an_instance_erases_its_jobs(desk_class):
         delete_instance(desk_class.on(client, "acme"))
         client.drain(120)
         assert query_instances(desk_class, client, desk_class.state) == {}
+
+
+async def test_a_stop_cannot_come_between_an_answer_and_the_task_that_has_asked(monkeypatch):
+    """The stop would otherwise give back tokens that the answer has already used up."""
+    queues = Mock(has_others=True)
+    claims, answers = Claims(Mock(), queues, 10), []
+    queues.note_look = lambda *_, **__: taking.cancel()
+    monkeypatch.setattr(claims, "send", AsyncMock(return_value=Claimed(1, {}, [], [])))
+
+    async def take():
+        answers.append(await claims.exchange([], claims.new_tokens(1, "replicated/desk/a/timers/")))
+
+    await asyncio.wait([taking := asyncio.create_task(take())])
+    assert answers == [[]]
 
 
 def test_the_items_of_several_instances_go_back_at_a_stop(client, desk_class):

@@ -152,11 +152,11 @@ def serve():
 
 
 def in_blocks(**options):
-    """It waits some time for its stream before it stops its consumers."""
+    """One consumer serves all instances. It waits some time for its stream before it stops that consumer."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     with hosted() as client, ticking(client), ExitStack() as stack:
-        for queue in QUEUES:
-            stack.enter_context(consumer(client, queue, function, **options))
+        options |= {"concurrency": 16, "attempts": ATTEMPTS}
+        stack.enter_context(consume(Jobs.waiting, function, client=client, **options))
         stack.callback(_streaming.acquire, timeout=STREAM_WAIT_S)
         serve()
 

@@ -42,7 +42,8 @@ class TickLog:
 
     def judge(self, expect, *, has_outages):
         self.__exit__()
-        first, *records = (one for one in self._changes if one.key.startswith(INSTANCE + "~schedule/"))
+        of_schedule = (one for one in self._changes if one.key.startswith(INSTANCE + "~schedule/"))
+        first, *records = (one for one in of_schedule if not one.key.endswith(".last"))
         items = [one.revision for one in self._changes if one.key.startswith(INSTANCE + "due/")]
         expect(items == [one.revision for one in records], "items and due times do not pair up in their commits")
         times = [int(one.value) for one in records]

@@ -250,7 +250,10 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Run the jobs of all tenants": [TENANTS],
         "Log in across tenants": [TENANTS],
         "Report and migrate": [TENANTS] * 2,
-        "Erase, export and restore one tenant": [TENANTS],
+        "Erase, export and restore one tenant": [
+            TENANTS,
+            "cluster/test_many_tenants.py::test_no_ticket_or_job_of_a_thousand_tenants_is_lost",
+        ],
     },
     "docs/applications/live-updates.md": {
         "Watching a query": [REPLICATED],

@@ -57,8 +57,11 @@ def _find_rules(keys: Keyspace) -> Rules:
     return rules
 
 
-def ruled_tables(rules: Rules, written: Iterable[bytes]) -> dict[bytes, list[bytes]]:
+def ruled_tables(rules: Rules, written: list[bytes]) -> dict[bytes, list[bytes]]:
     """The prefixes of the tables that have rules and one of these keys, each with its rules."""
+    joined = b"".join(written)
+    if not any(name in joined for _, name in rules):  # Most commands then cost no Python code for each key.
+        return {}
     tables, table = {}, b""
     for key in written:
         if (table and key.startswith(table)) or not key.startswith(_ROOT):
@@ -70,7 +73,7 @@ def ruled_tables(rules: Rules, written: Iterable[bytes]) -> dict[bytes, list[byt
     return tables
 
 
-def follow_rules(keys: Keyspace, rules: Rules, written: Iterable[bytes]) -> None:
+def follow_rules(keys: Keyspace, rules: Rules, written: list[bytes]) -> None:
     """Give the small tables of these keys what they lack, at a revision of its own."""
     revision, followed = keys.revision + 1, keys.indexes.following_rules
     for table, its_rules in ruled_tables(rules, written).items():

@@ -149,7 +149,7 @@ def test_a_value_that_would_silently_mean_something_else_is_migrated_to_a_new_fi
     assert not site.deploy(f"value: {old}\nother: {new} | None = None", **parts).refusal
 
 
-@pytest.mark.parametrize(("new", "fitting"), [("UUID", str(uuid4())), ("date", "2030-01-02")])
+@pytest.mark.parametrize(("new", "fitting"), [("UUID", "d6a2a163-8a0c-4bba-a513-9fc47fc610c6"), ("date", "2030-01-02")])
 def test_a_key_of_another_type_must_read_every_stored_key(site, new, fitting):
     first = site.deploy(rows="Table[str, Row]").do(f"app.rows['ann'] = app.rows[{fitting!r}] = Row('Ann')")
     assert "rows/ann'" in site.deploy(rows=f"Table[{new}, Row]").refusal

@@ -37,17 +37,17 @@ _ROUNDS_MAX: Final = 16
 class _QueryInstances:
     """Run `function(state)` on many instances of a class, and return a dict of the results by the instances' names.
 
-        class Desk(Replicated, name="desk"):
+        class Tenant(Replicated, name="tenant"):
             tickets: Table[int, str]
 
-        query_instances(Desk, client, lambda desk: len(desk.tickets))
+        query_instances(Tenant, client, lambda tenant: len(tenant.tickets))
 
     All results are of one moment, and the instances share their requests, so a report over a thousand instances takes
     only a few. The rules of `query` apply to the function. It runs several times for each instance, so it may only read
     what it captures. From asyncio, write `await query_instances.aio(...)`.
 
     client: A client, or a replicated object whose client is used, as in `Replicated.on`.
-    function: A function of an instance's state, or a query of the class such as `Desk.count`.
+    function: A function of an instance's state, or a query of the class such as `Tenant.count`.
     instances: The names of the instances. By default they are all that hold data, as `list_instances` finds them.
     """
 

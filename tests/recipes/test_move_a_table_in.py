@@ -73,7 +73,7 @@ def test_postgres_gives_the_answers_of_coming_from_sql(database_url):
 
     assert said.splitlines() == [
         *("Green tea|ann@example.org", "Tea pot|ann@example.org", "Teaspoon|bob@example.org"),
-        *("Tea pot", "2", "2|2350", "3|2470", "Tea pot", "Teaspoon", "Green tea", "Tea pot", "New spoons", "1|120"),
+        *("Tea pot", "2", "2|2350", "3|2470", "Tea pot", "Teaspoon", "1", "2", "New spoons", "1|120"),
     ]
 
 

@@ -54,9 +54,10 @@ def test_requests_and_fetched_rows_grow_no_faster_than_the_work(ledger, fetched,
         fetched.clear()
         with count_requests() as cost:
             call(size)
-        # No forecast can know the values of `find`, and a long call from asyncio begins again in a thread.
-        assert cost.requests <= (2 * size if name == "find" else 10)
-        assert sum(fetched) <= 600 + ANSWERS_EACH[name] * size
+        attempts = 1 if form == "block" else 2  # On a slow machine a call counts as long, and begins again alone.
+        # No forecast can know the values of `find`, so that loop may need a request for each pass.
+        assert cost.requests <= attempts * (size + 5 if name == "find" else 10)
+        assert sum(fetched) <= attempts * (600 + ANSWERS_EACH[name] * size)
 
 
 class WatchedLedger(Ledger, name="ledger"):

@@ -193,7 +193,7 @@ class Loop(NamedTuple):
         assert answer == self.each * len(keys), f"{self.title}: {len(keys)} passes have given {answer}"
 
 
-_NEW: Final = "SELECT id, 'entry ' || id, 0, 1 FROM generate_series(%(first)s::int, %(first)s + %(size)s - 1) AS id"
+_NEW: Final = "SELECT id, 'entry ' || id, 0, 1 FROM generate_series(%(first)s::int, %(first)s::int + %(size)s - 1) id"
 _ONE: Final = "VALUES (%(key)s::int, 'entry ' || %(key)s::int, %(key)s::int, 1)"
 
 LOOPS: Final = {

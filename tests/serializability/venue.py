@@ -16,6 +16,7 @@ from typing import Any, Final, TypeAlias
 from uuid import uuid4
 
 from quorate import Counter, Duplicate, Queue, Replicated, Table, command, query, savepoint
+from quorate.replicated.tables.indexes import IndexedTable
 
 CHOICES: Final = 4
 """Both arguments of an operation are below this, so that calls often meet."""
@@ -374,7 +375,9 @@ def use_login(state: State, token: int, plan: int) -> object:
 def log_in_again(state: State, token: int, plan: int) -> object:
     """Delete a row and store a new one, which has no expiry."""
     before = state.logins.pop(token, None)
-    state.logins.set(token, User(token, plan), ttl_s=None)
+    # A class without `expiring=True` assigns like this. `set` would clear the expiry by itself.
+    kind = IndexedTable if isinstance(state.logins, IndexedTable) else type(state.logins)
+    kind.__setitem__(state.logins, token, User(token, plan))
     return before
 
 

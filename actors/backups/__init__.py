@@ -5,14 +5,14 @@
 - final.py: sealing the cluster for a final backup when its quorum stops, and lifting the seal
 - compaction.py: merging and pruning the target's files
 - restorable.py: testing whether the target can be restored
-- reach.py: finding the latest write that the target has, for `recover`
+- recovery_point.py: finding the latest write that the target has, for `recover`
 - spool.py: writing this server's state into a file
 - ownership.py, ownership_actor.py: the state machine that says who owns the target and who may serve, and its actor
 - lease.py: the format of the ownership lease, and who may take it
 - lease_io.py, lease_report.py: reading and writing the lease, and describing it to operators
-- fence.py: pauses a cluster before servers that are cut off from it can begin a successor
+- self_fencing.py: pauses a cluster before servers that are cut off from it can begin a successor
 - expiry.py: remembering across restarts how long the lease has been unchanged
-- remainder.py, auto_recovery.py: what a server without a quorum ships, and when it may give up its copy
+- unshipped.py, auto_recovery.py: what a server without a quorum ships, and when it may give up its copy
 - uncommitted.py: how such a server ships the entries that it has only stored
 - key_actor.py, key_file.py: putting a backup key into use, and noticing that its file was rewritten
 - founding.py: restoring the latest backup into a new cluster

@@ -37,7 +37,7 @@ class Seen(Struct, frozen=True):
     """How long this version has been watched in all."""
     succession: Succession | None = None
     counted: frozenset[str] = frozenset()
-    """The servers that could begin a successor (fence.py)."""
+    """The servers that could begin a successor (self_fencing.py)."""
 
 
 class ExpiryWatch(LeaseWatch):

@@ -22,7 +22,7 @@ from actors.backups.lease import (
     needs_listing,
     needs_put,
 )
-from actors.backups.messages import Mistrust, Throttled
+from actors.backups.messages import TargetChanged, Throttled
 from actors.backups.ownership import Ownership, Reading, Time
 from actors.runtime.actor import Context
 from storage.backup.catalog import Backup, recent_backups
@@ -188,7 +188,7 @@ class LeaseClient:
         if found and not needs_put(me, found, keeps_release=keeps_release):
             return found, []
         if me.ships and not me.is_empty and (found is None or found.cluster_id != me.cluster_id):
-            self._context.ref("shipper").tell(Mistrust(f"{NAME} was missing or belonged to another cluster"))
+            self._context.ref("shipper").tell(TargetChanged(f"{NAME} was missing or belonged to another cluster"))
         backups = await recent_backups(self._target) if change or needs_listing(me, found) else []
         if me.is_empty:
             self._target.check_key()

@@ -66,15 +66,15 @@ class DryRun(Struct, frozen=True):
 
 
 @message("mark.prospect_request", retry=False)
-class ProspectRequest(Struct, frozen=True):
-    """Could the target stand in for this server's data? Answered with `Prospect`."""
+class RecoveryOutlookRequest(Struct, frozen=True):
+    """Could the target stand in for this server's data? Answered with `RecoveryOutlook`."""
 
     tries_restore: bool = False
     """If true, first download and verify everything that founders would restore."""
 
 
 @message("mark.prospect", retry=False)
-class Prospect(Struct, frozen=True):
+class RecoveryOutlook(Struct, frozen=True):
     """What the target means for --auto-recover (auto_recovery.py)."""
 
     is_lost: bool = False
@@ -129,7 +129,7 @@ class LeaseStatus(Struct, frozen=True):
     progress: list[Progress] = []
     """How far the leader has come with the restore, while it restores."""
     fenced_in_s: float | None = None
-    """How long the sender may still serve by the rule of fence.py; None if that rule does not apply there."""
+    """How long the sender may still serve by the rule of self_fencing.py; None if that rule does not apply there."""
     counted: list[str] = []
     """The servers that count for that rule."""
 

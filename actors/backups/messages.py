@@ -15,7 +15,7 @@ class BackUp(Struct, frozen=True):
 
 
 @message("backups.break_off", retry=False)
-class BreakOff(Struct, frozen=True):
+class AbortBackups(Struct, frozen=True):
     """End all backups that are under way. Those that BackUp has asked for answer with a failure."""
 
 
@@ -135,21 +135,21 @@ class TailRequest(Struct, frozen=True):
 
 
 @message("shipper.based", retry=False)
-class Based(Struct, frozen=True):
+class BaseUploaded(Struct, frozen=True):
     """The target has a good backup of this cluster, after which the log goes on with this number."""
 
     log_from: int
 
 
 @message("shipper.mistrust", retry=False)
-class Mistrust(Struct, frozen=True):
+class TargetChanged(Struct, frozen=True):
     """The target may not be as this cluster has left it. Shipping needs the ownership lease and a new base."""
 
     why: str
 
 
 @message("shipper.is_outrun", retry=False)
-class IsOutrun(Struct, frozen=True):
+class IsTargetAhead(Struct, frozen=True):
     """Ask whether the target has writes that this server's Raft log lacks.
 
     The answer is a Json: true, false, or the reason why that is not known.

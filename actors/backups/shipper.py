@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from actors.backups.lease_messages import ASK_TIMEOUT_S as LEASE_TIMEOUT_S
 from actors.backups.lease_messages import Hold, Permit
-from actors.backups.messages import Based, HandOverLog, IsOutrun, Mistrust, ShipTail, Tail, TailRequest
-from actors.backups.reach import NOT_COMPARABLE, reach_of
+from actors.backups.messages import BaseUploaded, HandOverLog, IsTargetAhead, ShipTail, Tail, TailRequest, TargetChanged
+from actors.backups.recovery_point import NOT_COMPARABLE, reach_of
 from actors.backups.shipping import BACKLOG_BYTES_MAX, BACKLOG_BYTES_MIN, Confirm, End, Find, Recall, Shipping, Step
 from actors.backups.spool import ASK_TIMEOUT_S, OwnCopy
 from actors.backups.uncommitted import next_segment
@@ -90,13 +90,13 @@ class ShipperActor(Actor):
     def _on_cut_now(self, msg: CutNow, sender: Sender) -> None:
         self._cut_is_due.set()
 
-    @handles(Mistrust)
-    def _on_mistrust(self, msg: Mistrust, sender: Sender) -> None:
+    @handles(TargetChanged)
+    def _on_mistrust(self, msg: TargetChanged, sender: Sender) -> None:
         if sender.is_local:
             self._core.mistrust(msg.why)
 
-    @handles(Based)
-    def _on_based(self, msg: Based, sender: Sender) -> None:
+    @handles(BaseUploaded)
+    def _on_based(self, msg: BaseUploaded, sender: Sender) -> None:
         if sender.is_local:
             self._core.based(msg.log_from)
             self._report()
@@ -124,8 +124,8 @@ class ShipperActor(Actor):
         self._step_is_due.set()
         return await answer
 
-    @handles(IsOutrun)
-    async def _on_is_outrun(self, msg: IsOutrun, sender: Sender) -> Json:
+    @handles(IsTargetAhead)
+    async def _on_is_outrun(self, msg: IsTargetAhead, sender: Sender) -> Json:
         try:
             reach = await reach_of(self._target, self._identity.cluster_id, self._copy.scratch_file, msg.patience_s)
             await self._cut()

@@ -103,7 +103,7 @@ class End(NamedTuple):
 
 
 @frozen
-class Reach:
+class RecoveryPoint:
     """What a target can restore of one cluster. By default that is nothing.
 
     revision: of the store; None if it is not known.
@@ -394,8 +394,8 @@ class Shipping:
 
     # --- how it stands ---
 
-    def is_outrun(self, reach: Reach, last_term: int, last_index: int) -> bool | None:
-        """Like `Reach.is_beyond` for this server's Raft log. The store's revision settles more cases."""
+    def is_outrun(self, reach: RecoveryPoint, last_term: int, last_index: int) -> bool | None:
+        """Like `RecoveryPoint.is_beyond` for this server's Raft log. The store's revision settles more cases."""
         server = self.server
         if server.serves and reach.revision is not None:
             if reach.revision <= server.revision:

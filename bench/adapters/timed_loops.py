@@ -54,7 +54,7 @@ def _seconds_of(trial: Trial, call: Callable[[range], object], servers_s: Callab
         first = 0 if LOOPS[trial.name].is_query else next(_first_keys)
         call(range(first, first + trial.size))
 
-    call_once()  # The first call builds an index, and shows the client the habits of the function.
+    call_once()  # The first call builds an index, and shows the client the profile of the function.
     began, calls = process_time() + servers_s(), 0
     own_began = process_time()
     while not calls or process_time() - own_began < _SAMPLE_S:

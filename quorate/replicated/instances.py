@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from quorate.bookmarks import doubt_bookmarks
 from quorate.client import Client
 from quorate.held_locks import HOLDS
-from quorate.replicated.backends import Backend, backend_for, run_marked, run_marked_async
+from quorate.replicated.backends import Backend, backend_for, run_at_bookmark, run_at_bookmark_async
 from quorate.replicated.calls.call import Invocation
 from quorate.replicated.calls.early_builds import class_prefix
 from quorate.replicated.calls.fence import current_guard
@@ -66,12 +66,12 @@ class _ListInstances:
 
     def __call__(self, cls: type[Replicated], client: AnyClient | Replicated) -> list[str]:
         backend, query = _listing(cls, client)
-        return run_marked(backend, query)
+        return run_at_bookmark(backend, query)
 
     async def aio(self, cls: type[Replicated], client: AnyClient | Replicated) -> list[str]:
         """The same from asyncio."""
         backend, query = _listing(cls, client)
-        return await run_marked_async(backend, query)
+        return await run_at_bookmark_async(backend, query)
 
 
 class _DeleteInstance:
@@ -163,8 +163,8 @@ def _read_page(prefix: str, search: _Search, keys: list[str], names: set[str]) -
         return []
     if len(segments) > 2:  # Small instances are quicker to read in large pages.
         return [_Search(start, search.stop, min(16 * len(segments), LIST_LIMIT_MAX))]
-    guesses = (prefix + one for one in _later_names(search.start[len(prefix) :], segment))
-    bounds = [start, *sorted({one for one in guesses if start < one < search.stop}), search.stop]
+    speculation = (prefix + one for one in _later_names(search.start[len(prefix) :], segment))
+    bounds = [start, *sorted({one for one in speculation if start < one < search.stop}), search.stop]
     return [_Search(low, high, _PAGE_ROWS) for low, high in pairwise(bounds)]
 
 

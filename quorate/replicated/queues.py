@@ -16,7 +16,7 @@ from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.tables.containers import DURATION_MAX_S, Container, only_through_self, results
 from quorate.replicated.tables.rows import Rows
-from quorate.replicated.transactions.prefetch import Origin
+from quorate.replicated.transactions.prefetch import RowOrigin
 from quorate.replicated.transactions.transaction import prefix_end
 from storage.kv.messages.job_keys import TAG_START, locator_key, locator_key_of, tag_for, tag_in
 from storage.kv.state.claims import Failure, state_prefix
@@ -145,10 +145,10 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         """A loop needs two fetches for many keys: one for their locators, and one for the jobs that are ready."""
         rows = self._rows
         transaction = rows.reader()
-        if transaction.guesses is None or transaction.added_job(locator):
+        if transaction.speculation is None or transaction.added_job(locator):
             return
         if rows.lacks(locator):
-            rows.prefetch().expect_beside(key, Origin(locator_key(self._key, ""), _JOB_KEYS, self._codec))
+            rows.prefetch().expect_beside(key, RowOrigin(locator_key(self._key, ""), _JOB_KEYS, self._codec))
         transaction.get(locator)
         rows.prefetch().expect_jobs(locator)
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final, Generic, TypeVar, cast
 
-from quorate.replicated.backends import run_marked, run_marked_async
+from quorate.replicated.backends import run_at_bookmark, run_at_bookmark_async
 from quorate.replicated.calls.call import Invocation, NeedsThread
 from quorate.replicated.calls.captured import run_checked, shared_function
 from quorate.replicated.calls.early_builds import class_prefix
@@ -20,7 +20,7 @@ from quorate.replicated.classes import Replicated, backend_of, unprepared
 from quorate.replicated.functions import FunctionMethod
 from quorate.replicated.instances import check_listing, names_in
 from quorate.replicated.methods import BoundMethod, unchecked_run
-from quorate.replicated.transactions.guesses import Guesses
+from quorate.replicated.transactions.speculation import Speculation
 from quorate.replicated.transactions.transaction import Restart, Transaction
 from quorate.replicated.transactions.working_set import WorkingSet, is_long_scan
 from quorate.sync_client import AnyClient
@@ -61,7 +61,7 @@ class _QueryInstances:
     ) -> dict[str, R]:
         report = _Report(cls, client, function, instances)
         report.backend.check_blocking("`await query_instances.aio(...)`")
-        return run_marked(report.backend, report.query)
+        return run_at_bookmark(report.backend, report.query)
 
     async def aio(
         self,
@@ -73,7 +73,7 @@ class _QueryInstances:
     ) -> dict[str, R]:
         """The same from asyncio."""
         report = _Report(cls, client, function, instances)
-        return await run_marked_async(report.backend, report.query)
+        return await run_at_bookmark_async(report.backend, report.query)
 
 
 query_instances: Final = _QueryInstances()
@@ -109,7 +109,7 @@ class _Report(Generic[S, R]):
         )
 
     def _run(self, transaction: Transaction) -> dict[str, R]:
-        working_set = transaction.guesses.working_set if transaction.guesses else None
+        working_set = transaction.speculation.working_set if transaction.speculation else None
         is_in_memory = working_set is None and not transaction.keeps_pages
         if not is_in_memory and (working_set is None or working_set.on_miss is None or working_set.is_near):
             raise NeedsThread  # The rounds below wait for their fetches, in a working set that no other call uses.
@@ -172,4 +172,4 @@ class _Report(Generic[S, R]):
 
 
 def _transaction_on(working_set: WorkingSet) -> Transaction:
-    return Transaction(working_set, guesses=Guesses(working_set, None, is_allowed=False))
+    return Transaction(working_set, speculation=Speculation(working_set, None, is_allowed=False))

@@ -15,7 +15,7 @@ from transport.key_text import variable_of
 
 if TYPE_CHECKING:
     from actors.config import NodeConfig
-    from transport.client.meant_cluster import MeantCluster
+    from transport.client.expected_cluster import ExpectedCluster
 
 ADDRESS: Final = "QUORATE_ADDRESS"
 CLIENT_ONLY: Final = "QUORATE_CLIENT_ONLY"
@@ -26,7 +26,7 @@ class Destination(NamedTuple):
 
     addresses: tuple[str, ...]
     key_file: Path | None
-    meant: MeantCluster | None = None
+    meant: ExpectedCluster | None = None
 
 
 def is_client_only() -> bool:
@@ -65,10 +65,10 @@ def of_client_only(config: NodeConfig) -> Destination:
     return Destination(addresses, _anchored(config.key_file), _meant(config.cluster_name))
 
 
-def _meant(name: str) -> MeantCluster:
-    from transport.client.meant_cluster import MeantCluster
+def _meant(name: str) -> ExpectedCluster:
+    from transport.client.expected_cluster import ExpectedCluster
 
-    return MeantCluster(frozenset(filter(None, name.split(":"))))
+    return ExpectedCluster(frozenset(filter(None, name.split(":"))))
 
 
 def _anchored(key_file: Path | None) -> Path | None:

@@ -9,10 +9,10 @@ from random import Random
 import pytest
 
 from quorate import Bookmark, OutcomeUnknown, Refused, SyncClient, run_query
-from quorate.bookmarks import BLOCK, STRAYS, MarkedCall, parse
-from quorate.internals import has_local_socket, has_own_server
+from quorate.bookmarks import BLOCK, STRAYS, BookmarkedCall, parse
+from quorate.internals import has_local_server, has_local_socket
 from quorate.replicated.backends import LAST_WRITE
-from quorate.replicated.calls import kept_answers
+from quorate.replicated.calls import read_cache
 from quorate.replicated.calls.call import Invocation
 from quorate.replicated.calls.links import LocalLink, LoopLink
 from quorate.web import WSGIBookmarks
@@ -43,7 +43,7 @@ RESTORED, RECOVERED = 1_000_000, 2_000_000
 @contextmanager
 def beside(server, **options):
     with SyncClient(server.address, **{"timeout_s": DEADLINE_S} | options) as client:
-        wait_until("the client knows its own server", lambda: has_local_socket(client) and has_own_server(client))
+        wait_until("the client knows its own server", lambda: has_local_socket(client) and has_local_server(client))
         yield client
 
 
@@ -58,7 +58,7 @@ def client(shared):
 def cost(monkeypatch):
     """Makes a call, and returns the consistencies of its fetches."""
     fetches = record_fetches(monkeypatch.setattr)
-    monkeypatch.setattr(kept_answers, "FRESH_S", 0)  # Otherwise, the time would decide whether a query asks.
+    monkeypatch.setattr(read_cache, "FRESH_S", 0)  # Otherwise, the time would decide whether a query asks.
 
     def cost_of(call):
         fetches.clear()
@@ -102,7 +102,7 @@ def test_a_repeated_query_stays_in_its_process_until_the_client_writes(cost, cli
     board = Board.on(client)
     read = ask_by(way, board.one)
     text = reached(cost, read)
-    monkeypatch.setattr(kept_answers, "FRESH_S", DEADLINE_S)
+    monkeypatch.setattr(read_cache, "FRESH_S", DEADLINE_S)
     with Bookmark(text):
         assert [cost(read), cost(read)] == [[LOCAL], []]
     assert cost(read) == [LINEARIZABLE]
@@ -124,7 +124,7 @@ def test_a_host_that_is_cut_off_stops_answering_from_what_is_kept(cluster, way):
 
 
 async def test_a_task_that_is_cancelled_leaves_its_answer_to_no_other_query(client, monkeypatch):
-    monkeypatch.setattr(kept_answers, "FRESH_S", 0)
+    monkeypatch.setattr(read_cache, "FRESH_S", 0)
     board, other = Board.on(client), Board.on(client, "other")
     await other.write.aio(5)
     with Bookmark():
@@ -141,7 +141,7 @@ async def test_a_task_that_is_cancelled_leaves_its_answer_to_no_other_query(clie
 @pytest.mark.parametrize("way", ["blocking", "aio"])
 def test_the_client_of_a_single_server_keeps_answers_too(cost, cluster, monkeypatch, way):
     with SyncClient(cluster.form(1).leader().address, timeout_s=DEADLINE_S) as client, Bookmark():
-        monkeypatch.setattr(kept_answers, "FRESH_S", DEADLINE_S)
+        monkeypatch.setattr(read_cache, "FRESH_S", DEADLINE_S)
         Board.on(client).write(1)
         wait_until("a query makes no request", lambda: not cost(ask_by(way, Board.on(client).one)))
 
@@ -182,7 +182,7 @@ def test_a_visitor_sees_what_the_view_has_written_through_a_thread_pool(cost, cl
         with ThreadPoolExecutor(1) as pool:
             written.append(pool.submit(Context().run, write).result())
         if then_reads:
-            assert MarkedCall(BLOCK.get(), cluster, may_lag=True).at_least == written[0]
+            assert BookmarkedCall(BLOCK.get(), cluster, may_lag=True).at_least == written[0]
         start_response("200 OK", [])
         return []
 
@@ -222,7 +222,7 @@ def test_a_limited_key_reads_locally_and_gains_no_right(cost, cluster, tmp_path,
         Board.on(owner).write(1)
         Board.on(owner, "secret").write(2)
         with Bookmark(reached(cost, Board.on(reader).one)):
-            monkeypatch.setattr(kept_answers, "FRESH_S", DEADLINE_S)
+            monkeypatch.setattr(read_cache, "FRESH_S", DEADLINE_S)
             assert Board.on(reader).one()[0] == {1}
             wait_until("its answers are kept", lambda: not cost(Board.on(reader).one))
             with pytest.raises(Refused):
@@ -344,7 +344,7 @@ def test_the_checker_fails_without_the_comparison_of_revisions(cluster, monkeypa
 @pytest.fixture
 def repeating(monkeypatch):
     """A checker whose clients use their kept answers for a long time, on which no promise of order may depend."""
-    monkeypatch.setattr(kept_answers, "FRESH_S", 0.2)
+    monkeypatch.setattr(read_cache, "FRESH_S", 0.2)
     return RepeatChecker(Random(0), monkeypatch)
 
 
@@ -394,8 +394,8 @@ def test_the_checker_fails_if_clients_overlook_changes(cluster, monkeypatch, rep
     def move_on(shelf, changed, revision):
         original(shelf, [key for key in changed if overlooked not in key], revision)
 
-    original = kept_answers.Shelf.move_on
-    monkeypatch.setattr(kept_answers.Shelf, "move_on", move_on)
+    original = read_cache.CacheGeneration.move_on
+    monkeypatch.setattr(read_cache.CacheGeneration, "move_on", move_on)
     monkeypatch.setattr("tests.serializability.repeat_visitors.HEAP_ROWS", 100)  # The server can list so few changes.
     write(cluster.form(3).leader(), 1, Wall)
     with replicas_on(cluster.servers, Wall) as replicas, pytest.raises(AssertionError, match="a promise was broken"):

@@ -13,7 +13,7 @@ from uuid import uuid4
 import pytest
 
 from quorate import Client, Replicated, SyncClient, Table, command, query
-from quorate.internals import async_client, has_local_socket, has_own_server
+from quorate.internals import async_client, has_local_server, has_local_socket
 from quorate.replicated.calls import batchers
 from quorate.replicated.following import local_copy
 from tests.cluster.harness import generate
@@ -125,7 +125,7 @@ def client(cluster: Cluster, tmp_path: Path) -> Iterator[SyncClient]:
     with SyncClient(own.address, key=key, timeout_s=80) as client:
         Shop.on(client).fill()
         wait_until("the shape is checked", lambda: not async_client(client)._finishing)
-        wait_until("it has found its server", lambda: has_own_server(client))
+        wait_until("it has found its server", lambda: has_local_server(client))
         assert async_client(client)._own_reads.address == own.address
         yield client
 

@@ -17,20 +17,20 @@ pytestmark = pytest.mark.recipes
 BOARD = """
 import asyncio, sys
 from quorate import Bookmark, SyncClient
-from quorate.internals import has_own_server
-from quorate.replicated.calls import kept_answers
+from quorate.internals import has_local_server
+from quorate.replicated.calls import read_cache
 from tests.serializability.visitors import Board
 from tests.support.fetches import record_fetches
 from tests.support.waiting import DEADLINE_S, wait_until
 
 fetches = record_fetches()
-kept_answers.FRESH_S = 0  # Otherwise, the time would decide whether a query asks its server.
+read_cache.FRESH_S = 0  # Otherwise, the time would decide whether a query asks its server.
 leader, follower = (SyncClient(address, timeout_s=DEADLINE_S) for address in sys.argv[1:])
 writer, reader = Board.on(leader), Board.on(follower)
 writer.write(0)
 reader.one()
 # A client's first answer may arrive before the id of its cluster, and the bookmark then stays empty.
-wait_until("the clients know their servers", lambda: has_own_server(leader) and has_own_server(follower))
+wait_until("the clients know their servers", lambda: has_local_server(leader) and has_local_server(follower))
 """
 VIEWS = """
 def blocking(action: str):

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from uuid import uuid4
 
 from quorate import Bookmark, ClientError, Replicated, Table, command, delete_instance, query
-from quorate.replicated.calls.kept_query import KeptQuery
+from quorate.replicated.calls.cached_query import CachedQuery
 from tests.serializability.visitors import Checker, Visitor
 
 HEAP_ROWS = 3_000
@@ -79,8 +79,8 @@ class RepeatChecker(Checker):
 
         super().__init__(rng)
         self.hits, self.vanished = Counter(), Counter()
-        original = KeptQuery.run
-        patch.setattr(KeptQuery, "run", run)
+        original = CachedQuery.run
+        patch.setattr(CachedQuery, "run", run)
 
     async def run(self, replicas, visits):
         async def wander(visitor):

@@ -17,8 +17,8 @@ import pytest
 
 from quorate import Client, NoLeader, OutcomeUnknown
 from quorate.replicated.backends import ClusterBackend
+from quorate.replicated.calls import cached_query, read_cache, runner
 from quorate.replicated.calls import call as calls
-from quorate.replicated.calls import kept_answers, kept_query, runner
 from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.batchers import LoopBatcher
 from quorate.replicated.calls.fetcher import Cache, OwnServerNotes
@@ -231,7 +231,7 @@ def _run_short(link: _LockstepLink, call: Any) -> None:
 
     short = SingleFetch(call.method, read, call.pid)
     if call.method.kept and call.method.at_least is not None:
-        short = kept_query.KeptQuery(call.method, read, call.pid, call.method.kept, link._client)
+        short = cached_query.CachedQuery(call.method, read, call.pid, call.method.kept, link._client)
     try:
         if outcome := call.context.run(short.run):
             call.value, call.transaction = outcome.value, outcome.transaction
@@ -289,7 +289,7 @@ def simulate(work: Coroutine[Any, Any, None], seed: int, *, is_direct: bool) -> 
         for name, module in [*sys.modules.items()]:
             if name.startswith("quorate.replicated.") and getattr(module, "monotonic", None) is time.monotonic:
                 patch.setattr(module, "monotonic", loop.get_loop().time)
-        for module in kept_answers, kept_query:
+        for module in read_cache, cached_query:
             patch.setattr(module, "real_monotonic", loop.get_loop().time)
         patch.setattr(runner.Runner, "_settle_long", _settle_long)
         patch.setattr(ClusterBackend, "link_for", _BlockCaller.link_for)

@@ -8,8 +8,8 @@ import pytest
 from attrs import evolve
 
 from actors.backups.lease_io import LeaseClient
-from actors.backups.lease_messages import ProspectRequest
-from actors.backups.messages import Mistrust
+from actors.backups.lease_messages import RecoveryOutlookRequest
+from actors.backups.messages import TargetChanged
 from actors.config import OWNERSHIP_S
 from actors.raft.backup_source import BackupSource
 from actors.raft.core.messages import StoreRequest
@@ -345,7 +345,7 @@ async def test_a_last_write_that_was_read_before_the_log_was_applied_proves_noth
     await stays(survivor, "the successor is missing writes")
 
     with mock.patch.object(BackupSource, "answer", return_value=earlier):
-        assert (await world.ask("mark", ProspectRequest(), survivor)).why_needed
+        assert (await world.ask("mark", RecoveryOutlookRequest(), survivor)).why_needed
 
 
 @pytest.mark.long
@@ -379,7 +379,7 @@ async def test_a_target_without_conditions_gets_nothing_from_a_follower(world):
 async def test_a_gap_without_its_base_needs_a_person(world):
     leader, other, survivor = await serve(world, **AUTO)
     world.patch("storage.backup.encrypted_target.EncryptedTarget.upload", refuse)
-    leader.loop.call_soon(leader.node.system.ref("shipper").tell, Mistrust("a test says so"))
+    leader.loop.call_soon(leader.node.system.ref("shipper").tell, TargetChanged("a test says so"))
     await world.write("behind the gap")
     await asyncio.sleep(3)
     lose(world, [leader, other])

@@ -5,7 +5,7 @@ import tempfile
 import time
 
 from actors.backups.messages import ShipTail
-from actors.backups.reach import GIVEN_UP, MAY_BE_OUTRUN, OUTRUN, WAYS_TO_KNOW
+from actors.backups.recovery_point import GIVEN_UP, MAY_BE_OUTRUN, OUTRUN, WAYS_TO_KNOW
 from actors.raft.core.messages import TransferLeadership
 from actors.raft.recovery import RecoveryError
 from storage.backup.replay import fetched

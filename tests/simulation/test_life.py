@@ -6,7 +6,7 @@ from math import inf
 import pytest
 from attrs import evolve
 
-from actors.backups.fence import Fence
+from actors.backups.self_fencing import SelfFence
 from storage.backup.encrypted_target import EncryptedTarget
 from storage.backup.target import Target
 from tests.simulation.life import faults
@@ -100,7 +100,7 @@ def test_the_judge_notices_a_pause_for_servers_that_have_left(monkeypatch):
     def never_fewer(fence, counted):
         fence.all_counted = getattr(fence, "all_counted", frozenset()) | counted
 
-    monkeypatch.setattr(Fence, "counted", property(lambda fence: fence.all_counted, never_fewer), raising=False)
+    monkeypatch.setattr(SelfFence, "counted", property(lambda fence: fence.all_counted, never_fewer), raising=False)
     with pytest.raises(AssertionError, match="the cluster has paused"):
         live(faults.the_bucket_is_away, faults.a_rollout, auto_recover=True)
 

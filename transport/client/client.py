@@ -32,10 +32,10 @@ from transport.client.errors import (
     TurnedAway,
     Unreachable,
 )
+from transport.client.expected_cluster import ExpectedCluster
 from transport.client.frames import of_cluster
 from transport.client.held_key import held
 from transport.client.local_route import LocalRoute
-from transport.client.meant_cluster import MeantCluster
 from transport.client.method_reports import MethodReports
 from transport.client.own_reads import OWN, OwnReads
 from transport.client.own_server import choose_own_server
@@ -87,7 +87,7 @@ class Client:
     It belongs to the cluster that answers first, unless it is told which one is meant.
     """
 
-    _meant: MeantCluster | None = None
+    _meant: ExpectedCluster | None = None
     """Set before it connects, in a process that has no server."""
 
     def __init__(

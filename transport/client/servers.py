@@ -25,8 +25,8 @@ from transport.client.errors import (
     NoLeader,
     Unreachable,
 )
+from transport.client.expected_cluster import ExpectedCluster, Status
 from transport.client.frames import of_cluster
-from transport.client.meant_cluster import MeantCluster, Status
 from transport.client.requests import (
     STALL_S,
     Call,
@@ -72,7 +72,7 @@ class KnownServers:
         self._calls, self._seeds, self._timeout_s = calls, seeds, timeout_s
         self._new_link, self._on_members = new_link, on_members
         self._pump_soon, self._tick_soon = pump_soon, tick_soon
-        self._meant: MeantCluster | None = None
+        self._meant: ExpectedCluster | None = None
         self.look_around = asyncio.Event()
         """Set this to have the members refreshed early."""
         self.links: dict[str, ClientLink] = {}
@@ -88,7 +88,7 @@ class KnownServers:
         self._question: tuple[str, Call] | None = None
         """The latest question for one server of this cluster, with its address."""
 
-    def open(self, loop: asyncio.AbstractEventLoop, meant: MeantCluster | None) -> None:
+    def open(self, loop: asyncio.AbstractEventLoop, meant: ExpectedCluster | None) -> None:
         """Connect to the seeds. Without `meant`, the client belongs to the cluster that answers first."""
         self._loop, self._meant, self.look_around = loop, meant, asyncio.Event()
         if self._meant is not None and self._meant.cluster_id and self._calls.origin is CLIENT:
@@ -199,7 +199,7 @@ class KnownServers:
                 )
             self._calls.end(ClusterReplaced(f"{why}: {advice}"))
 
-    def _is_place_taken(self, meant: MeantCluster) -> bool:
+    def _is_place_taken(self, meant: ExpectedCluster) -> bool:
         """Whether the seeds lead to a cluster that may have succeeded this client's, and has no name to prove it."""
         return any(
             meant.may_be(one)
@@ -238,7 +238,7 @@ class KnownServers:
                 return link.address
         return ""
 
-    async def _keep_to(self, meant: MeantCluster) -> str:
+    async def _keep_to(self, meant: ExpectedCluster) -> str:
         """Record whether the cluster serves, and search the seeds if it has no leader. Return its successor, or ""."""
         if self._calls.origin is not CLIENT and (address := await self._refresh()):
             leader = self.links.get(self.route_to(self.leader))
@@ -261,7 +261,7 @@ class KnownServers:
                 return successor
         return ""
 
-    async def _search(self, meant: MeantCluster, own: str) -> str:
+    async def _search(self, meant: ExpectedCluster, own: str) -> str:
         """Ask each address of the seeds for its cluster. Return the id of the cluster to use, or "" if none fits."""
         listed = await self._link_to_seeds()
         found: dict[str, Status] = {}

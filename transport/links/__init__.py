@@ -8,6 +8,6 @@
 - wrong_keys.py: which failed handshakes are worth a warning
 - local_listener.py: the local socket, for clients on this host
 - unread.py: the bytes that wait in ZeroMQ's queues, and the clients that are dropped for them
-- brake.py: holds clients back while the listener is behind
+- backpressure.py: holds clients back while the listener is behind
 - sockets.py, context.py: ZeroMQ's options, and which keys may connect; what the parts share
 """

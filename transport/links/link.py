@@ -131,8 +131,8 @@ class Link:
         self.route.stop()
         self._end_redial()
         self._drop_held()
-        # While frames wait to leave, an acknowledgement and a reset could abort the process (brake.py). Few bytes do
-        # not wait: the kernel takes them at once.
+        # While frames wait to leave, an acknowledgement and a reset could abort the process (backpressure.py). Few
+        # bytes do not wait: the kernel takes them at once.
         self._socket.close(linger_ms if self._under_way_bytes <= _LINGER_BYTES_MAX else 0)
 
     def send(self, letter: Letter) -> bool:

@@ -3,7 +3,7 @@
 Everything that comes in is hostile until proven otherwise. What cannot be a frame of a server or a client is counted
 and dropped, and nothing that a peer sends can raise an exception past `Listener`. What ZeroMQ itself turns away (a
 handshake that fails, a frame announced larger than the limit) is counted from the socket's monitor. The memory in
-ZeroMQ's queues is bounded in unread.py and brake.py.
+ZeroMQ's queues is bounded in unread.py and backpressure.py.
 
 Which address a listener accepts on, and whether it is the only one, is decided in entrance.py.
 """
@@ -26,7 +26,7 @@ from zmq.utils.monitor import parse_monitor_message
 from transport.address import Address, parse_address
 from transport.keys import ClusterKey
 from transport.limits import CURVE_BYTES, LIMITED_BYTES_MAX, LinkLimits
-from transport.links.brake import Brake, prepare_close
+from transport.links.backpressure import Backpressure, prepare_close
 from transport.links.context import Cuts, Drops
 from transport.links.link import ACK_KIND, WHO_KIND
 from transport.links.local_listener import LocalListener
@@ -220,7 +220,7 @@ class Listener:
         """Whether the next connection to end was abandoned by its caller during the handshake."""
         self.unread = UnreadAnswers(limits)
         self._requests = UnreadRequests(limits)
-        self._brake = Brake(limits, self._requests.connections)
+        self._brake = Backpressure(limits, self._requests.connections)
         self._request_check: asyncio.TimerHandle | None = None
         self.frames_in = self.bytes_in = self.replies = 0
 

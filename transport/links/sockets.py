@@ -8,7 +8,7 @@ Why each option is set (measured with libzmq 4.3.5):
 - HEARTBEAT_*: without them, a half-open link lives for hours.
 - RCVHWM 0: at any other limit ZeroMQ stops reading a connection. If that is then reset, the next heartbeat aborts the
   process (`!_io_error` in stream_engine_base.cpp). The answer to a peer's heartbeat does so too, so it would not help
-  to send none. brake.py bounds the listener's queues instead, and link.py those of a link.
+  to send none. backpressure.py bounds the listener's queues instead, and link.py those of a link.
 - ROUTER_MANDATORY: without it, an answer to a client that is gone vanishes uncounted.
 - AFFINITY: without it, a leader's heartbeats wait in the thread that decrypts its clients' frames.
 - ZAP_ENFORCE_DOMAIN: without it, a missing ZAP handler lets every key in.

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 from quorate.replicated.calls.call import Invocation, MethodCall
 from quorate.replicated.calls.statistics import count_call, rows_read
 from quorate.replicated.encoding.layout import field_of
-from quorate.replicated.transactions.transaction import Scan
+from quorate.replicated.transactions.transaction import ScanProgress
 from storage.kv.messages.layout import instance_of, names_in
 from transport.client.errors import ClientError
 from transport.method_stats import NAME_CHARS_MAX, MethodTable
@@ -212,8 +212,8 @@ def _lacks_index(call: MethodCall) -> bool:
     return any(one.has_lacked_index and key.startswith(one.index.table) for one in lookups)
 
 
-def _scan_of(call: MethodCall) -> Scan:
-    return call.transaction.longest_scan if call.runs else Scan()
+def _scan_of(call: MethodCall) -> ScanProgress:
+    return call.transaction.longest_scan if call.runs else ScanProgress()
 
 
 def _rows_of(call: MethodCall) -> int:

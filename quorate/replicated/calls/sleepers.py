@@ -12,11 +12,11 @@ from collections import deque
 from contextlib import suppress
 
 from quorate.replicated.calls.call import MethodCall
-from quorate.replicated.transactions.guesses import Trail
+from quorate.replicated.transactions.speculation import RunHistory
 from storage.kv.messages.commit_protocol import Range
 
 
-class Sleeper:
+class WaitingBatch:
     """A batch that waits for contested rows, and the calls that are parked behind it."""
 
     def __init__(self, queue: deque[MethodCall], until: float) -> None:
@@ -30,7 +30,7 @@ class Sleeper:
 
     def park(self, call: MethodCall, calls: list[MethodCall]) -> None:
         """Take a call out of `calls`. Its old batch must then leave it alone, because another thread may run it."""
-        call.trail, call.batch_clock = Trail(), None
+        call.history, call.batch_clock = RunHistory(), None
         if call.followers:
             call.chained, call.followers = [(one.method, one.guard) for one in call.followers], ()  # type: ignore[misc]
         # This is a single step, so an interrupt can neither lose the call nor leave it in both places.

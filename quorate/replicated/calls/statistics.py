@@ -39,7 +39,7 @@ def count_call(counts: MethodTable, scope: str, call: MethodCall, took_s: float,
         took_s /= 1 + len(runs)  # One consumer has handled all of these jobs in that time.
         for run in runs:
             counts.count(names, took_s, rows_read(run), len(run.writes), 0, None, scope)
-    if error is None and not call.was_turned_back:
+    if error is None and not call.was_rejected:
         run = call.transaction
         read = rows_read(run) if run.scanned else len(run.read)
         counts.count(names, took_s, read, len(run.writes), call.fetches, None, scope)

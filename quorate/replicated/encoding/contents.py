@@ -1,4 +1,4 @@
-"""`Contents`: remembers what some records and collections hold, so that changes in place can be undone.
+"""`ObjectSnapshot`: remembers what some records and collections hold, so that changes in place can be undone.
 
 Copies of the rows would not do, because a method's variables still refer to the original objects. A command may enter
 a savepoint for each of many rows, so objects of the same class are handled together, without Python code for each.
@@ -21,7 +21,7 @@ _UNSET: Final = object()
 _OF_PYDANTIC: Final = ("__pydantic_extra__", "__pydantic_fields_set__")
 
 
-class Contents:
+class ObjectSnapshot:
     """The contents of these values as of now, and unless `is_deep` is false, those of their parts at any depth."""
 
     __slots__ = ("_attributes", "_collections", "_slots", "_tuples", "kinds")

@@ -5,5 +5,5 @@
 - listener_starts.py: keeps calls from overtaking a new listener
 - stale.py: a query's `stale`
 - local_copy.py: the copy that `stale` reads
-- excerpt.py: what that copy knows at one revision
+- partial_copy.py: what that copy knows at one revision
 """

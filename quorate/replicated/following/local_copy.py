@@ -20,7 +20,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from quorate.client import Client
 from quorate.internals import copies_of, loop_of, spawn, timeout_of
-from quorate.replicated.following.excerpt import ANSWERED_BYTES_MAX, Excerpt
+from quorate.replicated.following.partial_copy import ANSWERED_BYTES_MAX, PartialCopy
 from quorate.results import exception_of
 from quorate.watch import is_transient
 from storage.kv.messages.commit_protocol import Fetch, Fetched, IndexFetch
@@ -57,7 +57,7 @@ _decode_changes: Decode[KeyChanges | Failed] = decoder(KeyChanges | Failed)
 class CopyView(NamedTuple):
     """What a query reads.  fresh_at: the `boot_time` at which it was up to date, -inf if that is unknown."""
 
-    excerpt: Excerpt
+    excerpt: PartialCopy
     fresh_at: float
 
 
@@ -98,16 +98,16 @@ class LocalCopy:
     def _publish_fetched(self) -> None:
         self._publish(self._with_fetched(), self.view.fresh_at)
 
-    def _with_fetched(self) -> Excerpt:
+    def _with_fetched(self) -> PartialCopy:
         """A successor of the excerpt with what queries have fetched, unless the changes since then are unknown."""
         excerpt, self._fetched_bytes = self.view.excerpt.copy(), 0
-        earlier: dict[int, Excerpt] = {}
+        earlier: dict[int, PartialCopy] = {}
         for _ in range(len(self._fetched)):
             request, fetched, size = self._fetched.popleft()
             if size > self._share or not self._recent_after <= (revision := fetched.revision) <= excerpt.revision:
                 continue
             if revision < excerpt.revision and revision not in earlier:
-                earlier[revision] = Excerpt(revision)
+                earlier[revision] = PartialCopy(revision)
             earlier.get(revision, excerpt).learn(request, fetched)
         for old in earlier.values():
             old.advance(chain.from_iterable(batch.changes for batch, _ in self._recent), excerpt.revision)
@@ -118,7 +118,7 @@ class LocalCopy:
     def _share(self) -> int:
         return COPIES_BYTES_MAX // max(1, len(self._copies))
 
-    def _publish(self, excerpt: Excerpt, fresh_at: float) -> None:
+    def _publish(self, excerpt: PartialCopy, fresh_at: float) -> None:
         excerpt.shrink(max(0, self._share - self._recent_bytes))
         self.view = CopyView(excerpt, fresh_at)
 
@@ -234,7 +234,7 @@ async def _load_unless_mixed(client: Client, prefix: str, limit: int, seen: int)
     page, (start, end) = stale.answer, prefix_span(key_bytes(prefix))
     if any(row.key == prefix + BEING_RESTORED for row in page.items):
         return None
-    excerpt = Excerpt(page.revision)
+    excerpt = PartialCopy(page.revision)
     excerpt.set_span((start, key_bytes(page.next) or end))
     for row in page.items:
         excerpt.set_row(key_bytes(row.key), row.value)

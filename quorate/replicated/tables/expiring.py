@@ -17,7 +17,7 @@ from quorate.replicated.tables.containers import DURATION_MAX_S, Table
 from quorate.replicated.tables.indexes import IndexedTable
 from quorate.replicated.tables.new_keys import NewKeys
 from quorate.replicated.tables.rows import Rows
-from quorate.replicated.transactions.prefetch import Origin
+from quorate.replicated.transactions.prefetch import RowOrigin
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -63,7 +63,7 @@ class ExpiringTable(Table[K, V]):
         rows, label, stored = self._rows, self._codec.label, self._key + self._keys.encode(key)
         rows.before_write(label)
         if rows.lacks(stored):
-            rows.prefetch().expect_beside(key, Origin(self._key, self._keys, self._codec))
+            rows.prefetch().expect_beside(key, RowOrigin(self._key, self._keys, self._codec))
         if not rows.has(stored):
             raise TypeError(
                 f"{label} is an expiring table, so you can assign only a row that exists, and this row does not exist "

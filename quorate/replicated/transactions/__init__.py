@@ -6,6 +6,6 @@
 - working_set.py: cached rows of one revision
 - prefetch.py: predicts the keys and ranges that a run reads next
 - loops.py: predicts the arguments of a lookup, a range or a count in a loop
-- guesses.py: takes made-up keys to be absent, and confirms that
+- speculation.py: takes made-up keys to be absent, and confirms that
 - store_source.py: transactions on a store in this process
 """

@@ -76,7 +76,7 @@ class SplitSource:
         """The same for an index."""
         return self.counts.get(span) or self._source.count_sort_keys(index, span)
 
-    def require(self, questions: Sequence[str | Range]) -> None:
+    def require(self, requests: Sequence[str | Range]) -> None:
         """Have a remote source fetch these keys and counts together."""
         if require := getattr(self._source, "require", None):
-            require([one for one in questions if one not in self.counts])
+            require([one for one in requests if one not in self.counts])

@@ -28,7 +28,7 @@ from quorate.replicated.calls.call import Invocation
 from quorate.replicated.calls.client_loop import call_soon
 from quorate.replicated.calls.fence import FENCE, ClaimFence
 from quorate.replicated.methods import BoundMethod, BoundQuery, Command, Query, call_of, parts_of
-from quorate.replicated.transactions.transaction import Pending, Transaction
+from quorate.replicated.transactions.transaction import PendingWrites, Transaction
 from quorate.replicated.workers.django_connections import await_as_request, call_as_request
 from quorate.replicated.workers.job_states import NEXT_STATE, Event, State
 from quorate.sync_client import AnyClient, SyncClient
@@ -284,7 +284,7 @@ class Handler:
             _, error = await workers.on_loop(job, context, partial(await_as_request, lambda: value))
         return error
 
-    async def commit(self, workers: Workers, jobs: list[Job], take_next: Claim | None) -> Pending | BaseException:
+    async def commit(self, workers: Workers, jobs: list[Job], take_next: Claim | None) -> PendingWrites | BaseException:
         """Call the command for these items in order; returns the writes of their one commit, or the first one's error.
 
         The commit may end before any item but the first. It has `take_next` only if it gets to the last. It is repeated
@@ -323,7 +323,7 @@ class Handler:
                     jobs[0], context, partial(backend.run_async, call), is_cancellable=False
                 )
             if error is None:
-                pending: Pending = outcome.transaction.pending
+                pending: PendingWrites = outcome.transaction.pending
                 return pending
             if not isinstance(error, ClientError) or error in raised:
                 return error

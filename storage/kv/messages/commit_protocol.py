@@ -138,7 +138,7 @@ class Fetched(Struct, tag="fetched", array_like=True, frozen=True):
     revision: int
 
 
-class KeptFetch(Struct, tag="kept_list", array_like=True, frozen=True, forbid_unknown_fields=True):
+class CacheFetch(Struct, tag="kept_list", array_like=True, frozen=True, forbid_unknown_fields=True):
     """A fetch of the present by a client that keeps answers, which it knows to be true at the revision `since`.
 
     history: the id of the history that has told it so. prefixes: of the keys whose changes it wants to know.
@@ -150,8 +150,8 @@ class KeptFetch(Struct, tag="kept_list", array_like=True, frozen=True, forbid_un
     prefixes: Annotated[tuple[str, ...], Meta(max_length=RANGES_MAX)]
 
 
-class KeptFetched(Struct, tag="kept", array_like=True, frozen=True):
-    """The answer to a `KeptFetch`.
+class CacheFetched(Struct, tag="kept", array_like=True, frozen=True):
+    """The answer to a `CacheFetch`.
 
     history: the id of this server's history, or 0 if the answer must not be kept.
     changed: the keys that have changed since the client's revision, or None if it has to drop all that it has kept.

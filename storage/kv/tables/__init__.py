@@ -1,7 +1,7 @@
 """What the store does for replicated classes.
 
 - commits.py: fetches rows, and validates and applies a transaction
-- kept_fetches.py: tells a client which of the rows that it has kept have changed
+- cache_invalidation.py: tells a client which of the rows that it has kept have changed
 - reservations.py: gives a call that has lost a conflict its turn
 - keyed_commits.py: what a commit does to jobs with a key
 - topic_commits.py: gives the messages of a commit their keys

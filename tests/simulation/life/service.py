@@ -12,7 +12,7 @@ from math import inf
 
 from attrs import evolve, frozen
 
-from actors.backups.reach import MAY_BE_OUTRUN
+from actors.backups.recovery_point import MAY_BE_OUTRUN
 from actors.raft.recovery import RecoveryError
 
 GRACE_S = 10.0

@@ -2,13 +2,13 @@
 
 from unittest.mock import ANY, patch
 
-from actors.backups import auto_recovery, remainder
+from actors.backups import auto_recovery, unshipped
 from actors.backups.auto_recovery import Plan
 from actors.backups.expiry import ExpiryWatch
 from actors.backups.lease import OwnershipLease
-from actors.backups.lease_messages import Prospect
+from actors.backups.lease_messages import RecoveryOutlook
 from actors.backups.ownership import Ownership
-from actors.backups.remainder import Remainder
+from actors.backups.unshipped import UnshippedWrites
 from actors.config import NodeConfig
 from actors.raft.core.journal import Journal
 from actors.server.survivor import Survivor
@@ -28,13 +28,13 @@ def _fails(story, file="../simulation/test_auto_recover.py"):
 @_fails("without_the_option_a_survivor_ships_and_waits")
 def a_survivor_ships_only_at_its_stop() -> Patch:
     """a server without a quorum keeps its last writes"""
-    return patch.object(Remainder, "must_ship", return_value=False)
+    return patch.object(UnshippedWrites, "must_ship", return_value=False)
 
 
 @_fails("a_target_without_conditions_gets_nothing_from_a_follower")
 def a_survivor_ships_without_conditions() -> Patch:
     """a follower ships where it can overwrite its leader's segment"""
-    return patch.object(remainder, "_honours_conditions", return_value=True)
+    return patch.object(unshipped, "_honours_conditions", return_value=True)
 
 
 @_fails("without_the_option_a_survivor_ships_and_waits")
@@ -52,25 +52,25 @@ def any_state_machine_steps_aside() -> Patch:
 @_fails("a_later_commit_has_to_be_shipped_too", UNIT)
 def an_unshipped_survivor_counts_as_empty() -> Patch:
     """a survivor does not wait for its writes to be shipped"""
-    return patch.object(Remainder, "_is_shipped", return_value=True)
+    return patch.object(UnshippedWrites, "_is_shipped", return_value=True)
 
 
 @_fails("a_hidden_survivor_that_cannot_ship_holds_founders_back_and_then_joins_them")
 def an_unshipped_survivor_shows_no_life() -> Patch:
     """the option ends the heartbeats although shipping fails"""
-    return patch.object(Remainder, "is_dispensable", return_value=True)
+    return patch.object(UnshippedWrites, "is_dispensable", return_value=True)
 
 
 @_fails("a_copy_in_doubt_needs_a_person")
 def a_copy_in_doubt_steps_aside() -> Patch:
     """a copy that may be the only right one is given up"""
-    return patch.object(remainder, "_doubt", return_value="")
+    return patch.object(unshipped, "_doubt", return_value="")
 
 
 @_fails("a_majority_that_reaches_the_bucket_is_not_replaced")
 def a_survivor_ignores_the_ownership_lease() -> Patch:
     """a survivor steps aside while a leader renews the ownership lease"""
-    return patch.object(Prospect, "is_free", True)
+    return patch.object(RecoveryOutlook, "is_free", True)
 
 
 @_fails("a_late_survivor_waits_until_its_successor_has_a_quorum_or_needs_it", UNIT)
@@ -82,7 +82,7 @@ def a_late_survivor_passes_for_a_replacement() -> Patch:
 @_fails("a_read_from_before_a_freeze_proves_nothing", UNIT)
 def a_survivor_trusts_an_old_read() -> Patch:
     """an ownership lease that was free before a freeze counts as free"""
-    return patch.object(Remainder, "_is_fresh", return_value=True)
+    return patch.object(UnshippedWrites, "_is_fresh", return_value=True)
 
 
 @_fails("a_majority_that_answers_is_not_replaced")
@@ -118,7 +118,7 @@ def restarting_voters_count_as_replaced() -> Patch:
 @_fails("the_new_half_of_a_blue_green_deploy_serves_when_the_old_half_is_killed[name]", "../simulation/test_life.py")
 def only_replacements_end_the_wait() -> Patch:
     """a survivor waits for ever unless empty servers have come since the loss"""
-    return patch.object(Prospect, "silent_s", 0.0)
+    return patch.object(RecoveryOutlook, "silent_s", 0.0)
 
 
 @_fails("a_majority_that_reboots_gets_its_data_back_although_enough_others_run")
@@ -192,7 +192,7 @@ def a_vote_cancels_nothing() -> Patch:
 @_fails("a_returning_majority_keeps_another_write_with_the_same_revision", LOGS)
 def any_successor_will_do() -> Patch:
     """a late survivor gives up writes that were not restored"""
-    return patch.object(Remainder, "_successor_lacks", return_value=False)
+    return patch.object(UnshippedWrites, "_successor_lacks", return_value=False)
 
 
 @_fails("old_servers_keep_a_write_that_the_successor_lacks_alone_and_together", LOGS)

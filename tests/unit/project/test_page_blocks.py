@@ -239,9 +239,11 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Instances": ["unit/quorate/replicated/test_instances.py::test_the_manuals_room_moves_a_message"],
         "Replicated classes": [REPLICATED],
         "Captured data": ["unit/quorate/replicated/test_captured.py::test_the_example_in_the_manual"],
-        "A transaction that runs once": ["unit/quorate/replicated/test_blocks.py::test_the_example_in_the_manual"],
+        "A transaction that runs once": [
+            "unit/quorate/replicated/test_transaction_block.py::test_the_example_in_the_manual"
+        ],
         "Behind another project's storage interface": [
-            "unit/quorate/replicated/test_blocks.py::test_the_manuals_storage_writes_only_if_its_lock_ends_well"
+            "unit/quorate/replicated/test_transaction_block.py::test_the_manuals_storage_writes_only_if_its_lock_ends_well"
         ],
         "Savepoints": ["unit/quorate/replicated/test_savepoints.py::test_the_example_in_the_manual"],
     },

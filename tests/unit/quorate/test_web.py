@@ -11,7 +11,7 @@ from wsgiref.validate import validator
 import pytest
 
 from quorate import Bookmark, Replicated, command, delete_instance, query, web
-from quorate.bookmarks import BLOCK, STRAYS, MarkedCall, parse
+from quorate.bookmarks import BLOCK, STRAYS, BookmarkedCall, parse
 from quorate.web import ASGIBookmarks, WSGIBookmarks
 from tests.support.pages import blocks
 
@@ -287,7 +287,7 @@ def call_on(cluster, revision, *, writes):
     """A view with one call to this cluster. Its attribute `floor` is the oldest revision that the call may read."""
 
     def view():
-        call = MarkedCall(BLOCK.get(), cluster, may_lag=True)
+        call = BookmarkedCall(BLOCK.get(), cluster, may_lag=True)
         view.floor = float("inf") if call.at_least is None else call.at_least
         call.end(cluster, revision, has_written=writes)
 

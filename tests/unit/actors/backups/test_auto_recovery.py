@@ -6,9 +6,9 @@ from msgspec.structs import replace
 from actors.app import STORE
 from actors.backups.auto_recovery import time_left, way_out, why_never, why_stay
 from actors.backups.lease import Claimant, OwnershipLease
-from actors.backups.lease_messages import Prospect
+from actors.backups.lease_messages import RecoveryOutlook
 from actors.backups.messages import Tail
-from actors.backups.remainder import FRESH_S, Remainder
+from actors.backups.unshipped import FRESH_S, UnshippedWrites
 from actors.config import NodeConfig
 from actors.raft.apply.changes import LastWrite
 from actors.raft.recovery import Evidence, Peer, Standing
@@ -27,7 +27,7 @@ def beside_two(**fields):
     empty = {"last_index": 0}
     new = {name: replace(SURVIVOR, **{"id": name, "node": name} | empty | fields) for name in "de"}
     evidence = Evidence(SURVIVOR, voters, new, set(), given={"app:1": ["a:1"]})
-    return why_stay(Prospect(True, "", is_free=True), evidence, RESTART_S)
+    return why_stay(RecoveryOutlook(True, "", is_free=True), evidence, RESTART_S)
 
 
 def among(peers, given=(), *, voters="abc", **of_last):
@@ -46,11 +46,11 @@ def among(peers, given=(), *, voters="abc", **of_last):
 
 
 def after(silent_s):
-    return Prospect(True, "", is_free=True, silent_s=silent_s)
+    return RecoveryOutlook(True, "", is_free=True, silent_s=silent_s)
 
 
 def shipped():
-    remainder, lease = Remainder(), OwnershipLease("old", 2, (), (), STORE, fences=True)
+    remainder, lease = UnshippedWrites(), OwnershipLease("old", 2, (), (), STORE, fences=True)
     remainder.observed(Claimant("old", 2, (), (), STORE, ships=True), lease, 0.0, is_free=True)
     remainder.shipped(RAFT, Tail(ships=True), 0.0)
     assert not remainder.prospect(RAFT, LastWrite(2, 7), 1.0).why_needed
@@ -90,7 +90,7 @@ def test_a_survivor_stays_beside_servers_that_replace_no_majority(fields, why):
 def test_a_late_survivor_waits_until_its_successor_has_a_quorum_or_needs_it(others, waits):
     answers = {str(at): replace(SURVIVOR, id=str(at), cluster_id="new", **one) for at, one in enumerate(others)}
     assert (
-        bool(why_stay(Prospect(True, "", has_successor=True), Evidence(SURVIVOR, [], answers, set()), RESTART_S))
+        bool(why_stay(RecoveryOutlook(True, "", has_successor=True), Evidence(SURVIVOR, [], answers, set()), RESTART_S))
         == waits
     )
 

@@ -11,7 +11,7 @@ import pytest
 
 from actors.backups.founding import how_to_repair
 from actors.backups.lease import NAME, OwnershipLease
-from actors.backups.reach import reach_of
+from actors.backups.recovery_point import reach_of
 from commands.backups.locations import state_at
 from commands.backups.moment import moment_of
 from commands.backups.restore_upload import Saved

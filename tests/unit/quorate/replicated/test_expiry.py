@@ -25,7 +25,7 @@ from quorate import (
     run_command,
     transaction,
 )
-from quorate.replicated.following.excerpt import Excerpt, Miss
+from quorate.replicated.following.partial_copy import Miss, PartialCopy
 from quorate.testing import MemoryClient, Servers, check_shape
 from storage.kv.messages.etcd_protocol import DeadlinesRequest
 from storage.kv.messages.protocol import encode, etcd_result
@@ -311,7 +311,7 @@ def test_seconds_in_place_of_the_declaration_are_refused():
 @pytest.mark.parametrize("before", [with_deadline(first_head(1), 99), LEFT_OUT], ids=["whole", "left out"])
 def test_a_stale_count_does_not_lose_an_expired_row_twice(before: bytes) -> None:
     """It was fetched while the row was overdue, and not yet deleted."""
-    excerpt = Excerpt(5)
+    excerpt = PartialCopy(5)
     excerpt.set_count((b"a", b"b"), 0)
     excerpt.set_count((b"b", b"c"), 7)
     excerpt.advance([KeyChange(6, b"a1", before, None)], 6)

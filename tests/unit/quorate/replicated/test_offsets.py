@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from quorate.replicated.following.excerpt import Excerpt, Miss
+from quorate.replicated.following.partial_copy import Miss, PartialCopy
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, OffsetPage
 from storage.kv.messages.protocol import PutMany, encode
 from storage.levels import LEVEL
@@ -91,7 +91,7 @@ def test_an_offset_from_a_url_may_be_anything(way):
 
 
 def test_a_local_copy_does_not_count_across_a_gap():
-    excerpt = Excerpt(1)
+    excerpt = PartialCopy(1)
     for key in b"a", b"b", b"m", b"x", b"y":
         excerpt.set_row(key, b"")
     excerpt.set_span((b"a", b"c"))

@@ -17,7 +17,7 @@ import pytest
 
 from quorate import BadRequest, Counter, NoLeader, Queue, Replicated, SyncClient, Table, TooLarge, command, query
 from quorate.replicated.encoding.layout import KeyCodec
-from quorate.replicated.transactions.transaction import Pending, Transaction
+from quorate.replicated.transactions.transaction import PendingWrites, Transaction
 from quorate.testing import Servers
 
 PREFIX = "replicated/shop/default/"
@@ -195,7 +195,7 @@ def test_a_look_at_a_table_does_not_refuse_a_row_that_is_still_incomplete(shop, 
 
 def test_a_loop_skips_a_new_row_that_an_earlier_call_of_its_batch_had_deleted(shop) -> None:
     """A call sees the same rows whether or not it is committed with others."""
-    source, pending, key = shop._quorate_backend.source, Pending(), f"{PREFIX}numbers/{2:020d}"
+    source, pending, key = shop._quorate_backend.source, PendingWrites(), f"{PREFIX}numbers/{2:020d}"
     earlier, later = Transaction(source, pending), Transaction(source, pending)
     earlier.delete(key)
     earlier.keep()

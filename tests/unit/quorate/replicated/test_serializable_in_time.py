@@ -12,7 +12,7 @@ import pytest
 
 from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.call import MethodCall
-from quorate.replicated.calls.open_batch import OpenBatch
+from quorate.replicated.calls.interactive_batch import InteractiveBatch
 from quorate.replicated.queues import Queue
 from quorate.replicated.transactions.transaction import Transaction
 from storage.kv.state import claims, overdue
@@ -103,7 +103,7 @@ MUTANTS = {
         "long calls", Batch.attempt, " and not self.working_set.on_miss", ""
     ),
     "a block catches up over a change": Mutant(
-        "long calls", OpenBatch._catch_up, "if self._changed:", "if False:", has_blocks=True
+        "long calls", InteractiveBatch._catch_up, "if self._changed:", "if False:", has_blocks=True
     ),
     "a held run keeps dropped writes": Mutant(
         "held runs", MethodCall.run, "self.transaction.pending = pending", "pass", seeds=IN_BURSTS[:60]

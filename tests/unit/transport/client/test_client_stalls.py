@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from quorate import Client
-from quorate.internals import has_own_server
+from quorate.internals import has_local_server
 from tests.unit.transport.client.fakes import FakeServer, Script, count, ok, row
 from tests.unit.transport.client.harness import until
 from transport.client.requests import CallLimits
@@ -95,10 +95,10 @@ async def test_members_without_roles_do_not_cost_a_client_its_own_server() -> No
     with FakeServer(answer) as own, FakeServer(answer) as leader:
         script.rows = [row(own, "follower"), row(leader, "leader")]
         async with Client(own.address, timeout_s=30) as client:
-            await until(lambda: has_own_server(client))
+            await until(lambda: has_local_server(client))
 
             client._servers._learn([member | {"role": None} for member in script.rows])
-            assert has_own_server(client)
+            assert has_local_server(client)
 
             client._servers._learn([row(own, "standby"), row(leader, "leader")])
-            assert not has_own_server(client)
+            assert not has_local_server(client)

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from quorate import Client
-from quorate.internals import has_own_server, is_own_server_a_detour
+from quorate.internals import has_local_server, is_own_server_a_detour
 from tests.unit.transport.client.fakes import FakeServer, Script, count, ok, row
 from tests.unit.transport.client.harness import until
 from transport.protocol import Code, Response
@@ -34,7 +34,7 @@ def servers(script):
 
 
 async def connected(client):
-    await until(lambda: has_own_server(client) and all(link.is_up for link in client._servers.links.values()))
+    await until(lambda: has_local_server(client) and all(link.is_up for link in client._servers.links.values()))
 
 
 @pytest.mark.parametrize("role", ["leader", "follower", "standby"])

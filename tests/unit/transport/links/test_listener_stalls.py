@@ -194,7 +194,7 @@ def test_packets_are_discarded_if_the_kernel_refuses_a_filter(host):
 
 
 async def test_a_client_that_reads_gets_its_last_answer_if_the_kernel_refuses_a_filter(monkeypatch, caplog):
-    monkeypatch.setattr("transport.links.brake._filter", lambda *_: False)
+    monkeypatch.setattr("transport.links.backpressure._filter", lambda *_: False)
     async with Server() as server:
         with RawPeer(server.address) as client:
             client.send(request())
@@ -208,7 +208,7 @@ async def test_a_client_that_reads_gets_its_last_answer_if_the_kernel_refuses_a_
 async def test_the_sockets_of_the_program_are_left_as_they_are(monkeypatch):
     """With a default timeout, Python unblocks each descriptor that it wraps."""
     sizes = iter(range(0, 1 << 60, 200 * MIB))
-    monkeypatch.setattr("transport.links.brake.resident_bytes", lambda: next(sizes))
+    monkeypatch.setattr("transport.links.backpressure.resident_bytes", lambda: next(sizes))
     async with Server() as server:
         with socket.create_server(("127.0.0.2", port_of(server.address))) as theirs, ExitStack() as stack:
             stack.callback(socket.setdefaulttimeout, None)
@@ -249,7 +249,7 @@ async def test_a_stalled_server_holds_a_busy_client_back_and_loses_nothing():
 async def test_a_stalled_server_whose_memory_is_full_takes_no_connection_until_it_has_read(monkeypatch):
     """What a client has sent stays in memory when it hangs up, so to hold each connection back is not enough."""
     sizes = iter(range(0, 1 << 60, 200 * MIB))
-    monkeypatch.setattr("transport.links.brake.resident_bytes", lambda: next(sizes))
+    monkeypatch.setattr("transport.links.backpressure.resident_bytes", lambda: next(sizes))
 
     async with Server() as server:
         block_until(lambda: takes_no_connection(server), "it takes no connection")

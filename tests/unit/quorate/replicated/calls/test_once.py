@@ -27,7 +27,7 @@ from quorate import (
 )
 from quorate.errors import Compacted
 from quorate.internals import has_local_socket, method_counts_of
-from quorate.replicated.calls import captured, kept_answers
+from quorate.replicated.calls import captured, read_cache
 from quorate.replicated.calls.fetcher import Fetcher
 from quorate.replicated.calls.single_fetch import SingleFetch
 from quorate.testing import MemoryClient, count_requests
@@ -202,7 +202,7 @@ def test_a_query_that_outgrows_its_short_path_goes_on_in_the_same_state(server, 
 
 
 def test_a_query_with_a_bookmark_reads_what_its_client_keeps(shop, monkeypatch):
-    monkeypatch.setattr(kept_answers, "FRESH_S", 60)
+    monkeypatch.setattr(read_cache, "FRESH_S", 60)
     options, fetches = {"key": "a"}, Mock()
     for kind in Fetcher, SingleFetch:
         monkeypatch.setattr(kind, "fetch", lambda *all, fetch=kind.fetch: (fetches(), fetch(*all))[1])

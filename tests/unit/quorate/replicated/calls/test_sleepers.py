@@ -10,8 +10,8 @@ import pytest
 from quorate import Compacted, Conflict, SyncClient
 from quorate.replicated.calls import batchers
 from quorate.replicated.calls.call import Guard, Invocation
-from quorate.replicated.calls.frozen_view import FrozenView
 from quorate.replicated.calls.links import BlockingLink
+from quorate.replicated.calls.read_snapshot import ReadSnapshot
 from quorate.replicated.calls.runner import runner_of
 from quorate.testing import Servers
 from storage.kv.messages import protocol as kv
@@ -120,8 +120,8 @@ async def test_a_batch_closes_its_view_although_its_only_call_needs_a_contested_
     def follow_pointer(transaction):
         return increment(transaction.get("pointer").decode())(transaction)
 
-    world, queries, closed, original_close = World(monkeypatch, 1), [], [], FrozenView.close
-    monkeypatch.setattr(FrozenView, "close", close)
+    world, queries, closed, original_close = World(monkeypatch, 1), [], [], ReadSnapshot.close
+    monkeypatch.setattr(ReadSnapshot, "close", close)
     world.store.apply(kv.put("pointer", ROW_A.encode()))
     process = Process(world, timeout_s=30)
     sleeping = await start_sleeping(process, "a")

@@ -10,7 +10,7 @@ from typing import BinaryIO, Final, TypeAlias
 
 from actors.backups.lease import NAME as LEASE_NAME
 from actors.backups.lease import LeaseRefusedError, decode
-from actors.backups.shipping import Reach
+from actors.backups.shipping import RecoveryPoint
 from storage.backup.catalog import Backup, backups_in, recent_entries
 from storage.backup.file_format import BackupReader
 from storage.backup.segments import FOLDER, Part, Segment, cover, missing, part_name, parts_in, segments_in
@@ -32,7 +32,7 @@ NOT_COMPARABLE: Final = "the target's last changes do not record their position 
 _Scratch: TypeAlias = Callable[[], AbstractAsyncContextManager[BinaryIO]]
 
 
-async def reach_of(target: Target, cluster_id: str, scratch: _Scratch, patience_s: float) -> Reach:
+async def reach_of(target: Target, cluster_id: str, scratch: _Scratch, patience_s: float) -> RecoveryPoint:
     """Ask the target. Raises BackupError. patience_s: for its first answer; a target that answers is waited for."""
     async with target.within(patience_s):
         entries, stored = await asyncio.gather(
@@ -45,23 +45,23 @@ async def reach_of(target: Target, cluster_id: str, scratch: _Scratch, patience_
         number = max(number, decode(stored.data, str(target)).shipped if stored else 0)
     parts = parts_in(await hedged(partial(folder.entries, after=part_name(max(number - LOOK_BACK, 0)))))
     reach = await _of_log(folder, cover(parts)[-LOOK_BACK:], cluster_id, own[-1].log_from if own else 0)
-    return reach or (await _of_base(target, own[-1], scratch) if own else Reach())
+    return reach or (await _of_base(target, own[-1], scratch) if own else RecoveryPoint())
 
 
-async def _of_log(folder: Target, parts: Sequence[Part], cluster_id: str, log_from: int) -> Reach | None:
+async def _of_log(folder: Target, parts: Sequence[Part], cluster_id: str, log_from: int) -> RecoveryPoint | None:
     """None if the log has nothing of this cluster. log_from: of its latest base."""
     revision, has_more = None, False
     for part in reversed(parts):
         for segment in reversed(await _segments(folder, part)):
             if segment.cluster_id != cluster_id:
-                return None if revision is None else Reach(revision, has_more=has_more)
+                return None if revision is None else RecoveryPoint(revision, has_more=has_more)
             if segment.awaits_base > log_from or not segment.frames:
                 continue  # Nothing after a gap can be restored without its base.
             revision = segment.frames[-1].revision if revision is None else revision
             if segment.index or segment.frames[-1].kind == "takeover":
-                return Reach(revision, segment.term, segment.index, has_more)
+                return RecoveryPoint(revision, segment.term, segment.index, has_more)
             has_more = True
-    return Reach(revision, has_more=True) if parts else None
+    return RecoveryPoint(revision, has_more=True) if parts else None
 
 
 async def _segments(folder: Target, part: Part) -> list[Segment]:
@@ -71,9 +71,9 @@ async def _segments(folder: Target, part: Part) -> list[Segment]:
     return await in_thread(lambda: [*segments_in(part.name, stored.data)])
 
 
-async def _of_base(target: Target, base: Backup, scratch: _Scratch) -> Reach:
+async def _of_base(target: Target, base: Backup, scratch: _Scratch) -> RecoveryPoint:
     async with scratch() as file:
         await target.download(base.name, file)
         head = BackupReader(file, f"{base.name} at {target}").head
     # The revision of a program's own state is an index of Raft's log.
-    return Reach(None, index=head.revision) if head.app else Reach(head.revision, has_more=True)
+    return RecoveryPoint(None, index=head.revision) if head.app else RecoveryPoint(head.revision, has_more=True)

@@ -32,7 +32,7 @@ SERVING_SHARE: Final = 0.75
 """The rest of the expiry allows for late messages and for clocks that run at different rates."""
 
 
-class Fence:
+class SelfFence:
     """Until when one server may serve. The times are by the clock that goes on while a machine sleeps."""
 
     def __init__(self, server_id: str, expiry_s: float, counted: Iterable[str]) -> None:

@@ -22,7 +22,7 @@ READY_S: Final = 5.0
 
 
 @define
-class MeantCluster:
+class ExpectedCluster:
     """What a process knows of its cluster.  Its clients share it, and forks and pickles inherit it.
 
     names: those that the cluster may have; two while it is renamed, and none if that is not known.

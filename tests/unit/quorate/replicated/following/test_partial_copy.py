@@ -7,7 +7,7 @@ from random import Random
 
 from msgspec import msgpack
 
-from quorate.replicated.following.excerpt import Excerpt, Miss
+from quorate.replicated.following.partial_copy import Miss, PartialCopy
 from quorate.replicated.transactions.transaction import Transaction
 from storage.kv.messages.commit_protocol import Fetch, Fetched
 from storage.kv.messages.keys import ALL_KEYS
@@ -21,7 +21,7 @@ KEYS = [letter + tail for letter in "abcdeé" for tail in ("", "\0", "x")]
 
 def test_an_excerpt_never_contradicts_the_store(seed: int) -> None:
     """Each step fetches, changes a row and evicts. The excerpt of the step before must stay as it was."""
-    random, store, excerpt = Random(seed), KeyValueStore(), Excerpt(0)
+    random, store, excerpt = Random(seed), KeyValueStore(), PartialCopy(0)
     store.at_cluster_level(LEVEL)
     rows: dict[str, bytes] = {}
     answers = 0
@@ -30,7 +30,7 @@ def test_an_excerpt_never_contradicts_the_store(seed: int) -> None:
         key, (start, end) = random.choice(KEYS), sorted(random.sample(KEYS, 2))
         request = Fetch([random.choice(KEYS)], [(start, end, step % 2 == 0, random.randint(1, 4))], [(start, end)])
         answer = msgpack.decode(store.read(encode(request)), type=Fetched)
-        fetched = Excerpt(answer.revision)
+        fetched = PartialCopy(answer.revision)
         fetched.learn(request, answer)
         if random.random() < 0.6:
             rows[key] = b"%d" % step
@@ -49,7 +49,7 @@ def test_an_excerpt_never_contradicts_the_store(seed: int) -> None:
     assert answers > 2_000
 
 
-def check(excerpt: Excerpt, rows: dict[str, bytes], random: Random) -> int:
+def check(excerpt: PartialCopy, rows: dict[str, bytes], random: Random) -> int:
     """Ask four questions; returns how many were answered."""
     start, end = sorted(random.sample(KEYS, 2))
     within = [row for row in rows.items() if start <= row[0] < end]

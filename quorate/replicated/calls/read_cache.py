@@ -1,15 +1,16 @@
-"""`KeptAnswers`: the rows, pages and counts that a client's bookmarked queries have read, for the next such queries.
+"""`ReadCache`: the rows, pages and counts that a client's bookmarked queries have read, for the next such queries.
 
 Each fetch of such a query names the revision of what is kept, and this host's server adds the keys that have changed
-since then (storage/kv/tables/kept_fetches.py). These rules keep the promises of a bookmark:
+since then (storage/kv/tables/cache_invalidation.py). These rules keep the promises of a bookmark:
 
-1. A kept answer is true from its own revision up to that of its `Shelf`. Outdated answers are removed before the shelf
-   moves on, and a shelf never moves back. So a reader needs no lock, and an interrupt leaves nothing wrong behind.
+1. A kept answer is true from its own revision up to that of its `CacheGeneration`. Outdated answers are removed before
+   the generation moves on, and a generation never moves back. So a reader needs no lock, and an interrupt leaves
+   nothing wrong behind.
 2. A run reads at one revision, which must have reached its bookmark and the client's own last write.
-3. A shelf serves only for FRESH_S after the start of a request that the server has answered. So a server that is cut
-   off, or that has stopped accepting the client's key, ends the use of the shelf too.
-4. A shelf belongs to one history of one server, and to one list of rights. After a restart, a restore or a recovery,
-   or if the server cannot list the changes, the client begins a new shelf.
+3. A generation serves only for FRESH_S after the start of a request that the server has answered. So a server that is
+   cut off, or that has stopped accepting the client's key, ends the use of the generation too.
+4. A generation belongs to one history of one server, and to one list of rights. After a restart, a restore or a
+   recovery, or if the server cannot list the changes, the client begins a new generation.
 
 Only bytes are kept, and each run decodes its own objects, so a caller may change what it gets.
 """
@@ -22,8 +23,8 @@ from typing import Any, Final, TypeAlias
 
 from msgspec import Struct, msgpack
 
-from quorate.replicated.transactions.working_set import Question
-from storage.kv.messages.commit_protocol import Fetch, Fetched, KeptFetch, KeptFetched, OffsetPage, Rows, guarded
+from quorate.replicated.transactions.working_set import ReadRequest
+from storage.kv.messages.commit_protocol import CacheFetch, CacheFetched, Fetch, Fetched, OffsetPage, Rows, guarded
 from storage.kv.messages.keys import Span, key_bytes, key_text
 from storage.kv.messages.protocol import decode_result, encode
 from transport.system.clock import real_monotonic
@@ -43,27 +44,27 @@ present time, for example, has a new span in each call."""
 
 _Place: TypeAlias = tuple[bytes, Span]
 _Entry: TypeAlias = tuple[Any, int, int, _Place | None]
-"""An answer, the revision at which it was read, its size, and for a range its place in `Shelf._spans`."""
+"""An answer, the revision at which it was read, its size, and for a range its place in `CacheGeneration._spans`."""
 
 _decode_page: Final = msgpack.Decoder(Rows).decode
 
 
-class Shelf:
+class CacheGeneration:
     """The answers that are true at one revision of a history."""
 
     def __init__(self, history: int = 0, prefixes: tuple[str, ...] = (), revision: int = 0) -> None:
         self.history, self.prefixes, self.revision = history, prefixes, revision
         self.fresh_until = 0.0
         self.size = 0
-        self._entries: OrderedDict[Question, _Entry] = OrderedDict()
-        self._spans: dict[bytes, dict[Span, set[Question]]] = {}
+        self._entries: OrderedDict[ReadRequest, _Entry] = OrderedDict()
+        self._spans: dict[bytes, dict[Span, set[ReadRequest]]] = {}
         """The pages and counts that depend on each span of keys, under the prefix that all those keys share."""
         self._prefix_lengths: set[int] = set()
         self._candidates: set[int] | None = None
-        """Once the shelf has been full, the hashes of the latest questions whose answers it has not kept."""
+        """Once the generation has been full, the hashes of the latest questions whose answers it has not kept."""
 
-    def answer(self, question: Question, revision: int) -> Any:
-        """The answer at a revision that the shelf has already reached, or None if it is not known."""
+    def answer(self, question: ReadRequest, revision: int) -> Any:
+        """The answer at a revision that the generation has already reached, or None if it is not known."""
         entry = self._entries.get(question)
         if entry is None or entry[1] > revision:
             return None
@@ -84,7 +85,7 @@ class Shelf:
         self.revision = revision
 
     def add(self, query: Fetch, answer: Fetched) -> None:
-        """Keep what a fetch has found at the shelf's revision."""
+        """Keep what a fetch has found at the generation's revision."""
         for at, row in enumerate(answer.rows):
             if (key := query.keys[at]) not in self._entries and (self._candidates is None or self._admits(key)):
                 self._put(key, row, _ENTRY_BYTES + len(key) + len(row[0] or b""), None)
@@ -101,8 +102,8 @@ class Shelf:
             self._candidates = self._candidates or set()
             self._forget(*self._entries.popitem(last=False))
 
-    def _admits(self, question: Question) -> bool:
-        """A full shelf takes only what is asked for again, so that rows which are read once push nothing out."""
+    def _admits(self, question: ReadRequest) -> bool:
+        """A full generation takes only what is asked for again, so that rows which are read once push nothing out."""
         if (candidates := self._candidates) is None or hash(question) in candidates:
             return question not in self._entries
         if len(candidates) >= _CANDIDATES_MAX:
@@ -132,16 +133,16 @@ class Shelf:
                 self._drop(old)
             spans.pop(oldest, None)  # An interrupt may have left it without its answers.
 
-    def _put(self, question: Question, answer: Any, size: int, place: _Place | None) -> None:
+    def _put(self, question: ReadRequest, answer: Any, size: int, place: _Place | None) -> None:
         if size <= _ANSWER_BYTES_MAX:
             self._entries[question] = answer, self.revision, size, place
             self.size += size
 
-    def _drop(self, question: Question) -> None:
+    def _drop(self, question: ReadRequest) -> None:
         if entry := self._entries.pop(question, None):
             self._forget(question, entry)
 
-    def _forget(self, question: Question, entry: _Entry) -> None:
+    def _forget(self, question: ReadRequest, entry: _Entry) -> None:
         self.size -= entry[2]
         if entry[3]:
             prefix, span = entry[3]
@@ -160,37 +161,39 @@ def _common_prefix(one: bytes, other: bytes) -> bytes:
     return one[: length - (difference.bit_length() + 7) // 8]
 
 
-class Asked(Struct, frozen=True):
+class PendingFetch(Struct, frozen=True):
     """A fetch that is on its way to this host's server. body: the request."""
 
     body: bytes
     query: Fetch
-    shelf: Shelf
+    generation: CacheGeneration
     prefixes: tuple[str, ...]
     began: float
 
 
-class KeptAnswers:
+class ReadCache:
     """What one client keeps in one process. Threads, tasks and signal handlers share it."""
 
     def __init__(self) -> None:
-        self.shelf = Shelf()
+        self.generation = CacheGeneration()
         self.written = 0
         """The revision of the client's last write."""
         self._lock = RLock()
         self._is_learning = False
         """A signal's handler may make a call while its thread holds the lock."""
 
-    def ask(self, query: Fetch, prefixes: tuple[str, ...]) -> Asked:
+    def ask(self, query: Fetch, prefixes: tuple[str, ...]) -> PendingFetch:
         """Prepare a local read of the present. prefixes: those of the keys that the client may read."""
-        shelf, now = self.shelf, real_monotonic()
-        history = shelf.history if shelf.prefixes == prefixes else 0
-        return Asked(encode(KeptFetch(query, history, shelf.revision, prefixes)), query, shelf, prefixes, now)
+        generation, now = self.generation, real_monotonic()
+        history = generation.history if generation.prefixes == prefixes else 0
+        return PendingFetch(
+            encode(CacheFetch(query, history, generation.revision, prefixes)), query, generation, prefixes, now
+        )
 
-    def learn(self, asked: Asked, result: bytes | None) -> Fetched | None:
+    def learn(self, asked: PendingFetch, result: bytes | None) -> Fetched | None:
         """Take in the server's result, and return the answer to the fetch; None if there is none."""
         answer = decode_result(result) if result else None
-        if type(answer) is not KeptFetched:
+        if type(answer) is not CacheFetched:
             return None
         with self._lock:
             if not self._is_learning:
@@ -201,14 +204,16 @@ class KeptAnswers:
                     self._is_learning = False
         return answer.fetched
 
-    def _update(self, asked: Asked, answer: KeptFetched) -> None:
-        shelf, revision = asked.shelf, answer.fetched.revision
-        if shelf is not self.shelf:
+    def _update(self, asked: PendingFetch, answer: CacheFetched) -> None:
+        generation, revision = asked.generation, answer.fetched.revision
+        if generation is not self.generation:
             return
         if answer.changed is None:
-            shelf = self.shelf = Shelf(answer.history, asked.prefixes, revision)
-        elif revision > shelf.revision:  # The list may begin before the shelf's revision, which only drops more.
-            shelf.move_on(answer.changed, revision)
-        if answer.history and revision == shelf.revision:
-            shelf.add(asked.query, answer.fetched)
-            shelf.fresh_until = asked.began + FRESH_S
+            generation = self.generation = CacheGeneration(answer.history, asked.prefixes, revision)
+        elif (
+            revision > generation.revision
+        ):  # The list may begin before the generation's revision, which only drops more.
+            generation.move_on(answer.changed, revision)
+        if answer.history and revision == generation.revision:
+            generation.add(asked.query, answer.fetched)
+            generation.fresh_until = asked.began + FRESH_S

@@ -1,4 +1,4 @@
-"""`Excerpt`, the part of the store that a local copy knows, at one revision.
+"""`PartialCopy`, the part of the store that a local copy knows, at one revision.
 
 It knows rows, absent keys, whole spans and counts, and keeps them true as changes are applied.  For anything else it
 raises `Miss`.  An excerpt that queries can see only gains `answers`, which hold at its revision.  Its successor is
@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from quorate.replicated.transactions.index_reads import StoredIndex
 from quorate.replicated.transactions.transaction import prefix_end
-from quorate.replicated.transactions.working_set import Question
+from quorate.replicated.transactions.working_set import ReadRequest
 from storage.kv.messages.commit_protocol import Fetch, Fetched, OffsetPage, PageRequest, Range, Rows
 from storage.kv.messages.keys import ALL_KEYS, Span, key_bytes, key_text
 from storage.kv.state.history import LEFT_OUT, KeyChange
@@ -33,17 +33,17 @@ _COUNTS_KEPT: Final = 64
 class Miss(BaseException):
     """The excerpt does not know the answer.  It is no Exception, so that a query's own `except` lets it pass."""
 
-    def __init__(self, question: Question) -> None:
+    def __init__(self, question: ReadRequest) -> None:
         self.question = question
 
 
-class Excerpt:
+class PartialCopy:
     """A source for a transaction.  size: about how many bytes it takes."""
 
     def __init__(self, revision: int) -> None:
         self.revision = revision
         self.size = 0
-        self.answers: dict[Question, Any] = {}
+        self.answers: dict[ReadRequest, Any] = {}
         """What queries have fetched lately.  Adding it to the rows at once would cost more than the fetch."""
         self.answered_bytes = 0
         self._rows = HotMap()
@@ -56,7 +56,7 @@ class Excerpt:
         self._hand = b""
         """Eviction goes round the keys, and goes on here."""
 
-    def copy(self) -> Excerpt:
+    def copy(self) -> PartialCopy:
         """An equal excerpt that can be changed."""
         made = copy(self)
         made._rows, made._absent = self._rows.copy(), self._absent.copy()
@@ -129,7 +129,7 @@ class Excerpt:
         rows: Rows = self._answer(page)
         return rows
 
-    def _answer(self, question: Question) -> Any:
+    def _answer(self, question: ReadRequest) -> Any:
         if (answer := self.answers.get(question)) is None:
             raise Miss(question)
         return answer
@@ -212,7 +212,7 @@ class Excerpt:
         for (start, end), count in zip(request.counts, fetched.counts, strict=False):
             self.set_count((key_bytes(start), key_bytes(end)), count)
 
-    def merge(self, other: Excerpt) -> None:
+    def merge(self, other: PartialCopy) -> None:
         """Learn what another excerpt of the same revision knows."""
         assert other.revision == self.revision, "rows of two revisions would make a state that never was"
         for key, value in other._rows.pairs(*ALL_KEYS):

@@ -30,7 +30,7 @@ from quorate import (
 )
 from quorate.internals import method_counts_of
 from quorate.lock import Lock
-from quorate.replicated.calls import open_batch
+from quorate.replicated.calls import interactive_batch
 from quorate.replicated.calls.fetcher import Fetcher
 from quorate.testing import MemoryClient, count_requests
 from tests.support.pages import blocks
@@ -217,8 +217,8 @@ def test_a_caller_that_retries_gets_its_turn(client, shop, monkeypatch):
             next(iter(tx.stock.range(limit=1)))
             tx.stock["b"] = 100
 
-    monkeypatch.setattr(open_batch, "_HOLD_MS", 5_000)
-    monkeypatch.setattr(open_batch, "_RETRY_WITHIN_S", 1_000)
+    monkeypatch.setattr(interactive_batch, "_HOLD_MS", 5_000)
+    monkeypatch.setattr(interactive_batch, "_RETRY_WITHIN_S", 1_000)
     shop.bump("a")
     with ThreadPoolExecutor(2) as pool:
         for attempt in range(3):

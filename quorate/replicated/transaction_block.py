@@ -1,6 +1,6 @@
 """`transaction`: an open transaction for blocking code, which runs exactly once.
 
-This file is the block as its caller sees it. calls/open_batch.py makes its requests.
+This file is the block as its caller sees it. calls/interactive_batch.py makes its requests.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from quorate.replicated.backends import Backend, marked_block
 from quorate.replicated.calls.call import Clock, Invocation, MethodCall
 from quorate.replicated.calls.client_loop import is_on_loop
 from quorate.replicated.calls.costs import start_meter, stop_meter
-from quorate.replicated.calls.open_batch import OpenBatch
+from quorate.replicated.calls.interactive_batch import InteractiveBatch
 from quorate.replicated.classes import Replicated
 from quorate.replicated.functions import MAY_HOLD_KEYS
 from quorate.replicated.methods import RUNNING, is_inside, join
 from quorate.replicated.savepoints import savepoint
 from quorate.replicated.tables.rows import Rows
-from quorate.replicated.transactions.prefetch import Habits
+from quorate.replicated.transactions.prefetch import MethodProfile
 from quorate.replicated.transactions.transaction import Transaction
 
 S = TypeVar("S", bound=Replicated)
@@ -79,13 +79,13 @@ def _joined_or_new(handle: Any) -> Iterator[Any]:
 
 
 def _new(handle: Replicated, backend: Backend, opener: FrameType) -> Iterator[Any]:
-    label, habits = _known(type(handle).__name__, opener.f_code)
+    label, profile = _known(type(handle).__name__, opener.f_code)
     invocation = Invocation(_never_run, label, is_query=False)
     call = MethodCall(invocation, backend.guard_of(invocation), timeout_of(backend.client), Clock())
     place = id(backend.client), backend.prefix, opener.f_code
-    batch = OpenBatch(backend.link_for(call), backend.prefix, call, place)
+    batch = InteractiveBatch(backend.link_for(call), backend.prefix, call, place)
     call.transaction.runs_once, call.transaction.run_aside = True, partial(_run_aside, backend, batch)
-    rows = _BlockRows(call.transaction, backend.prefix, label, habits, opener)
+    rows = _BlockRows(call.transaction, backend.prefix, label, profile, opener)
     state, running = object.__new__(type(handle)), object.__new__(type(handle))
     for one in state, running:
         vars(one).update(vars(handle), _quorate_rows=rows)
@@ -119,7 +119,7 @@ def _new(handle: Replicated, backend: Backend, opener: FrameType) -> Iterator[An
         del failure
 
 
-def _run_aside(backend: Backend, batch: OpenBatch, command: Callable[[Transaction], Any]) -> Any:
+def _run_aside(backend: Backend, batch: InteractiveBatch, command: Callable[[Transaction], Any]) -> Any:
     return batch.wait(partial(backend.run, Invocation(command, "Table.add", is_query=False, is_built_in=True))).value
 
 
@@ -130,9 +130,9 @@ def _never_run(_: Transaction) -> None:
 class _BlockRows(Rows):
     """Open only to the code inside the block: not to another thread or context, nor while its generator is paused."""
 
-    def __init__(self, run: Transaction, scope: str, label: str, habits: Habits, opener: FrameType) -> None:
+    def __init__(self, run: Transaction, scope: str, label: str, profile: MethodProfile, opener: FrameType) -> None:
         # A block has its keys in its variables, where a method has them in its arguments.
-        super().__init__(run, scope, None, habits, tuple(filter(_may_hold_keys, opener.f_locals.values())))
+        super().__init__(run, scope, None, profile, tuple(filter(_may_hold_keys, opener.f_locals.values())))
         self.avoid_second_run()
         self.opened_in, self._label = opener.f_code, label
         self._thread: tuple[int, int] | None = _this_thread()
@@ -183,6 +183,6 @@ def _is_of_contextlib(frame: FrameType) -> bool:
 
 
 @lru_cache(maxsize=1_024)
-def _known(owner: str, code: CodeType) -> tuple[str, Habits]:
-    """The label and the habits of the blocks in a function."""
-    return f"{owner}.<block in {code.co_name}>", Habits()
+def _known(owner: str, code: CodeType) -> tuple[str, MethodProfile]:
+    """The label and the profile of the blocks in a function."""
+    return f"{owner}.<block in {code.co_name}>", MethodProfile()

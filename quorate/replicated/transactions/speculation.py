@@ -19,12 +19,12 @@ from msgspec import Struct
 from quorate.key_value import check_key
 from quorate.replicated.transactions.index_reads import StoredIndex
 from quorate.replicated.transactions.loops import Misses
-from quorate.replicated.transactions.transaction import Pending, Restart, Transaction
+from quorate.replicated.transactions.transaction import PendingWrites, Restart, Transaction
 from quorate.replicated.transactions.working_set import WorkingSet
 from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, PageRequest, Range
 
 if TYPE_CHECKING:
-    from quorate.replicated.transactions.prefetch import Ahead
+    from quorate.replicated.transactions.prefetch import Prefetched
 
 _USES_MAX: Final = 4 * ROWS_WRITTEN_MAX
 _PROOFS_AFTER_ERROR: Final = 32
@@ -34,7 +34,7 @@ _Past: TypeAlias = tuple[list[bytes | None], list[Range], int | None]
 """The values and ranges that a run has read, and the revision if there is a range, whose rows are not compared."""
 
 
-class Trust:
+class Confidence:
     """What one place in a method has shown about the keys that it asks for."""
 
     def __init__(self, proofs_needed: int = 1) -> None:
@@ -46,31 +46,31 @@ class Trust:
 
 
 @lru_cache(maxsize=1_024)
-def _trust_of(_index_key: str) -> Trust:
+def _confidence_of(_index_key: str) -> Confidence:
     """What the writes of this process have shown about the values that they give a unique index."""
-    return Trust(0)
+    return Confidence(0)
 
 
-class Guesses:
+class Speculation:
     """The guesses of one run. earlier: those of the call's last run."""
 
     past: _Past | None = None
     """What the run had read when it was stopped."""
-    _declined: tuple[Trust, Sequence[str]] | None = None
+    _declined: tuple[Confidence, Sequence[str]] | None = None
     """The last keys about which it did not guess."""
     _earlier_past: _Past | None = None
-    _earlier_declined: tuple[Trust, Sequence[str]] | None = None
-    ahead: tuple[Ahead, ...] = ()
+    _earlier_declined: tuple[Confidence, Sequence[str]] | None = None
+    ahead: tuple[Prefetched, ...] = ()
     """What the runs of this call have lately had fetched ahead."""
     _uses = 0
     _doubts_free = False
     _misses: dict[Hashable, Misses] | None = None
 
-    def __init__(self, working_set: WorkingSet, earlier: Guesses | None, *, is_allowed: bool) -> None:
+    def __init__(self, working_set: WorkingSet, earlier: Speculation | None, *, is_allowed: bool) -> None:
         self.working_set = working_set
         self._is_allowed = is_allowed and working_set.may_guess
         self.revision, self.attempt = working_set.revision, working_set.attempt
-        self.shown: dict[str | PageRequest, Trust | None] = {}
+        self.shown: dict[str | PageRequest, Confidence | None] = {}
         """The keys that the method was told are absent, and the lookups that it was told are empty."""
         if earlier:
             self.ahead, self._misses = earlier.ahead, earlier._misses
@@ -94,45 +94,45 @@ class Guesses:
             ranges += [span[:2] for reads in run.indexes.values() for span in reads.spans + reads.counts]
         return None if run.saw_pending else ([*run.read.values()], ranges, self.revision if ranges else None)
 
-    def is_trusted(self, run: Transaction, trust: Trust, keys: Sequence[str]) -> bool:
+    def is_confident(self, run: Transaction, confidence: Confidence, keys: Sequence[str]) -> bool:
         """Whether to guess about these keys, which the run lacks at the place that has this trust."""
         working_set = self.working_set
-        if trust.proofs_needed and self._earlier_declined and self._earlier_declined[0] is trust:
+        if confidence.proofs_needed and self._earlier_declined and self._earlier_declined[0] is confidence:
             fetched = self._earlier_declined[1]
             if all(map(working_set.knows, fetched)) and self.retraces(run):
                 if any(map(working_set.exists, fetched)):
-                    trust.lose()
+                    confidence.lose()
                 else:
-                    trust.proofs_needed -= 1
-        self._declined = trust, keys
-        return not trust.proofs_needed and self._is_allowed
+                    confidence.proofs_needed -= 1
+        self._declined = confidence, keys
+        return not confidence.proofs_needed and self._is_allowed
 
-    def make(self, run: Transaction, trust: Trust, keys: Sequence[str]) -> None:
+    def make(self, run: Transaction, confidence: Confidence, keys: Sequence[str]) -> None:
         """Have the run read these keys as absent."""
         for key in keys:
             check_key(key)
         self._declined = None
         self.working_set.guessed.update(keys)
-        self.shown.update(dict.fromkeys(keys, trust))
+        self.shown.update(dict.fromkeys(keys, confidence))
         run.read.update(dict.fromkeys(keys))
 
     def takes_as_free(self, index: StoredIndex, lookup: PageRequest) -> bool:
         """Whether to guess that the lookup of a unique value finds no row."""
-        working_set, trust = self.working_set, _trust_of(index.key)
+        working_set, confidence = self.working_set, _confidence_of(index.key)
         if lookup in self.shown:
             return True
         if index.key in working_set.unready or working_set.runs_once:
             return False
         if working_set.knows(lookup):
-            if trust.proofs_needed and working_set.exists(lookup):
-                trust.lose()
-            elif trust.proofs_needed:
-                trust.proofs_needed -= 1
+            if confidence.proofs_needed and working_set.exists(lookup):
+                confidence.lose()
+            elif confidence.proofs_needed:
+                confidence.proofs_needed -= 1
             return False
         working_set.indexes[index.key] = index
         working_set.guessed.add(lookup)
-        self.shown[lookup] = trust
-        self._doubts_free |= bool(trust.proofs_needed) or not self._is_allowed
+        self.shown[lookup] = confidence
+        self._doubts_free |= bool(confidence.proofs_needed) or not self._is_allowed
         return True
 
     def check_free(self) -> bool:
@@ -144,14 +144,14 @@ class Guesses:
 
     def forget_free(self) -> None:
         """Drop the guesses about unique values."""
-        self.shown = {key: trust for key, trust in self.shown.items() if isinstance(key, str)}
+        self.shown = {key: confidence for key, confidence in self.shown.items() if isinstance(key, str)}
 
     def note_use(self, key: str) -> None:
         """Count a look at a guessed key. A method that draws keys until one exists would never end."""
         self._uses += 1
         if self._uses > _USES_MAX:
-            if trust := self.shown[key]:
-                trust.lose()
+            if confidence := self.shown[key]:
+                confidence.lose()
             self.working_set.missed.append(key)
             raise Restart
 
@@ -162,19 +162,19 @@ class Guesses:
 
     def is_refuted(self) -> bool:
         """Whether a guess is known to be wrong. Its place is then not trusted any more."""
-        wrong = [trust for key, trust in self.shown.items() if self.working_set.exists(key)]
-        for trust in filter(None, wrong):
-            trust.lose()
+        wrong = [confidence for key, confidence in self.shown.items() if self.working_set.exists(key)]
+        for confidence in filter(None, wrong):
+            confidence.lose()
         return bool(wrong)
 
 
-class Trail(Struct):
+class RunHistory(Struct):
     """What one run of a call leaves to the next."""
 
-    is_in_vain: bool = False
+    made_no_progress: bool = False
     """Whether the last run was stopped with no more read than the one before it."""
     _may_guess: bool = True
-    _last: Guesses | None = None
+    _last: Speculation | None = None
     _held: tuple[Transaction, Any, BaseException | None] | None = None
 
     def resume(self, working_set: WorkingSet) -> tuple[Transaction, Any, BaseException | None] | None:
@@ -190,15 +190,15 @@ class Trail(Struct):
             else None
         )
 
-    def begin(self, working_set: WorkingSet, pending: Pending) -> Transaction:
+    def begin(self, working_set: WorkingSet, pending: PendingWrites) -> Transaction:
         """The transaction of the next run."""
-        self._last = Guesses(working_set, self._last, is_allowed=self._may_guess)
+        self._last = Speculation(working_set, self._last, is_allowed=self._may_guess)
         return Transaction(working_set, pending, self._last)
 
     def stop(self, run: Transaction) -> bool:
         """Note that the run has missed a row; returns False, as `confirm` does for such a run."""
         assert self._last
-        self.is_in_vain = self._last.retraces(run)
+        self.made_no_progress = self._last.retraces(run)
         self._last.past = self._last.past_of(run)
         return False
 
@@ -210,13 +210,13 @@ class Trail(Struct):
 
     def confirm(self, run: Transaction, value: Any, error: BaseException | None) -> bool:
         """Whether a finished run may go on to its commit or its caller. If not, its guesses count as missed."""
-        guesses = run.guesses
-        if guesses is None or not guesses.shown or run.writes or run.saw_pending:
+        speculation = run.speculation
+        if speculation is None or not speculation.shown or run.writes or run.saw_pending:
             return True
-        working_set = guesses.working_set
-        if doubtful := [key for key in guesses.shown if not working_set.knows(key) or working_set.exists(key)]:
+        working_set = speculation.working_set
+        if doubtful := [key for key in speculation.shown if not working_set.knows(key) or working_set.exists(key)]:
             working_set.missed += doubtful
-            self._held, self.is_in_vain = (run, value, error), False
+            self._held, self.made_no_progress = (run, value, error), False
             return False
-        working_set.used.update(guesses.shown)
+        working_set.used.update(speculation.shown)
         return True

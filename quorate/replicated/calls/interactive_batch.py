@@ -1,4 +1,4 @@
-"""`OpenBatch`: the batch of one `transaction` block, whose only run its caller drives.
+"""`InteractiveBatch`: the batch of one `transaction` block, whose only run its caller drives.
 
 Where another batch would run its method again, this one waits, and then *catches up*: it fetches all that the run has
 read at the newest revision. If nothing differs, the run might as well have begun there, and it goes on.
@@ -23,8 +23,8 @@ from quorate.replicated.calls.contention import Contender, Contention
 from quorate.replicated.calls.costs import traced_for
 from quorate.replicated.calls.fetcher import Cache
 from quorate.replicated.calls.links import Link
-from quorate.replicated.transactions.transaction import Pending, Transaction
-from quorate.replicated.transactions.working_set import AskAgain, Question, WorkingSet, asks_index, is_long_scan
+from quorate.replicated.transactions.transaction import PendingWrites, Transaction
+from quorate.replicated.transactions.working_set import ReadRequest, RetryLookup, WorkingSet, asks_index, is_long_scan
 from quorate.sync_client import run_at_once
 from storage.kv.messages.commit_protocol import BEING_DELETED, OffsetPage
 from transport.client.errors import ClientError
@@ -43,7 +43,7 @@ class _Loss(NamedTuple):
 
     place: object
     contender: Contender
-    changed: list[Question]
+    changed: list[ReadRequest]
     losses: int
     at: float
 
@@ -51,7 +51,7 @@ class _Loss(NamedTuple):
 _last_loss: Final[ContextVar[_Loss | None]] = ContextVar("quorate_last_loss", default=None)
 
 
-class OpenBatch(Batch):
+class InteractiveBatch(Batch):
     """place: is equal for a block and its retry."""
 
     def __init__(self, link: Link, scope: str, call: MethodCall, place: object) -> None:
@@ -65,7 +65,7 @@ class OpenBatch(Batch):
         self._call, self._contender, self._place, self._began = call, cache.contender, place, monotonic()
         self.waited_s = 0.0
         self._is_waiting = self._has_lost_revision = False
-        self._changed: list[Question] = []
+        self._changed: list[ReadRequest] = []
         """What the latest catching up has found to differ."""
         self._watched = WorkingSet()
         """A loser looks at its rows while it waits. That must not move the run's working set."""
@@ -74,12 +74,12 @@ class OpenBatch(Batch):
         working_set = self.working_set
         working_set.runs_once, working_set.may_guess, working_set.on_miss = True, False, self._fetch_now
         self.fetcher.begin_attempt([], is_current=True)  # The first fetch is linearizable.
-        call.transaction, call.runs, call.is_alone = call.trail.begin(working_set, Pending()), 1, True
+        call.transaction, call.runs, call.is_alone = call.history.begin(working_set, PendingWrites()), 1, True
         call.transaction.may_repair = False
 
-    def take_over(self, run: Transaction, revision: int | None, answers: dict[Question, Any]) -> None:
+    def take_over(self, run: Transaction, revision: int | None, answers: dict[ReadRequest, Any]) -> None:
         """Continue a query that has begun elsewhere, and has got these answers at this revision."""
-        run.guesses = run.prefetch_hints = self._call.transaction.guesses
+        run.speculation = run.prefetch_hints = self._call.transaction.speculation
         self._call.transaction = run
         if answers and revision is not None:
             self.working_set.resume(revision, answers)
@@ -134,7 +134,7 @@ class OpenBatch(Batch):
         if isinstance(self._call.ending, BaseException):
             raise self._call.ending
         if not was_answered and (asks_index(missed) or type(missed) is OffsetPage):
-            raise AskAgain
+            raise RetryLookup
 
     async def attempt(self) -> None:
         """One fetch. `attempt_or_wait` deals with a missing index or a deletion, and then forgets the run."""
@@ -161,7 +161,7 @@ class OpenBatch(Batch):
         await self._catch_up(used, has_dropped=has_dropped)
         return False
 
-    async def _catch_up(self, used: set[Question], *, has_dropped: bool) -> None:
+    async def _catch_up(self, used: set[ReadRequest], *, has_dropped: bool) -> None:
         """Move to the newest revision, or raise Conflict."""
         working_set, fetcher, call, attempt = self.working_set, self.fetcher, self._call, None
         if has_dropped:

@@ -81,7 +81,7 @@ class _BrakedConnection:
     lead: int
 
 
-class Brake:
+class Backpressure:
     """The brake of one listener.  `connections` are those that the listener knows, by descriptor."""
 
     def __init__(self, limits: LinkLimits, connections: Mapping[int, Connection]) -> None:

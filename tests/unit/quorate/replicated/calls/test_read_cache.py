@@ -12,19 +12,19 @@ from attrs import evolve
 
 from actors.gateway.admission.permissions import keys_in
 from quorate import Replicated, Table, command, query
-from quorate.replicated.calls import kept_answers, kept_query
-from quorate.replicated.calls.kept_answers import KeptAnswers, Shelf
-from quorate.replicated.calls.kept_query import KeptQuery
+from quorate.replicated.calls import cached_query, read_cache
+from quorate.replicated.calls.cached_query import CachedQuery
+from quorate.replicated.calls.read_cache import CacheGeneration, ReadCache
 from quorate.replicated.methods import call_of
 from quorate.replicated.transactions.store_source import StoreSource
 from quorate.replicated.transactions.transaction import Transaction
 from storage.kv.messages import etcd_protocol as etcd
-from storage.kv.messages.commit_protocol import Fetch, KeptFetch
+from storage.kv.messages.commit_protocol import CacheFetch, Fetch
 from storage.kv.messages.keys import prefix_span
 from storage.kv.messages.protocol import Failed, Put, decode_result, encode
 from storage.kv.state import keyspace
 from storage.kv.store import KeyValueStore, Work
-from storage.kv.tables import kept_fetches
+from storage.kv.tables import cache_invalidation
 
 KEYS = 12
 ROWS = b"replicated/stall/default/fruits/"
@@ -78,11 +78,11 @@ class World:
     """A store, a client's kept answers, and the clock between them."""
 
     def __init__(self, monkeypatch):
-        self.store, self.kept, self.now, self.requests = KeyValueStore(), KeptAnswers(), 1.0, 0
+        self.store, self.kept, self.now, self.requests = KeyValueStore(), ReadCache(), 1.0, 0
         self.source, self.client = StoreSource(self.store), SimpleNamespace(_key=None)
         self.store.has_scheduler = True
         self.store.advance_wall(1_000)
-        for module in kept_answers, kept_query:
+        for module in read_cache, cached_query:
             monkeypatch.setattr(module, "real_monotonic", lambda: self.now)
 
     def run(self, method, *arguments):
@@ -97,7 +97,7 @@ class World:
     def ask(self, method, *arguments, at_least=0, read=None):
         call = call_of(method, arguments, {})
         call.at_least = at_least
-        return KeptQuery(call, read or self.read, os.getpid(), self.kept, self.client).run()
+        return CachedQuery(call, read or self.read, os.getpid(), self.kept, self.client).run()
 
 
 @pytest.fixture
@@ -156,7 +156,7 @@ class Story:
         if rng.random() < 0.2:
             self.change()
             return
-        world.now += rng.choice([0, 0, 0, kept_answers.FRESH_S])
+        world.now += rng.choice([0, 0, 0, read_cache.FRESH_S])
         number, at_least, requests = rng.randrange(len(QUERIES)), rng.choice([0, world.store.revision]), world.requests
         method, arguments = QUERIES[number]
         if outcome := world.ask(method, *arguments, at_least=at_least, read=self.read):
@@ -168,8 +168,8 @@ class Story:
 def tell(world, monkeypatch, seed, steps):
     monkeypatch.setattr(keyspace, "EXPIRED_KEYS_MAX", 2)
     monkeypatch.setattr(etcd, "VISITS_MAX", 3)
-    monkeypatch.setattr(kept_fetches, "CHANGED_KEYS_MAX", 12)
-    monkeypatch.setattr(kept_answers, "_SPANS_MAX", 2 + seed)
+    monkeypatch.setattr(cache_invalidation, "CHANGED_KEYS_MAX", 12)
+    monkeypatch.setattr(read_cache, "_SPANS_MAX", 2 + seed)
     story = Story(world, seed)
     for _ in range(steps):
         story.step()
@@ -178,20 +178,20 @@ def tell(world, monkeypatch, seed, steps):
 
 @pytest.mark.parametrize(("seed", "room"), [(0, 1 << 20), (1, 1 << 20), (2, 6_000)])
 def test_every_answer_is_that_of_its_revision(world, monkeypatch, seed, room):
-    monkeypatch.setattr(kept_answers, "KEPT_BYTES_MAX", room)
+    monkeypatch.setattr(read_cache, "KEPT_BYTES_MAX", room)
     assert tell(world, monkeypatch, seed, 2_000).hits > 20
-    assert world.kept.shelf.size <= room
+    assert world.kept.generation.size <= room
 
 
-def ignore_ranges(shelf, changed, revision):
+def ignore_ranges(generation, changed, revision):
     for key in changed:
-        shelf._drop(key.decode())
-    shelf.revision = revision
+        generation._drop(key.decode())
+    generation.revision = revision
 
 
 def ignoring(name):
     def with_changes(keys, request, answer):
-        return kept_fetches.with_changes(evolve(keys, **{name: 0}), request, answer)
+        return cache_invalidation.with_changes(evolve(keys, **{name: 0}), request, answer)
 
     return with_changes
 
@@ -199,8 +199,8 @@ def ignoring(name):
 @pytest.mark.parametrize(
     ("name", "fault"),
     [
-        ("quorate.replicated.calls.kept_answers.Shelf.move_on", ignore_ranges),
-        ("quorate.replicated.calls.kept_answers.guarded", lambda *span: span),
+        ("quorate.replicated.calls.read_cache.CacheGeneration.move_on", ignore_ranges),
+        ("quorate.replicated.calls.read_cache.guarded", lambda *span: span),
         ("storage.kv.store.with_changes", ignoring("overdue_ms")),
         ("storage.kv.store.with_changes", ignoring("sweeps")),
         ("storage.kv.state.history.History.keys_after", lambda *_: []),
@@ -216,16 +216,16 @@ def test_a_repeated_query_asks_again_only_when_its_time_is_over(world):
     for method, arguments in 2 * QUERIES:
         world.ask(method, *arguments)
     before = world.requests
-    world.now += kept_answers.FRESH_S
+    world.now += read_cache.FRESH_S
     assert all(world.ask(method, *arguments) for method, arguments in QUERIES)
     assert world.requests == before + 1
-    world.now += kept_answers.FRESH_S
+    world.now += read_cache.FRESH_S
     assert world.ask(STALL.rows, 0, read=lambda *_: None) is None
 
 
 def test_a_slow_answer_gives_no_more_time_than_a_quick_one(world):
     def slow(request, *_):
-        world.now += kept_answers.FRESH_S
+        world.now += read_cache.FRESH_S
         return world.read(request)
 
     assert world.ask(STALL.rows, 0, read=slow)
@@ -246,7 +246,7 @@ def test_a_full_shelf_keeps_only_what_is_asked_for_again(world, monkeypatch):
         return bool(world.ask(STALL.rows, key, read=lambda *_: None))
 
     world.ask(STALL.rows, 0)
-    monkeypatch.setattr(kept_answers, "KEPT_BYTES_MAX", 2 * world.kept.shelf.size)
+    monkeypatch.setattr(read_cache, "KEPT_BYTES_MAX", 2 * world.kept.generation.size)
     for key in range(1, KEYS):
         world.ask(STALL.rows, key)
     world.ask(STALL.rows, 5)
@@ -259,7 +259,7 @@ def test_ranges_with_ever_new_bounds_do_not_pile_up(world, monkeypatch):
     def is_kept(method, *arguments):
         return bool(world.ask(method, *arguments, read=lambda *_: None))
 
-    monkeypatch.setattr(kept_answers, "_SPANS_MAX", 3)
+    monkeypatch.setattr(read_cache, "_SPANS_MAX", 3)
     for price in range(8):
         world.ask(STALL.cheapest, price)
     for now in range(100, 108):
@@ -280,7 +280,7 @@ def test_a_client_hears_only_of_the_keys_that_it_needs_a_right_to(world):
     store, since = world.store, world.store.revision
     for key in "mine/1", "theirs/1":
         store.apply(encode(Put(key, b"")))
-    request = KeptFetch(Fetch(["mine/2"], [], []), store.keyspace.history.id, since, ("mine/", "ours/"))
+    request = CacheFetch(Fetch(["mine/2"], [], []), store.keyspace.history.id, since, ("mine/", "ours/"))
     assert decode_result(store.read(encode(request))).changed == [b"mine/1"]
     assert [*keys_in(request)] == ["mine/2", "mine/", "ours/"]
 
@@ -300,15 +300,15 @@ def test_a_fetch_that_the_server_refuses_keeps_nothing(world, refusal):
 
 
 def test_an_interrupt_in_the_middle_of_an_update_leaves_nothing_wrong(world, monkeypatch):
-    def interrupted(shelf, question):
-        drop(shelf, question)
+    def interrupted(generation, question):
+        drop(generation, question)
         raise KeyboardInterrupt
 
     world.ask(STALL.rows, 0, 1)
     world.run(STALL.put, [0, 1], 2)
-    drop, revision = Shelf._drop, world.store.revision
+    drop, revision = CacheGeneration._drop, world.store.revision
     with monkeypatch.context() as patch, suppress(KeyboardInterrupt):
-        patch.setattr(Shelf, "_drop", interrupted)
+        patch.setattr(CacheGeneration, "_drop", interrupted)
         world.ask(STALL.rows, 5, at_least=revision)
     assert world.ask(STALL.rows, 5, 0, 1, at_least=revision).value == [Fruit(1), Fruit(2), Fruit(2)]
-    assert world.kept.shelf.revision == revision
+    assert world.kept.generation.revision == revision

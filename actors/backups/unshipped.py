@@ -2,8 +2,9 @@
 
 Every such server ships the entries that it has applied. Entries that it has only stored may never have been committed,
 so they wait until the server steps aside (uncommitted.py). Until the target has all applied entries, the server writes
-heartbeats into the ownership lease, which hold founders back. The result is a `Prospect`, on which --auto-recover bases
-its decision (auto_recovery.py). The servers of a replaced cluster get a `Prospect` too, even if they have a quorum.
+heartbeats into the ownership lease, which hold founders back. The result is a `RecoveryOutlook`, on which
+--auto-recover bases its decision (auto_recovery.py). The servers of a replaced cluster get a `RecoveryOutlook` too,
+even if they have a quorum.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from actors.backups.lease import NAME, Claimant, OwnershipLease, are_apart, recovers_owner
-from actors.backups.lease_messages import Prospect
+from actors.backups.lease_messages import RecoveryOutlook
 from actors.backups.uncommitted import SUCCESSOR_LACKS, is_restored
 from storage.backup.segments import Uncommitted
 
@@ -34,7 +35,7 @@ NOT_ASKED: Final = "the backup target has not answered yet"
 NOT_SHIPPED: Final = "the latest writes have not been shipped yet"
 
 
-class Remainder:
+class UnshippedWrites:
     """How far a server has brought its data to the target since it has lost its quorum.  Times are by `boot_now`."""
 
     def __init__(self) -> None:
@@ -117,7 +118,7 @@ class Remainder:
         is_reloading = not has_fault and raft.applied_index < raft.commit_index <= self._shipped_index
         return is_first_try or is_reloading or not self._why_needed(raft)
 
-    def prospect(self, raft: RaftStatus, write: LastWrite | None, now: float, silent_s: float = 0.0) -> Prospect:
+    def prospect(self, raft: RaftStatus, write: LastWrite | None, now: float, silent_s: float = 0.0) -> RecoveryOutlook:
         """Whether the target can stand in for this server.  write: the store's last, or None if that is unknown."""
         why = self._why_needed(raft) or ("" if self._is_fresh(now) else NOT_ASKED)
         is_blocked = bool(self._fault(raft))
@@ -125,7 +126,7 @@ class Remainder:
             why = why or NOT_SHIPPED
         elif not why and self._successor_lacks(write):
             why, is_blocked = SUCCESSOR_LACKS, True
-        return Prospect(
+        return RecoveryOutlook(
             is_lost=True,
             why_needed=why,
             is_free=self._is_free,

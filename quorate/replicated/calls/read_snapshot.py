@@ -1,4 +1,4 @@
-"""`FrozenView`: a long call's side of the views that servers keep for it (storage/kv/state/read_views.py).
+"""`ReadSnapshot`: a long call's side of the views that servers keep for it (storage/kv/state/read_views.py).
 
 A view only spares a call the limits of the history: a revision names the same state on every server. So each fetch asks
 for one, and a server that gets the call after a change of leader opens its own, or answers from its history.
@@ -32,7 +32,7 @@ _OWN_WAIT_S: Final = 3 * PROBE_S
 _OWN_POLL_S: Final = 0.05
 
 
-class FrozenView:
+class ReadSnapshot:
     """Sends the fetches of one batch, and asks for a view once they are many or have met a compaction."""
 
     def __init__(self, link: Link) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from actors.console.views import actors_view, dead_letters_view, list_view, tree_view
-from commands.common.groups import Group
+from commands.common.groups import CommandGroup
 from commands.common.remote import Remote, remote_command
 from quorate.settings.option_types import Text
 from transport.util.text import shortened
@@ -19,7 +19,7 @@ def incarnation(text: str) -> str:
     return text
 
 
-@click.group(cls=Group, no_args_is_help=True)
+@click.group(cls=CommandGroup, no_args_is_help=True)
 def actors() -> None:
     """Inspect or restart the actors of a server."""
 

@@ -16,7 +16,7 @@ import msgspec
 
 from actors.config import DEFAULT_PORT, VOTERS_MAX_DEFAULT
 from actors.console.views import columns
-from commands.common.groups import Group
+from commands.common.groups import CommandGroup
 from commands.common.printing import draw, is_terminal, overwrite, say
 from commands.common.remote import LOCAL_CLUSTER, format_option
 from commands.common.remote import show as show_in
@@ -49,7 +49,7 @@ folder_option = click.option(
 )
 
 
-@click.group(cls=Group)
+@click.group(cls=CommandGroup)
 def cluster() -> None:
     """Run a cluster on this machine, one process per server.
 

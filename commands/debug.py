@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from actors.events.handlers import listed_handlers
 from commands.common.atomic_file import whole_file
-from commands.common.groups import Group
+from commands.common.groups import CommandGroup
 from commands.common.printing import say
 from commands.common.remote import Remote, remote_command
 from quorate.settings.option_types import OUTPUT_PATH, STDIO
@@ -50,7 +50,7 @@ ANSWER_TIMEOUT_S: Final = 2.0
 REDACTED: Final = "[command of an event handler]"
 
 
-@click.group(cls=Group, no_args_is_help=True)
+@click.group(cls=CommandGroup, no_args_is_help=True)
 def debug() -> None:
     """Collect information about a problem."""
 

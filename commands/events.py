@@ -12,7 +12,7 @@ from click.core import ParameterSource
 from msgspec.structs import replace
 
 from actors.events.event_json import RESTART
-from commands.common.groups import Group
+from commands.common.groups import CommandGroup
 from commands.common.printing import say, say_json, say_lines
 from commands.common.remote import DEFAULT_TIMEOUT_S, Remote, remote_command
 from commands.monitor import follow
@@ -31,7 +31,7 @@ TIPS: Final = (
 )
 
 
-@click.group(cls=Group, no_args_is_help=True)
+@click.group(cls=CommandGroup, no_args_is_help=True)
 def event() -> None:
     """Send events to all members, and watch events."""
 

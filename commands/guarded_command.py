@@ -21,7 +21,7 @@ END_WAIT_S: Final = 5.0
 """After a lost lock the command and all its processes get SIGTERM, and SIGKILL so much later."""
 
 
-class CommandError(QuorateError):
+class CannotStartError(QuorateError):
     """The command under the lock cannot be run."""
 
     exit_code = 2
@@ -42,7 +42,7 @@ async def run_guarded(name: str, held: Lock, command: Sequence[str], ttl_s: floa
             await _end(process)
             raise
         if error := os.read(errno_out, lock_guardian.ERRNO_BYTES_MAX):
-            raise CommandError(f"cannot run {command[0]}: {os.strerror(int(error))}")
+            raise CannotStartError(f"cannot run {command[0]}: {os.strerror(int(error))}")
     finally:
         os.close(errno_out)
     return code if code >= 0 else 128 - code

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from actors.console.views import table
-from commands.common.groups import Group
+from commands.common.groups import CommandGroup
 from commands.common.remote import Remote, remote_command
 from quorate.replicated.encoding.layout import path_segment
 from quorate.results import result_of
@@ -35,7 +35,7 @@ class _Index(NamedTuple):
         return escaped(" ".join((self.table, *self.attributes)))
 
 
-@click.group(cls=Group, no_args_is_help=True)
+@click.group(cls=CommandGroup, no_args_is_help=True)
 def index() -> None:
     """List or drop the indexes of a replicated class.
 

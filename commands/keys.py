@@ -17,7 +17,7 @@ from actors.console.views import columns
 from actors.keyring.keyring import proof_of
 from actors.keyring.rotation import Done, ListKeys, Rotation, Tell
 from commands.common.atomic_file import sync_name
-from commands.common.groups import Group
+from commands.common.groups import CommandGroup
 from commands.common.printing import say, say_lines
 from commands.common.remote import Remote, remote_command
 from quorate.settings.option_types import FILE, NON_EMPTY, Choice
@@ -37,7 +37,7 @@ _DOES = {
 }
 
 
-@click.group(cls=Group, no_args_is_help=True)
+@click.group(cls=CommandGroup, no_args_is_help=True)
 def keys() -> None:
     """Generate keys, and replace the key of a running cluster."""
 

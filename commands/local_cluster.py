@@ -70,7 +70,7 @@ class LocalServer(msgspec.Struct):
 
     index: int
     port: int
-    process: Process | None = None
+    process: ProcessIdentity | None = None
     """None before it is started, and after it was stopped."""
     log_from: int = 0
     """Where the output of its present run begins in its log, in bytes."""
@@ -324,7 +324,7 @@ def last_lines(log: Path, start: int, count: int = 5) -> str:
 # --- processes --------------------------------------------------------------------------------------------------------
 
 
-class Process(msgspec.Struct, frozen=True):
+class ProcessIdentity(msgspec.Struct, frozen=True):
     """A process, known by more than its id, which the kernel gives to another process later.
 
     started: the id of the machine's boot, and the start time.
@@ -366,17 +366,17 @@ class Process(msgspec.Struct, frozen=True):
         return None
 
 
-def identify(pid: int) -> Process | None:
+def identify(pid: int) -> ProcessIdentity | None:
     """The process that has this id now, or None."""
     facts = facts_of(pid)
-    return Process(pid, _started(facts)) if facts else None
+    return ProcessIdentity(pid, _started(facts)) if facts else None
 
 
 def _started(facts: Facts) -> str:
     return f"{boot_id()}:{facts.started}"
 
 
-def spawn_server(arguments: Sequence[str], log: Path, environment: Mapping[str, str]) -> Process:
+def spawn_server(arguments: Sequence[str], log: Path, environment: Mapping[str, str]) -> ProcessIdentity:
     """Run `quorate start ARGUMENTS` in a session of its own, so that it outlives this command and its terminal.
 
     Its output is appended to `log`.  It inherits this process's environment with `environment` added, but without the
@@ -396,7 +396,7 @@ def spawn_server(arguments: Sequence[str], log: Path, environment: Mapping[str, 
     # Popen would warn about a child that nobody has waited for.
     child.returncode = 0
     # macOS may hide a child that has ended already.
-    return identify(child.pid) or Process(child.pid, "")
+    return identify(child.pid) or ProcessIdentity(child.pid, "")
 
 
 def _program() -> list[str]:

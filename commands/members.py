@@ -19,8 +19,8 @@ import click
 from actors.console.views import Row, members_detailed_view, members_view, why_view
 from commands.common.printing import draw, is_terminal, plain
 from commands.common.remote import Remote, remote_command
-from commands.monitor import Follower
-from quorate.settings.option_types import NON_EMPTY, Tags, Text
+from commands.monitor import LongPoller
+from quorate.settings.option_types import NON_EMPTY, TagPairs, Text
 from transport.client.errors import Overloaded, RequestFailed
 from transport.util.text import escaped
 
@@ -42,7 +42,7 @@ def regex(text: str, flags: re.RegexFlag = re.NOFLAG) -> re.Pattern[str]:
         raise ValueError(f"{text!r} is not a regular expression: {error}") from None
 
 
-class TagPatterns(Tags):
+class TagPatterns(TagPairs):
     """Tags whose values are regular expressions."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
@@ -150,7 +150,7 @@ def watch(remote: Remote, choose: Choose, view: Callable[[list[Row]], str]) -> N
         draw("\x1b[2J")  # clears it
     before: list[Row] | None = None
     failures = 0
-    with Follower(remote) as follower:
+    with LongPoller(remote) as follower:
         while True:
             try:
                 rows, failures = choose(follower.ask("members")), 0

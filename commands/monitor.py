@@ -25,7 +25,7 @@ WAIT_S: Final = 10.0
 """How long a request waits in the server for an entry.  The connection itself notices a server that is gone."""
 
 
-class Follower:
+class LongPoller:
     """A connection for many requests to one server."""
 
     def __init__(self, remote: Remote) -> None:
@@ -66,7 +66,7 @@ def follow(remote: Remote, op: str, arguments: Mapping[str, Any], noun: str) -> 
     noun: what the entries are called in the message about dropped ones.
     """
     cursor = ""
-    with Follower(remote) as follower:
+    with LongPoller(remote) as follower:
         while True:
             page = follower.ask(op, {**arguments, "cursor": cursor, "wait_s": WAIT_S}, wait_s=WAIT_S)
             if page["dropped"]:

@@ -7,12 +7,12 @@ from typing import Any
 import click
 
 from actors.console.views import peers_view
-from commands.common.groups import Group
+from commands.common.groups import CommandGroup
 from commands.common.remote import Remote, remote_command
 from quorate.settings.option_types import NON_EMPTY
 
 
-@click.group(cls=Group, no_args_is_help=True)
+@click.group(cls=CommandGroup, no_args_is_help=True)
 def raft() -> None:
     """Show and change the Raft configuration."""
 

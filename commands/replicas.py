@@ -15,7 +15,7 @@ from tenacity import RetryError, Retrying, retry_if_exception_type, retry_if_res
 
 from actors.console.views import table
 from actors.gateway.admission.permissions import EVERY_KEY, missing_right
-from commands.common.groups import Group
+from commands.common.groups import CommandGroup
 from commands.common.printing import say
 from commands.common.remote import Remote, remote_command
 from commands.kv import PREFIX, for_format, value_view
@@ -42,7 +42,7 @@ Held = dict[str, store.Found | None]
 """What each server has of one key, by the server's name."""
 
 
-@click.group(cls=Group, no_args_is_help=True)
+@click.group(cls=CommandGroup, no_args_is_help=True)
 def replicas() -> None:
     """Compare the servers' stores, and choose which to keep."""
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import click
 
 from actors.console.views import tags_view
-from commands.common.groups import Group
+from commands.common.groups import CommandGroup
 from commands.common.remote import Remote, remote_command
 from quorate.settings.option_types import TAGS, TEXT, joined
 
 
-@click.group(cls=Group, no_args_is_help=True)
+@click.group(cls=CommandGroup, no_args_is_help=True)
 def tags() -> None:
     """Change the tags of a running server.
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import click
 
-from commands.common.groups import Group
+from commands.common.groups import CommandGroup
 from commands.common.printing import say
 from quorate.settings.option_types import FILE, NON_EMPTY, Choice
 from transport.errors import QuorateError
@@ -19,7 +19,7 @@ from transport.system.disk import full_sync, sync
 from transport.util.text import FILE_BYTES_MAX, encoding_of
 
 
-@click.group(cls=Group, no_args_is_help=True)
+@click.group(cls=CommandGroup, no_args_is_help=True)
 def tokens() -> None:
     """Generate bearer tokens for HTTP."""
 

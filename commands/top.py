@@ -17,7 +17,7 @@ from attrs import frozen
 from actors.console.views import cell, table
 from commands.common.printing import is_terminal, plain
 from commands.common.remote import Remote, remote_command
-from commands.monitor import Follower
+from commands.monitor import LongPoller
 from transport.errors import QuorateError
 from transport.system.terminal import read_keys, single_keys
 from transport.util.text import escaped
@@ -53,7 +53,7 @@ def top(remote: Remote) -> None:
     Press q to quit. If the output is a pipe, the view is printed once as plain text.
     """
     is_table = remote.form == "table"
-    with Follower(remote) as follower:
+    with LongPoller(remote) as follower:
         first = _look(follower, is_table=is_table)
         if not is_terminal() or not is_table:
             time.sleep(PERIOD_S)
@@ -63,7 +63,7 @@ def top(remote: Remote) -> None:
         _live(follower, first)
 
 
-def _look(follower: Follower, *, is_table: bool = True) -> ServerSample:
+def _look(follower: LongPoller, *, is_table: bool = True) -> ServerSample:
     answers = [follower.ask(op) for op in ("status", "members", "raft.peers", "requests")]
     return ServerSample(time.monotonic(), *(plain(answers) if is_table else answers))
 
@@ -149,7 +149,7 @@ def _plain(before: ServerSample, after: ServerSample) -> str:
 # --- the screen -------------------------------------------------------------------------------------------------------
 
 
-def _live(follower: Follower, before: ServerSample) -> None:
+def _live(follower: LongPoller, before: ServerSample) -> None:
     from rich.console import Console
     from rich.live import Live
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from quorate.errors import LeaseLost
-from quorate.held_locks import HOLDS, WORK, Holding
+from quorate.held_locks import HOLDS, WORK, WriteFence
 from quorate.results import result_of
 from storage.kv.messages import protocol as kv
 from transport import frozen_texts
@@ -58,11 +58,11 @@ async def propose_fenced(machine: Machine, holder: object, command: bytes, timeo
     return await machine.propose(ForStore(command), timeout_s=timeout_s)
 
 
-def _holdings_for(write: kv.Txn, holder: object) -> list[Holding]:
+def _holdings_for(write: kv.Txn, holder: object) -> list[WriteFence]:
     """What has to hold for this write. A transaction that compares a guard itself deals with that loss itself."""
     if _only_reads(write.then) and _only_reads(write.otherwise):
         return []
-    around: list[Holding | None] = [*HOLDS.get(), WORK.get()]
+    around: list[WriteFence | None] = [*HOLDS.get(), WORK.get()]
     own = [holding for holding in around if holding and holding.client is holder and holding.applies()]
     return [holding for holding in own if holding.comparison not in write.when]
 
@@ -71,7 +71,7 @@ def _only_reads(operations: list[kv.Op]) -> bool:
     return all(isinstance(operation, kv.Get) for operation in operations)
 
 
-def _with_guards(write: kv.Txn, holdings: list[Holding]) -> bytes | None:
+def _with_guards(write: kv.Txn, holdings: list[WriteFence]) -> bytes | None:
     """The transaction with the guards among its comparisons, or None if it cannot carry them."""
     when = [*write.when, *(holding.comparison for holding in holdings)]
     if len(when) > kv.TXN_OPS_MAX or not _only_reads(write.otherwise):  # A failed guard would run `otherwise`.
@@ -80,7 +80,7 @@ def _with_guards(write: kv.Txn, holdings: list[Holding]) -> bytes | None:
     return command if len(command) <= COMMAND_BYTES_MAX else None
 
 
-async def _are_held(machine: Machine, holdings: list[Holding], timeout_s: float | None) -> bool:
+async def _are_held(machine: Machine, holdings: list[WriteFence], timeout_s: float | None) -> bool:
     for holding in holdings:
         guard = holding.comparison
         try:

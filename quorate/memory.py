@@ -152,12 +152,12 @@ class AsyncMemoryClient(Client):
 
     def lease(self, ttl_s: float = 10.0) -> Lease:
         """A lease that no move of the clock ends."""
-        return expect_start(Lease(_Holder(self), ttl_s), "lease", "`async with client.lease(...):`")
+        return expect_start(Lease(_LeaseGranter(self), ttl_s), "lease", "`async with client.lease(...):`")
 
     def lock(self, name: str, *, ttl_s: float = 10.0, value: bytes | str = b"", timeout_s: float | None = None) -> Lock:
         """A lock that no move of the clock ends."""
         lock = super().lock(name, ttl_s=ttl_s, value=value, timeout_s=timeout_s)
-        lock._lease = Lease(_Holder(self), ttl_s)
+        lock._lease = Lease(_LeaseGranter(self), ttl_s)
         return lock
 
     async def _close(self) -> None:
@@ -234,7 +234,7 @@ class AsyncMemoryClient(Client):
                 self._alarm = self._loop.call_later((deadline_ms - store.wall_ms) / 1000, self._answer_polls)
 
 
-class _Holder(KeyValue):
+class _LeaseGranter(KeyValue):
     """Grants the leases that the program holds."""
 
     def __init__(self, client: AsyncMemoryClient) -> None:

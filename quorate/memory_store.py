@@ -37,7 +37,7 @@ class Consumer(NamedTuple):
     has_token: Callable[[str], bool]
 
 
-class Savepoint(NamedTuple):
+class SavedStore(NamedTuple):
     """A store's data and time."""
 
     wall_ms: int
@@ -187,7 +187,7 @@ class MemoryStore:
             for key in self._data():
                 store.apply(delete(key_text(key)))
 
-    def save(self) -> Savepoint:
+    def save(self) -> SavedStore:
         """What `clear` would remove, and the time.  A running job is saved as ready, since its handler will be gone."""
         with self.access() as store:
             granted = (one for one in store.keyspace.leases if one.id not in self.held_leases)
@@ -196,9 +196,9 @@ class MemoryStore:
             for key, record in self._held_claims():
                 del records[key]
                 _save_as_ready(records, key, record)
-            return Savepoint(store.wall_ms, records, leases)
+            return SavedStore(store.wall_ms, records, leases)
 
-    def roll_back(self, saved: Savepoint) -> None:
+    def roll_back(self, saved: SavedStore) -> None:
         """Return to a savepoint.  It does so by writes, so that consumers and watches can follow."""
         with self.access() as store:
             keys, present = store.keyspace, self._data()

@@ -31,7 +31,7 @@ from time import time
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
-from quorate.bookmarks import BLOCK, Block, RequestPosition, parse
+from quorate.bookmarks import BLOCK, BookmarkScope, RequestPosition, parse
 
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
@@ -149,7 +149,7 @@ class WSGIBookmarks:
         visit = _Visit(header := environ.pop("HTTP_COOKIE", ""), environ.get("REQUEST_METHOD", ""))
         if others := _without_own_cookies(header):
             environ["HTTP_COOKIE"] = others
-        block = Block(visit.position)
+        block = BookmarkScope(visit.position)
         # A websocket lives inside this call, and never learns of the visitor's later cookies.
         block.is_open = "websocket" not in environ.get("HTTP_UPGRADE", "").lower()
         response = _Response(visit, block, start_response)
@@ -170,7 +170,7 @@ class _Response:
     _write: Callable[[bytes], object] | None = None
     _is_sent = False
 
-    def __init__(self, visit: _Visit, block: Block, start_response: StartResponse) -> None:
+    def __init__(self, visit: _Visit, block: BookmarkScope, start_response: StartResponse) -> None:
         self._visit, self._block, self._start_response = visit, block, start_response
 
     def start(self, status: str, headers: list[tuple[str, str]], exc_info: Any = None) -> Callable[[bytes], object]:
@@ -237,7 +237,7 @@ class ASGIBookmarks:
             scope["headers"] = [one for one in scope["headers"] if one[0] != b"cookie"]
             scope["headers"] += [(b"cookie", others.encode("latin-1"))] if others else []
         visit = _Visit(header, scope.get("method", "GET"))
-        block = Block(visit.position)
+        block = BookmarkScope(visit.position)
         block.is_open = scope["type"] == "http"
         try:
             await self._app(scope, receive, send_with_cookies)

@@ -15,7 +15,7 @@ import click
 
 from commands.backups.key import decrypted, with_key
 from commands.backups.locations import downloaded, split, state_at, target_at
-from commands.backups.restore_upload import Saved
+from commands.backups.restore_upload import ShipAnswer
 from quorate.settings.option_types import STDIO
 from storage.backup.encryption import BackupKey
 from storage.backup.file_format import BackupError
@@ -29,7 +29,7 @@ def backup_at(
     location: str | Bucket,
     at: float | None,
     key: BackupKey | None,
-    saved: Saved | None = None,
+    saved: ShipAnswer | None = None,
     *,
     takes_plain: bool = True,
 ) -> Iterator[tuple[str, BinaryIO]]:

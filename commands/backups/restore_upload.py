@@ -52,7 +52,7 @@ _SILENT_STEPS_MAX: Final = 200
 """They take a few seconds."""
 
 
-class Saved(Struct, frozen=True):
+class ShipAnswer(Struct, frozen=True):
     """The answer to `backup.ship`: the target can restore the state of the time `at`, unless `why_not` has a reason.
 
     is_coming: it only lacks a whole backup, which is being made.
@@ -176,7 +176,7 @@ class ClusterConnection:
         self.wait_until_saved(after)
 
     @staticmethod
-    def warn_unshipped(before: Saved) -> None:
+    def warn_unshipped(before: ShipAnswer) -> None:
         """Say why the state before a restore is not at the target."""
         say(
             "warning: the latest writes have not reached the backup target, so they may be missing if you undo "
@@ -184,11 +184,11 @@ class ClusterConnection:
             err=True,
         )
 
-    def ship_again(self, before: Saved) -> Saved | None:
+    def ship_again(self, before: ShipAnswer) -> ShipAnswer | None:
         """Ship the result of a restore, without waiting for a whole backup or for a target that has failed before."""
         return self.ship(base_s=0.0, slow_s=0.0 if before.why_not else SLOW_S)
 
-    def wait_until_saved(self, after: Saved | None) -> None:
+    def wait_until_saved(self, after: ShipAnswer | None) -> None:
         """Wait for a whole backup if the result of a restore needs one, and warn if the result is not at the target."""
         if after and after.is_coming:
             after = self.ship()
@@ -208,7 +208,7 @@ class ClusterConnection:
                 words += option, str(file)
         say(f"to undo it: {escaped(shlex.join([*words, '--address', self.server.address]))}", err=True)
 
-    def ship(self, base_s: float = BASE_S, slow_s: float = SLOW_S) -> Saved | None:
+    def ship(self, base_s: float = BASE_S, slow_s: float = SLOW_S) -> ShipAnswer | None:
         """Wait until the target has all writes, or fails.  None if the cluster ships nothing."""
         began, patience_s = time.monotonic(), self.server.timeout_s
         while True:
@@ -217,11 +217,11 @@ class ClusterConnection:
             except Refused:  # This key file cannot restore either.
                 return None
             except ClientError as error:
-                saved = Saved(str(error))
+                saved = ShipAnswer(str(error))
             else:
                 if answer is None:
                     return None
-                saved = convert(answer, Saved)
+                saved = convert(answer, ShipAnswer)
             if saved.is_slow:
                 patience_s = self.server.timeout_s + slow_s
             if not saved.why_not or time.monotonic() - began > (base_s if saved.is_coming else patience_s):

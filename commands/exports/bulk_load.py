@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from commands.exports.store import Store, range_of
+from commands.exports.import_client import ImportClient, range_of
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, TimedCommit
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.layout import KeyPath
@@ -19,7 +19,7 @@ from transport.client.errors import TooLarge
 class BulkLoad:
     """The load of one table, in the order of its keys. It ends with the first commit that loses."""
 
-    def __init__(self, store: Store, key_path: KeyPath) -> None:
+    def __init__(self, store: ImportClient, key_path: KeyPath) -> None:
         self._store, self._key_path = store, key_path
         self._table, self._indexes = range_of(key_path.table), range_of(key_path.index_folder)
         self._rows = self._revision = 0

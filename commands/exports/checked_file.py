@@ -9,7 +9,7 @@ import sqlite3
 from collections.abc import Iterator
 from itertools import islice, starmap
 
-from commands.exports.lines import Line, LineError
+from commands.exports.lines import FileRow, LineError
 from commands.exports.rows import ExportRow
 from storage.kv.messages.layout import ROOT, KeyPath, key_path_of
 from storage.kv.messages.protocol import shown
@@ -39,7 +39,7 @@ class CheckedFile:
         """Remove the database."""
         self._database.close()
 
-    def add(self, lines: Iterator[Line]) -> None:
+    def add(self, lines: Iterator[FileRow]) -> None:
         """Keep rows. Raises LineError if the file has said something else of a key."""
         number, row = 0, ExportRow("", b"")
 

@@ -16,8 +16,8 @@ from urllib.parse import unquote
 import msgspec
 
 from commands.exports.lines import time_text
-from commands.exports.rows import Declared, ExportRow, KeyPaths, Shapes
-from commands.exports.sql_values import Converter, Notes, Pitfall, Steps, items_of, members_of
+from commands.exports.rows import ExportRow, KeyPaths, Shapes, TableDescription
+from commands.exports.sql_values import Converter, Pitfall, Steps, TableObservations, items_of, members_of
 from quorate.replicated.encoding.layout import KeyCodec
 from storage.kv.messages.layout import ROOT, KeyPath, shape_keys
 from storage.kv.messages.row_keys import parse_str
@@ -66,7 +66,7 @@ def _float_or_text(text: str) -> float | bytes:
 _decode_record: Final = msgspec.json.Decoder(dict[str, Any], float_hook=_float_or_text).decode
 
 
-class _Names:
+class _SqlNames:
     """Gives out names that differ for SQLite, which ignores case."""
 
     def __init__(self, taken: Iterable[str]) -> None:
@@ -90,14 +90,14 @@ class _Table:
         self.name = name
         self.columns: dict[str, str] = {}
         """By the stored names of fields."""
-        self._names = _Names(_OWN_COLUMNS)
+        self._names = _SqlNames(_OWN_COLUMNS)
         self._types: dict[str, set[type]] = {column: set() for column in own}
         self._last_form: tuple[object, ...] = ()
         self._is_int: list[bool] | None = None
         """For each part of the keys, whether all are written as ints."""
         self._has_wide_keys = False
         self._insert = ""
-        self.notes = Notes()
+        self.notes = TableObservations()
         self._positions: list[str] = []
         """The fields of a record that is stored as an array."""
         self._in_all_rows: set[str] | None = None
@@ -111,7 +111,7 @@ class _Table:
             self._types[self.columns[field]] = set()
         return self.columns.get(field)
 
-    def cells(self, value: bytes, declared: Declared | None) -> dict[str, _Cell]:
+    def cells(self, value: bytes, declared: TableDescription | None) -> dict[str, _Cell]:
         """A value by columns."""
         if declared and declared.is_array:
             return self._cells_by_text(value, declared)
@@ -129,7 +129,7 @@ class _Table:
                     cells[column] = self.cell(bytes(raw), field)
         return cells
 
-    def _cells_by_text(self, value: bytes, declared: Declared | None) -> dict[str, _Cell]:
+    def _cells_by_text(self, value: bytes, declared: TableDescription | None) -> dict[str, _Cell]:
         """The same for any value, also one that is no record or has a new field."""
         try:
             value.decode()
@@ -262,7 +262,7 @@ class Database:
 
     def __init__(self, shapes: Shapes, whole: tuple[str, ...] = ()) -> None:
         self._shapes, self._whole = shapes, whole
-        self._names = _Names(("_keys", "_names", "_durations"))
+        self._names = _SqlNames(("_keys", "_names", "_durations"))
         self._tables: dict[tuple[str, str], _Table] = {}
         """By class and field. The plain fields of a class share the table with the field ""."""
         self._keys = _Table("_keys", "_key", "_expires", "_value")

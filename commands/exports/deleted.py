@@ -59,7 +59,7 @@ def deleted_rows(
         try:
             with closing(sqlite3.connect("")) as database:
                 with closing(ProgressLine("read")) as progress:
-                    ledger = _Ledger(database, prefixes, shapes, progress)
+                    ledger = _LastDeletions(database, prefixes, shapes, progress)
                     timeline = Timeline(target, scratch_file, ledger, until, lease.shipped if lease else 0)
                     head = asyncio.run(timeline.run(since))
                 ledger.seen.check(instances, "that span of the backups")
@@ -91,7 +91,7 @@ def _gap_text(gap: Gap) -> str:
     )
 
 
-class _Ledger:
+class _LastDeletions:
     """Observes a timeline, and keeps the last deletion of each key with one of the prefixes."""
 
     def __init__(

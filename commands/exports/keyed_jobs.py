@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from commands.exports.checked_file import CheckedFile
+from commands.exports.import_client import range_of
 from commands.exports.rows import Shapes
-from commands.exports.store import range_of
 from storage.kv.messages.job_keys import TAG_START, Locator, locator_key_of, tag_in
 from storage.kv.messages.layout import KeyPath, is_locator, key_path_of, queue_of
 from storage.kv.state.claims import state_prefix

@@ -16,10 +16,10 @@ import msgspec
 
 from commands.exports.lines import exact_number
 from commands.exports.rows import ExportRow, Shapes
-from commands.exports.shape_reader import ShapeReader, Takes
+from commands.exports.shape_reader import ShapeReader, Strictness
 from commands.exports.unread_members import UnreadMembers
 from quorate.replicated.encoding.shapes import Shape, Type
-from quorate.replicated.schema.coercions import CONVERTED, KEY, KEYS, LAX, ROW, RUST_ENGINE, SCHEMA, ShapeNote
+from quorate.replicated.schema.coercions import CONVERTED, KEY, KEYS, LAX, ROW, RUST_ENGINE, SCHEMA, CoercionNote
 from storage.kv.messages.layout import KeyPath, key_path_of
 from transport.frozen_texts import MSGSPEC_PATH
 
@@ -65,7 +65,7 @@ class RowCheck:
         """Whether an import may refuse the row. By then the cluster may know more about the class's constraints."""
         if not (key_path := key_path_of(row.key)) or not (field := self.of(key_path)):
             return False
-        misfit = field.misfit(key_path.row or "", row.value, Takes.WITHIN_ALL_LIMITS)
+        misfit = field.misfit(key_path.row or "", row.value, Strictness.WITHIN_ALL_LIMITS)
         if misfit and misfit.doubt:
             self._doubted.add(key_path.name)
         return bool(misfit and not misfit.doubt)
@@ -94,24 +94,24 @@ class RowCheck:
 class FieldCheck:
     """The check of one field of a class. versions: the shapes that have it, latest first. leeway: None if unknown."""
 
-    def __init__(self, versions: list[Shape], field: str, leeway: Set[ShapeNote] | None) -> None:
+    def __init__(self, versions: list[Shape], field: str, leeway: Set[CoercionNote] | None) -> None:
         if leeway is None:
             leeway = {(field, KEY, CONVERTED), (field, ROW, CONVERTED), (field, ROW, LAX)}
         self._versions, self._field, self._leeway = versions, field, leeway
-        self._latest = ShapeReader(versions[0], field, leeway, Takes.WRITTEN) if versions else None
+        self._latest = ShapeReader(versions[0], field, leeway, Strictness.WRITTEN) if versions else None
         self.unchecked = self._latest.unchecked if self._latest else set()
         self.unread = UnreadMembers(versions, field, leeway)
-        self._lenient: dict[Takes, list[ShapeReader]] = {}
+        self._lenient: dict[Strictness, list[ShapeReader]] = {}
         self._has_decimals = b'"Decimal"' in msgspec.json.encode(versions[:1])
 
-    def _readers(self, takes: Takes) -> list[ShapeReader]:
+    def _readers(self, takes: Strictness) -> list[ShapeReader]:
         if takes not in self._lenient:
             self._lenient[takes] = [ShapeReader(shape, self._field, self._leeway, takes) for shape in self._versions]
         return self._lenient[takes]
 
     def has_key(self, key: str) -> bool:
         """Whether some release of the class spells a key so."""
-        return any(reader.has_key(key) for reader in self._readers(Takes.CONVERTIBLE))
+        return any(reader.has_key(key) for reader in self._readers(Strictness.CONVERTIBLE))
 
     def stored_key(self, typed: str) -> str:
         """How the table stores a key such as 7. A text that is a stored key in some release stays as it is."""
@@ -119,7 +119,7 @@ class FieldCheck:
             return typed
         return self._latest.stored_key(typed) or typed
 
-    def misfit(self, key: str, value: bytes, takes: Takes = Takes.CONVERTIBLE) -> Misfit | None:
+    def misfit(self, key: str, value: bytes, takes: Strictness = Strictness.CONVERTIBLE) -> Misfit | None:
         """None for a row that fits. key: what follows the table's prefix. takes: which rows are only doubted."""
         if self._latest is None:
             return Misfit("The class has no such field", "an earlier or a later release may have it")
@@ -136,7 +136,7 @@ class FieldCheck:
 
     def passed_in_0_6(self, key: str, value: bytes) -> bool:
         """Whether the `export` of release 0.6.0 would have left a row unmarked."""
-        return any(not reader.why_not(key, value) for reader in self._readers(Takes.UNMARKED_BY_0_6))
+        return any(not reader.why_not(key, value) for reader in self._readers(Strictness.UNMARKED_BY_0_6))
 
     def passed_without_pydantic(self, key: str, value: bytes) -> bool:
         """Whether an `export` that did not ask Pydantic, such as that of 0.7.0, may have left a row unmarked."""

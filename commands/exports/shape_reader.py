@@ -36,7 +36,7 @@ from quorate.replicated.schema.coercions import (
     ROW,
     RUST_ENGINE,
     SCHEMA,
-    ShapeNote,
+    CoercionNote,
     enforced,
 )
 
@@ -65,7 +65,7 @@ _KEY_EXAMPLES: Final = {
 }
 
 
-class Takes(Enum):
+class Strictness(Enum):
     """Which rows a reader takes. Each takes at least those of the one before it."""
 
     WRITTEN = auto()
@@ -81,10 +81,10 @@ class Takes(Enum):
 class ShapeReader:
     """Reads one field of a class."""
 
-    def __init__(self, shape: Shape, field: str, leeway: Set[ShapeNote], takes: Takes) -> None:
+    def __init__(self, shape: Shape, field: str, leeway: Set[CoercionNote], takes: Strictness) -> None:
         self._shape, self._field, self._leeway, self._takes = shape, field, leeway, takes
-        self._is_lenient = takes is not Takes.WRITTEN
-        self._follows_models = takes in (Takes.WITHIN_ALL_LIMITS, Takes.CONVERTIBLE)
+        self._is_lenient = takes is not Strictness.WRITTEN
+        self._follows_models = takes in (Strictness.WITHIN_ALL_LIMITS, Strictness.CONVERTIBLE)
         self._records: dict[Any, Any] = {}
         self.unchecked: set[str] = set()
         """The fields in which the reader has met a value that it could not check."""
@@ -193,7 +193,7 @@ class ShapeReader:
     def _matches(self, place: str, pattern: str, text: str) -> bool | None:
         # Rust's engine is the usual one, so its verdict is enough for a warning, and for an export to give a row as
         # text. The import of 0.7.0 would refuse that row in any other form. Only our own refusal needs proof.
-        needs_proof = self._takes is Takes.CONVERTIBLE
+        needs_proof = self._takes is Strictness.CONVERTIBLE
         trusts_rust = not self._is(PYTHON_ENGINE, ROW) and (self._is(RUST_ENGINE, ROW) or not needs_proof)
         if trusts_rust and (found := rust_matches(pattern, text)) is not None:
             return found
@@ -235,7 +235,7 @@ class ShapeReader:
         return {
             name: text
             for name, text in kind.limits.items()
-            if self._takes is Takes.WITHIN_ALL_LIMITS or self._is(enforced(kind.kind, name, text), place)
+            if self._takes is Strictness.WITHIN_ALL_LIMITS or self._is(enforced(kind.kind, name, text), place)
         }
 
     def _plain(self, kind: Type, place: str, *, is_lax: bool) -> Any:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
 from msgspec import convert
 
-from commands.backups.backup_source import BackupSource, ProgressLine
+from commands.backups.backup_source import ProgressLine, SourceCluster
 from commands.common.instance_names import shown_name
 from commands.common.remote import Remote
 from commands.exports.rows import ExportRow, check_server, restored_among
@@ -36,7 +36,7 @@ class _SourcePage(NamedTuple):
     leased: Iterable[str] = ()
 
 
-class PrefixSource(BackupSource):
+class PrefixSource(SourceCluster):
     """The keys of some prefixes. is_limited: the key file is not for all keys."""
 
     def __init__(self, remote: Remote, prefixes: Iterable[str], *, is_limited: bool) -> None:

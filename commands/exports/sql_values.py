@@ -37,7 +37,7 @@ _SHORT_INT: Final = re.compile(rb"-?[0-9]{1,15}").fullmatch
 """A float holds each of these exactly."""
 
 
-class Notes:
+class TableObservations:
     """What the values of one table have shown."""
 
     def __init__(self) -> None:
@@ -73,7 +73,7 @@ class Converter:
         shape: Shape,
         defaults: Mapping[str, bytes],
         types: Iterable[Type],
-        notes: Notes,
+        notes: TableObservations,
         steps: Steps = (),
         depth: int | None = None,
     ) -> None:

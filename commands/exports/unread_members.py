@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from quorate.replicated.encoding.shapes import ANY, Record, Shape, Type
+from quorate.replicated.encoding.shapes import ANY, RecordShape, Shape, Type
 from quorate.replicated.schema.coercions import (
     CONVERTED,
     EXCLUDED,
@@ -23,7 +23,7 @@ from quorate.replicated.schema.coercions import (
     LAX,
     OWN_NAME,
     ROW,
-    ShapeNote,
+    CoercionNote,
 )
 from storage.kv.messages.protocol import shown
 from transport.util.decoding import UNDECODABLE
@@ -35,13 +35,13 @@ _decode: Final = msgspec.json.Decoder(float_hook=float).decode
 """The hook accepts a number that is too large for a float, as a Decimal may be."""
 
 _Member = tuple[str, str]
-"""A place, as in a `ShapeNote`, and the name of a member there."""
+"""A place, as in a `CoercionNote`, and the name of a member there."""
 
 
 class UnreadMembers:
     """Counts such members in the rows of one field. versions: the shapes that have the field, latest first."""
 
-    def __init__(self, versions: list[Shape], field: str, leeway: Set[ShapeNote]) -> None:
+    def __init__(self, versions: list[Shape], field: str, leeway: Set[CoercionNote]) -> None:
         self._root = _Node(field, leeway, (ROW,), [_Option(one, one.fields[field].of[-1]) for one in versions])
         self._texts: dict[_Member, str] = {}
         self._meant: dict[_Member, str] = {}
@@ -80,7 +80,7 @@ class _Option(NamedTuple):
     declared: Type
 
     @property
-    def record(self) -> Record | None:
+    def record(self) -> RecordShape | None:
         return self.shape.records[self.declared.name] if self.declared.kind == "record" else None
 
     def named_parts(self, form: type) -> dict[str, tuple[str | None, Type]]:
@@ -105,7 +105,7 @@ class _Node:
     Inner nodes are made when a row first needs them, because a record can contain itself.
     """
 
-    def __init__(self, field: str, leeway: Set[ShapeNote], path: tuple[str, ...], types: list[_Option]) -> None:
+    def __init__(self, field: str, leeway: Set[CoercionNote], path: tuple[str, ...], types: list[_Option]) -> None:
         self._field, self._leeway, self._path = field, leeway, path
         options = {(id(shape), repr(one)): _Option(shape, one) for shape, kind in types for one in kind.options()}
         self._options = [*options.values()]

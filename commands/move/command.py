@@ -17,7 +17,7 @@ from transport.system.loops import on_signal
 from transport.util.text import counted, shortened
 
 if TYPE_CHECKING:
-    from commands.move.endpoints import Access
+    from commands.move.endpoints import ClusterAccess
 
 
 def _urls(text: str) -> list[str]:
@@ -130,10 +130,10 @@ move.params += [*_options_of("source"), *_options_of("target")]
 
 def _access(
     side: str, urls: list[str], user: str | None, cacert: Path | None, cert: Path | None, key: Path | None
-) -> Access:
+) -> ClusterAccess:
     import ssl
 
-    from commands.move.endpoints import Access
+    from commands.move.endpoints import ClusterAccess
 
     if key and not cert:
         raise click.UsageError(f"--{side}-key needs --{side}-cert")
@@ -154,4 +154,4 @@ def _access(
         if not os.isatty(0):
             raise click.UsageError(f"--{side}-user needs a password: set {variable}")
         password = click.prompt(f"Password at the {side}", hide_input=True, err=True)
-    return Access(side, urls, tls, name, password)
+    return ClusterAccess(side, urls, tls, name, password)

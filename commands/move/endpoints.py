@@ -19,7 +19,7 @@ import msgspec
 from attrs import field, frozen
 from msgspec import Struct
 
-from commands.move.plan import Key
+from commands.move.plan import EtcdKey
 from storage.kv.messages.etcd_protocol import COMPACTED, RESOURCE_EXHAUSTED
 from transport.errors import QuorateError, UnreachableError
 from transport.frozen_texts import ETCD_ABOUT_USER, ETCD_BUSY, ETCD_NO_GATEWAY, ETCD_NO_METHOD, ETCD_OLD_TOKEN
@@ -40,7 +40,7 @@ T = TypeVar("T")
 
 
 @frozen
-class Access:
+class ClusterAccess:
     """How to reach a cluster.  side: "source" or "target"."""
 
     side: str
@@ -50,7 +50,7 @@ class Access:
     password: str = field(repr=False)
 
 
-class RefusedError(QuorateError):
+class EtcdRefusedError(QuorateError):
     """A server has refused a request.  why: gRPC's code and etcd's text."""
 
     def __init__(self, side: str, code: int, message: str) -> None:
@@ -65,7 +65,7 @@ class _Header(Struct, frozen=True):
 
 
 class _EtcdEvent(Struct):
-    kv: Key
+    kv: EtcdKey
 
 
 class _EtcdLease(Struct):
@@ -76,7 +76,7 @@ class EtcdResponse(Struct, rename={"ttl_s": "TTL", "granted_s": "grantedTTL"}):
     """The fields that a move needs, of all of etcd's answers.  Streams wrap theirs in `result` or `error`."""
 
     header: _Header = _Header()
-    kvs: list[Key] = []
+    kvs: list[EtcdKey] = []
     more: bool = False
     count: int = 0
     events: list[_EtcdEvent] = []
@@ -99,7 +99,7 @@ _decode: Final = msgspec.json.Decoder(EtcdResponse, strict=False).decode
 class Endpoints:
     """The servers of one cluster.  timeout_s: for how long none of them may serve."""
 
-    def __init__(self, session: aiohttp.ClientSession, access: Access, timeout_s: float) -> None:
+    def __init__(self, session: aiohttp.ClientSession, access: ClusterAccess, timeout_s: float) -> None:
         self.cluster_id = 0
         self._session = session
         self._access = access
@@ -109,7 +109,7 @@ class Endpoints:
         self._signing_in = asyncio.Lock()
 
     async def call(self, path: str, *, silence_s: float = SILENCE_S, **request: Any) -> EtcdResponse:
-        """The answer to /v3/PATH.  Raises RefusedError, or UnreachableError."""
+        """The answer to /v3/PATH.  Raises EtcdRefusedError, or UnreachableError."""
         side, urls = self._access.side, self._access.urls
         deadline = time.monotonic() + self._timeout_s
         silent_attempts = 0
@@ -121,7 +121,7 @@ class Endpoints:
                 if self._access.user and not token:
                     token = await self._sign_in(url, max(wait_s, SILENCE_S))
                 return await self._attempt(url, path, request, wait_s)
-            except RefusedError as error:
+            except EtcdRefusedError as error:
                 code, why = error.why
                 if token and (code == _UNAUTHENTICATED or ETCD_OLD_TOKEN in why):
                     self._token = "" if token == self._token else self._token
@@ -146,7 +146,7 @@ class Endpoints:
             await asyncio.sleep(RETRY_S)
 
     async def watch(self, after: int) -> AsyncGenerator[EtcdResponse]:
-        """The changes of all keys after a revision, until the server fails or keeps quiet.  Raises RefusedError."""
+        """The changes of all keys after a revision, until the server fails or keeps quiet.  Raises EtcdRefusedError."""
         url, request = self._url, {"create_request": {**EVERY_KEY, "start_revision": after + 1}}
         with suppress(aiohttp.ClientError, OSError):
             async with self._post(url, "watch", request, SILENCE_S) as response:
@@ -165,14 +165,14 @@ class Endpoints:
         """The revision of the store, linearizably."""
         return (await self.call("kv/range", key=b"\0")).header.revision
 
-    async def keys(self) -> tuple[dict[bytes, Key], int]:
+    async def keys(self) -> tuple[dict[bytes, EtcdKey], int]:
         """All keys, and the one revision at which they were read."""
-        found: dict[bytes, Key] = {}
+        found: dict[bytes, EtcdKey] = {}
         start, revision, limit = b"\0", 0, 8
         while True:
             try:
                 page = await self.call("kv/range", key=start, range_end=b"\0", revision=revision, limit=limit)
-            except RefusedError as error:
+            except EtcdRefusedError as error:
                 if error.why == COMPACTED:
                     found, start, revision = {}, b"\0", 0
                 elif error.code == RESOURCE_EXHAUSTED and limit > 1:
@@ -196,7 +196,7 @@ class Endpoints:
         """How many keys have a deadline.  etcd has none."""
         try:
             return (await self.call("quorate/deadlines")).count
-        except RefusedError as error:
+        except EtcdRefusedError as error:
             if error.code != NO_SUCH_METHOD:
                 raise
             return 0
@@ -236,7 +236,7 @@ class Endpoints:
             answer = EtcdResponse()
         error = answer.error if isinstance(answer.error, EtcdResponse) else answer
         if code := error.code or error.grpc_code:
-            raise RefusedError(side, NO_SUCH_METHOD if error.message == ETCD_NO_METHOD else code, error.message)
+            raise EtcdRefusedError(side, NO_SUCH_METHOD if error.message == ETCD_NO_METHOD else code, error.message)
         answer = answer.result or answer
         if not answer.header.cluster_id:
             if status >= 500 or (status == 200 and self.cluster_id):
@@ -251,7 +251,7 @@ class Endpoints:
                     f"{url} does not serve etcd's JSON gateway (HTTP 404). If it is a client URL of etcd 3.4 or later, "
                     "restart that etcd with `enable-grpc-gateway: true` in its --config-file, or --enable-grpc-gateway"
                 )
-            raise RefusedError(side, NO_SUCH_METHOD, why)
+            raise EtcdRefusedError(side, NO_SUCH_METHOD, why)
         self.cluster_id = self.cluster_id or answer.header.cluster_id
         if answer.header.cluster_id != self.cluster_id:
             raise QuorateError(

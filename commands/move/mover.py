@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import aiohttp
 
-from commands.move.endpoints import Access, Endpoints, for_each
+from commands.move.endpoints import ClusterAccess, Endpoints, for_each
 from commands.move.plan import differences, has_same_revisions, listed, shown
 from commands.move.source import MoveSource
 from commands.move.target import AGAIN, MARKER, MoveTarget, target_at
@@ -43,7 +43,7 @@ class Mover:
         self._source: MoveSource
         self._target: MoveTarget
 
-    async def run(self, source: Access, target: Access, timeout_s: float) -> dict[str, Any]:
+    async def run(self, source: ClusterAccess, target: ClusterAccess, timeout_s: float) -> dict[str, Any]:
         """Move, and return a report.  Raises QuorateError."""
         try:
             async with aiohttp.ClientSession() as session, asyncio.TaskGroup() as tasks:

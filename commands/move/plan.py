@@ -17,7 +17,7 @@ BATCH_BYTES_MAX: Final = 256 << 10
 """A larger key is a batch by itself."""
 
 
-class Key(Struct, frozen=True, gc=False):
+class EtcdKey(Struct, frozen=True, gc=False):
     """etcd's KeyValue.  Version 0 stands for a key that was deleted."""
 
     key: bytes
@@ -28,9 +28,9 @@ class Key(Struct, frozen=True, gc=False):
     lease: int = 0
 
 
-def batches(keys: Iterable[Key], count_max: int) -> Iterator[list[Key]]:
+def batches(keys: Iterable[EtcdKey], count_max: int) -> Iterator[list[EtcdKey]]:
     """The keys in their order, in batches that fit a request."""
-    batch: list[Key] = []
+    batch: list[EtcdKey] = []
     size = 0
     for one in keys:
         cost = len(one.key) + len(one.value)
@@ -43,12 +43,14 @@ def batches(keys: Iterable[Key], count_max: int) -> Iterator[list[Key]]:
         yield batch
 
 
-def replay(copied: Mapping[bytes, Key], changes: Iterable[Key], revision: int) -> Iterator[tuple[int, list[Key]]]:
+def replay(
+    copied: Mapping[bytes, EtcdKey], changes: Iterable[EtcdKey], revision: int
+) -> Iterator[tuple[int, list[EtcdKey]]]:
     """Transactions that make the changes up to `revision` in an etcd, in order, each with the revision it should get.
 
     A key that was changed after its creation is put twice: lock queues go by the order of creation.
     """
-    writes: dict[int, list[Key]] = defaultdict(list)
+    writes: dict[int, list[EtcdKey]] = defaultdict(list)
     for new in changes:
         old = copied.get(new.key)
         if not new.version:
@@ -57,9 +59,9 @@ def replay(copied: Mapping[bytes, Key], changes: Iterable[Key], revision: int) -
             continue
         if old is None or old.create_revision != new.create_revision:
             if old is not None:
-                writes[new.create_revision - 1].append(Key(new.key))
+                writes[new.create_revision - 1].append(EtcdKey(new.key))
             if new.create_revision < new.mod_revision:
-                writes[new.create_revision].append(Key(new.key, version=1))
+                writes[new.create_revision].append(EtcdKey(new.key, version=1))
         writes[new.mod_revision].append(new)
     for at in sorted(writes):
         # The target's marker takes one operation.
@@ -67,7 +69,7 @@ def replay(copied: Mapping[bytes, Key], changes: Iterable[Key], revision: int) -
             yield at, batch
 
 
-def misfits(keys: Iterable[Key], value_bytes_max: int) -> Iterator[str]:
+def misfits(keys: Iterable[EtcdKey], value_bytes_max: int) -> Iterator[str]:
     """The keys that are too large for Quorate, each with the reason."""
     for one in keys:
         if (size := len(key_text(one.key).encode())) > KEY_BYTES_MAX:
@@ -76,7 +78,9 @@ def misfits(keys: Iterable[Key], value_bytes_max: int) -> Iterator[str]:
             yield f"the value of {shown(one.key)} has {len(one.value):,} bytes, but the limit is {value_bytes_max:,}"
 
 
-def differences(source: Mapping[bytes, Key], target: Mapping[bytes, Key], *, may_fall: bool = False) -> Iterator[str]:
+def differences(
+    source: Mapping[bytes, EtcdKey], target: Mapping[bytes, EtcdKey], *, may_fall: bool = False
+) -> Iterator[str]:
     """Where a copy differs: in keys, values, leases, or revisions that are lower or in another order."""
     if source == target:
         return
@@ -98,7 +102,7 @@ def differences(source: Mapping[bytes, Key], target: Mapping[bytes, Key], *, may
             yield f"{shown(key)} is out of order"
 
 
-def has_same_revisions(source: Mapping[bytes, Key], target: Mapping[bytes, Key]) -> bool:
+def has_same_revisions(source: Mapping[bytes, EtcdKey], target: Mapping[bytes, EtcdKey]) -> bool:
     """Whether a true copy has the very revisions of the source, and not only their order."""
     return all(
         (one.create_revision, one.mod_revision) == (target[key].create_revision, target[key].mod_revision)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from contextlib import aclosing
 
-from commands.move.endpoints import RETRY_S, Endpoints, RefusedError
-from commands.move.plan import Key
+from commands.move.endpoints import RETRY_S, Endpoints, EtcdRefusedError
+from commands.move.plan import EtcdKey
 
 
 class MoveSource:
@@ -14,15 +14,15 @@ class MoveSource:
 
     def __init__(self, endpoints: Endpoints) -> None:
         self.endpoints = endpoints
-        self.keys: dict[bytes, Key] = {}
+        self.keys: dict[bytes, EtcdKey] = {}
         self.revision = 0
         self.last_changed = b""
         self._changed: set[bytes] = set()
 
-    def take_changes(self) -> list[Key]:
+    def take_changes(self) -> list[EtcdKey]:
         """The latest state of each key that has changed since the last call.  So a slow target skips versions."""
         changed, self._changed = self._changed, set()
-        return [self.keys.get(key) or Key(key) for key in changed]
+        return [self.keys.get(key) or EtcdKey(key) for key in changed]
 
     async def read(self) -> None:
         """Read all keys anew."""
@@ -49,11 +49,11 @@ class MoveSource:
                     # `read` may have overtaken the watch.
                     for one in [event.kv for event in answer.events if event.kv.mod_revision > self.revision]:
                         self._take(one)
-        except RefusedError:
+        except EtcdRefusedError:
             return False
         return True
 
-    def _take(self, one: Key) -> None:
+    def _take(self, one: EtcdKey) -> None:
         if one.version:
             self.keys[one.key] = one
         else:

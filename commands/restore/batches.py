@@ -16,7 +16,7 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, Protocol
 
-from commands.backups.backup_source import BackupSource, ProgressLine
+from commands.backups.backup_source import ProgressLine, SourceCluster
 from commands.backups.restore_upload import ClusterConnection
 from commands.common.remote import Remote
 from commands.restore.keys import HAS_KEYS, check_cluster, holds_only_locks, new_epoch
@@ -90,7 +90,7 @@ def restore_batches(remote: Remote, file: BinaryIO, survey: Survey, *, force: bo
 
 @contextmanager
 def _copy_of_store(remote: Remote, cluster_id: str, owner: str, *, force: bool) -> Iterator[BinaryIO]:
-    source = BackupSource(remote)
+    source = SourceCluster(remote)
     with temporary_file() as copy:
         store = source.write(copy)
         if not force:

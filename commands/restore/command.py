@@ -13,7 +13,7 @@ from commands.backups.key import backup_key_option
 from commands.backups.locations import InputLocation, lease_at, split, target_at
 from commands.backups.moment import Moment
 from commands.backups.opening import backup_at, shown_file
-from commands.backups.restore_upload import ClusterConnection, Saved, current_status
+from commands.backups.restore_upload import ClusterConnection, ShipAnswer, current_status
 from commands.common.instance_names import InstanceName, amid_restore, name_of, shown_name
 from commands.common.printing import say
 from commands.common.remote import Remote, remote_command
@@ -143,7 +143,7 @@ def _report_instance(remote: Remote, file: str, backup: InstanceBackup, keys: in
     remote.show(report, lambda _: line, err=file == STDIO)
 
 
-def _ship_to(location: str | Bucket, remote: Remote) -> Saved | None:
+def _ship_to(location: str | Bucket, remote: Remote) -> ShipAnswer | None:
     """Have the cluster ship its latest writes before its target is read.  None if it does not ship there."""
     target = target_at(location)
     lease = lease_at(target) if target else None

@@ -12,7 +12,7 @@ import msgspec
 
 from commands.backups.backup_source import ProgressLine
 from commands.backups.locations import scratch_file
-from commands.backups.restore_upload import ClusterConnection, Saved, current_status
+from commands.backups.restore_upload import ClusterConnection, ShipAnswer, current_status
 from commands.common.instance_names import name_of, shown_name
 from commands.common.printing import say
 from commands.common.remote import Remote
@@ -213,7 +213,7 @@ class _InstanceUpload:
                 size += len(data)
                 progress.show(0, size)
 
-    def _hold(self) -> tuple[Saved | None, bool]:
+    def _hold(self) -> tuple[ShipAnswer | None, bool]:
         """Stop the instance's writes and have them shipped, so that the time for an undo misses none of them.
 
         Returns what was shipped, and whether the instance has any data.
@@ -227,7 +227,7 @@ class _InstanceUpload:
             before = self._cluster.ship(base_s=0.0, slow_s=0.0)
             if time.monotonic() - held_at < HOLD_MS / 2_000:
                 return before, has_data
-        return Saved("the target is too slow"), has_data
+        return ShipAnswer("the target is too slow"), has_data
 
     def _has_data(self) -> bool:
         """A deleted instance keeps only its counters."""
@@ -237,7 +237,7 @@ class _InstanceUpload:
         answer = decode_result(_read(self._cluster, encode(Fetch([], [], spans))))
         return not isinstance(answer, Fetched) or any(answer.counts)
 
-    def _say_undo(self, before: Saved | None, *, had_data: bool) -> None:
+    def _say_undo(self, before: ShipAnswer | None, *, had_data: bool) -> None:
         if not had_data:
             say("to undo it: the instance was empty, so delete it with delete_instance", err=True)
         elif before is None:

@@ -16,22 +16,22 @@ from typing import NamedTuple
 from commands.exports.row_check import FieldCheck
 from quorate.replicated.encoding.values import to_json
 from quorate.replicated.schema.default_values import COMPUTED
-from quorate.replicated.schema.diff import Finding, Harm, Place, compare, declares, paired_places
+from quorate.replicated.schema.diff import Harm, Place, SchemaFinding, compare, declares, paired_places
 from quorate.replicated.schema.registry import Registry, SchemaVersion, parts_of
-from quorate.replicated.schema.row_tests import RowTest, ShapeTests, any_row
+from quorate.replicated.schema.row_predicates import RowPredicate, ShapePredicates, any_row
 from quorate.replicated.schema.validators import has_changed
 from storage.kv.messages.index_entries import Definition, IndexPart, definition_in, has_none, tree_of
 from storage.kv.messages.layout import INDEXES, UNIQUE_MARK, KeyPath
 
 
 class _Risk(NamedTuple):
-    finding: Finding
-    is_shown_by: RowTest | None
+    finding: SchemaFinding
+    is_shown_by: RowPredicate | None
     """None: it is shown by an instance that has not stored this plain field."""
 
 
-def _risk(path: str, change: str, test: RowTest | None, harm: Harm = Harm.MEANING) -> _Risk:
-    return _Risk(Finding(path, harm, change, ""), test)
+def _risk(path: str, change: str, test: RowPredicate | None, harm: Harm = Harm.MEANING) -> _Risk:
+    return _Risk(SchemaFinding(path, harm, change, ""), test)
 
 
 def latest_releases(registry: Registry) -> list[SchemaVersion]:
@@ -45,7 +45,7 @@ class OldRowCheck:
 
     def __init__(self, then: Registry, now: Registry, accepted: Collection[str]) -> None:
         self._waiting: defaultdict[str, list[_Risk]] = defaultdict(list)
-        self._found: dict[Finding, str] = {}
+        self._found: dict[SchemaFinding, str] = {}
         for today in latest_releases(now) if then.entries else ():
             old = then.last_release(today)
             since = [entry for entry in now.releases_of(today) if not any(map(partial(_is_same, entry), then.entries))]
@@ -94,7 +94,7 @@ def _risks(old: SchemaVersion, since: list[SchemaVersion], today: SchemaVersion)
             yield from _of_meaning(old, before, today, after)
         elif after.type and after.record and today.facts.defaults.get(after.name) == COMPUTED:
             change = "each query would give an old row another default"
-            yield _risk(after.path, change, ShapeTests(today.shape, after.path).lacks_field)
+            yield _risk(after.path, change, ShapePredicates(today.shape, after.path).lacks_field)
 
 
 def _of_types(old: SchemaVersion, today: SchemaVersion) -> Iterator[_Risk]:
@@ -103,7 +103,7 @@ def _of_types(old: SchemaVersion, today: SchemaVersion) -> Iterator[_Risk]:
             continue
         field = finding.path.partition(".")[0]
         if finding.is_silent:
-            yield _Risk(finding, ShapeTests(today.shape, finding.path).has_content)
+            yield _Risk(finding, ShapePredicates(today.shape, finding.path).has_content)
         elif finding.harm is Harm.HIDES:
             yield _Risk(finding, any_row)
         else:
@@ -131,7 +131,7 @@ def _of_moved_values(old: SchemaVersion, since: list[SchemaVersion], today: Sche
     for before, after in places:
         if not before.type:
             continue
-        has_values = ShapeTests(old.shape, before.path).has_content if before.record else any_row
+        has_values = ShapePredicates(old.shape, before.path).has_content if before.record else any_row
         if after.type:
             if not all(declares(entry.shape, after.path) for entry in since):
                 yield _risk(after.path, "the field was removed, and its name has been used again", has_values)
@@ -143,12 +143,12 @@ def _of_moved_values(old: SchemaVersion, since: list[SchemaVersion], today: Sche
         elif before.record:
             # The backup may be from the middle of a migration, when only some rows had the new field.
             others = [new.path for gone, new in places if gone.type and new.type and new.record == after.record]
-            lacks = [ShapeTests(today.shape, path).lacks_field for path in others]
+            lacks = [ShapePredicates(today.shape, path).lacks_field for path in others]
             change = "the field is gone, and its values may have moved to a field that the old row lacks"
             yield _risk(before.path, change, partial(_has_but_lacks, has_values, lacks), Harm.HIDES)
 
 
-def _has_but_lacks(has_values: RowTest, lacks: Sequence[RowTest], key: str | None, value: bytes) -> bool:
+def _has_but_lacks(has_values: RowPredicate, lacks: Sequence[RowPredicate], key: str | None, value: bytes) -> bool:
     return any(test(key, value) for test in lacks) and has_values(key, value)
 
 
@@ -161,7 +161,7 @@ def _of_default(version: SchemaVersion, before: Place, today: SchemaVersion, aft
     else:
         has_changed_default = after.name in today.facts.factories and before.name not in version.facts.factories
     if has_changed_default:
-        test = ShapeTests(today.shape, after.path).lacks_field if after.record else None
+        test = ShapePredicates(today.shape, after.path).lacks_field if after.record else None
         yield _risk(after.path, "its default has changed, and old data would get the new one", test)
 
 
@@ -175,12 +175,12 @@ def _of_meaning(old: SchemaVersion, before: Place, today: SchemaVersion, after: 
         if members.get(name) != value and read_as != name and (name in members or read_as in old_members):
             moved[value] = name, read_as
     if moved:
-        test = partial(ShapeTests(today.shape, after.path).has_member, moved, {*old_members.values()})
+        test = partial(ShapePredicates(today.shape, after.path).has_member, moved, {*old_members.values()})
         yield _risk(after.path, "a stored {} would be read as {}".format(*next(iter(moved.values()))), test)
     has_bytes = old.reads and "bytes" in str(before.type) and "bytes" in str(after.type)
     if has_bytes and (before.name in old.text_bytes) != (after.name in today.text_bytes):
         change = "msgspec stores bytes as base64, and Pydantic as text"
-        yield _risk(after.path, change, ShapeTests(today.shape, after.path).has_text)
+        yield _risk(after.path, change, ShapePredicates(today.shape, after.path).has_text)
 
 
 # --- indexes ----------------------------------------------------------------------------------------------------------

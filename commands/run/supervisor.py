@@ -38,11 +38,11 @@ from transport.system.log_time import log_time
 from transport.system.processes import Descendants, close_from, keep_blocked_signals, next_signal, signal_at_parents_end
 
 PLAN: Final = "_QUORATE_PLAN"
-"""The variable that has the `Plan`, as JSON."""
+"""The variable that has the `SupervisorSettings`, as JSON."""
 CHANNEL: Final = "_QUORATE_CHANNEL"
 """The variable that has the server's descriptor of its `Channel`."""
 OUTLOOK: Final = "outlook"
-"""Asks the server whether its cluster is coming back from the backup target (quorate/hosting/comeback.py)."""
+"""Asks the server whether its cluster is coming back from the backup target (quorate/hosting/restore_watch.py)."""
 REJOIN: Final = "rejoin"
 """Tells a restarted server to wait for its cluster before it stops: alone, it cannot know what is committed."""
 
@@ -83,7 +83,7 @@ _KILL_S: Final = 0.5
 """How long to wait for killed processes.  One of another user cannot be killed."""
 
 
-class Plan(NamedTuple):
+class SupervisorSettings(NamedTuple):
     """The supervisor's settings, which the command `run` has checked.
 
     server: the server's command line; empty with QUORATE_CLIENT_ONLY.
@@ -134,7 +134,7 @@ class Channel:
 
 def main(command: list[str]) -> int:
     """Run the unit; returns the exit code.  The signals of HEARD are blocked since before this program."""
-    plan = Plan(*json.loads(os.environ.pop(PLAN)))
+    plan = SupervisorSettings(*json.loads(os.environ.pop(PLAN)))
     spool.spool_streams()
     spool.STDERR.format_warning = lambda message: _line(plan, "warning", message)
     # The only other thread is the spool's, and a child uses nothing of it.
@@ -148,7 +148,7 @@ def main(command: list[str]) -> int:
     supervisor = os.fork()
     if supervisor == 0:
         ours.close()
-        return Supervisor(plan, command, Channel(theirs), parent, notice).run()
+        return ProcessSupervisor(plan, command, Channel(theirs), parent, notice).run()
     theirs.close()
     code = _relay(supervisor, Channel(ours), below)
     if code < 0:
@@ -211,13 +211,15 @@ class _Signal(NamedTuple):
     due: float
 
 
-class Supervisor:
+class ProcessSupervisor:
     """Starts the server and then the application, and ends them in the opposite order.
 
     parent: the process that has started `run`.
     """
 
-    def __init__(self, plan: Plan, command: list[str], front: Channel, parent: int, notice: grace.Notice) -> None:
+    def __init__(
+        self, plan: SupervisorSettings, command: list[str], front: Channel, parent: int, notice: grace.Notice
+    ) -> None:
         self._plan = plan
         self._command = command
         self._front = front
@@ -594,12 +596,12 @@ def _ending(code: int) -> str:
     return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
 
 
-def _log(plan: Plan, level: str, message: str) -> None:
+def _log(plan: SupervisorSettings, level: str, message: str) -> None:
     if level != "info" or not plan.is_quiet:
         spool.STDERR.write(f"{_line(plan, level, message)}\n".encode(errors="replace"))
 
 
-def _line(plan: Plan, level: str, message: str) -> str:
+def _line(plan: SupervisorSettings, level: str, message: str) -> str:
     """A line like those of the server's log."""
     if plan.log_format == "json":
         seconds, milliseconds = divmod(time.time_ns() // 1_000_000, 1000)

@@ -41,7 +41,7 @@ _OPERATION_BYTES: Final = 600
 
 
 @dataclass
-class Operation:
+class LayerOperation:
     """A call of the layer, as it travels through the topic."""
 
     kind: Literal["open", "send", "group_add", "group_discard", "group_send", "flush"]
@@ -59,15 +59,15 @@ class Operation:
 class _History:
     """Reads past operations for one thread, and keeps those that it has decoded last."""
 
-    def __init__(self, topic: Topic[Operation]) -> None:
+    def __init__(self, topic: Topic[LayerOperation]) -> None:
         self._topic = topic
-        self._decoded: OrderedDict[str, tuple[str, Operation]] = OrderedDict()
+        self._decoded: OrderedDict[str, tuple[str, LayerOperation]] = OrderedDict()
         """Each operation with its id, under the id that it follows."""
         self._bytes = 0
-        self._listeners: dict[str, listen[Operation]] = {}
+        self._listeners: dict[str, listen[LayerOperation]] = {}
         """The last listener under its position, because it may hold the rest of a page."""
 
-    def between(self, position: str, last_id: str) -> Iterator[tuple[str, Operation]]:
+    def between(self, position: str, last_id: str) -> Iterator[tuple[str, LayerOperation]]:
         """Yield the operations after one id, up to another id. Raises Compacted after a gap."""
         while position != last_id:
             if not (found := self._decoded.get(position)):
@@ -94,7 +94,7 @@ class _Backlog:
     """The id of the channel's latest message."""
     is_requested: bool = False
 
-    def advance(self, position: str, operation: Operation) -> bool:
+    def advance(self, position: str, operation: LayerOperation) -> bool:
         """Move past the next operation, and return whether it has a message for the channel."""
         self.position = position
         if operation.channel != self.channel:
@@ -152,7 +152,7 @@ class _Mailbox:
 class Mailboxes(Thread):
     """Applies the operations until their listener fails. This is a thread, because event loops come and go."""
 
-    def __init__(self, topic: Topic[Operation], after: str, expiry_s: float, idle_s: float) -> None:
+    def __init__(self, topic: Topic[LayerOperation], after: str, expiry_s: float, idle_s: float) -> None:
         super().__init__(name="quorate-channels", daemon=True)
         self._topic, self._expiry_s, self._idle_s = topic, expiry_s, idle_s
         self._position = after
@@ -171,7 +171,7 @@ class Mailboxes(Thread):
         with self._lock:
             self._boxes[channel] = _Mailbox(_Messages(capacity), asyncio.current_task(), monotonic())
 
-    def expect(self, operation: Operation) -> Future[None] | None:
+    def expect(self, operation: LayerOperation) -> Future[None] | None:
         """Return a future that is done once the operation is applied or the listener fails, or None if it has ended."""
         if not self.is_alive():  # In a forked child, the parent's thread may have held the lock.
             return None
@@ -252,7 +252,7 @@ class Mailboxes(Thread):
                 for box in self._boxes.values():
                     box.wake()
 
-    def _apply(self, position: str, operation: Operation) -> None:
+    def _apply(self, position: str, operation: LayerOperation) -> None:
         channel, group = operation.channel, operation.group
         match operation.kind:
             case "send" if channel in self._boxes:
@@ -271,7 +271,7 @@ class Mailboxes(Thread):
                 for box in self._boxes.values():
                     box.messages, box.groups, box.backlog = _Messages(box.messages.capacity), set(), None
 
-    def _put(self, channel: str, position: str, operation: Operation) -> None:
+    def _put(self, channel: str, position: str, operation: LayerOperation) -> None:
         box = self._boxes[channel]
         if box.error:
             return

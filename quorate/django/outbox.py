@@ -26,13 +26,13 @@ from django.utils.timezone import now
 
 from quorate import ClientError, TooLarge
 from quorate.django.outbox_tables import databases, has_table, original_of, outbox_model, why_no_table
-from quorate.django.task_store import Row, Tasks, queue_name_in, storable_time, tasks_of, token_in
+from quorate.django.task_store import TaskRow, Tasks, queue_name_in, storable_time, tasks_of, token_in
 from quorate.django.transactions import runs_commit_hooks
 from transport.telemetry.logs import logger, with_error_texts
 
 _log = logger("quorate.django.tasks", with_error_texts)
 
-_MARK: Final = "t"
+_TOKEN_PREFIX: Final = "t"
 """The id of an outbox's task begins with this letter, so that no other id is looked up in SQL."""
 _PAUSE_S: Final = 10
 _PAGE_ROWS: Final = 100
@@ -67,7 +67,7 @@ class _Pause:
 _pause: Final = _Pause()
 
 
-class Outbox:
+class SqlOutbox:
     """The outbox of the backend with this alias, in all databases. keep_s: as in `TaskBackend`."""
 
     def __init__(self, backend: str, keep_s: float) -> None:
@@ -75,7 +75,7 @@ class Outbox:
         self._uncommitted: WeakKeyDictionary[Any, list[str]] = WeakKeyDictionary()
         """The ids that each connection has inserted since its last commit."""
 
-    def put(self, connection: Any, row: Row) -> None:
+    def put(self, connection: Any, row: TaskRow) -> None:
         """Make a task part of the connection's transaction."""
         if not has_table(connection.alias):
             self._put_without_table(connection, row)
@@ -95,7 +95,7 @@ class Outbox:
             self._uncommitted.setdefault(connection, []).append(row.id)
             connection.on_commit(partial(self._after_commit, connection))
 
-    def find(self, task_id: str) -> Row | None:
+    def find(self, task_id: str) -> TaskRow | None:
         """The task with this id, if it is in the outbox. A database that fails matters only if no other has it."""
         failure = None
         for database in databases():
@@ -128,7 +128,7 @@ class Outbox:
             store.settle(database, [one for one in task_ids if token_in(one) not in left])
             last_id = task_ids[-1]
 
-    def _put_without_table(self, connection: Any, row: Row) -> None:
+    def _put_without_table(self, connection: Any, row: TaskRow) -> None:
         """Refuse the task, unless it comes from a migration, which Django may run before that of the outbox."""
         modules = (frame.f_globals.get("__name__") for frame, _ in walk_stack(None))
         if "django.core.management.commands.migrate" not in modules:
@@ -168,7 +168,7 @@ class Outbox:
 
     def _record_failure(self, store: Tasks, database: str, task: Any, error: Exception) -> bool:
         """Make a refused task a failed one, with its arguments if they fit. Returns False if that is refused too."""
-        row = Row(f"{task.token}-{task.queue_name}", task.path, task.arguments_json, None, now(), finished_at=now())
+        row = TaskRow(f"{task.token}-{task.queue_name}", task.path, task.arguments_json, None, now(), finished_at=now())
         row.fail(error)
         for failed in (row, replace(row, arguments_json="[[], {}]")):
             with suppress(*_REFUSALS):
@@ -187,18 +187,18 @@ class Outbox:
 def new_token(*, is_for_outbox: bool) -> str:
     """The random part of a new task's id."""
     token = token_hex(12)
-    return _MARK + token[1:] if is_for_outbox else token
+    return _TOKEN_PREFIX + token[1:] if is_for_outbox else token
 
 
 def is_from_outbox(task_id: str) -> bool:
     """Whether this can be the id of a task that was enqueued inside a transaction."""
-    return bool(re.fullmatch(f"{_MARK}[0-9a-f]{{23}}", token_in(task_id))) and task_id.isprintable()
+    return bool(re.fullmatch(f"{_TOKEN_PREFIX}[0-9a-f]{{23}}", token_in(task_id))) and task_id.isprintable()
 
 
-def _row_of(task: Any) -> Row:
+def _row_of(task: Any) -> TaskRow:
     run_after = storable_time(datetime.fromisoformat(task.run_after)) if task.run_after else None
     task_id = f"{task.token}-{task.queue_name}"
-    return Row(task_id, task.path, task.arguments_json, run_after, datetime.fromisoformat(task.enqueued_at))
+    return TaskRow(task_id, task.path, task.arguments_json, run_after, datetime.fromisoformat(task.enqueued_at))
 
 
 def _pages_by_queue(task_ids: list[str]) -> Iterator[tuple[str, list[str]]]:

@@ -15,7 +15,7 @@ from typing import Final
 
 from django.db import connections
 
-from quorate.django.outbox import Outbox
+from quorate.django.outbox import SqlOutbox
 from quorate.django.outbox_tables import databases, is_in_test, is_installed
 from quorate.replicated.workers.django_connections import call_as_request
 from transport.telemetry.logs import logger, with_error_texts
@@ -30,7 +30,7 @@ _log = logger("quorate.django.tasks", with_error_texts)
 class Sweeper(Thread):
     """Sweeps up the tasks of one queue, from its start until `stop`."""
 
-    def __init__(self, outbox: Outbox, queue_name: str) -> None:
+    def __init__(self, outbox: SqlOutbox, queue_name: str) -> None:
         super().__init__(name="quorate-outbox", daemon=True)
         self._new_helper = partial(_Helper, outbox, queue_name)
         self._has_swept, self._is_stopping = Event(), Event()
@@ -80,7 +80,7 @@ class Sweeper(Thread):
 class _Helper(Thread):
     """Keeps its connections from one sweep to the next, as far as CONN_MAX_AGE allows."""
 
-    def __init__(self, outbox: Outbox, queue_name: str) -> None:
+    def __init__(self, outbox: SqlOutbox, queue_name: str) -> None:
         super().__init__(name="quorate-outbox-helper", daemon=True)
         self._outbox, self._queue_name = outbox, queue_name
         self._databases: SimpleQueue[str | None] = SimpleQueue()

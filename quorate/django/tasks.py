@@ -23,11 +23,11 @@ from django.utils.timezone import now
 from tenacity import Retrying, retry_if_exception, retry_if_exception_type, wait_fixed
 
 from quorate import Retry, StoreFull, TooLarge, consume
-from quorate.django.outbox import Outbox, is_from_outbox, new_token
+from quorate.django.outbox import SqlOutbox, is_from_outbox, new_token
 from quorate.django.outbox_tables import INSTALL_ADVICE, configured_databases, is_installed
 from quorate.django.sweeper import Sweeper
 from quorate.django.task_libraries import calling_library, library_of
-from quorate.django.task_store import Row, Tasks, queue_name_in, shared_client, storable_time, tasks_of
+from quorate.django.task_store import TaskRow, Tasks, queue_name_in, shared_client, storable_time, tasks_of
 from quorate.django.transactions import open_transaction
 from quorate.django.values import plain_json
 from quorate.internals import method_counts_of
@@ -114,7 +114,7 @@ class TaskBackend(BaseTaskBackend):
         self._worker_options.pop("enqueue_on_commit", None)
         self._warn_of_settings()
         self._keep_s = self._worker_options.pop("keep_s", 86400)
-        self._outbox = Outbox(alias, self._keep_s)
+        self._outbox = SqlOutbox(alias, self._keep_s)
         self._attempts = self._worker_options.pop("attempts", 5)
         if not (0 < self._keep_s <= 10 * 365 * 86400 and self._attempts >= 1):
             raise ValueError("in TASKS, keep_s must be above 0 and at most ten years, and attempts must be 1 or more")
@@ -145,7 +145,7 @@ class TaskBackend(BaseTaskBackend):
         arguments = json.dumps(plain_json([args, kwargs], "the arguments of a task"))
         connection = open_transaction()
         task_id = f"{new_token(is_for_outbox=connection is not None)}-{task.queue_name}"
-        row = Row(task_id, task.module_path, arguments, storable_time(task.run_after), now())
+        row = TaskRow(task_id, task.module_path, arguments, storable_time(task.run_after), now())
         row.check()
         if connection is None:
             self._queue(task.queue_name).add(row)
@@ -172,11 +172,11 @@ class TaskBackend(BaseTaskBackend):
         if apps.apps_ready and not is_installed() and configured_databases():
             _warn_once(f"a task inside an SQL transaction needs Quorate's outbox, which is missing. {INSTALL_ADVICE}")
 
-    def _result_id(self, row: Row) -> str:
+    def _result_id(self, row: TaskRow) -> str:
         """Cut a long name of a queue short, if `_find` can complete it from QUEUES. Workers need the whole name."""
         return row.id[:_ID_CHARS] if queue_name_in(row.id) in self.queues else row.id
 
-    def _find(self, result_id: str) -> Row | None:
+    def _find(self, result_id: str) -> TaskRow | None:
         whole_ids = (f"{result_id.partition('-')[0]}-{name}" for name in self.queues)
         for task_id in {result_id, *(one for one in whole_ids if one[:_ID_CHARS] == result_id)}:
             queue = self._queue(queue_name_in(task_id))
@@ -230,7 +230,7 @@ class TaskBackend(BaseTaskBackend):
         except TooLarge as error:
             self._finish(row, error)
 
-    def _call(self, task: Any, row: Row) -> Any:
+    def _call(self, task: Any, row: TaskRow) -> Any:
         result = self._announce("task_started", row)
         context = [library_of(task).TaskContext(task_result=result)] if task.takes_context else []
         args = [*context, *result.args]
@@ -255,19 +255,19 @@ class TaskBackend(BaseTaskBackend):
             timer.cancel()
             timer.join()
 
-    def _finish_at_limit(self, row: Row, error: TimeoutError) -> None:
+    def _finish_at_limit(self, row: TaskRow, error: TimeoutError) -> None:
         """Record nothing during an outage, because the task may only be waiting for the cluster."""
         if outage := self._outage(row):
             error.__cause__ = outage
         else:
             self._finish(row, error)
 
-    def _answers_promptly(self, row: Row) -> bool:
+    def _answers_promptly(self, row: TaskRow) -> bool:
         """A slow answer counts as an outage too, because the request has probably waited for the outage's end."""
         began = monotonic()
         return not self._outage(row) and monotonic() - began < _PROMPT_S
 
-    def _outage(self, row: Row) -> ClientError | None:
+    def _outage(self, row: TaskRow) -> ClientError | None:
         """Why the cluster does not answer at present, or None if it does."""
         try:
             with outside_time_limit():
@@ -276,7 +276,7 @@ class TaskBackend(BaseTaskBackend):
             return outage
         return None
 
-    def _finish(self, row: Row, error: BaseException | None = None) -> None:
+    def _finish(self, row: TaskRow, error: BaseException | None = None) -> None:
         finished_at = now()
         row.status, row.finished_at = "SUCCESSFUL", finished_at
         if error is not None:
@@ -292,7 +292,7 @@ class TaskBackend(BaseTaskBackend):
                 _log.warning("the task %s with the id %s has failed", row.path, self._result_id(row), exc_info=error)
             self._announce("task_finished", row)
 
-    def _save_outcome(self, row: Row) -> bool:
+    def _save_outcome(self, row: TaskRow) -> bool:
         """Wait out an outage or a full store, because giving up would run a finished task again."""
         save: Callable[[], bool] = partial(self._queue(queue_name_in(row.id)).save, row, self._keep_s)
         retrying = Retrying(
@@ -305,12 +305,12 @@ class TaskBackend(BaseTaskBackend):
         with outside_time_limit():
             return retrying(lambda: _through_outage(save))
 
-    def _announce(self, signal_name: str, row: Row) -> Any:
+    def _announce(self, signal_name: str, row: TaskRow) -> Any:
         result = self._result(row)
         getattr(library_of(result.task).signals, signal_name).send_robust(type(self), task_result=result)
         return result
 
-    def _result(self, row: Row) -> Any:
+    def _result(self, row: TaskRow) -> Any:
         place = {"backend": self.alias, "queue_name": queue_name_in(row.id)}
         try:
             task = _import_task(row.path)

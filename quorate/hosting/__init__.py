@@ -11,7 +11,7 @@ workers have gone.  Both learn this from file locks, which the kernel frees howe
 - isolation.py: under an application's tests a process uses a store in memory instead
 - pytest_hooks.py: tells that store when a test of pytest begins
 - server.py: the server's process
-- comeback.py: whether the server of a failed application stays, since its cluster is coming back from its backup
+- restore_watch.py: whether the server of a failed application stays, since its cluster is coming back from its backup
 - folder.py: the locks and notes that they share in the data directory
 - protections.py: no process removes the access control, encryption or backups of a host by saying nothing
 - manager.py: the process that replaces workers, such as gunicorn's master

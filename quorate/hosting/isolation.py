@@ -18,7 +18,7 @@ from inspect import currentframe
 from traceback import walk_stack
 from typing import Any
 
-from quorate.memory_store import MemoryStore, Savepoint
+from quorate.memory_store import MemoryStore, SavedStore
 
 
 def store_of_tests() -> MemoryStore | None:
@@ -112,7 +112,7 @@ class _TestStore(MemoryStore):
 
         super().__init__()
         self.is_class_in_set_up = False
-        self._class_data: Savepoint | None = None
+        self._class_data: SavedStore | None = None
         set_up = vars(TestCase)["setUpClass"].__func__
 
         def set_up_on_empty_store(case: type[TestCase]) -> None:

@@ -23,7 +23,7 @@ _RELOADERS: Final = ("RUN_MAIN", "WERKZEUG_RUN_MAIN")
 """The development servers of Django and Flask set these variables for their worker."""
 
 
-class Manager:
+class ProcessManager:
     """The manager of this process."""
 
     def __init__(self, pid: int) -> None:
@@ -45,16 +45,16 @@ class Manager:
         return has_workers and getattr(server, "should_exit", False) is True
 
 
-def find_manager() -> Manager | None:
+def find_manager() -> ProcessManager | None:
     """The manager of this process; None if this is the main process of its program."""
     if is_uwsgi_master() and sys.modules["uwsgi"].masterpid():
-        return Manager(os.getpid())  # A reload starts the program anew in this same process.
+        return ProcessManager(os.getpid())  # A reload starts the program anew in this same process.
     parent = os.getppid()
     is_spawned = multiprocessing.parent_process() is not None or any(map(os.environ.get, _RELOADERS))
     with suppress(OSError):
         # A daemon is forked too, but has left the session of its parent.
         if is_spawned or (is_forked() and os.getsid(parent) == os.getsid(0)):
-            return Manager(parent)
+            return ProcessManager(parent)
     return None
 
 

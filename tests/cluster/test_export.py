@@ -11,9 +11,9 @@ import pytest
 from pydantic import BaseModel, Field
 
 from commands.backups.backup_source import ProgressLine
+from commands.exports.import_client import ImportClient
 from commands.exports.lines import line_of, rows_in
 from commands.exports.rows import ExportRow
-from commands.exports.store import Store
 from quorate import (
     Compacted,
     Duplicate,
@@ -190,14 +190,14 @@ def test_one_table_is_undone_while_a_call_and_a_watch_run(server, shop, file):
 def test_writes_just_before_a_commit_keep_their_row_and_their_unique_value(server, shop, file, monkeypatch):
     counts(server, "export", file, "--prefix", SHOP + "users/")
     shop.change(lambda it: it.users.clear())
-    rivals, commit = [{9: "ann"}, {2: "newer"}], Store.commit
+    rivals, commit = [{9: "ann"}, {2: "newer"}], ImportClient.commit
 
     def late(store, made):
         if rivals:
             set_emails(shop, rivals.pop())
         return commit(store, made)
 
-    monkeypatch.setattr(Store, "commit", late)
+    monkeypatch.setattr(ImportClient, "commit", late)
     done = attempt(server, "import", file)
     assert (
         f"skipped {SHOP}users/{1:020}, because {SHOP}users/{9:020} already has the same value of users.email\n"
@@ -235,9 +235,9 @@ def test_shifted_unique_values_are_put_back_in_two_passes(server, shop, file, mo
     set_emails(shop, emails := {n: f"u{n}" for n in range(200)})
     counts(server, "export", file)
     set_emails(shop, {n: f"u{n - 1}" for n in emails})
-    asked, deadlines = [], Store.deadlines
+    asked, deadlines = [], ImportClient.deadlines
     monkeypatch.setattr("commands.exports.importer._BATCH_ROWS", 10)
-    monkeypatch.setattr(Store, "deadlines", lambda store, keys: asked.extend(keys) or deadlines(store, keys))
+    monkeypatch.setattr(ImportClient, "deadlines", lambda store, keys: asked.extend(keys) or deadlines(store, keys))
     assert counts(server, "import", file, "--overwrite") == {"overwritten": 200}
     assert shop.emails() == emails
     assert len(asked) < 3 * len(emails)
@@ -248,8 +248,8 @@ def test_a_table_with_several_indexes_is_imported_in_smaller_commits(server, sho
     shop.emails()
     counts(server, "export", file)
     set_emails(shop, {n: f"other{n}" for n in emails})
-    sizes, commit = [], Store.commit
-    monkeypatch.setattr(Store, "commit", lambda store, one: sizes.append(len(one.writes)) or commit(store, one))
+    sizes, commit = [], ImportClient.commit
+    monkeypatch.setattr(ImportClient, "commit", lambda store, one: sizes.append(len(one.writes)) or commit(store, one))
     assert counts(server, "import", file, "--overwrite") == {"overwritten": 600}
     assert shop.emails() == emails
     assert max(sizes) == 250
@@ -610,12 +610,12 @@ def test_a_large_new_table_is_loaded_without_lookups_and_then_has_its_index(serv
     delete_instance(shop)
     forget_uniqueness(server, client)
     write_users(file, {n: f"u{n}" for n in range(11_000)})
-    made, commit = [], Store.commit
-    monkeypatch.setattr(Store, "commit", lambda store, one: made.append(one) or commit(store, one))
+    made, commit = [], ImportClient.commit
+    monkeypatch.setattr(ImportClient, "commit", lambda store, one: made.append(one) or commit(store, one))
     assert counts(server, "import", file) == {"added": 11_000}
     assert not any(one.lookups or one.absent for one in made)
     (index,) = made[-1].writes
-    assert Store(client, None).pages([(index + "/", index + "0")], 1)[0][0]
+    assert ImportClient(client, None).pages([(index + "/", index + "0")], 1)[0][0]
     with pytest.raises(Duplicate):
         set_emails(shop, {-1: "u10999"})
 

@@ -9,7 +9,7 @@ from io import BytesIO
 
 import pytest
 
-from commands.backups.backup_source import BackupSource
+from commands.backups.backup_source import SourceCluster
 from commands.common.remote import Remote
 from quorate import SyncClient
 from storage.backup.file_format import BackupReader, BackupWriter
@@ -109,7 +109,7 @@ def test_a_backup_is_of_one_revision_that_the_history_has_lost(cluster, dies):
             return super().write(data)
 
     file = Interrupted()
-    BackupSource(Remote(leader.address, None, 60.0, "json")).write(file)
+    SourceCluster(Remote(leader.address, None, 60.0, "json")).write(file)
     assert content(file.getvalue()) == dict.fromkeys("abcde", new if dies else old)
 
 

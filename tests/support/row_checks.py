@@ -22,7 +22,7 @@ from commands.exports.row_check import RowCheck
 from commands.exports.rows import Shapes
 from quorate.replicated.encoding.shapes import describe
 from quorate.replicated.encoding.values import to_json
-from quorate.replicated.schema.coercions import leeway_of
+from quorate.replicated.schema.coercions import coercions_of
 from storage.kv.messages.layout import KeyPath
 
 Role = IntEnum("Role", ["MEMBER", "ADMIN"])
@@ -52,7 +52,7 @@ VALUES = [
 
 
 def leeway_of_0_8(fields):
-    return {mark for mark in leeway_of(fields) if not mark[2].startswith(("extra", "excluded", "named"))}
+    return {mark for mark in coercions_of(fields) if not mark[2].startswith(("extra", "excluded", "named"))}
 
 
 def leeway_of_0_7(fields):
@@ -64,7 +64,7 @@ def leeway_of_0_6(fields):
     return {mark for mark in leeway_of_0_7(fields) if not mark[2].startswith("enforces")}
 
 
-def whole_check_of(*rows, key=str, leeway=leeway_of):
+def whole_check_of(*rows, key=str, leeway=coercions_of):
     versions, shapes = [{"rows": ("Table", (key, row))} for row in rows], Shapes()
     entries = [{"by": "Shop", "shape": describe("shop", one, ()), "leeway": leeway(one)} for one in versions]
     shapes.add("replicated/~shape.shop", to_json(entries))

@@ -10,8 +10,8 @@ from typing import Any
 
 from msgspec import DecodeError
 
-from quorate.replicated.encoding.alignment import parse
-from quorate.replicated.encoding.shapes import Record, Shape, Type
+from quorate.replicated.encoding.json_trees import parse
+from quorate.replicated.encoding.shapes import RecordShape, Shape, Type
 from quorate.replicated.encoding.values import to_json
 
 
@@ -74,7 +74,7 @@ class Dropper:
                     tree[int(name)] = None  # The fields after it must keep their positions.
         return has_changed
 
-    def _records_for(self, items: dict[str, Any], options: list[Type], *, is_array: bool) -> dict[str, Record]:
+    def _records_for(self, items: dict[str, Any], options: list[Type], *, is_array: bool) -> dict[str, RecordShape]:
         """The records of a union that these stored fields may belong to."""
         records = {one.name: self._records[one.name] for one in options if one.kind == "record"}
         records = {name: one for name, one in records.items() if (one.positions is not None) == is_array}

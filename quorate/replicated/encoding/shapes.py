@@ -67,7 +67,7 @@ class Type(Struct, frozen=True, omit_defaults=True):
 ANY: Final = Type("any")
 
 
-class Record(Struct, frozen=True, omit_defaults=True):
+class RecordShape(Struct, frozen=True, omit_defaults=True):
     """The fields of a record, by their stored names.  One that is stored as an array has "0", "1" and so on."""
 
     fields: dict[str, Type]
@@ -90,7 +90,7 @@ class Shape(Struct, frozen=True, omit_defaults=True):
 
     name: str
     fields: dict[str, Type]
-    records: dict[str, Record] = {}
+    records: dict[str, RecordShape] = {}
     dropped: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
@@ -126,7 +126,7 @@ def describe(
     name: str, fields: Mapping[str, tuple[str, tuple[Any, ...]]], dropped: Iterable[str], renames: Renames = ()
 ) -> Shape:
     """The shape of fields, each given as its kind and its annotations.  Raises NameError for an undefined type."""
-    return Describer(renames).shape(name, fields, dropped)
+    return ShapeBuilder(renames).shape(name, fields, dropped)
 
 
 def substitute(annotation: Any, arguments: Mapping[Any, Any]) -> Any:
@@ -137,12 +137,12 @@ def substitute(annotation: Any, arguments: Mapping[Any, Any]) -> Any:
     return annotation[tuple(arguments.get(one, one) for one in variables)] if variables else annotation
 
 
-class Describer:
+class ShapeBuilder:
     """Turns annotations into types, and collects their records."""
 
     def __init__(self, renames: Renames = ()) -> None:
         self._renames = renames
-        self.records: dict[str, Record] = {}
+        self.records: dict[str, RecordShape] = {}
         self.names: list[tuple[Any, str]] = []
         """The name of each record's annotation, which need not be hashable."""
         self.members: dict[str, set[tuple[str, str]]] = {}
@@ -230,7 +230,7 @@ class Describer:
         if issubclass(cls, tuple) or (config and config.array_like):
             positions, fields = tuple(fields), {str(at): one for at, one in enumerate(fields.values())}
         outer, self._open_aliases = self._open_aliases, []  # The record's name ends a recursion through it.
-        self.records[name] = Record(
+        self.records[name] = RecordShape(
             {field: self.type_of(fields[field][0], f"{name}.{field}") for field in sorted(fields)},
             tuple(field for field in sorted(fields) if fields[field][1]),
             positions,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, get_origin
 
-from quorate.replicated.encoding.alignment import wire_names
-from quorate.replicated.encoding.shapes import ANY, Describer
+from quorate.replicated.encoding.json_trees import wire_names
+from quorate.replicated.encoding.shapes import ANY, ShapeBuilder
 
 
 class StoredNames:
@@ -21,14 +21,14 @@ class StoredNames:
     def __init__(
         self, label: str, forms: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Iterable[tuple[str, str]]
     ) -> None:
-        describer = Describer()
-        self.shape = describer.shape("", forms, ())
+        builder = ShapeBuilder()
+        self.shape = builder.shape("", forms, ())
         """The shape that the class would have without these renames."""
         self.by_record: dict[str, dict[str, str]] = {}
         """For the records of that shape, the stored name of each renamed field."""
-        self._annotations = {name: annotation for annotation, name in describer.names}
-        self._in_recursive_alias = self.shape.records_in(describer.recursive_aliases)
-        self._in_json_text = self.shape.records_in(describer.json_texts)
+        self._annotations = {name: annotation for annotation, name in builder.names}
+        self._in_recursive_alias = self.shape.records_in(builder.recursive_aliases)
+        self._in_json_text = self.shape.records_in(builder.json_texts)
         self._label = f"stored_as of {label}"
         # Outer fields come first, because a longer path may use their stored names.
         for path, stored in sorted(renames, key=lambda pair: pair[0].count(".")):

@@ -1,7 +1,7 @@
 """Keeps the fields that other code has stored when this code rewrites a row.
 
 Unknown fields belong to the object that was decoded, as in Protocol Buffers.  When a row is read, its value is laid
-beside the stored JSON, and each record gets a `ValuePart` that holds what it did not decode.  When a row is written,
+beside the stored JSON, and each record gets a `DecodedPart` that holds what it did not decode.  When a row is written,
 its value is laid beside its new JSON, and each record gets back what its part holds.  A new record inherits from the
 one whose place it takes, except for the fields that the class has removed: a blank record must not keep the phone
 number of the person whom it erases.  If the owner of a field is in doubt, the command is refused.
@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from quorate.replicated.encoding.alignment import (
+from quorate.replicated.encoding.json_trees import (
     Envelope,
     canonical,
     children,
@@ -37,11 +37,11 @@ from quorate.replicated.encoding.alignment import (
     unwrapped,
     wire_names,
 )
-from quorate.replicated.encoding.values import SCALARS, Gaps, ValueCodec, to_json
+from quorate.replicated.encoding.values import SCALARS, MissingFields, ValueCodec, to_json
 
 
 @dataclass(slots=True, eq=False)
-class ValuePart:
+class DecodedPart:
     """A record or a collection as it was read."""
 
     value: Any
@@ -50,7 +50,7 @@ class ValuePart:
     stored: Any
     fields: dict[Any, Any] = field(default_factory=dict)
     """The unknown fields by name, or by position in a record that is stored as an array."""
-    inner: dict[Any, ValuePart] = field(default_factory=dict)
+    inner: dict[Any, DecodedPart] = field(default_factory=dict)
     held: dict[Any, Any] = field(default_factory=dict)
     """The objects in a record's fields, which a copy of the record shares."""
     is_opaque: bool = False
@@ -68,7 +68,7 @@ class ValuePart:
         fields = ChainMap(self.fields, *envelopes)
         return {name: item for name, item in fields.items() if str(name) not in self.removed}
 
-    def for_heir(self) -> ValuePart:
+    def for_heir(self) -> DecodedPart:
         """The part as a new record gets it."""
         fields = {name: item for name, item in self.fields.items() if str(name) not in self.removed}
         if fields and isinstance(self.stored, list):
@@ -78,23 +78,23 @@ class ValuePart:
 
 
 @dataclass(slots=True)
-class Draft:
+class RowWrite:
     """A row that is about to be written."""
 
     key: str
     codec: ValueCodec
     value: Any
     raw: bytes
-    gaps: Gaps
+    gaps: MissingFields
     """They are filled last, since the rows that were read have them too."""
-    before: ValuePart | None
+    before: DecodedPart | None
     """What the store has at the key."""
     displaced: list[Any]
     """The values that the run has overwritten at the key."""
     was_deleted: bool
 
 
-class _DoubtError(Exception):
+class _AmbiguousOwnerError(Exception):
     """Nobody can know whose some unknown fields are."""
 
 
@@ -116,13 +116,13 @@ class UnknownFields(msgspec.Struct, eq=False):
     """Whether it has left out the objects of a row, and so cannot `merge`."""
     _read: list[list[Any]] = []
     """The objects of each row.  A record without unknown fields is no heir either, if it was read."""
-    _parts: dict[int, ValuePart] = {}
+    _parts: dict[int, DecodedPart] = {}
     _in_opaque: set[int] = set()
     _references: Counter[int] | None = None
     _counted_rows: int = 0
     _counted_parts: int = 0
 
-    def read(self, value: Any, stored: bytes, known: bytes) -> tuple[list[Any] | None, ValuePart | None]:
+    def read(self, value: Any, stored: bytes, known: bytes) -> tuple[list[Any] | None, DecodedPart | None]:
         """Note a value before the method gets it.  Returns its objects, and its part if it has unknown fields."""
         part = None if stored == known else self.replaced(value, stored, known)
         if not (self.found or self.lists_all):
@@ -134,7 +134,7 @@ class UnknownFields(msgspec.Struct, eq=False):
             self._register(part)
         return objects, part
 
-    def replaced(self, value: Any, stored: bytes, known: bytes) -> ValuePart | None:
+    def replaced(self, value: Any, stored: bytes, known: bytes) -> DecodedPart | None:
         """The part of a value that is overwritten unseen, if it has unknown fields."""
         if stored == known:
             return None
@@ -145,7 +145,7 @@ class UnknownFields(msgspec.Struct, eq=False):
         self.found |= part.has_unknown
         return part if part.has_unknown else None
 
-    def merge(self, drafts: list[Draft], unchanged: Iterable[list[Any]]) -> Iterator[tuple[str, bytes]]:
+    def merge(self, drafts: list[RowWrite], unchanged: Iterable[list[Any]]) -> Iterator[tuple[str, bytes]]:
         """The keys and bytes to store.  `unchanged` has the objects of the other rows that still exist."""
         alive = {id(item) for objects in (*unchanged, *(parts_of(row.value) for row in drafts)) for item in objects}
         were_read = {id(item) for objects in self._read for item in objects}
@@ -169,9 +169,9 @@ class UnknownFields(msgspec.Struct, eq=False):
         self._counted_rows, self._counted_parts = len(self._read), len(self._parts)
         return self._references
 
-    def _note_removed(self, removed: dict[type, set[str]], drafts: list[Draft]) -> None:
+    def _note_removed(self, removed: dict[type, set[str]], drafts: list[RowWrite]) -> None:
         waiting = [*self._parts.values(), *(draft.before for draft in drafts if draft.before)]
-        seen: set[ValuePart] = set()
+        seen: set[DecodedPart] = set()
         while waiting:
             part = waiting.pop()
             if part.has_unknown and part not in seen:
@@ -179,7 +179,7 @@ class UnknownFields(msgspec.Struct, eq=False):
                 part.removed = next((removed[cls] for cls in type(part.value).__mro__ if cls in removed), part.removed)
                 waiting += part.inner.values()
 
-    def _register(self, part: ValuePart) -> None:
+    def _register(self, part: DecodedPart) -> None:
         if type(part.value) not in SCALARS and not isinstance(part.value, Envelope):
             first = self._parts.setdefault(id(part.value), part)
             if (first.has_unknown or part.has_unknown) and first.stored != part.stored:
@@ -189,10 +189,10 @@ class UnknownFields(msgspec.Struct, eq=False):
             self._register(inner)
 
 
-def _find(value: Any, known: Any, stored: Any) -> ValuePart:
+def _find(value: Any, known: Any, stored: Any) -> DecodedPart:
     """Lay a value beside its stored JSON."""
     value = unwrapped(value)
-    part = ValuePart(value, known, stored, held=members(value) if is_record(value) else {})
+    part = DecodedPart(value, known, stored, held=members(value) if is_record(value) else {})
     if type(known) is not type(stored) or not isinstance(known, dict | list):
         return part
     inner = children(value, known)
@@ -234,7 +234,7 @@ def _array_length(record: Any) -> int:
 class _Addition:
     """The unknown fields of `part` go to `tree`, the new JSON of `value`."""
 
-    part: ValuePart
+    part: DecodedPart
     value: Any
     tree: Any
 
@@ -242,15 +242,17 @@ class _Addition:
 class _Merge:
     """Finds the owners of unknown fields in the rows that a command writes."""
 
-    def __init__(self, parts: dict[int, ValuePart], in_opaque: set[int], were_read: set[int], alive: set[int]) -> None:
+    def __init__(
+        self, parts: dict[int, DecodedPart], in_opaque: set[int], were_read: set[int], alive: set[int]
+    ) -> None:
         self._parts, self._in_opaque, self._were_read, self._alive = parts, in_opaque, were_read, alive
-        self._inherited: set[ValuePart] = set()
-        self._new: list[tuple[Draft, Any, ValuePart | None]] = []
+        self._inherited: set[DecodedPart] = set()
+        self._new: list[tuple[RowWrite, Any, DecodedPart | None]] = []
         """The records that the method made, and the part that each inherits."""
-        self._unplaced: list[tuple[Draft, Any, Any]] = []
+        self._unplaced: list[tuple[RowWrite, Any, Any]] = []
         """Those that inherit nothing, each with its JSON."""
 
-    def plan(self, draft: Draft) -> tuple[Any, list[_Addition]]:
+    def plan(self, draft: RowWrite) -> tuple[Any, list[_Addition]]:
         """A row's new JSON, and what to add to it."""
         tree, additions = parse(draft.raw), list[_Addition]()
         before = draft.before
@@ -259,13 +261,13 @@ class _Merge:
                 before = self._parts.get(id(value))
         try:
             self._visit(draft, draft.value, tree, before, additions)
-        except _DoubtError as doubt:
+        except _AmbiguousOwnerError as doubt:
             raise _refusal(draft, str(doubt)) from None
         return tree, additions
 
     def refuse_stray_copies(self) -> None:
         """Raise TypeError if a new record may be a copy of a removed one, whose fields would be lost or swapped."""
-        gone: dict[tuple[type, Any, int], list[ValuePart]] = defaultdict(list)
+        gone: dict[tuple[type, Any, int], list[DecodedPart]] = defaultdict(list)
         for part in self._parts.values():
             if part.heritable_fields() and id(part.value) not in self._alive:
                 for name, item in part.held.items():
@@ -290,7 +292,7 @@ class _Merge:
 
     def refuse_moved_equals(self) -> None:
         """Raise TypeError if a new record equals one that had unknown fields elsewhere in the stored row."""
-        lost: dict[str, dict[tuple[type, bytes], ValuePart]] = {}
+        lost: dict[str, dict[tuple[type, bytes], DecodedPart]] = {}
         for draft, record, tree in self._unplaced:
             if draft.key not in lost:
                 orphans = () if draft.before is None else self._orphans(draft.before)
@@ -299,14 +301,16 @@ class _Merge:
                 why = f"a new {type(record).__name__} equals a record in another place that had {_listed(part)}"
                 raise _refusal(draft, f"{why}; {_IN_PLACE}")
 
-    def _orphans(self, part: ValuePart) -> Iterator[ValuePart]:
+    def _orphans(self, part: DecodedPart) -> Iterator[DecodedPart]:
         """The records whose unknown fields nothing has taken."""
         if part.heritable_fields() and part not in self._inherited and id(part.value) not in self._alive:
             yield part
         for inner in part.inner.values():
             yield from self._orphans(inner)
 
-    def _visit(self, draft: Draft, value: Any, tree: Any, before: ValuePart | None, additions: list[_Addition]) -> None:
+    def _visit(
+        self, draft: RowWrite, value: Any, tree: Any, before: DecodedPart | None, additions: list[_Addition]
+    ) -> None:
         value = unwrapped(value)
         part = self._part_for(value, before)
         if part is not None and part.is_opaque:
@@ -314,7 +318,7 @@ class _Merge:
                 additions.append(_Addition(part, value, tree))
                 return
             if tree:
-                raise _DoubtError(_opaque(value))
+                raise _AmbiguousOwnerError(_opaque(value))
         inner = children(value, tree) if isinstance(tree, dict | list) else None
         if inner is None:
             self._refuse_hidden(value)
@@ -335,7 +339,7 @@ class _Merge:
             self._refuse_hidden(value, shown, part)
 
     def _visit_omitted(
-        self, draft: Draft, value: Any, tree: Any, earlier: dict[Any, ValuePart], additions: list[_Addition]
+        self, draft: RowWrite, value: Any, tree: Any, earlier: dict[Any, DecodedPart], additions: list[_Addition]
     ) -> list[Any]:
         """A record that equals a default is written after all, if it has unknown fields.  Returns all such records."""
         left_out = omitted(value, tree) if isinstance(tree, dict) else {}
@@ -346,7 +350,7 @@ class _Merge:
                 tree[name] = inner
         return [item for item, _ in left_out.values()]
 
-    def _note_record(self, draft: Draft, record: Any, tree: Any, part: ValuePart | None) -> None:
+    def _note_record(self, draft: RowWrite, record: Any, tree: Any, part: DecodedPart | None) -> None:
         if id(record) not in self._were_read and not isinstance(record, Envelope):
             self._new.append((draft, record, part))
             if part is None:
@@ -354,7 +358,7 @@ class _Merge:
         if part is not None:
             self._inherited.add(part)
 
-    def _is_unchanged(self, value: Any, tree: Any, part: ValuePart) -> bool:
+    def _is_unchanged(self, value: Any, tree: Any, part: DecodedPart) -> bool:
         """Whether a value is the opaque part that was read, or a deep copy of it."""
         now, then = [id(item) for item in _records_in(value)], [id(item) for item in part.records]
         if isinstance(value, set | frozenset):
@@ -363,10 +367,10 @@ class _Merge:
             is_equal, has_its_records = tree == part.known, now == then
         return is_equal and (has_its_records or self._were_read.isdisjoint(now))
 
-    def _part_for(self, value: Any, before: ValuePart | None) -> ValuePart | None:
+    def _part_for(self, value: Any, before: DecodedPart | None) -> DecodedPart | None:
         """An object's own part, or else the one that it inherits."""
         if id(value) in self._in_opaque:
-            raise _DoubtError(_opaque(value))
+            raise _AmbiguousOwnerError(_opaque(value))
         if not isinstance(value, tuple | frozenset) or value:  # Python has only one empty tuple.
             if id(value) in self._parts:
                 return self._parts[id(value)]
@@ -379,22 +383,22 @@ class _Merge:
         if id(before.value) not in self._alive or _is_made_from(value, before):
             return before
         if before.heritable_fields() and _may_be_copy(value, before):
-            raise _DoubtError(
+            raise _AmbiguousOwnerError(
                 f"a new {type(value).__name__} may be a copy of the record that it has displaced; {_COPIED}"
             )
         return None  # The fields have moved away with their record.
 
-    def _refuse_hidden(self, value: Any, shown: Iterable[Any] = (), part: ValuePart | None = None) -> None:
-        """Raise _DoubtError if a serializer's output has no place for the unknown fields of a record in the value."""
+    def _refuse_hidden(self, value: Any, shown: Iterable[Any] = (), part: DecodedPart | None = None) -> None:
+        """Refuse a value if its serializer's output has no place for the unknown fields of a record in it."""
         if part is not None and any(inner.is_opaque for inner in part.inner.values()):
             return  # They are kept with the opaque part.
         reached = {id(item) for child in shown for item in parts_of(child)} | ({id(value)} if shown else set())
         for item in parts_of(value):
             hidden = self._parts.get(id(item))
             if id(item) in self._in_opaque and id(item) not in reached:
-                raise _DoubtError(_opaque(item))
+                raise _AmbiguousOwnerError(_opaque(item))
             if hidden is not None and (hidden.fields or hidden.heritable_fields()) and id(item) not in reached:
-                raise _DoubtError(
+                raise _AmbiguousOwnerError(
                     f"a serializer leaves no place for {_listed(hidden)} of {type(item).__name__}; run this command "
                     "with a release that knows those fields"
                 )
@@ -406,15 +410,15 @@ class _Merge:
         new = (inner for inner in parts_of(item) if id(inner) not in self._were_read)
         return any(collections or (is_record(inner) and not isinstance(inner, dict)) for inner in new)
 
-    def _has_orphans(self, part: ValuePart) -> bool:
+    def _has_orphans(self, part: DecodedPart) -> bool:
         """Whether a part has unknown fields, at any depth, whose record is gone."""
         if not part.has_unknown or id(part.value) in self._alive:
             return False
         return bool(part.heritable_fields()) or part.is_opaque or any(map(self._has_orphans, part.inner.values()))
 
     def _earlier_items(
-        self, value: Any, items: dict[Any, Any], tree: list[Any], part: ValuePart
-    ) -> dict[Any, ValuePart]:
+        self, value: Any, items: dict[Any, Any], tree: list[Any], part: DecodedPart
+    ) -> dict[Any, DecodedPart]:
         """The part that each new item of a list, tuple or set takes the place of."""
         old, items = part.inner, {place: unwrapped(item) for place, item in items.items()}
         present = {id(item) for item in items.values()}
@@ -444,7 +448,7 @@ class _Merge:
                 own = left.get(place)
                 likeness = -1 if own not in rivals else _likeness(tree[place], own)
                 if any(_likeness(tree[place], inner) >= likeness for inner in rivals if inner is not own):
-                    raise _DoubtError(
+                    raise _AmbiguousOwnerError(
                         "several items of a list were replaced together, so it is unclear which old item each one "
                         f"replaces; {_COPIED}"
                     )
@@ -455,40 +459,40 @@ class _Merge:
             taken = set(found.values())
             lost = {type(inner.value) for inner in gone.values() if inner not in taken and self._has_orphans(inner)}
             if any(type(items[place]) in lost for place in new if place not in found):
-                raise _DoubtError(
+                raise _AmbiguousOwnerError(
                     f"a new {type(value).__name__} has items that may be changed copies of the old items; {_IN_PLACE}"
                 )
         return found
 
 
-def _has_unknown_keys(part: ValuePart) -> bool:
+def _has_unknown_keys(part: DecodedPart) -> bool:
     """Whether a dict or a collection, at any depth, has something unknown that belongs to no record in it."""
     is_owner = part.is_opaque or (isinstance(part.value, dict) and bool(part.fields))
     return is_owner or any(map(_has_unknown_keys, part.inner.values()))
 
 
 def _pair_equal(
-    new: dict[Any, tuple[Any, Any]], gone: dict[Any, ValuePart], keeps_places: bool
-) -> dict[Any, ValuePart]:
+    new: dict[Any, tuple[Any, Any]], gone: dict[Any, DecodedPart], keeps_places: bool
+) -> dict[Any, DecodedPart]:
     """Pair new items with the equal ones that are gone, as after a deep copy."""
-    old: dict[tuple[type, bytes], list[ValuePart]] = defaultdict(list)
+    old: dict[tuple[type, bytes], list[DecodedPart]] = defaultdict(list)
     for part in gone.values():
         old[type(part.value), content_of(part.value, part.known)].append(part)
     places: dict[tuple[type, bytes], list[Any]] = defaultdict(list)
     for place, (item, tree) in new.items():
         places[type(item), content_of(item, tree)].append(place)
-    found: dict[Any, ValuePart] = {}
+    found: dict[Any, DecodedPart] = {}
     for content, heirs in places.items():
         parts = old.get(content, [])
         stay = keeps_places and [gone.get(place) for place in heirs] == parts
         differ = len(heirs) > len(parts) or any(part.stored != parts[0].stored for part in parts)
         if differ and not stay and any(part.has_unknown for part in parts):
-            raise _DoubtError(f"items that look alike were replaced by copies; {_COPIED}")
+            raise _AmbiguousOwnerError(f"items that look alike were replaced by copies; {_COPIED}")
         found.update(zip(heirs, parts, strict=False))
     return found
 
 
-def _likeness(tree: Any, part: ValuePart | None) -> int:
+def _likeness(tree: Any, part: DecodedPart | None) -> int:
     """The number of fields in which a new item equals an old one."""
     known = None if part is None else part.known
     if isinstance(tree, dict) and isinstance(known, dict):
@@ -498,17 +502,17 @@ def _likeness(tree: Any, part: ValuePart | None) -> int:
     return 0
 
 
-def _shared(record: Any, part: ValuePart) -> list[Any]:
+def _shared(record: Any, part: DecodedPart) -> list[Any]:
     """The objects that a new record shares with an old one, as after `replace`, `evolve` or `model_copy`."""
     return [item for name, item in members(record).items() if name in part.held and item is part.held[name]]
 
 
-def _is_made_from(record: Any, part: ValuePart) -> bool:
+def _is_made_from(record: Any, part: DecodedPart) -> bool:
     """Whether a new record holds an object that it can only have from the old one."""
     return any(_is_telling(item, record) and not _is_interned(item) for item in _shared(record, part))
 
 
-def _may_be_copy(record: Any, part: ValuePart) -> bool:
+def _may_be_copy(record: Any, part: DecodedPart) -> bool:
     """Whether a record may be a copy. Shared small numbers and letters count only if at most one field differs."""
     shared = _shared(record, part)
     return _is_made_from(record, part) or (
@@ -529,7 +533,7 @@ def _is_interned(item: Any) -> bool:
     return -5 <= item <= 256 if isinstance(item, int) else isinstance(item, str | bytes) and len(item) == 1
 
 
-def _checked(draft: Draft, tree: Any, additions: list[_Addition]) -> bytes:
+def _checked(draft: RowWrite, tree: Any, additions: list[_Addition]) -> bytes:
     """The row with its unknown fields.  Raises TypeError unless these bytes read back as the value."""
     whole = draft.codec.fill(draft.value, draft.raw, draft.gaps) if draft.gaps else draft.raw
     if not additions:
@@ -588,7 +592,7 @@ def _fill(addition: _Addition, original: Any, keeps: Callable[[tuple[type, Any]]
         tree.extend((*values[len(values) - missing :], *fields.values()))
 
 
-def _has_same_classes(draft: Draft, raw: bytes) -> bool:
+def _has_same_classes(draft: RowWrite, raw: bytes) -> bool:
     """False if a field makes the row unreadable, or makes a union choose another member."""
     try:
         back = draft.codec.decode(draft.codec.with_stored_names(raw), draft.key)
@@ -597,7 +601,7 @@ def _has_same_classes(draft: Draft, raw: bytes) -> bool:
     return Counter(map(type, _records_in([back]))) == Counter(map(type, _records_in([draft.value])))
 
 
-def _was_used(part: ValuePart, name: Any) -> bool:
+def _was_used(part: DecodedPart, name: Any) -> bool:
     """Whether a record would have been read differently without a stored field."""
     if not isinstance(part.stored, dict) or isinstance(part.value, dict):
         return False
@@ -605,7 +609,7 @@ def _was_used(part: ValuePart, name: Any) -> bool:
     return read_as(type(part.value), without) != read_as(type(part.value), part.stored)
 
 
-def _listed(part: ValuePart) -> str:
+def _listed(part: DecodedPart) -> str:
     return (
         f"{', '.join(map(repr, part.heritable_fields() or part.fields)):.80}"
         if isinstance(part.stored, dict)
@@ -620,5 +624,5 @@ def _opaque(value: Any) -> str:
     )
 
 
-def _refusal(draft: Draft, why: str) -> TypeError:
+def _refusal(draft: RowWrite, why: str) -> TypeError:
     return TypeError(f"{draft.codec.label} cannot keep the unknown fields of {draft.key!r}: {why}")

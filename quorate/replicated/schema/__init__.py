@@ -8,12 +8,12 @@ changes that default to `Role.ADMIN.value`. Its first call goes like this:
 3. store_check.py fetches the list of earlier releases (registry.py). None has this digest, so this is no restart.
 4. compatibility.py compares the class with the second release, and finds a *risk*: the default "user" became "admin",
    which matters if a row lacks `role`.
-5. store_check.py reads the table in all instances, and asks that of each row (row_tests.py). The row {"name": "Ann"}
-   lacks the field, so the call raises HarmfulChange.
+5. store_check.py reads the table in all instances, and asks that of each row (row_predicates.py). The row
+   {"name": "Ann"} lacks the field, so the call raises HarmfulChange.
 6. The user runs `change_rows` in the second release. The gate's next check finds no such row, adds the third release
    to the registry, and opens.
 
-`check_shape` runs step 4 too (rehearsal.py), with a committed file in place of the registry and sample rows in place
+`check_shape` runs step 4 too (dry_run.py), with a committed file in place of the registry and sample rows in place
 of the table (shape_file.py, samples/). That is why it gives the same ids.
 
 The other files describe or compare one aspect of a class:

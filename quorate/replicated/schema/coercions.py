@@ -12,9 +12,9 @@ from typing import Any, Final, TypeAlias, get_origin
 
 import msgspec.inspect
 
-from quorate.replicated.encoding.shapes import Describer, Renames
+from quorate.replicated.encoding.shapes import Renames, ShapeBuilder
 
-ShapeNote: TypeAlias = tuple[str, str, str]
+CoercionNote: TypeAlias = tuple[str, str, str]
 """A field of the class, a place in it, and how that is read.
 
 The place is KEY, ROW, or the stored name of a record's field at any depth.
@@ -96,7 +96,7 @@ def _converted(place: str, schema: Mapping[str, Any] | None = None) -> list[tupl
     return [(place, CONVERTED), (place, schema_note(schema or {}))]
 
 
-def leeway_of(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Renames = ()) -> set[ShapeNote]:
+def coercions_of(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Renames = ()) -> set[CoercionNote]:
     """The notes of fields, each given as its kind and its annotations."""
     notes = {
         (field, *note)
@@ -112,9 +112,9 @@ def leeway_of(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Rename
 
 
 def _has_own_defaults(field: str, annotation: Any) -> bool:
-    describer = Describer()
-    describer.type_of(annotation, field)
-    return any(_may_replace_defaults(get_origin(record) or record) for record, _ in describer.names)
+    builder = ShapeBuilder()
+    builder.type_of(annotation, field)
+    return any(_may_replace_defaults(get_origin(record) or record) for record, _ in builder.names)
 
 
 def _may_replace_defaults(cls: Any) -> bool:
@@ -135,11 +135,11 @@ def _may_replace_defaults(cls: Any) -> bool:
     )
 
 
-def _of_renames(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Renames) -> Iterator[ShapeNote]:
+def _of_renames(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Renames) -> Iterator[CoercionNote]:
     for field, (_, types) in fields.items():
-        describer = Describer()
-        describer.type_of(types[-1], field)
-        records = [annotation for annotation, _ in describer.names]
+        builder = ShapeBuilder()
+        builder.type_of(types[-1], field)
+        records = [annotation for annotation, _ in builder.names]
         for record, names in renames:
             if record in records:
                 yield from ((field, stored, OWN_NAME + own) for own, stored in names.items())

@@ -25,12 +25,12 @@ SHORT_DIGEST: Final = 4
 _DIGEST: Final = re.compile("<digest ([0-9a-f]+)>")
 
 
-def concealed(tree: Any, is_public: Callable[[Any], bool], digits: int) -> Any:
+def redacted(tree: Any, is_public: Callable[[Any], bool], digits: int) -> Any:
     """A tree with digests in place of the keys and values that are not public."""
     if isinstance(tree, dict):
-        return {concealed(key, is_public, digits): concealed(item, is_public, digits) for key, item in tree.items()}
+        return {redacted(key, is_public, digits): redacted(item, is_public, digits) for key, item in tree.items()}
     if isinstance(tree, list):
-        return [concealed(item, is_public, digits) for item in tree]
+        return [redacted(item, is_public, digits) for item in tree]
     if tree == COMPUTED or (not _is_digest(tree) and is_public(tree)):
         return tree
     return digest_of(tree, digits)

@@ -19,10 +19,10 @@ from typing import Any, Final, get_origin
 import attrs
 import msgspec
 
-from quorate.replicated.encoding.alignment import children, is_record, members
-from quorate.replicated.encoding.shapes import Describer, Renames
+from quorate.replicated.encoding.json_trees import children, is_record, members
+from quorate.replicated.encoding.shapes import Renames, ShapeBuilder
 from quorate.replicated.encoding.values import COLLECTIONS, SCALARS, nested, to_json
-from quorate.replicated.schema.default_values import COMPUTED, LONG_DIGEST, concealed, digest_of, in_order, is_same
+from quorate.replicated.schema.default_values import COMPUTED, LONG_DIGEST, digest_of, in_order, is_same, redacted
 from quorate.replicated.schema.source_files import SourceFiles
 
 _DEFAULT_BYTES_MAX: Final = 1_000
@@ -59,7 +59,7 @@ class Defaults:
 
     def __init__(
         self,
-        described: Describer,
+        described: ShapeBuilder,
         renames: Renames,
         plain: Mapping[str, Any],
         varying: Collection[str],
@@ -123,7 +123,7 @@ class Defaults:
         trees = self._called_once | self.known
         for place in trees:
             if "." not in place:
-                trees[place] = concealed(trees[place], self.is_public, LONG_DIGEST)
+                trees[place] = redacted(trees[place], self.is_public, LONG_DIGEST)
         return trees
 
     def is_public(self, leaf: Any) -> bool:
@@ -250,7 +250,7 @@ def _scalars_in(value: Any) -> Iterator[Any]:
             yield from holder
 
 
-def _in_records(described: Describer, renames: Renames) -> Iterator[tuple[str, Any, Any]]:
+def _in_records(described: ShapeBuilder, renames: Renames) -> Iterator[tuple[str, Any, Any]]:
     """The place, the default and the factory of each field of a record that has one of the two."""
     for annotation, name in described.names:
         cls, record = class_of(annotation), described.records[name]

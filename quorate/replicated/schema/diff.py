@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from quorate.replicated.encoding.shapes import ANY, Record, Shape, Type
+from quorate.replicated.encoding.shapes import ANY, RecordShape, Shape, Type
 
 _TEXTS: Final = ("UUID", "date", "datetime", "time", "timedelta", "Decimal", "EmailStr")
 _ALSO_READS: Final = {
@@ -38,7 +38,7 @@ class Harm(StrEnum):
     MISSPELLED = "drops nothing"
 
 
-class Finding(NamedTuple):
+class SchemaFinding(NamedTuple):
     """One harm of one change."""
 
     path: str
@@ -108,11 +108,11 @@ class Place(NamedTuple):
         return self.field if self.record else ""
 
 
-def compare(old: Shape, new: Shape) -> list[Finding]:
+def compare(old: Shape, new: Shape) -> list[SchemaFinding]:
     """The harms of going from one shape to another."""
     found = []
     if old.name != new.name:
-        found.append(Finding("name", Harm.HIDES, f"{old.name!r} became {new.name!r}", f'keep name="{old.name}"'))
+        found.append(SchemaFinding("name", Harm.HIDES, f"{old.name!r} became {new.name!r}", f'keep name="{old.name}"'))
     for name in sorted(old.fields):
         if name in new.fields:
             found += _field_changes(old, new, name)
@@ -120,7 +120,7 @@ def compare(old: Shape, new: Shape) -> list[Finding]:
             heirs = [one for one in new.fields.keys() - old.fields if str(new.fields[one]) == str(old.fields[name])]
             heir = heirs[0] if len(heirs) == 1 else "NEW_NAME"
             advice = f'if you renamed it, add stored_as={{"{heir}": "{name}"}}; {IF_REMOVED}'
-            found.append(Finding(name, Harm.HIDES, "the field is gone", advice, is_removal=True))
+            found.append(SchemaFinding(name, Harm.HIDES, "the field is gone", advice, is_removal=True))
     return [*dict.fromkeys(found)]
 
 
@@ -167,7 +167,7 @@ def _paired_records(old: Shape, new: Shape, field: str) -> dict[tuple[str, str],
     return check.seen
 
 
-def misspelled_drops(old: Shape, new: Shape, removed: list[str]) -> Iterator[Finding]:
+def misspelled_drops(old: Shape, new: Shape, removed: list[str]) -> Iterator[SchemaFinding]:
     """The newly dropped names that no field has had, but that resemble one.  removed: the paths of earlier fields.
 
     A name that resembles none passes, since its field may have gone before the first shape was saved.
@@ -182,16 +182,16 @@ def misspelled_drops(old: Shape, new: Shape, removed: list[str]) -> Iterator[Fin
         candidates = [one for one in known if outer + dot + one not in new.dropped]
         if name not in known and (close := get_close_matches(name, candidates, 1, cutoff=0.75)):
             advice = f'did you mean "{outer}{dot}{close[0]}"?'
-            yield Finding(path, Harm.MISSPELLED, "the file has never had this field", advice)
+            yield SchemaFinding(path, Harm.MISSPELLED, "the file has never had this field", advice)
 
 
-def _field_changes(old: Shape, new: Shape, name: str) -> Iterator[Finding]:
+def _field_changes(old: Shape, new: Shape, name: str) -> Iterator[SchemaFinding]:
     before, after = old.fields[name], new.fields[name]
     # A counter is stored as a plain int is.
     if before.kind != after.kind and {before.kind, after.kind} != {"value", "Counter"}:
-        yield Finding(name, Harm.HIDES, f"{before} became {after}", MIGRATE)
+        yield SchemaFinding(name, Harm.HIDES, f"{before} became {after}", MIGRATE)
     elif before.kind == "Table" and _key_form(before.of[0]) != _key_form(after.of[0]):
-        yield Finding(name, Harm.HIDES, f"its key {before.of[0]} became {after.of[0]}", MIGRATE)
+        yield SchemaFinding(name, Harm.HIDES, f"its key {before.of[0]} became {after.of[0]}", MIGRATE)
     else:
         for reading in (_ReadCheck(old, new, name, Harm.UNREADABLE), _ReadCheck(new, old, name, Harm.ROLLBACK)):
             yield from reading.findings()
@@ -218,12 +218,12 @@ class _ReadCheck:
         self._dropped = reader.dropped_in(field)
         self.seen: dict[tuple[str, str], str] = {}
 
-    def findings(self) -> Iterator[Finding]:
+    def findings(self) -> Iterator[SchemaFinding]:
         field = self._field
         for written, read in zip(self._writer.fields[field].of, self._reader.fields[field].of, strict=False):
             yield from self._values(written, read, field)
 
-    def _values(self, written: Type, read: Type, path: str) -> Iterator[Finding]:
+    def _values(self, written: Type, read: Type, path: str) -> Iterator[SchemaFinding]:
         if ANY in read.options():
             return
         for option in written.options():
@@ -233,7 +233,7 @@ class _ReadCheck:
             else:
                 yield self._misfit(option, written, read, path)
 
-    def _misfit(self, option: Type, written: Type, read: Type, path: str) -> Finding:
+    def _misfit(self, option: Type, written: Type, read: Type, path: str) -> SchemaFinding:
         if option.kind in ("member", "record") and any(one.kind == option.kind for one in read.options()):
             what = f"the member {option}"
             if option.kind == "record":
@@ -241,8 +241,8 @@ class _ReadCheck:
                 form = "record" if record.positions is None else "array"
                 what = f"the {form} of {', '.join(sorted(record.tags().values() or record.fields))}"
             if self._is_upgrade:
-                return Finding(path, self._harm, f"{what} is gone", "keep it until no stored row uses it")
-            return Finding(path, self._harm, f"{what} is new", _TWO_RELEASES)
+                return SchemaFinding(path, self._harm, f"{what} is gone", "keep it until no stored row uses it")
+            return SchemaFinding(path, self._harm, f"{what} is new", _TWO_RELEASES)
         if self._is_upgrade:
             # Bytes are stored as text, so each of the two may be read as the other.
             reads_bytes = any(one.kind == "bytes" for one in read.options())
@@ -250,9 +250,9 @@ class _ReadCheck:
             # If the old type takes the new values too, as when `int | None` becomes `int`, the field can stay.
             is_narrower = all(_is_kind_read(new, written.options()) for new in read.options())
             advice = repair_advice(self._reader.fields[self._field].kind) if is_narrower and not is_silent else MIGRATE
-            return Finding(path, self._harm, f"{written} became {read}", advice, is_silent=is_silent)
+            return SchemaFinding(path, self._harm, f"{written} became {read}", advice, is_silent=is_silent)
         is_wider = all(_is_kind_read(old, written.options()) for old in read.options())
-        return Finding(path, self._harm, f"{read} became {written}", _TWO_RELEASES if is_wider else MIGRATE)
+        return SchemaFinding(path, self._harm, f"{read} became {written}", _TWO_RELEASES if is_wider else MIGRATE)
 
     def _can_read(self, written: Type, read: Type) -> bool:
         """Whether two types fit, whatever their parts are."""
@@ -277,7 +277,7 @@ class _ReadCheck:
         same = sum(str(one) == str(theirs.get(name)) for name, one in mine.items())
         return 1, len(mine.keys() & theirs), same, -len(theirs), written == read
 
-    def _parts(self, written: Type, read: Type, path: str) -> Iterator[Finding]:
+    def _parts(self, written: Type, read: Type, path: str) -> Iterator[SchemaFinding]:
         if read.kind == "record":
             if (written.name, read.name) not in self.seen:
                 self.seen[written.name, read.name] = path
@@ -288,16 +288,16 @@ class _ReadCheck:
         else:
             if self._is_upgrade and read.kind == "set" != written.kind:
                 change = f"{written} became a set, which has no order or repeats"
-                yield Finding(path, Harm.HIDES, change, MIGRATE, is_silent=True)
+                yield SchemaFinding(path, Harm.HIDES, change, MIGRATE, is_silent=True)
             for at, one in enumerate(written.of):
                 yield from self._values(one, read.of[min(at, len(read.of) - 1)], path)
 
-    def _records(self, written: Record, reader: str, path: str) -> Iterator[Finding]:
+    def _records(self, written: RecordShape, reader: str, path: str) -> Iterator[SchemaFinding]:
         read = self._reader.records[reader]
         for at, name in enumerate(written.positions or ()):
             if self._is_upgrade and (place := read.place_of(name)) not in (name, str(at)):
                 change = f"{name} has moved to position {place}"
-                yield Finding(
+                yield SchemaFinding(
                     f"{path}.{at}",
                     Harm.HIDES,
                     change,
@@ -310,12 +310,16 @@ class _ReadCheck:
                 yield from self._unknown(written, read, path, name, is_dropped=(reader, name) in self._dropped)
         for name in read.required:
             if self._is_upgrade and name not in written.required:
-                yield Finding(f"{path}.{name}", self._harm, "they may lack this required field", "give it a default")
+                yield SchemaFinding(
+                    f"{path}.{name}", self._harm, "they may lack this required field", "give it a default"
+                )
             elif name not in written.fields:
                 advice = "first ship a release that gives the field a default, and only then a release that removes it"
-                yield Finding(f"{path}.{name}", self._harm, "old code requires this field", advice)
+                yield SchemaFinding(f"{path}.{name}", self._harm, "old code requires this field", advice)
 
-    def _unknown(self, written: Record, read: Record, outer: str, name: str, *, is_dropped: bool) -> Iterator[Finding]:
+    def _unknown(
+        self, written: RecordShape, read: RecordShape, outer: str, name: str, *, is_dropped: bool
+    ) -> Iterator[SchemaFinding]:
         path = f"{outer}.{name}"
         if self._is_upgrade:
             if not is_dropped:
@@ -325,14 +329,18 @@ class _ReadCheck:
                     advice = f'if you removed it, add dropped=["{path}"], because its record forbids unknown fields'
                 if heir := heir_of(name, written, read):
                     advice = f'if you renamed it, add stored_as={{"{outer}.{heir}": "{name}"}}; {advice}'
-                yield Finding(path, harm, "the field is gone, and its values stay stored", advice, is_removal=True)
+                yield SchemaFinding(
+                    path, harm, "the field is gone, and its values stay stored", advice, is_removal=True
+                )
         elif is_dropped:
-            yield Finding(path, self._harm, "old code drops this field", "choose another name")
+            yield SchemaFinding(path, self._harm, "old code drops this field", "choose another name")
         elif read.forbids_unknown:
-            yield Finding(path, self._harm, "old code forbids unknown fields here", "put the value in a new table")
+            yield SchemaFinding(
+                path, self._harm, "old code forbids unknown fields here", "put the value in a new table"
+            )
 
 
-def heir_of(name: str, old: Record, new: Record) -> str | None:
+def heir_of(name: str, old: RecordShape, new: RecordShape) -> str | None:
     """The likely new name of a field that is gone; "NEW_NAME" if that is unclear; None if no new field is similar."""
     kind, added = str(old.fields[name]), sorted(new.fields.keys() - old.fields)
     heirs = [one for one in added if str(new.fields[one]) == kind]

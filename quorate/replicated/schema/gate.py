@@ -177,7 +177,7 @@ class SchemaUnchecked(BaseException):
         self.gate = gate
 
 
-class _OfClient:
+class _ClientGates:
     """The gates of one client."""
 
     def __init__(self) -> None:
@@ -186,13 +186,13 @@ class _OfClient:
         self.plainly_fitting: set[ClassSchema] = set()
 
 
-_clients: Final[WeakKeyDictionary[Client, _OfClient]] = WeakKeyDictionary()
+_clients: Final[WeakKeyDictionary[Client, _ClientGates]] = WeakKeyDictionary()
 DECLARED: Final[WeakSet[ClassSchema]] = WeakSet()
 """The classes of this process that have a name."""
 
 
-def _of(client: Client) -> _OfClient:
-    return _clients.get(client) or _clients.setdefault(client, _OfClient())
+def _of(client: Client) -> _ClientGates:
+    return _clients.get(client) or _clients.setdefault(client, _ClientGates())
 
 
 def schema_gate_of(client: Client, declared: ClassSchema, prefix: str) -> SchemaGate:

@@ -10,21 +10,21 @@ from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
 
 from quorate.replicated.encoding.index_layout import IndexLayout
-from quorate.replicated.schema.diff import Finding, Harm
+from quorate.replicated.schema.diff import Harm, SchemaFinding
 
 
-def unenforced_in(table: str, row_type: Any, layouts: Iterable[IndexLayout]) -> Iterator[Finding]:
+def unenforced_in(table: str, row_type: Any, layouts: Iterable[IndexLayout]) -> Iterator[SchemaFinding]:
     """A finding for each unique value that Quorate ignores or cannot enforce."""
     unique = {one.names: one for one in layouts if one.is_unique}
     for names in dict.fromkeys(_unique_in_sql(row_type)):
         if not any({*declared} <= {*names} for declared in unique):
             advice = f"declare it with Table(unique={[names[0] if len(names) == 1 else names]})"
-            yield Finding(f"{table}.{'+'.join(names)}", Harm.UNENFORCED, "it is unique only for SQL", advice)
+            yield SchemaFinding(f"{table}.{'+'.join(names)}", Harm.UNENFORCED, "it is unique only for SQL", advice)
     for names, layout in unique.items():
         if not layout.is_enforceable:
             change = "the servers cannot index the form in which it is stored"
             advice = "copy the value into a plain field, and make that field unique instead"
-            yield Finding(f"{table}.{'+'.join(names)}", Harm.UNENFORCED, change, advice)
+            yield SchemaFinding(f"{table}.{'+'.join(names)}", Harm.UNENFORCED, change, advice)
 
 
 def _unique_in_sql(row_type: Any) -> Iterator[tuple[str, ...]]:

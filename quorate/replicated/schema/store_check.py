@@ -21,7 +21,7 @@ from quorate.replicated.calls.links import IndexUnready, decoded
 from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.schema.class_schema import ClassSchema
 from quorate.replicated.schema.compatibility import CompatibilityCheck, SchemaRisk, still_unique
-from quorate.replicated.schema.diff import Finding
+from quorate.replicated.schema.diff import SchemaFinding
 from quorate.replicated.schema.registry import Registry, SchemaVersion, parts_of
 from quorate.replicated.transactions.index_reads import StoredIndex, stored_index
 from quorate.replicated.transactions.transaction import prefix_end
@@ -154,7 +154,7 @@ class StoreCheck:
     def _refusal(self, why: str) -> HarmfulChange:
         return HarmfulChange(f"this version of {self._declared.entry.by} is refused, because {why}")
 
-    async def _new_unenforced(self, entries: list[SchemaVersion]) -> dict[Finding, str]:
+    async def _new_unenforced(self, entries: list[SchemaVersion]) -> dict[SchemaFinding, str]:
         """A version of 0.10.0 has not noted them, and rows without any shape may be of any version."""
 
         def has_had(entry: SchemaVersion, path: str) -> bool:
@@ -171,7 +171,7 @@ class StoreCheck:
 
     # --- reading rows -------------------------------------------------------------------------------------------------
 
-    async def _confirmed(self, risks: list[SchemaRisk]) -> dict[Finding, str]:
+    async def _confirmed(self, risks: list[SchemaRisk]) -> dict[SchemaFinding, str]:
         """The findings that the stored data bears out, each with an example."""
         found = {risk.finding: "" for risk in risks if not risk.field}
         shown = await self._shown_by_values([risk for risk in risks if risk.is_shown_by])
@@ -246,7 +246,7 @@ class StoreCheck:
         """Those that have rows."""
         return [*{path.table: path async for _, path, _ in self._values(()) if path.is_row}.values()]
 
-    async def _left_marks(self, removed: list[str]) -> dict[Finding, str]:
+    async def _left_marks(self, removed: list[str]) -> dict[SchemaFinding, str]:
         """The removed fields that are still in a unique index, each with the key of such an index."""
         fields = sorted({path.partition(".")[0] for path in removed})
         if not fields:
@@ -255,7 +255,7 @@ class StoreCheck:
         # The rule of a class holds in tables that have no rows yet too.
         if self._scope == class_prefix(self._prefix):
             folders |= {f"{self._scope}{RULES}{field}/": field for field in fields}
-        found: dict[Finding, str] = {}
+        found: dict[SchemaFinding, str] = {}
         for some in _in_parts([*folders], _INDEXES_AT_ONCE):
             pages = [(folder, prefix_end(folder), False, _PAGE_ROWS) for folder in some]
             for folder, (rows, _) in zip(some, (await self._fetch(Fetch([], pages, []))).pages, strict=True):

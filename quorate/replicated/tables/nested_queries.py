@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
-from quorate.replicated.encoding.alignment import is_dump_of, parse
+from quorate.replicated.encoding.json_trees import is_dump_of, parse
 from quorate.replicated.encoding.values import SCALARS, nested, to_json
 from quorate.replicated.tables.rows import ABSENT, Rows
 

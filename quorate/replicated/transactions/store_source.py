@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import islice
 
-from quorate.replicated.encoding.index_layout import Scanned
+from quorate.replicated.encoding.index_layout import ScannedDefinition
 from quorate.replicated.transactions.index_reads import StoredIndex, definition_put
 from quorate.replicated.transactions.transaction import Transaction, encode_commit, prefix_end
 from quorate.results import result_of
@@ -80,7 +80,7 @@ class StoreSource:
 
     def build_if_large(self, index: StoredIndex) -> None:
         """Build an index that is not defined yet, unless its table is small or servers cannot keep it."""
-        is_lacking = type(index.definition) is not Scanned and self.get(index.key) is None
+        is_lacking = type(index.definition) is not ScannedDefinition and self.get(index.key) is None
         if is_lacking and self.count(index.table, prefix_end(index.table)) > AT_ONCE_ROWS:
             self._ask(index, encode(index.probe()))
 

@@ -20,7 +20,7 @@ from web import tasks
 
 from quorate import NoLeader, Replicated, TooLarge, command, hosted
 from quorate.django.models import OutboxTask
-from quorate.django.outbox import Outbox, _Pause
+from quorate.django.outbox import SqlOutbox, _Pause
 from quorate.django.task_store import Tasks
 from quorate.django.tasks import TaskBackend
 from tests.support.waiting import wait_until
@@ -263,7 +263,7 @@ class Commits(TransactionTestCase):
             note.enqueue(1)
             transaction.commit()
         with connection.execute_wrapper(refuse_writes), pytest.raises(OperationalError):
-            Outbox("default", 60).sweep("default", "default")
+            SqlOutbox("default", 60).sweep("default", "default")
         assert rows_of("rows") == 0
 
     def test_a_task_that_the_store_would_refuse_is_refused_before_the_commit(self):

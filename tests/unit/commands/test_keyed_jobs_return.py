@@ -8,10 +8,10 @@ import pytest
 
 from commands.exports.checked_file import CheckedFile
 from commands.exports.command import _BackupRows
-from commands.exports.importer import Importer, Options
-from commands.exports.lines import Line
+from commands.exports.import_client import ImportClient
+from commands.exports.importer import Importer, ImportOptions
+from commands.exports.lines import FileRow
 from commands.exports.rows import ExportRow, Shapes
-from commands.exports.store import Store
 from commands.restore import batches as restore_batches
 from quorate.memory import memory_of
 from quorate.testing import MemoryClient
@@ -37,10 +37,10 @@ def rows_of(client):
 
 
 def import_jobs(client, rows):
-    options = Options(overwrite=False, jobs=True, unreadable=False, not_unique=(), dry_run=False)
+    options = ImportOptions(overwrite=False, jobs=True, unreadable=False, not_unique=(), dry_run=False)
     with closing(CheckedFile()) as file:
-        file.add(Line(number, row, False) for number, row in enumerate(rows))
-        importer = Importer(Store(client, None), file, Shapes(), options)
+        file.add(FileRow(number, row, False) for number, row in enumerate(rows))
+        importer = Importer(ImportClient(client, None), file, Shapes(), options)
         importer.run()
     return importer.counts
 

@@ -17,7 +17,7 @@ from quorate.memory import memory_of
 from quorate.replicated.classes import schema_of
 from quorate.replicated.encoding.shapes import describe
 from quorate.replicated.encoding.values import to_json
-from quorate.replicated.schema.coercions import leeway_of
+from quorate.replicated.schema.coercions import coercions_of
 from quorate.testing import MemoryClient
 from tests.support.pages import commands, programs
 
@@ -39,7 +39,7 @@ def client(play):
 
 def store_shapes(client, *keys, row=Item):
     versions = [{"rows": ("Table", (key, row))} for key in keys]
-    entries = [{"by": "Shop", "shape": describe("shop", one, ()), "leeway": leeway_of(one)} for one in versions]
+    entries = [{"by": "Shop", "shape": describe("shop", one, ()), "leeway": coercions_of(one)} for one in versions]
     client.kv.put("replicated/~shape.shop", to_json(entries))
 
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from commands.local_cluster import Process, identify
+from commands.local_cluster import ProcessIdentity, identify
 from tests.support.waiting import DEADLINE_S
 
 
@@ -54,7 +54,7 @@ def test_another_process_of_the_same_id_is_left_alone(child: subprocess.Popen[by
     """The kernel gives process ids out again: one that started at another time is somebody else."""
     recorded = identify(child.pid)
     assert recorded is not None
-    somebody_else = Process(child.pid, "an earlier boot:1")
+    somebody_else = ProcessIdentity(child.pid, "an earlier boot:1")
 
     assert somebody_else.state == "stopped"
     assert somebody_else.send_signal(signal.SIGKILL) is False

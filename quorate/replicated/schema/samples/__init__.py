@@ -5,6 +5,6 @@
 - writer.py: finds rows that a class takes, and has it write them
 - candidates.py: the values that are tried for each type
 - meanings.py: what a row means, in a form that outlives its class
-- digests.py: keeps computed defaults, which may be secrets, out of the file
+- redaction.py: keeps computed defaults, which may be secrets, out of the file
 - trees.py: compares and patches decoded JSON
 """

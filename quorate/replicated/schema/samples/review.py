@@ -1,7 +1,7 @@
 """Reads the samples of earlier versions with the new class, and says what differs.
 
 Take a record that began with the field `name`. Its second version added `plan: str = "free"`, and the new class changes
-that default to "paid". The sample of the first version goes through the stages of `Review.run` like this:
+that default to "paid". The sample of the first version goes through the stages of `SampleReview.run` like this:
 
 1. The file has the row {"name": "Ann"}, with the meaning {"name": "Ann", "plan": "free"}.
 2. `_write_samples` has the new class write a sample of its own: {"name": "Ann", "plan": "Ann"}.
@@ -23,10 +23,9 @@ from typing import Any, Final, NamedTuple
 from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.encoding.shapes import Shape, Type
 from quorate.replicated.encoding.values import ValueCodec, to_json
-from quorate.replicated.schema.diff import Finding, Harm
+from quorate.replicated.schema.diff import Harm, SchemaFinding
 from quorate.replicated.schema.samples.candidates import Candidates
-from quorate.replicated.schema.samples.digests import Redactor, has_digests, revealed
-from quorate.replicated.schema.samples.history import History, Sample, Version, pack, unpack
+from quorate.replicated.schema.samples.history import Sample, SampleHistory, Version, pack, unpack
 from quorate.replicated.schema.samples.meanings import (
     VARIES,
     is_literal,
@@ -37,8 +36,9 @@ from quorate.replicated.schema.samples.meanings import (
     sort_key,
     without_name,
 )
+from quorate.replicated.schema.samples.redaction import Redactor, has_digests, revealed
 from quorate.replicated.schema.samples.trees import ABSENT, TreePath, children, diff, get, leaves, patched, put, text_of
-from quorate.replicated.schema.samples.writer import Writer, refusal
+from quorate.replicated.schema.samples.writer import SampleWriter, refusal
 
 _EXAMPLES: Final = 3
 _KEEP_VALUES: Final = "give each member the value that it had"
@@ -50,7 +50,7 @@ _REINDEX: Final = "save all rows again with change_rows before you rely on the i
 _MAKE_DISTINCT: Final = "first give the rows distinct values, or None, with change_rows"
 
 
-class Subject(NamedTuple):
+class SampledField(NamedTuple):
     """What has samples: the values of a field of the class, or the keys of a table.  part: its place in `Type.of`."""
 
     field: str
@@ -79,10 +79,10 @@ class _Reading(NamedTuple):
     now: Sample
 
 
-class Review:
+class SampleReview:
     """Reviews one subject.  told: what the comparison of the shapes has found, which is not said again."""
 
-    def __init__(self, subject: Subject, old: Shape, new: Shape, told: Sequence[Finding]) -> None:
+    def __init__(self, subject: SampledField, old: Shape, new: Shape, told: Sequence[SchemaFinding]) -> None:
         self._subject, self._codec, self._old, self._new = subject, subject.codec, old, new
         self._told = {one.path for one in told if one.harm in (Harm.HIDES, Harm.UNREADABLE)}
         self._examples: dict[tuple[str, Harm, str], list[str]] = defaultdict(list)
@@ -90,11 +90,11 @@ class Review:
         self._members: dict[str, set[str]] = defaultdict(set)
         self._varies: set[str] = set()
         self._fresh: list[Any] = []
-        self._concealer = Redactor(subject.codec, new)
+        self._redactor = Redactor(subject.codec, new)
 
-    def run(self, history: History | None, varies: Collection[str]) -> tuple[list[Finding], History]:
+    def run(self, history: SampleHistory | None, varies: Collection[str]) -> tuple[list[SchemaFinding], SampleHistory]:
         """The findings, and the history once they are accepted.  None stands for a past that has left no samples."""
-        past, is_past_known = history or History(), history is not None
+        past, is_past_known = history or SampleHistory(), history is not None
         self._varies = {*past.varies, *(path for path in varies if path.split(".")[0] == self._subject.field)}
 
         new_samples, gaps = self._write_samples(past, is_past_known=is_past_known)
@@ -110,9 +110,9 @@ class Review:
 
     # --- the stages ---------------------------------------------------------------------------------------------------
 
-    def _write_samples(self, past: History, *, is_past_known: bool) -> tuple[Version, list[str]]:
+    def _write_samples(self, past: SampleHistory, *, is_past_known: bool) -> tuple[Version, list[str]]:
         """The samples of the new class, and the paths for which it could write none."""
-        subject, writer = self._subject, Writer(self._codec, self._concealer, omits=not is_past_known)
+        subject, writer = self._subject, SampleWriter(self._codec, self._redactor, omits=not is_past_known)
         usual, edits = Candidates(self._new).of(self._new.fields[subject.field].of[subject.part])
         rows = writer.rows(usual, edits, [one.row for one in past.versions])
         # Real rows have these fields, so a change of the default does not harm them.
@@ -124,20 +124,22 @@ class Review:
             samples[1:] = filter(self._is_repeatable, samples[1:])
         return samples, sorted({subject.locate(self._new, place)[0] for place in writer.gaps})
 
-    def _reread_versions(self, past: History) -> list[list[_Reading]]:
+    def _reread_versions(self, past: SampleHistory) -> list[list[_Reading]]:
         """Read the samples of each earlier version with the new class, and note what is refused or reads otherwise."""
         versions = [*map(unpack, past.versions)]
         self._note_members(versions)
         return [[reading for sample in version for reading in self._reread(sample)] for version in versions]
 
-    def _noted_findings(self) -> list[Finding]:
+    def _noted_findings(self) -> list[SchemaFinding]:
         """One finding for each kind of note, with a few of its examples."""
         return [
-            Finding(path, harm, ", ".join([*dict.fromkeys(examples)][:_EXAMPLES]), advice)
+            SchemaFinding(path, harm, ", ".join([*dict.fromkeys(examples)][:_EXAMPLES]), advice)
             for (path, harm, advice), examples in sorted(self._examples.items())
         ]
 
-    def _index_findings(self, stored: list[Sample], history: History | None, noted: list[Finding]) -> list[Finding]:
+    def _index_findings(
+        self, stored: list[Sample], history: SampleHistory | None, noted: list[SchemaFinding]
+    ) -> list[SchemaFinding]:
         """The faults of the indexes on the stored rows. An accepted fault is told again if its field has changed."""
         changed = {one.path for one in noted if one.harm is Harm.MEANING}
         accepted = history.accepted if history else []
@@ -151,20 +153,20 @@ class Review:
                 findings += [one for fault, one in faults if fault not in accepted or one.path in changed]
         return findings
 
-    def _next_history(self, versions: list[Version], gaps: list[str]) -> History:
+    def _next_history(self, versions: list[Version], gaps: list[str]) -> SampleHistory:
         """The history for the file. The faults that the indexes have on its samples count as accepted from then on."""
         samples = [sample for version in pack(versions) for sample in unpack(version)]
         accepted = [fault for index in self._indexes() for fault in self._index_faults(index, samples)]
-        saved = pack([*map(self._concealed, version)] for version in versions)
-        return History(saved, gaps, sorted(self._varies), accepted)
+        saved = pack([*map(self._redacted, version)] for version in versions)
+        return SampleHistory(saved, gaps, sorted(self._varies), accepted)
 
     # --- their parts --------------------------------------------------------------------------------------------------
 
     def _indexes(self) -> list[IndexLayout]:
         return sorted(self._subject.indexes, key=lambda one: one.names)
 
-    def _concealed(self, sample: Sample) -> Sample:
-        return Sample(sample.row, self._concealer.concealed(sample.meaning, sample.row, sample.row))
+    def _redacted(self, sample: Sample) -> Sample:
+        return Sample(sample.row, self._redactor.redacted(sample.meaning, sample.row, sample.row))
 
     def _path(self, place: TreePath) -> str:
         return self._subject.locate(self._old, place)[0]
@@ -224,7 +226,7 @@ class Review:
         for place, old, new in self._differences(meant, means, ()):
             # Findings end up in the logs of CI, so they show no more than the file does.
             saved = get(sample.meaning, place)
-            shown = saved if has_digests(saved) else old, self._concealer.concealed(new, row, get(row, place))
+            shown = saved if has_digests(saved) else old, self._redactor.redacted(new, row, get(row, place))
             self._note_change(self._path(place), *shown, is_default=self._lacks(row, place))
         yield _Reading(Sample(row, meant), Sample(row, means))
 
@@ -298,18 +300,18 @@ class Review:
                     yield place, key, other
                 yield from self._differences(before[key], after[other], (*place, key))
 
-    def _index_faults(self, index: IndexLayout, samples: list[Sample]) -> dict[str, Finding]:
+    def _index_faults(self, index: IndexLayout, samples: list[Sample]) -> dict[str, SchemaFinding]:
         """How an index fails on these rows, by the names of the faults in the file."""
         places = [(str(part.name),) for part in index.definition.parts]
         name = f"the index on {', '.join(step for (step,) in places)}"
-        faults, holders = dict[str, Finding](), dict[object, Any]()
+        faults, holders = dict[str, SchemaFinding](), dict[object, Any]()
         for row, meaning in samples:
             raw, stored, meant = to_json(row), [get(row, at) for at in places], [get(meaning, at) for at in places]
             path = self._subject.locate(self._new, places[stored.index(ABSENT) if ABSENT in stored else 0])[0]
             entries = index.entries_as_read(self._codec, raw)
             if entries is None or entries != index.definition.entries(raw):
                 change = f"{name} misses a row with {_shown(*stored)}"
-                faults.setdefault(f"{name} misses rows", Finding(path, Harm.INDEX, change, _REINDEX))
+                faults.setdefault(f"{name} misses rows", SchemaFinding(path, Harm.INDEX, change, _REINDEX))
             if not entries or not index.is_unique or entries != index.entries_as_read(self._codec, raw):
                 continue
             if VARIES in meant or not index.counts_as_unique(index.values_of(self._codec.decode(raw, ""))):
@@ -320,7 +322,7 @@ class Review:
                 change = f"{name} is unique, and all rows that lack the field collide"
             else:
                 continue
-            faults.setdefault(f"{name} has duplicates", Finding(path, Harm.INDEX, change, _MAKE_DISTINCT))
+            faults.setdefault(f"{name} has duplicates", SchemaFinding(path, Harm.INDEX, change, _MAKE_DISTINCT))
         return faults
 
 

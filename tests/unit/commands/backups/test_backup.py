@@ -40,7 +40,7 @@ def test_a_revision_that_is_forgotten_is_one_line() -> None:
     """Without a view, more was written meanwhile than a server remembers: no gap, no mixture, but an end."""
     forgetful = SimpleNamespace(read=lambda _: encode(Failed("compacted", "", 70_000)))
     with pytest.raises(BackupError, match="no longer have revision 7, because too many changes"):
-        backup_source.BackupSource(Remote("server:1", None, 1, "table"))._listed(forgetful, "k", 7)
+        backup_source.SourceCluster(Remote("server:1", None, 1, "table"))._listed(forgetful, "k", 7)
 
 
 @pytest.mark.parametrize("is_deleting", [False, True])
@@ -63,7 +63,7 @@ def test_a_backup_that_loses_its_view_holds_no_half_of_a_large_delete(
         return to_builtins(backups.BackupView(store.keyspace).page(""), builtin_types=[bytes])
 
     client: Any = SimpleNamespace(call=call, read=store.read)
-    source, pipe = backup_source.BackupSource(Remote("server:1", None, 1, "table")), BytesIO()
+    source, pipe = backup_source.SourceCluster(Remote("server:1", None, 1, "table")), BytesIO()
     with pytest.raises(Unreachable):
         source._copy(client, pipe, ProgressLine("read"))
     store.advance(1)

@@ -14,7 +14,7 @@ from actors.backups.lease import NAME, OwnershipLease
 from actors.backups.recovery_point import reach_of
 from commands.backups.locations import state_at
 from commands.backups.moment import moment_of
-from commands.backups.restore_upload import Saved
+from commands.backups.restore_upload import ShipAnswer
 from storage.backup.chain import moment_text
 from storage.backup.file_format import BackupError
 from storage.backup.folder_target import FolderTarget
@@ -46,7 +46,7 @@ def time_after(words, text):
 @pytest.mark.parametrize("lacks_from", [0, START + 20])
 @pytest.mark.parametrize("at", [None, START + 30])
 def test_a_restore_beyond_what_can_be_shipped_is_refused_with_a_time_that_works(log, at, lacks_from):
-    saved = Saved("ExpiredToken", lacks_from=lacks_from)
+    saved = ShipAnswer("ExpiredToken", lacks_from=lacks_from)
     with pytest.raises(BackupError, match="ExpiredToken") as refusal:
         read(log, at, saved)
     assert time_after("--at", str(refusal.value)) == START + 6
@@ -54,8 +54,8 @@ def test_a_restore_beyond_what_can_be_shipped_is_refused_with_a_time_that_works(
 
 
 def test_an_outage_does_not_hold_back_a_restore_to_a_time_before_it(log, capsys):
-    read(log, START + 19, Saved("ExpiredToken", lacks_from=START + 20))
-    read(log, START + 3.5, Saved("ExpiredToken"))
+    read(log, START + 19, ShipAnswer("ExpiredToken", lacks_from=START + 20))
+    read(log, START + 3.5, ShipAnswer("ExpiredToken"))
     assert "warning" not in capsys.readouterr().err
 
 

@@ -5,13 +5,13 @@ import re
 import click
 import pytest
 
-from commands.common.groups import Group
+from commands.common.groups import CommandGroup
 from commands.root import root
 
 
 @pytest.mark.parametrize(("typed", "hint"), [("strat", "'start'"), ("START", "'start'"), ("zzz", "--help")])
 def test_the_suggestion_is_a_command_that_the_group_has(typed, hint):
-    group = Group("quorate", [click.Command("start"), click.Command("kv")])
+    group = CommandGroup("quorate", [click.Command("start"), click.Command("kv")])
     with pytest.raises(click.UsageError, match=hint):
         group.resolve_command(click.Context(group), [typed])
 

@@ -19,7 +19,7 @@ from pydantic import AwareDatetime, BeforeValidator, Field, HttpUrl, SkipValidat
 from pydantic_core import SchemaError
 
 from commands.exports.rows import ExportRow
-from quorate.replicated.schema.coercions import leeway_of
+from quorate.replicated.schema.coercions import coercions_of
 from tests.support.row_checks import (
     RECORDS,
     VALUES,
@@ -35,7 +35,7 @@ from tests.support.row_checks import (
 
 Size = Enum("Size", {"SMALL": "s"})
 Rights = IntFlag("Rights", ["READ", "WRITE"])
-SETUPS = [(has_pydantic, leeway) for has_pydantic in (True, False) for leeway in (leeway_of, leeway_of_0_7)]
+SETUPS = [(has_pydantic, leeway) for has_pydantic in (True, False) for leeway in (coercions_of, leeway_of_0_7)]
 EXACT = [
     *(AwareDatetime, pydantic.NaiveDatetime, HttpUrl, pydantic.PostgresDsn, pydantic.IPvAnyAddress, pydantic.ByteSize),
     *(IPv4Address, IPv6Network, Path, HttpUrl | None, list[HttpUrl], dict[str, AwareDatetime]),
@@ -62,7 +62,7 @@ def reads(model, value):
     return False
 
 
-def verdicts(model, values, has_pydantic=True, leeway=leeway_of):
+def verdicts(model, values, has_pydantic=True, leeway=coercions_of):
     found = []
     with command_line(has_pydantic=has_pydantic):
         check = check_of(model, leeway=leeway)
@@ -143,7 +143,7 @@ def test_random_patterns_are_matched_as_the_model_matches_them(seed):
                     assert verdict != "refused", (pattern, text, setup)
                 elif (engine, *setup) != ("python-re", True, leeway_of_0_7):  # That shape does not name its engine.
                     assert verdict != "taken", (pattern, text, setup)
-                if (engine, *setup) == ("rust-regex", True, leeway_of) and text == text.strip():
+                if (engine, *setup) == ("rust-regex", True, coercions_of) and text == text.strip():
                     assert verdict in ("taken", "refused"), (pattern, text)
 
 
@@ -177,7 +177,7 @@ def test_the_notes_of_a_deeply_nested_field_take_little_memory():
     model = model_of(Sequence[Sequence[Sequence[float | int]]])
     tracemalloc.start()
     try:
-        leeway_of({"rows": ("Table", (str, model))})
+        coercions_of({"rows": ("Table", (str, model))})
         assert tracemalloc.get_traced_memory()[1] < 1 << 20
     finally:
         tracemalloc.stop()

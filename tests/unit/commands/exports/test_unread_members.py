@@ -9,10 +9,10 @@ import pytest
 from pydantic import BaseModel, BeforeValidator, Field, RootModel
 
 from commands.exports.checked_file import CheckedFile
-from commands.exports.importer import Importer, Options
-from commands.exports.lines import Line, LineError
+from commands.exports.import_client import ImportClient
+from commands.exports.importer import Importer, ImportOptions
+from commands.exports.lines import FileRow, LineError
 from commands.exports.rows import ExportRow, Shapes
-from commands.exports.store import Store
 from quorate import Queue, Replicated, Table
 from quorate.replicated.encoding.values import to_json
 from quorate.testing import MemoryClient
@@ -103,15 +103,15 @@ def test_an_import_gives_the_stored_name_and_ignores_dropped_fields_and_skipped_
     shapes.add("replicated/~shape.atlas", entries)
     rows = {"rows/a": {"place": "", "zip": 1}, "rows/b": {"city": ""}, "rows/c": {"city": ""}}
     rows[f"visits/{1:024}"] = {"ctiy": ""}
-    options = Options(overwrite=False, jobs=jobs, unreadable=True, not_unique=(), dry_run=True)
+    options = ImportOptions(overwrite=False, jobs=jobs, unreadable=True, not_unique=(), dry_run=True)
     with MemoryClient() as client, closing(CheckedFile()) as file:
         file.add(
-            Line(number, ExportRow(f"replicated/atlas/default/{key}", to_json(rows[key])), False)
+            FileRow(number, ExportRow(f"replicated/atlas/default/{key}", to_json(rows[key])), False)
             for number, key in enumerate(rows, 1)
         )
-        importer = Importer(Store(client, None), file, shapes, options)
+        importer = Importer(ImportClient(client, None), file, shapes, options)
         first, *others = importer.check(looks_unedited=False, older_classes=())
-        strict = Importer(Store(client, None), file, shapes, msgspec.structs.replace(options, unreadable=False))
+        strict = Importer(ImportClient(client, None), file, shapes, msgspec.structs.replace(options, unreadable=False))
         assert strict.check(looks_unedited=True, older_classes=()) == [first, *others]
         with pytest.raises(LineError, match=r"rows/b: .* write 'place'.*--unreadable"):
             strict.check(looks_unedited=False, older_classes=())

@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from commands.move.plan import Key, differences, replay
+from commands.move.plan import EtcdKey, differences, replay
 from tests.support.command import typed
 
-HOLDER, WAITER = Key(b"z", 2, 9, 3, b"v", 5), Key(b"a", 4, 4, 1)
+HOLDER, WAITER = EtcdKey(b"z", 2, 9, 3, b"v", 5), EtcdKey(b"a", 4, 4, 1)
 
 
 @pytest.mark.parametrize(
@@ -14,7 +14,7 @@ HOLDER, WAITER = Key(b"z", 2, 9, 3, b"v", 5), Key(b"a", 4, 4, 1)
     [
         ([replace(HOLDER, create_revision=3, mod_revision=20, version=2), WAITER], []),
         ([HOLDER], ["'a' is missing"]),
-        ([HOLDER, WAITER, Key(b"b")], ["'b' is not in the source"]),
+        ([HOLDER, WAITER, EtcdKey(b"b")], ["'b' is not in the source"]),
         ([replace(HOLDER, value=b""), WAITER], ["'z' has a different value or lease"]),
         ([replace(HOLDER, lease=0), WAITER], ["'z' has a different value or lease"]),
         ([replace(HOLDER, mod_revision=8), WAITER], ["'z' has a lower revision"]),
@@ -28,9 +28,9 @@ def test_differences(copy, found):
 
 def test_a_key_that_was_made_anew_is_deleted_first():
     """Else it would keep its old place in a lock's queue."""
-    steps = replay({b"a": Key(b"a", 1, 1, 1)}, [WAITER, HOLDER, Key(b"never copied")], 10)
+    steps = replay({b"a": EtcdKey(b"a", 1, 1, 1)}, [WAITER, HOLDER, EtcdKey(b"never copied")], 10)
 
-    assert list(steps) == [(2, [Key(b"z", version=1)]), (3, [Key(b"a")]), (4, [WAITER]), (9, [HOLDER])]
+    assert list(steps) == [(2, [EtcdKey(b"z", version=1)]), (3, [EtcdKey(b"a")]), (4, [WAITER]), (9, [HOLDER])]
 
 
 @pytest.mark.parametrize("url", ["", "host", "host:port", "ftp://host:1", "host:1/v3", "root:sesame@host:1", "[:1"])

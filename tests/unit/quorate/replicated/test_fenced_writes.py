@@ -26,7 +26,7 @@ from quorate import (
     run_command,
     singleton,
 )
-from quorate.held_locks import Hold
+from quorate.held_locks import HeldLock
 from quorate.testing import MemoryClient
 from storage.kv.messages.protocol import TXN_OPS_MAX, VALUE_BYTES_MAX
 from tests.support.waiting import wait_until
@@ -81,7 +81,7 @@ def outcome(kv, write):
 def lost_lock(client):
     """The servers have ended the lock, and its holder has not noticed."""
     with pytest.MonkeyPatch.context() as patch, suppress(LeaseLost), client.lock(uuid4().hex) as lock:
-        patch.setattr(Hold, "check", lambda _: None)
+        patch.setattr(HeldLock, "check", lambda _: None)
         Context().run(client.kv.delete, lock.key)
         yield lock
 

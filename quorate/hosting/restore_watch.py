@@ -22,7 +22,7 @@ _FRESH_S: Final = 10.0
 """An application may take so long to end after a call that has failed just before the server was ready."""
 
 
-class Comeback:
+class RestoreWatch:
     """Follows a server with a backup target until it is ready for the first time."""
 
     def __init__(self, node: Node) -> None:

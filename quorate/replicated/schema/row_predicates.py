@@ -14,7 +14,7 @@ from uuid import UUID
 
 import msgspec
 
-from quorate.replicated.encoding.alignment import canonical
+from quorate.replicated.encoding.json_trees import canonical
 from quorate.replicated.encoding.missed_rows import missed_rows
 from quorate.replicated.encoding.shapes import Shape, Type
 from quorate.replicated.encoding.values import ValueCodec, to_json
@@ -22,7 +22,7 @@ from quorate.replicated.schema.diff import Place
 from storage.kv.messages.index_entries import tree_of
 from storage.kv.messages.row_keys import SEPARATOR
 
-RowTest: TypeAlias = Callable[[str | None, bytes], bool]
+RowPredicate: TypeAlias = Callable[[str | None, bytes], bool]
 
 _ABSENT: Final = object()
 _SPELLED_IN_SEVERAL_WAYS: Final = (datetime, time, timedelta, UUID, Decimal)
@@ -34,7 +34,7 @@ def any_row(_key: str | None, _raw: bytes) -> bool:
     return True
 
 
-class ShapeTests:
+class ShapePredicates:
     """The tests that need no code of the class, for one path in it, such as "users" or "users.address.zip"."""
 
     def __init__(self, shape: Shape, path: str) -> None:
@@ -94,7 +94,7 @@ class ShapeTests:
         return [record.get(self._name, _ABSENT) for record in records]
 
 
-class RowTests(ShapeTests):
+class RowPredicates(ShapePredicates):
     """All tests for one path. codec: that of its first step."""
 
     def __init__(self, shape: Shape, path: str, codec: ValueCodec) -> None:
@@ -126,7 +126,7 @@ class RowTests(ShapeTests):
         pairs = zip(self._values(stored), self._values(read), strict=False)
         return any(self._differs(old, new) or self._has_lost_keys(old, new) for old, new in pairs)
 
-    def fails(self, other_causes: list[RowTest], key: str | None, raw: bytes) -> bool:
+    def fails(self, other_causes: list[RowPredicate], key: str | None, raw: bytes) -> bool:
         """Whether the class cannot read the row, and none of the other tests explains that."""
         return _rewritten(self._codec, raw) is None and not any(test(key, raw) for test in other_causes)
 

@@ -32,7 +32,7 @@ class Redactor:
         self._field_names = {name for record in shape.records.values() for name in record.fields}
         self._literals: set[str] = set()
 
-    def concealed(self, tree: Any, row: Any, given: Any) -> Any:
+    def redacted(self, tree: Any, row: Any, given: Any) -> Any:
         """What the class has made of a row, or of a part of it, with digests for what the class has filled in.
 
         given: the row or its part. The class must be able to read the row.
@@ -47,20 +47,20 @@ class Redactor:
                 return True
             return any(leaf == own for _, own in leaves(row))
 
-        return self._conceal(tree, given, is_public)
+        return self._redact(tree, given, is_public)
 
-    def _conceal(self, tree: Any, given: Any, is_public: Callable[[Any], bool]) -> Any:
+    def _redact(self, tree: Any, given: Any, is_public: Callable[[Any], bool]) -> Any:
         # `__post_init__` and validators often put a default in place of None or "".
         is_filled_in, parts = not given or given == ABSENT, children(given)
         if tree == given or not (is_filled_in or parts):
             return tree
         if isinstance(tree, list):
-            return [self._conceal(item, parts.get(step, ABSENT), is_public) for step, item in children(tree).items()]
+            return [self._redact(item, parts.get(step, ABSENT), is_public) for step, item in children(tree).items()]
         if not isinstance(tree, dict):
             return _digest(tree) if is_filled_in and not is_public(tree) else tree
         if is_filled_in and not all(key in self._field_names or is_public(key) for key in tree):
             return _digest(tree)  # The keys of a dict can be secret too.
-        return {key: self._conceal(item, parts.get(key, ABSENT), is_public) for key, item in tree.items()}
+        return {key: self._redact(item, parts.get(key, ABSENT), is_public) for key, item in tree.items()}
 
 
 def has_digests(meaning: Any) -> bool:

@@ -38,7 +38,7 @@ def range_of(folder: str) -> Range:
     return folder, folder[:-1] + "0"
 
 
-class Store:
+class ImportClient:
     """Each read is of the present. A commit checks that nothing has changed since a revision before them."""
 
     def __init__(self, client: SyncClient, grant: KeyGrant | None) -> None:

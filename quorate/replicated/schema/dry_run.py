@@ -10,16 +10,16 @@ from quorate.replicated.encoding.shapes import Shape
 from quorate.replicated.encoding.values import to_json
 from quorate.replicated.schema.class_schema import ClassSchema
 from quorate.replicated.schema.compatibility import CompatibilityCheck, SchemaRisk, still_unique
-from quorate.replicated.schema.default_values import SHORT_DIGEST, concealed
+from quorate.replicated.schema.default_values import SHORT_DIGEST, redacted
 from quorate.replicated.schema.defaults_and_enums import DefaultsAndEnums
-from quorate.replicated.schema.diff import Finding
+from quorate.replicated.schema.diff import SchemaFinding
 from quorate.replicated.schema.registry import Registry, SchemaVersion
-from quorate.replicated.schema.row_tests import records_in
-from quorate.replicated.schema.samples.history import History, unpack
+from quorate.replicated.schema.row_predicates import records_in
+from quorate.replicated.schema.samples.history import SampleHistory, unpack
 from storage.kv.messages.index_entries import IndexPart, tree_of
 
 
-class ReleaseNotes(msgspec.Struct, omit_defaults=True):
+class SavedRelease(msgspec.Struct, omit_defaults=True):
     """What the file has of the class's entry in the registry. Its JSON is a stored format."""
 
     members: dict[str, list[tuple[str, str]]] = {}
@@ -31,10 +31,10 @@ class ReleaseNotes(msgspec.Struct, omit_defaults=True):
     """By table, the parts of each unique index: the name, and whether it has a default other than None."""
 
 
-def notes_for(declared: ClassSchema, samples: Mapping[str, History]) -> ReleaseNotes:
+def notes_for(declared: ClassSchema, samples: Mapping[str, SampleHistory]) -> SavedRelease:
     """The notes of a class for the file that will have these samples."""
     shape, defaults, own = declared.shape(), declared.defaults, declared.entry
-    notes = ReleaseNotes(dict(sorted(own.facts.members.items())), {}, own.facts.unenforced, own.text_bytes, {})
+    notes = SavedRelease(dict(sorted(own.facts.members.items())), {}, own.facts.unenforced, own.text_bytes, {})
     varying = {path for history in samples.values() for path in history.varies}
     for field, kind in shape.fields.items():
         rows = [*map(tree_of, _rows_of(samples.get(field)))]
@@ -46,7 +46,7 @@ def notes_for(declared: ClassSchema, samples: Mapping[str, History]) -> ReleaseN
             ]
         for place in places:
             if place in defaults and place not in varying:
-                notes.defaults[place] = concealed(defaults.value(place), defaults.is_public, SHORT_DIGEST)
+                notes.defaults[place] = redacted(defaults.value(place), defaults.is_public, SHORT_DIGEST)
         for layout in sorted(declared.codecs[field].indexes, key=lambda layout: layout.names):
             if layout.is_unique and layout.is_stored_as_indexed:
                 parts = [(part.name, part.default not in (None, b"null")) for part in layout.definition.parts]
@@ -57,10 +57,10 @@ def notes_for(declared: ClassSchema, samples: Mapping[str, History]) -> ReleaseN
 def refusals(
     declared: ClassSchema,
     old: Shape,
-    notes: ReleaseNotes | None,
+    notes: SavedRelease | None,
     removed: list[str],
-    samples: Mapping[str, History] | None,
-) -> list[Finding]:
+    samples: Mapping[str, SampleHistory] | None,
+) -> list[SchemaFinding]:
     """What a deploy would refuse after the class that wrote the file. The arguments after `declared` come from that."""
     own = declared.entry
     last = SchemaVersion(own.by, old, is_script=own.is_script, removed=removed, reads=DefaultsAndEnums())
@@ -80,7 +80,7 @@ def refusals(
     return found
 
 
-def _confirmed(risk: SchemaRisk, samples: Mapping[str, History] | None) -> Iterator[Finding]:
+def _confirmed(risk: SchemaRisk, samples: Mapping[str, SampleHistory] | None) -> Iterator[SchemaFinding]:
     if risk.finding.is_of_table:
         yield risk.finding  # It only lends its id to what the review of the samples has found.
         return
@@ -93,5 +93,5 @@ def _confirmed(risk: SchemaRisk, samples: Mapping[str, History] | None) -> Itera
         yield finding
 
 
-def _rows_of(history: History | None) -> list[bytes]:
+def _rows_of(history: SampleHistory | None) -> list[bytes]:
     return [to_json(sample.row) for version in history.versions for sample in unpack(version)] if history else []

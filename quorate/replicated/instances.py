@@ -39,7 +39,7 @@ _PAGE_ROWS: Final = 8
 _decode_step: Decode[etcd.DeleteStep | etcd.Refusal | Failed] = decoder(etcd.DeleteStep | etcd.Refusal | Failed)
 
 
-class _Search(NamedTuple):
+class _SearchRange(NamedTuple):
     """A range of keys that may hold further instances, and how many of its rows to read."""
 
     start: str
@@ -134,7 +134,7 @@ def names_in(prefix: str, transaction: Transaction) -> list[str]:
     transaction.is_query = True
     names: set[str] = set()
     end = prefix_end(prefix)
-    searches = [_Search(prefix, end, _PAGE_ROWS)]
+    searches = [_SearchRange(prefix, end, _PAGE_ROWS)]
     while searches:
         # The servers skip an instance that is being deleted only if every page reaches to the end of its class.
         transaction.require_pages((one.start, end, False, one.rows) for one in searches)
@@ -146,7 +146,7 @@ def names_in(prefix: str, transaction: Transaction) -> list[str]:
     return sorted(names)
 
 
-def _read_page(prefix: str, search: _Search, keys: list[str], names: set[str]) -> list[_Search]:
+def _read_page(prefix: str, search: _SearchRange, keys: list[str], names: set[str]) -> list[_SearchRange]:
     """Add the names on a range's first page, skip the rest of its last instance, and return what is left."""
     start, segment = search.start, ""
     segments = set()  # Deleted instances count too, because each may have left its counters.
@@ -162,10 +162,10 @@ def _read_page(prefix: str, search: _Search, keys: list[str], names: set[str]) -
     if len(keys) < search.rows or start >= search.stop:
         return []
     if len(segments) > 2:  # Small instances are quicker to read in large pages.
-        return [_Search(start, search.stop, min(16 * len(segments), LIST_LIMIT_MAX))]
+        return [_SearchRange(start, search.stop, min(16 * len(segments), LIST_LIMIT_MAX))]
     speculation = (prefix + one for one in _later_names(search.start[len(prefix) :], segment))
     bounds = [start, *sorted({one for one in speculation if start < one < search.stop}), search.stop]
-    return [_Search(low, high, _PAGE_ROWS) for low, high in pairwise(bounds)]
+    return [_SearchRange(low, high, _PAGE_ROWS) for low, high in pairwise(bounds)]
 
 
 def _later_names(sought: str, found: str) -> Iterator[str]:

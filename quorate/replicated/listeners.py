@@ -15,7 +15,7 @@ from quorate.internals import async_client
 from quorate.replicated.calls.client_loop import is_on_loop, wait_for
 from quorate.replicated.calls.fence import current_guard
 from quorate.replicated.following.listener_starts import note_start
-from quorate.replicated.following.topic_feed import RETRY_S, Message, Page, TopicFeed, feed_of
+from quorate.replicated.following.topic_feed import RETRY_S, Message, MessagePage, TopicFeed, feed_of
 from quorate.replicated.methods import is_method_running
 from quorate.replicated.topics import Topic, TopicReference
 from quorate.sync_client import run_at_once
@@ -53,7 +53,7 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
         self._revision: int | None = None
         """The revision of the listener's last page."""
         self._is_at_end = self._is_waiting = False
-        self._fetching: Future[Page] | None = None if after else self._feed().fetch("")
+        self._fetching: Future[MessagePage] | None = None if after else self._feed().fetch("")
         if self._fetching and (is_on_loop() or isinstance(topic.backend.client, Client)):
             note_start(topic.backend.client, self._fetching)
         elif self._fetching:
@@ -81,9 +81,9 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
         try:
             self._is_waiting = True
             if blocks:
-                self._topic.backend.admit()
+                self._topic.backend.wait_for_schema_check()
             else:
-                await self._topic.backend.admit_async()
+                await self._topic.backend.wait_for_schema_check_async()
             while not self._taken:
                 await self._advance(blocks=blocks)
         finally:
@@ -100,19 +100,19 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
     async def _advance(self, *, blocks: bool) -> None:
         """Take the next messages from the feed or from the store, or else wait until there may be some."""
         feed = self._feed()
-        tip = feed.tip
+        head = feed.head
         # The first page always comes from the store, because the feed may still have messages that are gone there.
-        if self._revision is not None and tip.revision > self._revision and not self._fetching:
-            self._take(Page(feed.messages_after(self._position, tip), tip.last_id, self._revision))
+        if self._revision is not None and head.revision > self._revision and not self._fetching:
+            self._take(MessagePage(feed.messages_after(self._position, head), head.last_id, self._revision))
         if self._taken:
             return
         if not self._is_at_end:
             await self._fetch(feed, blocks=blocks)
             return
         if blocks:
-            tip.wait_in_thread()
+            head.wait_in_thread()
         else:
-            await tip.wait_in_task()
+            await head.wait_in_task()
         if feed.error:
             raise copy(feed.error)
 
@@ -141,7 +141,7 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
                 "with the topic's last_id, and listen after that id"
             )
 
-    def _take(self, page: Page) -> None:
+    def _take(self, page: MessagePage) -> None:
         if page.messages:
             self._taken, self._position = deque(page.messages), page.messages[-1].id
         self._revision, self._is_at_end = page.revision, self._position == page.last_id

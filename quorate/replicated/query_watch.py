@@ -9,7 +9,7 @@ from typing import Any, Final, Generic, TypeVar
 from quorate.bookmarks import doubt_bookmarks
 from quorate.replicated.backends import LAST_WRITE, Backend, LoopBody
 from quorate.replicated.encoding.values import copy_data
-from quorate.replicated.shared_watch import SharedResult, TaskWatcher, ThreadWatcher, Watcher
+from quorate.replicated.shared_watch import QueryWatcher, SharedResult, TaskWatcher, ThreadWatcher
 from quorate.replicated.transactions.transaction import Transaction
 from quorate.sync_client import run_at_once
 
@@ -47,7 +47,7 @@ class QueryWatch(Generic[R]):
 class _ResultFilter:
     """Picks the answers to yield to one loop, and skips repeated ones."""
 
-    def __init__(self, watcher: Watcher) -> None:
+    def __init__(self, watcher: QueryWatcher) -> None:
         self._watcher = watcher
         self._value: object = _NOTHING
         self._heads: dict[str, str] = {}

@@ -123,7 +123,7 @@ class _Report(Generic[S, R]):
             unready = working_set.unready
             working_set.drop_answers()
             working_set.unready = unready  # The report starts again after a refused index, and must then scan.
-        self.backend.confirm_admission(transaction, None)
+        self.backend.confirm_schema_check(transaction, None)
         return {name: results[name] for name in names}
 
     def _run_side_by_side(self, names: list[str], working_set: WorkingSet) -> dict[str, R]:

@@ -1,7 +1,7 @@
 """Lets the loops over equal queries share their runs.
 
-Each loop has a `Watcher`. Its first answer comes from a run of its own. After a change, the first watcher that wakes
-runs the query in its own thread or task, and the others wait for that run or take its answer later.
+Each loop has a `QueryWatcher`. Its first answer comes from a run of its own. After a change, the first watcher that
+wakes runs the query in its own thread or task, and the others wait for that run or take its answer later.
 
 - A watcher takes only the answer of a run that began after its own last answer and its own last write.
 - A run ends before its loop gets the answer, so a slow loop holds up no other.
@@ -32,7 +32,7 @@ from weakref import WeakValueDictionary
 
 from quorate.internals import async_client, timeout_of
 from quorate.replicated.backends import Backend, ClusterBackend
-from quorate.replicated.calls.call import Outcome
+from quorate.replicated.calls.call import CallOutcome
 from quorate.replicated.calls.client_loop import make_future, submit
 from quorate.replicated.calls.fence import FENCE, current_guard, wait_while_held
 from quorate.replicated.encoding.values import SCALARS, field_names
@@ -55,7 +55,7 @@ _tick: Final = count(1).__next__
 class SharedResult:
     """The outcome of one run.  It is watched for changes until its last holder lets go."""
 
-    def __init__(self, backend: Backend, outcome: Outcome[Any], began: int) -> None:
+    def __init__(self, backend: Backend, outcome: CallOutcome[Any], began: int) -> None:
         self._backend, self.outcome = backend, outcome
         self.began, self.ended = began, _tick()
         self.is_shared = False
@@ -93,7 +93,7 @@ class _SharedQuery:
 
     def __init__(self, backend: ClusterBackend, identity: Hashable) -> None:
         self.backend, self.identity = backend, identity
-        self.watchers: set[Watcher] = set()
+        self.watchers: set[QueryWatcher] = set()
         self.latest: SharedResult | None = None
         self._run: _SharedRun | None = None
         self._lock = original("_thread", "RLock")()
@@ -116,7 +116,7 @@ class _SharedQuery:
         answer.changed()
         self._replace(answer)
 
-    def leave(self, watcher: Watcher) -> None:
+    def leave(self, watcher: QueryWatcher) -> None:
         """Let a watcher go.  Nothing is left after the last one."""
         self.watchers.discard(watcher)
         if not self.watchers:
@@ -132,7 +132,7 @@ class _SharedQuery:
 _shared: Final[WeakValueDictionary[Hashable, _SharedQuery]] = WeakValueDictionary()
 
 
-class Watcher(ABC):
+class QueryWatcher(ABC):
     """Gets the answers for one loop.  identify: gives the query's `identity_of`."""
 
     def __init__(self, backend: Backend, query: Callable[[Transaction], Any], identify: Callable[[], Hashable]) -> None:
@@ -241,7 +241,7 @@ class Watcher(ABC):
         """The watcher's event loop, or None.  Runs are shared only within one, since another may be blocked."""
 
     @abstractmethod
-    async def _run(self) -> Outcome[Any]: ...
+    async def _run(self) -> CallOutcome[Any]: ...
 
     @abstractmethod
     async def _wait(self, future: Future[None]) -> None: ...
@@ -250,13 +250,13 @@ class Watcher(ABC):
     async def _sleep(self, seconds: float) -> None: ...
 
 
-class TaskWatcher(Watcher):
+class TaskWatcher(QueryWatcher):
     """The watcher of an `async for`."""
 
     def _home(self) -> object:
         return asyncio.get_running_loop() if isinstance(self._backend, ClusterBackend) else None
 
-    async def _run(self) -> Outcome[Any]:
+    async def _run(self) -> CallOutcome[Any]:
         return await self._backend.run_async(self._query)
 
     async def _wait(self, future: Future[None]) -> None:
@@ -266,7 +266,7 @@ class TaskWatcher(Watcher):
         await asyncio.sleep(seconds)
 
 
-class ThreadWatcher(Watcher):
+class ThreadWatcher(QueryWatcher):
     """The watcher of a `for`.  Its coroutines block their thread, and so end in one step."""
 
     def close(self) -> None:
@@ -277,7 +277,7 @@ class ThreadWatcher(Watcher):
     def _home(self) -> object:
         return None
 
-    async def _run(self) -> Outcome[Any]:
+    async def _run(self) -> CallOutcome[Any]:
         return self._backend.run(self._query)
 
     async def _wait(self, future: Future[None]) -> None:

@@ -18,8 +18,8 @@ from typing import Any, Final, TypeVar, cast
 
 from quorate.held_locks import OPEN_BLOCK
 from quorate.internals import timeout_of
-from quorate.replicated.backends import Backend, marked_block
-from quorate.replicated.calls.call import Clock, Invocation, MethodCall
+from quorate.replicated.backends import Backend, block_at_bookmark
+from quorate.replicated.calls.call import Invocation, MethodCall, WaitClock
 from quorate.replicated.calls.client_loop import is_on_loop
 from quorate.replicated.calls.costs import start_meter, stop_meter
 from quorate.replicated.calls.interactive_batch import InteractiveBatch
@@ -74,14 +74,14 @@ def _joined_or_new(handle: Any) -> Iterator[Any]:
             f"transaction would block the event loop. Write {_FROM_ASYNCIO}, or open it in a function that you pass "
             "to asyncio.to_thread"
         )
-    backend.admit()
+    backend.wait_for_schema_check()
     yield from _new(handle, backend, _opener(sys._getframe()))
 
 
 def _new(handle: Replicated, backend: Backend, opener: FrameType) -> Iterator[Any]:
     label, profile = _known(type(handle).__name__, opener.f_code)
     invocation = Invocation(_never_run, label, is_query=False)
-    call = MethodCall(invocation, backend.guard_of(invocation), timeout_of(backend.client), Clock())
+    call = MethodCall(invocation, backend.guard_of(invocation), timeout_of(backend.client), WaitClock())
     place = id(backend.client), backend.prefix, opener.f_code
     batch = InteractiveBatch(backend.link_for(call), backend.prefix, call, place)
     call.transaction.runs_once, call.transaction.run_aside = True, partial(_run_aside, backend, batch)
@@ -92,7 +92,7 @@ def _new(handle: Replicated, backend: Backend, opener: FrameType) -> Iterator[An
     outer, outer_block, failure = RUNNING.get(), OPEN_BLOCK.get(), None
     start_meter(call)
     try:
-        with marked_block(backend, call):
+        with block_at_bookmark(backend, call):
             RUNNING.set(running)
             OPEN_BLOCK.set(rows)
             yield state
@@ -100,7 +100,7 @@ def _new(handle: Replicated, backend: Backend, opener: FrameType) -> Iterator[An
             backend.guard_of(invocation)
             if not rows.finish():
                 raise AssertionError("a block makes no guess, and so needs no second run")
-            backend.confirm_admission(call.transaction, rows.classes)
+            backend.confirm_schema_check(call.transaction, rows.classes)
             batch.commit()
     except BaseException as error:
         failure = error

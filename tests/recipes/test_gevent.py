@@ -143,7 +143,7 @@ def test_greenlets_pass_a_sleeping_batch():
         "from gevent import monkey; monkey.patch_all(); import runpy, sys;"
         "runpy.run_path(sys.argv[1])['check_blocking_calls'](sys.argv[2])"
     )
-    story = ROOT / "tests/unit/quorate/replicated/calls/test_sleepers.py"
+    story = ROOT / "tests/unit/quorate/replicated/calls/test_waiting_batches.py"
     with Servers() as servers:
         command = [sys.executable, "-c", program, story, servers.addresses[0]]
         subprocess.run(command, env=environment(), check=True, timeout=60)

@@ -21,9 +21,9 @@ from quorate.replicated.calls import cached_query, read_cache, runner
 from quorate.replicated.calls import call as calls
 from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.batchers import LoopBatcher
-from quorate.replicated.calls.fetcher import Cache, OwnServerNotes
+from quorate.replicated.calls.fetcher import InstanceCache, LocalReadHistory
 from quorate.replicated.calls.links import LoopLink
-from quorate.replicated.calls.single_fetch import SingleFetch
+from quorate.replicated.calls.single_fetch import SingleFetchQuery
 from quorate.replicated.workers import failures, renewals
 from quorate.sync_client import run_at_once
 from storage.kv.messages.protocol import Changes, decode_result
@@ -199,13 +199,13 @@ class _LockstepLink(LoopLink):
         return result
 
 
-async def _settle_long(owner: runner.Runner, call: calls.MethodCall, cache: Cache, _: object) -> None:
+async def _settle_long(owner: runner.CallRunner, call: calls.MethodCall, cache: InstanceCache, _: object) -> None:
     link = _LockstepLink(owner._client, call)
     await _in_lockstep(link, Batch(link, cache, [call]).settle_long)
 
 
-async def _leave_to_thread(owner: runner.Runner, query: calls.Invocation[Any], *_: object) -> float:
-    query.kept = owner._batchers.kept
+async def _leave_to_thread(owner: runner.CallRunner, query: calls.Invocation[Any], *_: object) -> float:
+    query.read_cache = owner._batchers.read_cache
     return 0.0
 
 
@@ -214,10 +214,10 @@ async def _join_directly(batcher: Any, client: Any, call: calls.MethodCall) -> N
     if call.chained or not client._own_reads.address or client.rng.random() < 0.2:
         await _join(batcher, client, call)
         return
-    call._clock, call._limit = calls.Clock(), call.deadline
+    call._clock, call._limit = calls.WaitClock(), call.deadline
     link: Any = _LockstepLink(client, call)
     caches = vars(batcher).setdefault("direct_caches", [])
-    link.is_local, cache = True, caches.pop() if caches else Cache(batcher._scope)
+    link.is_local, cache = True, caches.pop() if caches else InstanceCache(batcher._scope)
     if call.is_query and not call.guard and not link.is_own_server_a_detour():
         await _in_lockstep(link, lambda: _run_short(link, call))
     if call.ending is None:
@@ -229,9 +229,9 @@ def _run_short(link: _LockstepLink, call: Any) -> None:
     def read(query: bytes, consistency: str, _: None) -> bytes | None:
         return run_at_once(link.read_own(query, consistency))
 
-    short = SingleFetch(call.method, read, call.pid)
-    if call.method.kept and call.method.at_least is not None:
-        short = cached_query.CachedQuery(call.method, read, call.pid, call.method.kept, link._client)
+    short = SingleFetchQuery(call.method, read, call.pid)
+    if call.method.read_cache and call.method.at_least is not None:
+        short = cached_query.CachedQuery(call.method, read, call.pid, call.method.read_cache, link._client)
     try:
         if outcome := call.context.run(short.run):
             call.value, call.transaction = outcome.value, outcome.transaction
@@ -291,17 +291,17 @@ def simulate(work: Coroutine[Any, Any, None], seed: int, *, is_direct: bool) -> 
                 patch.setattr(module, "monotonic", loop.get_loop().time)
         for module in read_cache, cached_query:
             patch.setattr(module, "real_monotonic", loop.get_loop().time)
-        patch.setattr(runner.Runner, "_settle_long", _settle_long)
+        patch.setattr(runner.CallRunner, "_settle_long", _settle_long)
         patch.setattr(ClusterBackend, "link_for", _BlockCaller.link_for)
         patch.setattr(ClusterBackend, "check_blocking", lambda *_: None)
         if is_direct:
             patch.setattr(LoopBatcher, "join", _join_directly)
-            patch.setattr(runner.Runner, "_run_kept", _leave_to_thread)
+            patch.setattr(runner.CallRunner, "_run_kept", _leave_to_thread)
         patch.setattr(renewals.Watchdog, "add", lambda *_: None)
         patch.setattr(failures, "random", Random(seed))
         patch.setattr(keyspace, "EXPIRED_KEYS_MAX", 1)  # Overdue rows are left over, as in a mass expiry.
         if seed % 2:  # Commands keep reading at their own servers, although they lose by it.
-            patch.setattr(OwnServerNotes, "is_worth_trying", lambda _: True)
+            patch.setattr(LocalReadHistory, "is_worth_trying", lambda _: True)
         loop.run(work)
 
 

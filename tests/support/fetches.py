@@ -21,7 +21,7 @@ def record_fetches(patch=setattr):
         patch(owner, name, recorded)
 
     patch(own_server, "PATIENCE_S", DEADLINE_S)  # On a busy machine, a late answer would add a fetch.
-    spy(links.Link, "read", lambda *_: LINEARIZABLE)
+    spy(links.BatchLink, "read", lambda *_: LINEARIZABLE)
     spy(links, "read_own", lambda _, options: options["consistency"])
     spy(ClientThread, "read_own", lambda arguments, _: arguments[2])
     spy(LocalRoute, "read_from_task", lambda *_: LOCAL)

@@ -13,18 +13,18 @@ from quorate.client import Client
 from quorate.internals import granted_prefixes
 from quorate.replicated.calls.call import Invocation
 from quorate.replicated.calls.read_cache import PendingFetch, ReadCache
-from quorate.replicated.calls.single_fetch import Reader, SingleFetch
+from quorate.replicated.calls.single_fetch import Reader, SingleFetchQuery
 from quorate.replicated.transactions.transaction import Restart
 from quorate.replicated.transactions.working_set import ReadRequest, fetch_of, is_long_scan
 from transport.protocol import LOCAL
 from transport.system.clock import real_monotonic
 
 FETCHES_MAX: Final = 4
-UNKEPT_CALLS: Final = 32
+UNCACHED_CALLS: Final = 32
 """After a query has needed more fetches, so many of its calls go straight to a batch, which can fetch ahead."""
 
 
-class CachedQuery(SingleFetch):
+class CachedQuery(SingleFetchQuery):
     """One call of a query with a bookmark, and the source of its rows.
 
     read: None if the method cannot wait. Its caller may then use `ask` and `take`.
@@ -33,15 +33,17 @@ class CachedQuery(SingleFetch):
     missed: list[ReadRequest] | None = None
     """What the stopped run has lacked, if a fetch can help."""
 
-    def __init__(self, query: Invocation[Any], read: Reader | None, pid: int, kept: ReadCache, client: Client) -> None:
+    def __init__(
+        self, query: Invocation[Any], read: Reader | None, pid: int, read_cache: ReadCache, client: Client
+    ) -> None:
         self._query, self._waiting_read, self._pid, self.label = query, read, pid, query.label
         self.answers = {}
-        self._kept, self._client = kept, client
-        self._generation = generation = kept.generation
+        self._read_cache, self._client = read_cache, client
+        self._generation = generation = read_cache.generation
         # A generation sets its time after its revision, so the revision is at least as new as the time says.
         if real_monotonic() < generation.fresh_until:
             revision, at_least = generation.revision, query.at_least
-            if at_least is not None and revision >= at_least and revision >= kept.written:
+            if at_least is not None and revision >= at_least and revision >= read_cache.written:
                 self.revision = revision
 
     @property
@@ -60,7 +62,7 @@ class CachedQuery(SingleFetch):
             if not (questions := missing):
                 return
         if self.fetches >= FETCHES_MAX or (type(questions[0]) is tuple and is_long_scan(questions[0])):
-            self._query.profile.uncached_calls = UNKEPT_CALLS
+            self._query.profile.uncached_calls = UNCACHED_CALLS
         elif not self._has_failed and self.fetch(questions):
             return
         self._has_failed = True
@@ -77,14 +79,14 @@ class CachedQuery(SingleFetch):
         """The local read for what the method has missed."""
         questions, self.missed = self.missed or [], None
         self.fetches += 1
-        return self._kept.ask(fetch_of(questions, None), granted_prefixes(self._client))
+        return self._read_cache.ask(fetch_of(questions, None), granted_prefixes(self._client))
 
     def take(self, asked: PendingFetch, result: bytes | None) -> bool:
         """Take the server's result, and return whether the query can go on."""
-        answer = self._kept.learn(asked, result)
+        answer = self._read_cache.learn(asked, result)
         if answer is None or not self._query.may_read_at(revision := answer.revision):
             return False
-        generation = self._kept.generation
+        generation = self._read_cache.generation
         if self.answers and revision != self.revision:
             # A run must see one state, so what it has read has to be the same at the new revision.
             if generation.revision < revision:

@@ -4,9 +4,9 @@ The runs of a call share the function's captured variables, and the arguments th
 so a second run would build on what the first has changed. These objects are pickled, and have changed if the bytes
 differ later. Nothing is unpickled, copied or undone, because a copy would make `plan is FREE` false.
 
-There are two rules. A blocking call runs once (once.py), and `Sharing` lets it run again after a conflict only if
-the objects are unchanged. Any other call, such as one through `.aio` or `change_rows`, cannot wait for its rows, so
-`run_checked` refuses it as soon as a run changes them.
+There are two rules. A blocking call runs once (first_run.py), and `SharedObjects` lets it run again after a conflict
+only if the objects are unchanged. Any other call, such as one through `.aio` or `change_rows`, cannot wait for its
+rows, so `run_checked` refuses it as soon as a run changes them.
 
 The search follows the names in the program's own functions. It enters neither a library nor a replicated method. Do not
 teach it further patterns, because no reading of code can tell what a program meant.
@@ -52,7 +52,7 @@ _CONTESTED_S: Final = 0.25
 """For so long after a conflict, a command's calls go straight to a batch, where they can share a commit."""
 
 
-class Sharing:
+class SharedObjects:
     """The objects that one blocking call shares with its caller, as they were before its first run.
 
     A snapshot that began only after a conflict would be too late: a list that the first run has emptied stays the same
@@ -268,7 +268,7 @@ class _Pickler(pickle.Pickler):
         return NotImplemented
 
 
-class _Names(NamedTuple):
+class _CodeNames(NamedTuple):
     """The globals that a function reads, the outer variables that it assigns, and the attributes that it reads."""
 
     read: list[str]
@@ -279,7 +279,7 @@ class _Names(NamedTuple):
 
 
 @lru_cache(maxsize=1_024)
-def _names_in(code: CodeType) -> _Names:
+def _names_in(code: CodeType) -> _CodeNames:
     read, assigned, attributes, codes = set[str](), set[str](), set[str](), [code]
     dotted = set[tuple[Any, str]]()
     for one in codes:
@@ -293,10 +293,10 @@ def _names_in(code: CodeType) -> _Names:
                 dotted.add((before.argval, step.argval))
             elif step.opname == "STORE_GLOBAL" or (step.opname == "STORE_DEREF" and step.argval in outer):
                 assigned.add(step.argval)
-    return _Names(sorted(read), assigned, attributes, dotted)
+    return _CodeNames(sorted(read), assigned, attributes, dotted)
 
 
-def _variables_of(function: FunctionType, names: _Names) -> dict[str, Any]:
+def _variables_of(function: FunctionType, names: _CodeNames) -> dict[str, Any]:
     """The values of a function's globals, defaults and closure."""
     code = function.__code__
     variables = {name: function.__globals__.get(name) for name in names.read}

@@ -121,7 +121,7 @@ def is_observed() -> bool:
     return any(_counts.get()) or tracing.is_on()
 
 
-def check_short_query(label: str, scope: str, took_s: float, waited_s: float) -> None:
+def check_fast_query(label: str, scope: str, took_s: float, waited_s: float) -> None:
     """Warn of a slow query on the short path, which has no meter. waited_s: how long its one fetch took."""
     if took_s >= SLOW_S:
         cause = Cause.METHOD if waited_s < took_s / 2 else Cause.CLUSTER

@@ -58,7 +58,7 @@ _log = logger("quorate.calls")
 
 
 @dataclass(slots=True)
-class InstanceNotes:
+class IndexCheckState:
     """What a client knows of one instance."""
 
     writes_left: int = 0
@@ -75,7 +75,7 @@ class EarlyBuilds:
         """The indexes of each table that has any, by what follows an instance's prefix."""
         self._builders: WeakKeyDictionary[Client, _Builder] = WeakKeyDictionary()
 
-    def note_use(self, caller: AnyClient, prefix: str, written: Collection[str] = ()) -> InstanceNotes:
+    def note_use(self, caller: AnyClient, prefix: str, written: Collection[str] = ()) -> IndexCheckState:
         """Begin a look at an instance if one is due. written: the keys that a call has changed."""
         try:
             # uWSGI's master must have no thread when it forks.
@@ -86,7 +86,7 @@ class EarlyBuilds:
             if is_from_signal(error):
                 raise
             _log.debug("could not build the indexes of %s ahead of their first use: %r", prefix, error)
-        return InstanceNotes()
+        return IndexCheckState()
 
     def note_writes(self, caller: AnyClient, prefix: str, written: Collection[str]) -> None:
         """`note_use` for each instance of the class that has one of these keys. prefix: that of any instance."""
@@ -113,7 +113,7 @@ class _Builder:
 
     def __init__(self, tables: dict[str, list[IndexLayout]]) -> None:
         self._tables = tables
-        self._notes = lru_cache(_INSTANCES_KEPT)(lambda _prefix: InstanceNotes())
+        self._notes = lru_cache(_INSTANCES_KEPT)(lambda _prefix: IndexCheckState())
         self._waiting: dict[str, None] = {}
         """The instances of the next round."""
         self._round_at = -inf
@@ -123,7 +123,7 @@ class _Builder:
         self.has_listed = self._has_written = self._has_seen_rules = False
         self._has_unique = any(layout.is_unique for layouts in tables.values() for layout in layouts)
 
-    def note_use(self, client: Client, prefix: str, written: Collection[str]) -> InstanceNotes:
+    def note_use(self, client: Client, prefix: str, written: Collection[str]) -> IndexCheckState:
         notes = self._notes(prefix)
         notes.writes_left -= len(written)
         is_first_write = bool(written) and not self._has_written
@@ -204,7 +204,7 @@ class _Builder:
 
 
 @contextmanager
-def _attempt(what: str, *instances: InstanceNotes) -> Iterator[None]:
+def _attempt(what: str, *instances: IndexCheckState) -> Iterator[None]:
     """If the cluster is away or refuses, the next call of these instances brings another look."""
     try:
         yield

@@ -21,8 +21,8 @@ from quorate.replicated.calls.batch import Batch
 from quorate.replicated.calls.call import MethodCall
 from quorate.replicated.calls.contention import Contender, Contention
 from quorate.replicated.calls.costs import traced_for
-from quorate.replicated.calls.fetcher import Cache
-from quorate.replicated.calls.links import Link
+from quorate.replicated.calls.fetcher import InstanceCache
+from quorate.replicated.calls.links import BatchLink
 from quorate.replicated.transactions.transaction import PendingWrites, Transaction
 from quorate.replicated.transactions.working_set import ReadRequest, RetryLookup, WorkingSet, asks_index, is_long_scan
 from quorate.sync_client import run_at_once
@@ -54,8 +54,8 @@ _last_loss: Final[ContextVar[_Loss | None]] = ContextVar("quorate_last_loss", de
 class InteractiveBatch(Batch):
     """place: is equal for a block and its retry."""
 
-    def __init__(self, link: Link, scope: str, call: MethodCall, place: object) -> None:
-        cache, last = Cache(scope), _last_loss.get()
+    def __init__(self, link: BatchLink, scope: str, call: MethodCall, place: object) -> None:
+        cache, last = InstanceCache(scope), _last_loss.get()
         self._earlier: _Loss | None = None
         if last and last.place == place:
             _last_loss.set(None)

@@ -31,7 +31,7 @@ from transport.system.clock import real_monotonic
 
 FRESH_S = 0.01
 """For so long after it has asked its server, a client answers from what it has kept."""
-KEPT_BYTES_MAX = 32 << 20
+CACHE_BYTES_MAX = 32 << 20
 """About how much memory one client's answers may take. Those that were used least recently go first."""
 _ANSWER_BYTES_MAX: Final = 256 << 10
 _ENTRY_BYTES: Final = 350
@@ -98,7 +98,7 @@ class CacheGeneration:
             for span, count in zip(query.counts, answer.counts, strict=False):
                 if self._admits(span):
                     self._put_range(span, count, 0, None)
-        while self.size > KEPT_BYTES_MAX and self._entries:
+        while self.size > CACHE_BYTES_MAX and self._entries:
             self._candidates = self._candidates or set()
             self._forget(*self._entries.popitem(last=False))
 

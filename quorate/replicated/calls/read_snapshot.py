@@ -12,7 +12,7 @@ from time import monotonic
 from typing import Final
 
 from quorate.errors import Compacted
-from quorate.replicated.calls.links import IndexUnready, Link, decoded
+from quorate.replicated.calls.links import BatchLink, IndexUnready, decoded
 from storage.kv.messages.commit_protocol import (
     CloseView,
     Fetch,
@@ -35,7 +35,7 @@ _OWN_POLL_S: Final = 0.05
 class ReadSnapshot:
     """Sends the fetches of one batch, and asks for a view once they are many or have met a compaction."""
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: BatchLink) -> None:
         self._link = link
         self._long_fetches = 0
         self._reader = 0
@@ -55,7 +55,7 @@ class ReadSnapshot:
         if self._long_fetches > _PLAIN_FETCHES:
             self._want()
 
-    async def ask_own(self, query: Fetch, consistency: str) -> Fetched | None:
+    async def ask_local(self, query: Fetch, consistency: str) -> Fetched | None:
         """Fetch from this host's server; None if it is silent, lacks the revision, or answers with an error."""
         self._is_at_own |= bool(self._reader)
         result = await self._link.read_own(self._encoded(query), consistency)
@@ -75,7 +75,7 @@ class ReadSnapshot:
         until = monotonic() + _OWN_WAIT_S
         while query.revision is not None and query.revision == self._own_revision and monotonic() < until:
             await self._link.sleep(_OWN_POLL_S)
-            if answer := await self.ask_own(query, LOCAL):
+            if answer := await self.ask_local(query, LOCAL):
                 return answer
         return None
 

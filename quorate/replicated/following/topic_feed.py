@@ -4,7 +4,7 @@ A feed watches the topic, and keeps its latest messages for a few seconds. It ha
 takes what follows its own id, and fetches a page from the store if the feed does not have that. So a slow listener
 delays nobody, and nothing depends on the servers' history, which can shrink at any time.
 
-The requests run on the client's loop. Listeners read `tip` and call `messages_after` from any thread.
+The requests run on the client's loop. Listeners read `head` and call `messages_after` from any thread.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Message(NamedTuple):
     value: bytes
 
 
-class Page(NamedTuple):
+class MessagePage(NamedTuple):
     """The messages that follow an id without a gap, and the topic's last id, as of one revision."""
 
     messages: list[Message]
@@ -55,7 +55,7 @@ class Page(NamedTuple):
     revision: int
 
 
-class Tip:
+class TopicHead:
     """The topic's last id as of a revision. The feed replaces the whole object, so that threads see a matching pair."""
 
     def __init__(self, last_id: str, revision: int) -> None:
@@ -110,12 +110,12 @@ class TopicFeed:
     def __init__(self, client: Client, topic: str) -> None:
         self._client, self._topic = client, topic
         self.listeners: WeakSet[object] = WeakSet()
-        self.tip = Tip("", -1)
+        self.head = TopicHead("", -1)
         self.error: BaseException | None = None
         self._recent: OrderedDict[str, Message] = OrderedDict()
         """The latest messages, each under the id that it follows."""
         self._recent_bytes = self._added_since_sweep = 0
-        self._fetches: dict[str, asyncio.Task[Page]] = {}
+        self._fetches: dict[str, asyncio.Task[MessagePage]] = {}
 
     def start(self) -> None:
         """Begin to follow the topic."""
@@ -125,15 +125,15 @@ class TopicFeed:
             self._end(None)
             raise
 
-    def messages_after(self, position: str, tip: Tip) -> list[Message]:
+    def messages_after(self, position: str, head: TopicHead) -> list[Message]:
         """The next messages up to a tip, as far as the feed has them."""
-        return _chain(self._recent, position, tip.last_id, _PAGE_MESSAGES)
+        return _chain(self._recent, position, head.last_id, _PAGE_MESSAGES)
 
-    def fetch(self, position: str) -> Future[Page]:
+    def fetch(self, position: str) -> Future[MessagePage]:
         """Ask the store for the page after an id. For "", ask only for the last id."""
         return submit(self._client, lambda: self._shared_fetch(position), Context())
 
-    async def _shared_fetch(self, position: str) -> Page:
+    async def _shared_fetch(self, position: str) -> MessagePage:
         if not position and position in self._fetches:
             # That fetch began earlier, so its last id may lie before a message that the caller has published.
             await asyncio.wait([self._fetches[position]])
@@ -142,7 +142,7 @@ class TopicFeed:
             self._fetches[position].add_done_callback(lambda _: self._fetches.pop(position))
         return await asyncio.shield(self._fetches[position])
 
-    async def _fetch(self, position: str) -> Page:
+    async def _fetch(self, position: str) -> MessagePage:
         slots = page_slots_of(self._client)
         if not position or slots.locked():
             # The last id is cheap to read, so neither a quiet topic nor the error of an outage waits for a slot.
@@ -152,7 +152,7 @@ class TopicFeed:
         async with slots:
             return await self._read(position)
 
-    async def _read(self, position: str) -> Page:
+    async def _read(self, position: str) -> MessagePage:
         page = message_key(self._topic, position), prefix_end(self._topic), False, _PAGE_MESSAGES
         query = ForStore(encode(Fetch([last_id_key(self._topic)], [page] if position else [], [])))
         while True:
@@ -166,7 +166,7 @@ class TopicFeed:
         messages = _chain(links, position, last_id, _PAGE_MESSAGES)
         if messages and messages[-1].id != last_id and number_of(messages[-1].id) >= number_of(last_id):
             messages = []  # They do not lead to the last id, so a restore or an import has undone them.
-        return Page(messages, last_id, fetched.revision)
+        return MessagePage(messages, last_id, fetched.revision)
 
     def _links(self, rows: Iterable[tuple[str, bytes | None]]) -> dict[str, Message | None]:
         """The messages among these rows, each under the id that it follows.
@@ -224,7 +224,7 @@ class TopicFeed:
             await asyncio.sleep(0)  # The listeners go before the next request.
 
     def _move(self, last_id: str, revision: int) -> None:
-        earlier, self.tip = self.tip, Tip(last_id, revision)
+        earlier, self.head = self.head, TopicHead(last_id, revision)
         earlier.outdate()
 
     def _forget_oldest(self) -> None:
@@ -247,7 +247,7 @@ class TopicFeed:
         if feeds_of(self._client).get((TopicFeed, self._topic)) is self:
             del feeds_of(self._client)[TopicFeed, self._topic]
         self.error = error
-        self.tip.outdate()
+        self.head.outdate()
 
 
 def _chain(links: Mapping[str, Message | None], position: str, last_id: str, most: int) -> list[Message]:

@@ -11,7 +11,7 @@
 - overdue.py: what waits for a handler that runs on beyond its time limit
 - stops.py: when consumers stop, and how long their jobs may go on
 - shutdown.py: what a stopping consumer does with its jobs
-- late_jobs.py: which jobs a consumer still takes while `run` stops
+- draining.py: which jobs a consumer still takes while `run` stops
 - handlers.py: runs a consumer's handler on a thread or a loop
 - django_connections.py: drops Django's dead and old connections around a job
 - schedules.py: `schedule`, which appends jobs at due times

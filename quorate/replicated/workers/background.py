@@ -1,4 +1,4 @@
-"""`Background`: how `singleton`, `consume` and `schedule` start and stop their task on a client's loop."""
+"""`BackgroundTask`: how `singleton`, `consume` and `schedule` start and stop their task on a client's loop."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _listening: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakV
 """Only one task of each loop looks for the notice of `run`."""
 
 
-class Background(NeedsStart, ABC):
+class BackgroundTask(NeedsStart, ABC):
     """A task of one process.  It runs inside a `with` or an `async with`, or from `start` to `stop`."""
 
     _NAME: ClassVar[str]

@@ -25,7 +25,7 @@ from quorate.errors import LeaseLost, StoreFull
 from quorate.replicated.queues import Retry
 from quorate.replicated.workers.claim_sender import log
 from quorate.replicated.workers.claims import LOOK_S, Claims
-from quorate.replicated.workers.handlers import Job, causes_of, drop_frames
+from quorate.replicated.workers.handlers import ClaimedJob, causes_of, drop_frames
 from quorate.watch import is_transient
 from storage.kv.messages.claim_protocol import ERROR_CHARS_MAX, Ending
 from storage.kv.messages.job_keys import tag_in
@@ -43,13 +43,13 @@ LOST: Final = "its claim ran out: the consumer died, was cut off, or stood still
 RECYCLED: Final = "its worker reached the web server's limit of requests: raise stop_s, or consume in a separate worker"
 
 
-class Retries:
+class RetryPolicy:
     """Gives the failed jobs of one consumer their endings."""
 
     def __init__(self, claims: Claims, attempts: int, retry_s: float) -> None:
         self._claims, self._attempts, self._retry_s = claims, attempts, retry_s
 
-    def after_error(self, job: Job, error: BaseException, *, is_stopping: bool) -> Ending | None:
+    def after_error(self, job: ClaimedJob, error: BaseException, *, is_stopping: bool) -> Ending | None:
         """The ending of a job whose handler has raised; None if it has to wait for room in the store."""
         causes = causes_of(error)
         try:
@@ -75,7 +75,7 @@ class Retries:
         finally:
             drop_frames(error)
 
-    def failure(self, job: Job, why: BaseException | str, *, stored: str = "") -> Ending:
+    def failure(self, job: ClaimedJob, why: BaseException | str, *, stored: str = "") -> Ending:
         """Count an attempt. stored: the error for `failed()`, if it may show the item, which the log must not."""
         failures = job.item_name.failures + 1
         error, text = (None, why) if isinstance(why, str) else (why, text_of(why))
@@ -89,21 +89,21 @@ class Retries:
         log.warning("%s, and will be retried in %.3g s%s%s", what, pause_s, unless_replaced(job), cause, exc_info=error)
         return Ending(job.claim, "retry", ceil(pause_s * 1_000))
 
-    def pause_s(self, job: Job) -> float:
+    def pause_s(self, job: ClaimedJob) -> float:
         """The pause before its next attempt. Chance parts the items that have failed together."""
         pause_s = min(self._retry_s * 2.0 ** min(job.item_name.failures, 32), max(PAUSE_MAX_S, self._retry_s))
         return pause_s * (1 + random.random() / 2)
 
-    def is_suspect(self, job: Job) -> bool:
+    def is_suspect(self, job: ClaimedJob) -> bool:
         """Whether a lost item runs alone next."""
         return job.item_name.failures > 0 or self._attempts <= 2
 
-    def is_last(self, job: Job) -> bool:
+    def is_last(self, job: ClaimedJob) -> bool:
         """Whether one more failure dead-letters the item."""
         return job.item_name.failures + 1 >= self._attempts
 
 
-class Quarantine:
+class JobQuarantine:
     """Lets suspects run alone, one after another. It serves all consumers of the process, whatever their threads."""
 
     def __init__(self) -> None:
@@ -112,7 +112,7 @@ class Quarantine:
     def clear(self) -> None:
         """Begin without consumers, as a forked child does."""
         self.consumers: set[Claims] = set()
-        self._line: list[Job] = []
+        self._line: list[ClaimedJob] = []
         self._closed_until = -inf
 
     def is_closed(self) -> bool:
@@ -120,7 +120,7 @@ class Quarantine:
         return bool(self._line) and monotonic() < self._closed_until
 
     @asynccontextmanager
-    async def turn(self, job: Job) -> AsyncIterator[None]:
+    async def turn(self, job: ClaimedJob) -> AsyncIterator[None]:
         """Wait until no other job runs. Every wait has a bound, since jobs may hang or wait for each other."""
         self._line.append(job)
         try:
@@ -135,7 +135,7 @@ class Quarantine:
         finally:
             self._line.remove(job)
 
-    def _is_first(self, job: Job) -> bool:
+    def _is_first(self, job: ClaimedJob) -> bool:
         return next(one for one in self._line.copy() if monotonic() < one.began_at + _TURN_MAX_S) is job
 
     def _has_company(self) -> bool:
@@ -144,12 +144,12 @@ class Quarantine:
         return any(job is None or (job.state != "parked" and job.began_at > since) for job in jobs)
 
 
-quarantine: Final = Quarantine()
+quarantine: Final = JobQuarantine()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=quarantine.clear)
 
 
-def unless_replaced(job: Job) -> str:
+def unless_replaced(job: ClaimedJob) -> str:
     """The condition that the log adds when it says that a job will run again. A keyed job can give way at any time."""
     return " unless it is cancelled or gives way to a newer job with its key" if tag_in(job.item_name.place) else ""
 

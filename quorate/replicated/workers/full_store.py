@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from quorate.replicated.workers.claim_sender import log
 from quorate.replicated.workers.claims import Claims
-from quorate.replicated.workers.handlers import Job
+from quorate.replicated.workers.handlers import ClaimedJob
 from storage.kv.messages.claim_protocol import CLAIMS_MAX
 
 _PARKED_MAX: Final = 2_000
@@ -27,14 +27,14 @@ class RefusedJobs:
 
     def __init__(self, claims: Claims, start_chore: Callable[[Coroutine[Any, Any, None]], object]) -> None:
         self._claims, self._start_chore = claims, start_chore
-        self._jobs: list[Job] = []
+        self._jobs: list[ClaimedJob] = []
         self._refused_at, self._pause_s = -inf, _FULL_FIRST_S
 
     def is_full(self) -> bool:
         """Whether so many jobs are parked that the consumer must take no more items."""
         return len(self._jobs) >= _PARKED_MAX
 
-    def park(self, job: Job) -> None:
+    def park(self, job: ClaimedJob) -> None:
         """Keep a job's claim during a pause."""
         if monotonic() > self._refused_at + 2 * _FULL_MAX_S:
             self._pause_s = _FULL_FIRST_S

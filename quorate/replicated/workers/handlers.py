@@ -54,7 +54,7 @@ Inbox: TypeAlias = queue.SimpleQueue[Callable[[], None] | None]
 OwnLoop: TypeAlias = asyncio.Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]]
 """A loop on a thread, once it runs, and the event that ends it."""
 Starter: TypeAlias = Callable[[Callable[[], object]], object]
-ThreadCall: TypeAlias = tuple["Job", Context, Callable[[], object]]
+ThreadCall: TypeAlias = tuple["ClaimedJob", Context, Callable[[], object]]
 
 HELD_S: Final = 0.05
 """A slow item holds up those that were taken with it for so long."""
@@ -72,43 +72,43 @@ class TimedRuns:
     def __init__(self) -> None:
         self.clear()
 
-    def __contains__(self, job: Job) -> bool:
+    def __contains__(self, job: ClaimedJob) -> bool:
         return job in self._items
 
     def clear(self) -> None:
         """Begin anew. In a forked child, a thread of the parent may have held the lock."""
         self._lock = original("_thread", "RLock")()
-        self._items: dict[Job, str] = {}
-        self._jobs: dict[str, tuple[Job, ...]] = {}
+        self._items: dict[ClaimedJob, str] = {}
+        self._jobs: dict[str, tuple[ClaimedJob, ...]] = {}
 
-    def at(self, item_id: str) -> tuple[Job, ...]:
+    def at(self, item_id: str) -> tuple[ClaimedJob, ...]:
         """The jobs whose handlers are at this item."""
         return self._jobs.get(item_id, ())
 
-    def add(self, job: Job) -> None:
+    def add(self, job: ClaimedJob) -> None:
         """Note that a handler begins."""
         with self._lock:
             self._place(job, job.item_id)
 
-    def move(self, job: Job, item_id: str) -> None:
+    def move(self, job: ClaimedJob, item_id: str) -> None:
         """Note that a command goes on to another item of its commit."""
         with self._lock:
             if job in self._items:
                 self._place(job, item_id)
 
-    def discard(self, job: Job) -> None:
+    def discard(self, job: ClaimedJob) -> None:
         """Note that a handler has ended."""
         with self._lock:
             if job in self._items:
                 self._leave(job, self._items.pop(job))
 
-    def _place(self, job: Job, item_id: str) -> None:
+    def _place(self, job: ClaimedJob, item_id: str) -> None:
         if (before := self._items.get(job)) != item_id:
             self._items[job], self._jobs[item_id] = item_id, (*self.at(item_id), job)
             if before is not None:
                 self._leave(job, before)
 
-    def _leave(self, job: Job, item_id: str) -> None:
+    def _leave(self, job: ClaimedJob, item_id: str) -> None:
         if others := tuple(other for other in self._jobs[item_id] if other is not job):
             self._jobs[item_id] = others
         else:
@@ -120,7 +120,7 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=timed_runs.clear)
 
 
-class Job(ClaimFence):
+class ClaimedJob(ClaimFence):
     """A claimed item in this process. prefix: that of its queue's claims."""
 
     client: Client
@@ -214,7 +214,7 @@ class Job(ClaimFence):
             call_soon(task.get_loop(), task.cancel)
 
 
-class Handler:
+class JobHandler:
     """A program's handler. Raises TypeError for one that cannot work.
 
     instance_of: for a consumer of all instances, makes the object that has a queue. The handler gets it first.
@@ -250,10 +250,10 @@ class Handler:
             function = partial(self._method.function, **self._kwargs)
         _check_function(function, takes_instance=instance_of is not None)
 
-    def _arguments(self, job: Job) -> tuple[Any, ...]:
+    def _arguments(self, job: ClaimedJob) -> tuple[Any, ...]:
         return (self._instance_of(job.queue), job.item) if self._instance_of else (job.item,)
 
-    def _command_for(self, job: Job) -> tuple[BoundMethod[..., Any], tuple[Any, ...]]:
+    def _command_for(self, job: ClaimedJob) -> tuple[BoundMethod[..., Any], tuple[Any, ...]]:
         """The command that handles a job, and its arguments."""
         arguments = self._arguments(job)
         if self._method is not None:
@@ -261,7 +261,9 @@ class Handler:
         assert self._command is not None
         return self._command, (*self._args, *arguments)
 
-    async def call(self, workers: Workers, job: Job, go_on: Callable[[], Job | None]) -> BaseException | None:
+    async def call(
+        self, workers: HandlerExecutor, job: ClaimedJob, go_on: Callable[[], ClaimedJob | None]
+    ) -> BaseException | None:
         """Call the function or the coroutine; returns what it has raised for the last job.
 
         go_on: a thread that has done a job asks it for the next. A trip to the loop costs more than a quick job does.
@@ -284,15 +286,17 @@ class Handler:
             _, error = await workers.on_loop(job, context, partial(await_as_request, lambda: value))
         return error
 
-    async def commit(self, workers: Workers, jobs: list[Job], take_next: Claim | None) -> PendingWrites | BaseException:
+    async def commit(
+        self, workers: HandlerExecutor, jobs: list[ClaimedJob], take_next: Claim | None
+    ) -> PendingWrites | BaseException:
         """Call the command for these items in order; returns the writes of their one commit, or the first one's error.
 
         The commit may end before any item but the first. It has `take_next` only if it gets to the last. It is repeated
         until its outcome is known: only one can take effect, since it ends the claims.
         """
-        raised, spent_s = list[BaseException](), dict[Job, float]()
+        raised, spent_s = list[BaseException](), dict[ClaimedJob, float]()
 
-        def run(job: Job, invocation: Invocation[Any], transaction: Transaction) -> None:
+        def run(job: ClaimedJob, invocation: Invocation[Any], transaction: Transaction) -> None:
             if job is not jobs[0] and sum(spent_s.values()) > HELD_S:
                 return  # Other consumers may be idle.
             began = monotonic()
@@ -307,7 +311,7 @@ class Handler:
                 self.command_s = sum(spent_s.values()) / len(spent_s)
             transaction.end_claim(job.guard.key, take_next if job is jobs[-1] else None)
 
-        def call_for(job: Job) -> Invocation[Any]:
+        def call_for(job: ClaimedJob) -> Invocation[Any]:
             invocation = call_of(*self._command_for(job), self._kwargs, job.kept)
             assert isinstance(invocation, Invocation)
             return replace(invocation, run=partial(run, job, invocation))
@@ -334,7 +338,7 @@ class Handler:
             await asyncio.sleep(_REPEAT_S)
 
 
-class Threads:
+class HandlerThreads:
     """The threads of a client's consumers, and their loops if the program has none. Use it on the client's loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -404,14 +408,14 @@ class Threads:
             inbox.put(None)
 
 
-class Workers:
+class HandlerExecutor:
     """Runs the handlers of one consumer. Make it in the program's thread, and use it on `loop`.
 
     home: the program's loop, if it has one.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, home: asyncio.AbstractEventLoop | None) -> None:
-        self.threads: Threads
+        self.threads: HandlerThreads
         self.start_thread, self._is_green = thread_starter(), hub_of_caller() is not None
         self._loop, self._home = loop, home
         self._own_loop: OwnLoop | None = None
@@ -420,7 +424,7 @@ class Workers:
 
     async def on_thread(
         self,
-        job: Job,
+        job: ClaimedJob,
         context: Context,
         function: Callable[[], object],
         next_call: Callable[[], ThreadCall | None] = lambda: None,
@@ -467,7 +471,7 @@ class Workers:
         return await done
 
     async def on_loop(
-        self, job: Job, context: Context, function: Callable[[], Any], *, is_cancellable: bool = True
+        self, job: ClaimedJob, context: Context, function: Callable[[], Any], *, is_cancellable: bool = True
     ) -> Result:
         """Await what a function returns."""
         try:
@@ -527,7 +531,7 @@ class Workers:
 def outside_time_limit() -> Iterator[None]:
     """In a handler, stop the clock of `time_limit_s` for the length of the block."""
     job = FENCE.get()
-    assert isinstance(job, Job)
+    assert isinstance(job, ClaimedJob)
     deadline, job.deadline, stopped_at = job.deadline, inf, monotonic()
     try:
         yield

@@ -11,7 +11,7 @@ from typing import Final
 
 from quorate.internals import may_share_store
 from quorate.replicated.workers.claim_sender import log
-from quorate.replicated.workers.handlers import Job, timed_runs
+from quorate.replicated.workers.handlers import ClaimedJob, timed_runs
 
 HUNG_LIMITS: Final = 8
 """A handler counts as hung when it has run for so many time limits."""
@@ -22,15 +22,15 @@ COPIES_MAX: Final = 2
 STILL_HUNG: Final = "TimeoutError: two earlier attempts still hang in this process, beyond time_limit_s"
 
 
-class Overdue:
+class OverdueHandlers:
     """The overdue handlers of one consumer."""
 
     def __init__(self, queue: str, concurrency: int) -> None:
         self._queue, self._concurrency = queue, concurrency
-        self._jobs: list[Job] = []
+        self._jobs: list[ClaimedJob] = []
         self._was_full = False
 
-    def add(self, job: Job) -> None:
+    def add(self, job: ClaimedJob) -> None:
         """Note a job that has just passed its limit."""
         self._jobs.append(job)
 
@@ -54,21 +54,21 @@ class Overdue:
         return is_full
 
 
-def copies_of(job: Job) -> list[Job]:
+def copies_of(job: ClaimedJob) -> list[ClaimedJob]:
     """The earlier attempts at its item that still run, under any consumer of this process."""
     alike = timed_runs.at(job.item_id)
     return [run for run in alike if may_share_store(run.client, job.client)] if alike else []
 
 
-def is_other_job_of_key(run: Job, job: Job) -> bool:
+def is_other_job_of_key(run: ClaimedJob, job: ClaimedJob) -> bool:
     """Whether one of a job's copies only shares its key, and is no attempt at the same item."""
     return run.item_id == job.item_id and run.item_name.place != job.item_name.place
 
 
-def may_end(job: Job) -> bool:
+def may_end(job: ClaimedJob) -> bool:
     """Whether its handler still runs, and is worth waiting for."""
     return job in timed_runs and not _is_hung(job)
 
 
-def _is_hung(job: Job) -> bool:
+def _is_hung(job: ClaimedJob) -> bool:
     return monotonic() >= job.began_at + HUNG_LIMITS * (job.deadline - job.began_at)

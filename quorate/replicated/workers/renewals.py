@@ -26,7 +26,7 @@ from quorate.errors import Conflict
 from quorate.internals import loop_of, second_client
 from quorate.replicated.workers.claim_sender import RESEND_MAX_S, log
 from quorate.replicated.workers.claims import LOOK_S, Claims
-from quorate.replicated.workers.handlers import Job
+from quorate.replicated.workers.handlers import ClaimedJob
 from quorate.replicated.workers.stops import is_exiting
 from quorate.results import result_of
 from quorate.sync_client import SyncClient
@@ -42,7 +42,7 @@ LONG_S: Final = 60.0
 class _Renewal:
     """One request that renews jobs of one queue and TTL. It is made just before it is sent."""
 
-    def __init__(self, queue: str, ttl_s: float, jobs: list[Job]) -> None:
+    def __init__(self, queue: str, ttl_s: float, jobs: list[ClaimedJob]) -> None:
         self.jobs = jobs
         self.request = Claim(queue, round(ttl_s * 1_000), renewals=[job.claim for job in jobs])
         self.sent_at = monotonic()
@@ -66,17 +66,17 @@ class Renewer:
         self.interval_s = claims.renew_every_s
         self._loop_ran_at = monotonic()
 
-    def is_fresh(self, job: Job) -> bool:
+    def is_fresh(self, job: ClaimedJob) -> bool:
         """Whether a job needs no renewal before it begins. Any thread may call this."""
         claims = self._claims
         return monotonic() <= job.renewed_at + claims.ttl_s / 2 and job.item_name.place not in claims.longer_ttls_s
 
-    def _unrenewed_for(self, age_s: float) -> list[Job]:
+    def _unrenewed_for(self, age_s: float) -> list[ClaimedJob]:
         since = monotonic() - age_s
         return [job for job in self._claims.jobs() if job.renewed_at <= since and (job.ending or not job.is_over)]
 
-    def _renewals(self, jobs: list[Job]) -> Iterator[_Renewal]:
-        groups: dict[tuple[float, str], list[Job]] = defaultdict(list)
+    def _renewals(self, jobs: list[ClaimedJob]) -> Iterator[_Renewal]:
+        groups: dict[tuple[float, str], list[ClaimedJob]] = defaultdict(list)
         for job in jobs:
             groups[job.ttl_s, job.queue].append(job)
         for (ttl_s, queue), alike in sorted(groups.items()):
@@ -93,7 +93,7 @@ class Renewer:
 
     # --- on the client's loop -----------------------------------------------------------------------------------------
 
-    async def may_begin(self, job: Job) -> bool:
+    async def may_begin(self, job: ClaimedJob) -> bool:
         """Whether a job still has its claim. That is renewed first if the job was held up, or needs a longer TTL."""
         if not self.is_fresh(job):
             job.ttl_s = self._claims.longer_ttls_s.pop(job.item_name.place, job.ttl_s)
@@ -173,7 +173,7 @@ class Renewer:
             if ended.set_running_or_notify_cancel():
                 ended.set_result(None)
 
-    def _end_claim(self, spare: SyncClient, job: Job) -> None:
+    def _end_claim(self, spare: SyncClient, job: ClaimedJob) -> None:
         job.end()
         ending = Ending(job.claim, "done" if job.state == "returned" else "give_back")
         with suppress(ClientError):

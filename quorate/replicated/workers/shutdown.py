@@ -13,10 +13,10 @@ from quorate.memory import AsyncMemoryClient
 from quorate.replicated.calls.client_loop import make_future
 from quorate.replicated.workers.claim_sender import log
 from quorate.replicated.workers.claims import LOOK_S, Claims
-from quorate.replicated.workers.failures import RECYCLED, Retries
-from quorate.replicated.workers.handlers import Handler, Job, Workers
+from quorate.replicated.workers.failures import RECYCLED, RetryPolicy
+from quorate.replicated.workers.handlers import ClaimedJob, HandlerExecutor, JobHandler
 from quorate.replicated.workers.renewals import Renewer
-from quorate.replicated.workers.stops import Stop, hold_exit
+from quorate.replicated.workers.stops import ConsumerStop, hold_exit
 from transport.util.text import counted
 
 _CANCEL_S: Final = 0.25
@@ -27,12 +27,12 @@ _CANCEL_S: Final = 0.25
 class Shutdown:
     """Ends the claims of one consumer, once the consumer takes no more items."""
 
-    _stop: Stop
+    _stop: ConsumerStop
     _claims: Claims
     _renewer: Renewer
-    _retries: Retries
-    _workers: Workers
-    _handler: Handler
+    _retries: RetryPolicy
+    _executor: HandlerExecutor
+    _handler: JobHandler
     _slots: set[asyncio.Task[Any]]
     _chores: set[asyncio.Task[Any]]
 
@@ -72,20 +72,20 @@ class Shutdown:
         await self._give_back_all_but(kept)
         if kept:
             hold_exit(ended := make_future())
-            self._workers.start_thread(
+            self._executor.start_thread(
                 partial(self._renewer.run_after_close, second_client(self._claims.client), ended)
             )
         elif not stop.is_hurried:
-            await self._workers.wait_for_tasks(min(claims.ttl_s, stop.cleanup_s()))
+            await self._executor.wait_for_tasks(min(claims.ttl_s, stop.cleanup_s()))
 
     def _has_last_attempt(self) -> bool:
         return any(map(self._retries.is_last, self._claims.jobs()))
 
-    def _functions(self) -> list[Job]:
+    def _functions(self) -> list[ClaimedJob]:
         """The jobs whose functions run, or have just returned, and that still have their items."""
         return [job for job in self._claims.jobs() if job.state in ("on_thread", "returned") and not job.is_over]
 
-    def _cut(self, jobs: list[Job]) -> None:
+    def _cut(self, jobs: list[ClaimedJob]) -> None:
         running = [job for job in jobs if job.began_at < inf and not (job.is_over or job.ending)]
         if self._stop.is_recycled:
             for job in running:
@@ -99,11 +99,11 @@ class Shutdown:
         for job in jobs:
             job.cancel()
 
-    async def _give_back_all_but(self, kept: list[Job]) -> None:
+    async def _give_back_all_but(self, kept: list[ClaimedJob]) -> None:
         for task in (*self._slots, *self._chores):
             task.cancel()
         if self._claims.client.is_open:
-            await self._workers.wait_for_tasks(min(_CANCEL_S, self._stop.cleanup_s() / 2))
+            await self._executor.wait_for_tasks(min(_CANCEL_S, self._stop.cleanup_s() / 2))
             tokens = [token for token, job in self._claims.tokens.items() if job not in kept]
             await self._claims.give_back(tokens, self._request_s())
 

@@ -25,7 +25,7 @@ from quorate.lock import check_name
 from quorate.replicated.calls.client_loop import call_soon, is_on_loop, submit, wait_for
 from quorate.replicated.calls.fence import FENCE, ClaimFence, Fence
 from quorate.replicated.schema.gate import until_schemas_checked
-from quorate.replicated.workers.background import Background, until_stop
+from quorate.replicated.workers.background import BackgroundTask, until_stop
 from quorate.replicated.workers.django_connections import await_as_request, call_as_request
 from quorate.sync_client import AnyClient
 from transport.client.errors import ClientError, Unreachable
@@ -44,7 +44,7 @@ _ENDINGS: Final = (LeaseLost, Unreachable, CancelledError, asyncio.CancelledErro
 _log = logger("quorate.singleton", with_error_texts)
 
 
-class singleton(Background):  # noqa: N801 - it is used like a function, as contextlib's classes are
+class singleton(BackgroundTask):  # noqa: N801 - it is used like a function, as contextlib's classes are
     """Run `work()` in the background, in exactly one of the processes that use this name.
 
         async with singleton(client, "mailer", send_mail):

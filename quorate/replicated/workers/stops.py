@@ -38,13 +38,13 @@ _RESERVE_S: Final = 2.0
 _IN_A_ROW_S: Final = 0.25
 """A stop that follows another so soon, as in nested blocks, has only the rest of that one's time."""
 
-_stops: dict[Stop, None] = {}
+_stops: dict[ConsumerStop, None] = {}
 _holding: dict[Future[None], int] = {}
 """What the exit of each process waits for."""
 _exiting_pid = 0
 
 
-class Stop:
+class ConsumerStop:
     """The stop of one consumer.
 
     blocks_jobs: whether the caller is one that the consumer's jobs cannot end without.
@@ -186,7 +186,7 @@ def release_sigterm() -> None:
         end_delay_of_sigterm()
 
 
-def _running() -> list[Stop]:
+def _running() -> list[ConsumerStop]:
     pid = os.getpid()
     return [stop for stop in _stops.copy() if stop.pid == pid and not stop.loop.is_closed()]
 

@@ -365,9 +365,9 @@ def test_a_crowd_sleeps_through_an_election_and_shares_its_commits(
     """One thread watches the permit. After half their time the calls stay together, since alone they would conflict."""
     key, now, threads = uuid4().hex, [1e12], 50
     has_leader, reviewed, commits = threading.Event(), list[calls.MethodCall](), list[bytes]()
-    propose, review = links.Link.propose, calls.MethodCall.review
+    propose, review = links.BatchLink.propose, calls.MethodCall.review
 
-    async def propose_later(link: links.Link, command: bytes) -> bytes:
+    async def propose_later(link: links.BatchLink, command: bytes) -> bytes:
         commits.append(command)
         has_leader.wait()
         return await propose(link, command)
@@ -378,7 +378,7 @@ def test_a_crowd_sleeps_through_an_election_and_shares_its_commits(
             reviewed.append(call)
 
     monkeypatch.setattr(calls, "monotonic", lambda: now[0])
-    monkeypatch.setattr(links.Link, "propose", propose_later)
+    monkeypatch.setattr(links.BatchLink, "propose", propose_later)
     monkeypatch.setattr(calls.MethodCall, "review", note_review)
     monkeypatch.setattr(batchers, "_SLEEP_MAX_S", 0.1 if waited_s else 600)
     with SyncClient(address, timeout_s=600) as client, ThreadPoolExecutor(threads) as pool:

@@ -178,7 +178,7 @@ def tell(world, monkeypatch, seed, steps):
 
 @pytest.mark.parametrize(("seed", "room"), [(0, 1 << 20), (1, 1 << 20), (2, 6_000)])
 def test_every_answer_is_that_of_its_revision(world, monkeypatch, seed, room):
-    monkeypatch.setattr(read_cache, "KEPT_BYTES_MAX", room)
+    monkeypatch.setattr(read_cache, "CACHE_BYTES_MAX", room)
     assert tell(world, monkeypatch, seed, 2_000).hits > 20
     assert world.kept.generation.size <= room
 
@@ -246,7 +246,7 @@ def test_a_full_shelf_keeps_only_what_is_asked_for_again(world, monkeypatch):
         return bool(world.ask(STALL.rows, key, read=lambda *_: None))
 
     world.ask(STALL.rows, 0)
-    monkeypatch.setattr(read_cache, "KEPT_BYTES_MAX", 2 * world.kept.generation.size)
+    monkeypatch.setattr(read_cache, "CACHE_BYTES_MAX", 2 * world.kept.generation.size)
     for key in range(1, KEYS):
         world.ask(STALL.rows, key)
     world.ask(STALL.rows, 5)

@@ -24,7 +24,7 @@ from quorate import (
 )
 from quorate.memory import AsyncMemoryClient, memory_of
 from quorate.replicated.workers.claims import Claims
-from quorate.replicated.workers.handlers import Handler
+from quorate.replicated.workers.handlers import JobHandler
 from quorate.testing import MemoryClient
 from storage.kv.messages.claim_protocol import Claimed
 from storage.kv.messages.keys import prefix_span
@@ -108,7 +108,7 @@ def test_a_long_queue_starves_no_short_one_and_the_limit_holds_for_all(client, d
 
 
 def test_an_instance_keeps_its_turn_while_another_one_needs_several_commits(quorate_servers, desk_class, monkeypatch):
-    commit, committed = Handler.commit, []
+    commit, committed = JobHandler.commit, []
 
     async def commit_first(self, workers, jobs, take_next):
         committed.append(jobs[0].item)
@@ -116,7 +116,7 @@ def test_an_instance_keeps_its_turn_while_another_one_needs_several_commits(quor
         self.command_s = 0.001
         return result
 
-    monkeypatch.setattr(Handler, "commit", commit_first)
+    monkeypatch.setattr(JobHandler, "commit", commit_first)
     with SyncClient(*quorate_servers.addresses, timeout_s=30) as client:
         desk_class.on(client, "large").add([0] * 1_000)
         with consume(desk_class.timers, desk_class.fire, client=client):

@@ -30,7 +30,7 @@ from quorate import (
 )
 from quorate.replicated.calls import batch
 from quorate.replicated.workers import claims, consumers, handlers, renewals, stops
-from quorate.replicated.workers.handlers import Job
+from quorate.replicated.workers.handlers import ClaimedJob
 from quorate.testing import MemoryClient, Servers
 from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.protocol import decode_command
@@ -338,7 +338,7 @@ def test_a_backlog_of_retries_is_not_taken_ahead_only_to_be_given_back(
     work, seen = Work.on(client, "retries"), list[int]()
     for job in range(20):
         client.kv.put(f"replicated/work/retries/jobs/{job:024}~failures=1", str(job))
-    with patch.object(claims, "Job", wraps=Job) as taken, consume(work.jobs, seen.append):
+    with patch.object(claims, "ClaimedJob", wraps=ClaimedJob) as taken, consume(work.jobs, seen.append):
         wait_until("all are done", lambda: len(seen) == 20)
     assert taken.call_count == 20
 

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from quorate import consume, singleton
-from quorate.replicated.workers import late_jobs
+from quorate.replicated.workers import draining
 from quorate.testing import MemoryClient
 from tests.support.consumer import Tally
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -26,7 +26,7 @@ def memory():
 def announce(monkeypatch):
     notice = grace.Notice()
     monkeypatch.setenv(grace.VARIABLE, notice.path)
-    monkeypatch.setattr(late_jobs, "OFFER_S", 0.01)
+    monkeypatch.setattr(draining, "OFFER_S", 0.01)
 
     def announce(left_s, *consumers):
         notice.give(time.monotonic() + left_s)
@@ -51,7 +51,7 @@ def test_a_lone_consumer_does_a_new_job_though_an_earlier_one_was_long(memory, a
     with consume(tally.jobs, tally.count) as consumer:
         wait_idle(consumer)
         for seconds in (1, LEFT_S):
-            consumer._consumer._late_jobs.note_length(seconds)
+            consumer._consumer._drain_policy.note_length(seconds)
         announce(LEFT_S, consumer)
         tally.add(1, 2)
         wait_until("both are done", lambda: tally.counted() == 3)
@@ -60,11 +60,11 @@ def test_a_lone_consumer_does_a_new_job_though_an_earlier_one_was_long(memory, a
 @pytest.mark.parametrize(("longest_s", "left"), [(1, []), (LEFT_S, ["2", "3"])])
 def test_a_backlog_is_taken_only_while_the_longest_job_would_fit(memory, announce, monkeypatch, longest_s, left):
     tally, release, looks = Tally.on(memory), threading.Event(), []
-    monkeypatch.setattr(late_jobs, "time_for_jobs_s", lambda: looks.append(1) or LEFT_S)
+    monkeypatch.setattr(draining, "time_for_jobs_s", lambda: looks.append(1) or LEFT_S)
     tally.add(1, 2, 3)
     with consume(tally.jobs, lambda _: release.wait(DEADLINE_S)) as consumer:
         wait_until("the first runs", lambda: ready(memory) == ["2", "3"])
-        consumer._consumer._late_jobs.note_length(longest_s)
+        consumer._consumer._drain_policy.note_length(longest_s)
         announce(LEFT_S, consumer)
         release.set()
         wait_until("it has decided", lambda: len(looks) > 10 or not ready(memory))
@@ -72,14 +72,14 @@ def test_a_backlog_is_taken_only_while_the_longest_job_would_fit(memory, announc
 
 
 def test_jobs_are_left_to_a_replica_that_stays(memory, announce, monkeypatch):
-    monkeypatch.setattr(late_jobs, "OFFER_S", LEFT_S)
+    monkeypatch.setattr(draining, "OFFER_S", LEFT_S)
     tally, late = Tally.on(memory), []
     with consume(tally.jobs, late.append) as consumer:
         wait_idle(consumer)
         announce(LEFT_S, consumer)
         tally.add(1, 2)
         with monkeypatch.context() as elsewhere:
-            elsewhere.setattr(late_jobs, "time_for_jobs_s", lambda: LEFT_S)
+            elsewhere.setattr(draining, "time_for_jobs_s", lambda: LEFT_S)
             elsewhere.delenv(grace.VARIABLE)
             with consume(tally.jobs, tally.count):
                 wait_until("both are done", lambda: late or tally.counted() == 3)

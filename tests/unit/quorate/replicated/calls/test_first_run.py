@@ -29,7 +29,7 @@ from quorate.errors import Compacted
 from quorate.internals import has_local_socket, method_counts_of
 from quorate.replicated.calls import captured, read_cache
 from quorate.replicated.calls.fetcher import Fetcher
-from quorate.replicated.calls.single_fetch import SingleFetch
+from quorate.replicated.calls.single_fetch import SingleFetchQuery
 from quorate.testing import MemoryClient, count_requests
 from storage.kv.messages.layout import UNIQUE_MARK
 from tests.support.waiting import wait_until
@@ -204,7 +204,7 @@ def test_a_query_that_outgrows_its_short_path_goes_on_in_the_same_state(server, 
 def test_a_query_with_a_bookmark_reads_what_its_client_keeps(shop, monkeypatch):
     monkeypatch.setattr(read_cache, "FRESH_S", 60)
     options, fetches = {"key": "a"}, Mock()
-    for kind in Fetcher, SingleFetch:
+    for kind in Fetcher, SingleFetchQuery:
         monkeypatch.setattr(kind, "fetch", lambda *all, fetch=kind.fetch: (fetches(), fetch(*all))[1])
 
     def needs_no_fetch():

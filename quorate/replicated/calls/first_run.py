@@ -5,7 +5,7 @@ run waits for its rows instead, as a block does, so only a conflict can repeat i
 ordinary batch if the objects are unchanged, and otherwise raises Conflict.
 
 A query begins on its short path if it has one, so that it can use the answers that its client keeps. Where that path
-would discard the run, `ShortRun` lets a batch take over at the same revision.
+would discard the run, `FastFirstRun` lets a batch take over at the same revision.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from time import perf_counter
 from typing import Any, TypeAlias, TypeVar
 
 from quorate.errors import Compacted, Conflict
-from quorate.replicated.calls.call import Handoff, Invocation, MethodCall, Outcome, is_in_method
+from quorate.replicated.calls.call import CallOutcome, Handoff, Invocation, MethodCall, is_in_method
 from quorate.replicated.calls.interactive_batch import InteractiveBatch
-from quorate.replicated.calls.links import Link
-from quorate.replicated.calls.single_fetch import SingleFetch
+from quorate.replicated.calls.links import BatchLink
+from quorate.replicated.calls.single_fetch import SingleFetchQuery
 from quorate.replicated.calls.statistics import rows_read
 from quorate.replicated.transactions.index_reads import StoredIndex
 from quorate.replicated.transactions.transaction import Restart, Transaction
@@ -31,7 +31,7 @@ from transport.util.interrupts import is_from_signal, is_thrown_in
 
 T = TypeVar("T")
 
-RunCommand: TypeAlias = Callable[[Invocation[Any]], Outcome[Any]]
+RunCommand: TypeAlias = Callable[[Invocation[Any]], CallOutcome[Any]]
 """Runs a command of the same instance as a call of its own."""
 
 
@@ -42,10 +42,10 @@ def run_once(method: Invocation[Any], transaction: Transaction, context: Context
     return context.run(method.run, transaction)
 
 
-class OnceBatch(InteractiveBatch):
+class FirstRunBatch(InteractiveBatch):
     """The batch of that first run. It gives the call its ending, which is `Handoff.AGAIN` if it may run again."""
 
-    def __init__(self, link: Link, call: MethodCall, method: Invocation[Any]) -> None:
+    def __init__(self, link: BatchLink, call: MethodCall, method: Invocation[Any]) -> None:
         super().__init__(link, method.scope, call, place=(method.scope, method.profile))
         self._call, self._method = call, method
 
@@ -108,22 +108,22 @@ class OnceBatch(InteractiveBatch):
             raise
 
 
-class ShortRun:
+class FastFirstRun:
     """The first run of a query on its short path, and the source of that run's rows.
 
     new_call: makes the call and its link for a batch, which most queries never need.
     """
 
-    _batch: OnceBatch | None = None
+    _batch: FirstRunBatch | None = None
     _call: MethodCall
 
-    def __init__(self, query: Invocation[Any], new_call: Callable[[], tuple[MethodCall, Link]]) -> None:
+    def __init__(self, query: Invocation[Any], new_call: Callable[[], tuple[MethodCall, BatchLink]]) -> None:
         self._query, self._new_call = query, new_call
 
-    def run(self, short: SingleFetch) -> Outcome[Any] | None:
+    def run(self, fast: SingleFetchQuery) -> CallOutcome[Any] | None:
         """Return or raise what the query comes to; None if it has lost its revision, and may run again."""
-        self._short = short
-        self._source: SingleFetch | WorkingSet = short
+        self._fast = fast
+        self._source: SingleFetchQuery | WorkingSet = fast
         transaction = self._transaction = Transaction(self)
         transaction.keeps_pages, value = True, None
         try:
@@ -131,31 +131,31 @@ class ShortRun:
                 value = run_once(self._query, transaction, copy_context())
             except BaseException as error:
                 if not (self._batch and self._batch.has_stopped(error)):
-                    short.rows_before_error = rows_read(transaction)
+                    fast.rows_before_error = rows_read(transaction)
                     raise
             if self._batch is None:
                 assert self._query.sharing, "only such a call runs once"
                 self._query.sharing.note_answer(was_long=False)
-                return Outcome(value, short.revision or 0, transaction)
+                return CallOutcome(value, fast.revision or 0, transaction)
             self._call.value = value
             self._batch.finish()
             return None if self._call.ending is Handoff.AGAIN else self._call.outcome()
         finally:
             del self._transaction  # It refers to this object.
             if self._batch:
-                short.fetches += self._call.fetches
-                short.waited_s += self._batch.waited_s
+                fast.fetches += self._call.fetches
+                fast.waited_s += self._batch.waited_s
                 self._batch.close()
 
     def _take_over(self) -> WorkingSet:
         """Continue in a batch, because the short path has given up. If the batch has, the run ends."""
         if self._batch is None:
             self._call, link = self._new_call()
-            self._batch = OnceBatch(link, self._call, self._query)
-            self._batch.take_over(self._transaction, self._short.revision, self._short.answers)
+            self._batch = FirstRunBatch(link, self._call, self._query)
+            self._batch.take_over(self._transaction, self._fast.revision, self._fast.answers)
             self._source = self._batch.working_set
-            if self._short.interrupt:
-                self._call.end(error=self._short.interrupt)
+            if self._fast.interrupt:
+                self._call.end(error=self._fast.interrupt)
         if self._call.ending is not None:
             raise Restart
         return self._batch.working_set
@@ -197,7 +197,7 @@ class ShortRun:
         """Fetch these answers together."""
         self._ask(lambda source: source.require(questions))
 
-    def _ask(self, ask: Callable[[SingleFetch | WorkingSet], T]) -> T:
+    def _ask(self, ask: Callable[[SingleFetchQuery | WorkingSet], T]) -> T:
         try:
             return ask(self._source)
         except Restart:

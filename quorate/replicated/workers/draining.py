@@ -22,7 +22,7 @@ _RECENT: Final = 100
 _MARGIN: Final = 1.5
 
 
-class LateJobs:
+class DrainPolicy:
     """Decides for one consumer."""
 
     def __init__(self, claims: Claims) -> None:

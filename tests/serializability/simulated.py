@@ -219,13 +219,13 @@ async def _join_directly(batcher: Any, client: Any, call: calls.MethodCall) -> N
     caches = vars(batcher).setdefault("direct_caches", [])
     link.is_local, cache = True, caches.pop() if caches else InstanceCache(batcher._scope)
     if call.is_query and not call.guard and not link.is_own_server_a_detour():
-        await _in_lockstep(link, lambda: _run_short(link, call))
+        await _in_lockstep(link, lambda: _run_fast(link, call))
     if call.ending is None:
         await _in_lockstep(link, Batch(link, cache, [call]).settle_direct)
     caches.append(cache)
 
 
-def _run_short(link: _LockstepLink, call: Any) -> None:
+def _run_fast(link: _LockstepLink, call: Any) -> None:
     def read(query: bytes, consistency: str, _: None) -> bytes | None:
         return run_at_once(link.read_own(query, consistency))
 
@@ -296,7 +296,7 @@ def simulate(work: Coroutine[Any, Any, None], seed: int, *, is_direct: bool) -> 
         patch.setattr(ClusterBackend, "check_blocking", lambda *_: None)
         if is_direct:
             patch.setattr(LoopBatcher, "join", _join_directly)
-            patch.setattr(runner.CallRunner, "_run_kept", _leave_to_thread)
+            patch.setattr(runner.CallRunner, "_run_cached", _leave_to_thread)
         patch.setattr(renewals.Watchdog, "add", lambda *_: None)
         patch.setattr(failures, "random", Random(seed))
         patch.setattr(keyspace, "EXPIRED_KEYS_MAX", 1)  # Overdue rows are left over, as in a mass expiry.

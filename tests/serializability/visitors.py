@@ -14,7 +14,7 @@ from quorate import Bookmark, ClientError, OutcomeUnknown, Replicated, Table, co
 
 STEPS = 20
 """A query that follows so many links needs too many fetches for a shared batch."""
-_PATHS = {"_run_short": "single fetch", "settle_direct": "direct", "settle_long": "long"}
+_PATHS = {"_run_fast": "single fetch", "settle_direct": "direct", "settle_long": "long"}
 
 
 def _path():

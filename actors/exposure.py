@@ -26,7 +26,7 @@ _HTTP = "HTTP"
 _log = logger("quorate.node")
 
 
-class Access(Enum):
+class PortAccess(Enum):
     """Who gets in at a port."""
 
     CREDENTIAL = auto()
@@ -39,22 +39,22 @@ class Access(Enum):
     """Whoever can reach the port, because a setting says so."""
 
 
-def port_access(config: NodeConfig) -> Access:
+def port_access(config: NodeConfig) -> PortAccess:
     """Who gets in at the server's own port."""
-    return Access.CREDENTIAL if config.key_file is not None else console_access(config)
+    return PortAccess.CREDENTIAL if config.key_file is not None else console_access(config)
 
 
-def console_access(config: NodeConfig) -> Access:
+def console_access(config: NodeConfig) -> PortAccess:
     """Who gets in at the console, which takes no credential."""
     is_open = config.key_file is None and (config.insecure or config.insecure_port)
-    return Access.ANYONE if is_open else _own_user()
+    return PortAccess.ANYONE if is_open else _own_user()
 
 
-def api_access(config: NodeConfig) -> Access:
+def api_access(config: NodeConfig) -> PortAccess:
     """Who gets in at HTTP and etcd's API.  `shuts_out_application` may close HTTP further."""
     if _authenticates_apis(config):
-        return Access.CREDENTIAL
-    return Access.ANYONE if _opens_apis(config) else _own_user()
+        return PortAccess.CREDENTIAL
+    return PortAccess.ANYONE if _opens_apis(config) else _own_user()
 
 
 def shuts_out_application(config: NodeConfig) -> bool:
@@ -74,8 +74,8 @@ def needs_tokens(config: NodeConfig) -> bool:
     return config.secure or config.http_tokens is not None or (is_closed(config) and config.tls_client_ca is None)
 
 
-def _own_user() -> Access:
-    return Access.OWN_USER if can_name_owners() else Access.ANY_USER
+def _own_user() -> PortAccess:
+    return PortAccess.OWN_USER if can_name_owners() else PortAccess.ANY_USER
 
 
 def _has_credentials(config: NodeConfig) -> bool:
@@ -137,9 +137,9 @@ def _is_exposed(config: NodeConfig, address: str, is_protected: bool, is_allowed
 
 def unprotected(config: NodeConfig) -> Iterator[str]:
     """A line for the port and one for each API, where a setting lets in anyone."""
-    if port_access(config) is Access.ANYONE:
+    if port_access(config) is PortAccess.ANYONE:
         yield f"{_whom(config.bind)} can control the server at {config.bind}: use --key to prevent that"
-    for api, address in _apis(config) if api_access(config) is Access.ANYONE else ():
+    for api, address in _apis(config) if api_access(config) is PortAccess.ANYONE else ():
         # A proxy lets others in, and only the operator knows whom.
         sites = " or ".join([*config.http_hosts, *([config.etcd_url] if config.etcd_url and api != _HTTP else [])])
         whom = f"anyone who can reach {sites}" if sites else _whom(address)
@@ -148,13 +148,13 @@ def unprotected(config: NodeConfig) -> Iterator[str]:
 
 def warn_of_exposure(config: NodeConfig) -> None:
     """Warn of what is probably not intended, such as `--insecure`, or files that other users can change."""
-    is_port_open = port_access(config) is Access.ANY_USER
-    if is_port_open or (config.monitor_port and console_access(config) is Access.ANY_USER):
+    is_port_open = port_access(config) is PortAccess.ANY_USER
+    if is_port_open or (config.monitor_port and console_access(config) is PortAccess.ANY_USER):
         _log.warning(
             "this system cannot tell which user owns a connection, so every user of this machine can %s",
             "use the server. Set a cluster key to prevent that" if is_port_open else "use the server's console",
         )
-    elif _apis(config) and api_access(config) is Access.ANY_USER:
+    elif _apis(config) and api_access(config) is PortAccess.ANY_USER:
         _log.warning("this system cannot tell which user owns a connection, so use --http-tokens to keep others out")
     if config.insecure:
         _log.warning(

@@ -8,7 +8,7 @@ import asyncio
 from functools import partial
 
 from actors.config import NodeConfig
-from actors.exposure import Access, port_access
+from actors.exposure import PortAccess, port_access
 from actors.gossip.messages import LookElsewhere, NoLink, SuspectDead
 from actors.identity import Identity
 from actors.keyring.keyring import Keyring
@@ -20,7 +20,7 @@ from transport.limits import LinkLimits
 from transport.links.links import LinkConfig, Links
 from transport.links.listener import Arrival
 from transport.protocol import RESPONSE, Code, Request, Response
-from transport.wire import Header, Letter, WireError, decode_body, encode_body
+from transport.wire import Header, OutgoingMessage, WireError, decode_body, encode_body
 
 LINGER_MS = 200
 """How long the last frames may still leave when the links close, such as an acknowledgement or gossip's "left"."""
@@ -45,7 +45,7 @@ class LinksActor(Actor):
         self._raft = context.ref("raft")
         self._keyring = keyring
         limits = _LIMITS[config.timing_profile]
-        is_guarded = port_access(config) is Access.OWN_USER
+        is_guarded = port_access(config) is PortAccess.OWN_USER
         self.links = Links(
             system.zmq_context,
             LinkConfig(config.bind, config.advertised, identity.id, identity.boot, keyring.ring, limits, is_guarded),
@@ -101,7 +101,7 @@ class LinksActor(Actor):
         except WireError:
             return
         response = Response(request.id, Code.OVERLOADED, b"", "the gateway's mailbox is full: try again")
-        self.links.reply(routing_id, Letter("", RESPONSE, encode_body(response)))
+        self.links.reply(routing_id, OutgoingMessage("", RESPONSE, encode_body(response)))
 
     def _on_dead(self, address: str, reason: str) -> None:
         self._system.peer_died(address, reason)

@@ -51,7 +51,7 @@ from msgspec.structs import replace
 from tenacity import AsyncRetrying, retry_if_exception_type, wait_fixed
 
 from actors.runtime.actor import Actor, Context, Sender, StartAnew, handles
-from actors.runtime.jobs import Job, Jobs
+from actors.runtime.jobs import BlockingJobs, Job
 from storage.disk.disk_thread import STALL_S, CommitLatency
 from storage.disk.keyring_file import KeyringWrite, KeyringWritten, write_keyring
 from storage.disk.quarantine import begin_quarantine, end_quarantine, keep_evidence
@@ -94,7 +94,7 @@ class PersistenceStatusRequest(Struct, frozen=True):
 
 
 @define
-class CommitTimes:
+class CommitStats:
     """The commits of one file."""
 
     sum_s: float = 0.0
@@ -148,7 +148,7 @@ class PersistenceActor(Actor):
         self._data_dir = data_dir
         self._raft: RaftDb
         self._serf: SerfDb
-        self._jobs = Jobs(context, data_dir.thread)
+        self._jobs = BlockingJobs(context, data_dir.thread)
         self._latency = CommitLatency()
         self._tell_raft = context.ref("raft").tell
         self._raft_incarnation = 0
@@ -168,7 +168,7 @@ class PersistenceActor(Actor):
         """When the call began that was last logged as stuck."""
         self._errors = 0
         self._serf_error = self._shrink_error = self._told_error = ""
-        self._commits: defaultdict[str, CommitTimes] = defaultdict(CommitTimes)
+        self._commits: defaultdict[str, CommitStats] = defaultdict(CommitStats)
 
     async def on_start(self) -> None:
         """Open both files.  That needs some room on the disk, and waits for it."""

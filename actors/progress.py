@@ -18,7 +18,7 @@ _FIRST_LINE_S: Final = 2.0
 _NEXT_LINE_S: Final = 10.0
 
 
-class Work(NamedTuple):
+class WorkDone(NamedTuple):
     """How much of a task is done, in any unit. The total is 0 if it is not known."""
 
     what: str
@@ -39,7 +39,7 @@ class Progress(Struct, frozen=True):
         return f"{escaped(self.what)}: {share}{estimate}"
 
 
-class Tracker:
+class ProgressTracker:
     """Follows one task at a time, and logs its progress unless it ends quickly."""
 
     def __init__(self, log: Callable[[str, object], None]) -> None:
@@ -53,7 +53,7 @@ class Tracker:
         self._total = 0
         self._began_at = self._logs_at = 0.0
 
-    def measure(self, now: float, work: Work | None) -> None:
+    def measure(self, now: float, work: WorkDone | None) -> None:
         """Show how far a task is, with an estimate from its recent speed. None means that there is no task."""
         self.due_at = now + _SAMPLE_EVERY_S
         self.show(now, self._estimate(now, work) if work else None)
@@ -68,7 +68,7 @@ class Tracker:
             # The lines become rarer, so that a task that is stuck does not fill the log.
             self._logs_at = now + max(_NEXT_LINE_S, (now - self._began_at) / 10)
 
-    def _estimate(self, now: float, work: Work) -> Progress:
+    def _estimate(self, now: float, work: WorkDone) -> Progress:
         if not self.shown or self.shown[0].what != work.what:
             self._samples.clear()
             self._total = 0

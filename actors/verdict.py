@@ -15,7 +15,7 @@ class Succession(Struct, frozen=True):
     """Which clusters a cluster has replaced, as its ownership lease said.
 
     Servers of two clusters tell each other when they meet, and gossip passes it to `mark`. A follower asks its leader
-    with it, and gets a `LeaseStatus`.
+    with it, and gets an `OwnershipStatus`.
     """
 
     cluster_id: str

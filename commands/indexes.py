@@ -16,7 +16,7 @@ from quorate.replicated.encoding.layout import path_segment
 from quorate.results import result_of
 from quorate.settings.option_types import TEXT
 from storage.kv.messages.index_entries import definition_in
-from storage.kv.messages.layout import INDEXES, ROOT, RULES, UNIQUE_MARK, within_instance
+from storage.kv.messages.layout import INDEXES, ROOT, RULES, UNIQUE_FLAG, within_instance
 from storage.kv.messages.protocol import TXN_OPS_MAX, Answered, Delete, Found, Page, Txn, encode, list_keys
 from transport.client.errors import NotFound
 from transport.client.one_server import OneServerClient
@@ -51,7 +51,7 @@ def list_(remote: Remote, name: str) -> None:
     with remote.client() as client:
         stored, rules = dict(_stored_keys(client, name)), _rules(client, name)
     counts = Counter({(one, True): 0 for one in rules.values()})
-    counts.update((one, key + UNIQUE_MARK in stored) for key, one in stored.items() if one)
+    counts.update((one, key + UNIQUE_FLAG in stored) for key, one in stored.items() if one)
     rows = [
         {"table": one.table, "attributes": [*one.attributes], "unique": is_unique, "instances": count}
         for (one, is_unique), count in sorted(counts.items())
@@ -83,7 +83,7 @@ def drop(remote: Remote, name: str, table_name: str, attributes: tuple[str, ...]
             raise NotFound(f"no instance of the class '{escaped(name)}' has the index '{wanted}'. {hint}")
         keys = iter(doomed)
         while some := [*islice(keys, _DROPPED_AT_ONCE)]:
-            deletes: list[Any] = [Delete(key + suffix) for key in some for suffix in ("", UNIQUE_MARK)]
+            deletes: list[Any] = [Delete(key + suffix) for key in some for suffix in ("", UNIQUE_FLAG)]
             result_of(client.propose(encode(Txn([], deletes, []))), Answered)
     instances = len({key.removesuffix(within_instance(key)) for key in doomed})
     remote.show({"instances": instances}, lambda _: f"dropped the index from {counted(instances, 'instance')}")

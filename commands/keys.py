@@ -25,15 +25,15 @@ from transport import keys as key_files
 from transport.client.errors import ClientError, OutcomeUnknown, Overloaded, RequestFailed, Unreachable
 from transport.errors import KeyFileError, QuorateError
 from transport.key_text import KEY_TEXT, one_line
-from transport.keys import ClusterKey, Role, Stage
+from transport.keys import ClusterKey, Role, RotationStage
 
 _TRANSIENT = (Unreachable, OutcomeUnknown, Overloaded, RequestFailed)
 """After these errors the same request may succeed later."""
 
 _DOES = {
-    Stage.INSTALLED: "accepts {} too",
-    Stage.USING: "uses {}",
-    Stage.SETTLED: "accepts {} alone",
+    RotationStage.INSTALLED: "accepts {} too",
+    RotationStage.USING: "uses {}",
+    RotationStage.SETTLED: "accepts {} alone",
 }
 
 
@@ -146,7 +146,9 @@ def rotate(remote: Remote, new_key_file: Path | None, finish: bool, force: bool)
         raise click.UsageError("--key FILE is missing: a rotation needs the current key of the cluster")
     held = _whole_key(key_files.load(remote.key_file), remote.key_file)
     new = held if new_key_file is None else _whole_key(key_files.load(new_key_file), new_key_file)
-    rotation = Rotation(new.fingerprint, Stage.SETTLED if finish else Stage.USING, time.monotonic(), force=force)
+    rotation = Rotation(
+        new.fingerprint, RotationStage.SETTLED if finish else RotationStage.USING, time.monotonic(), force=force
+    )
     off = _drive(remote, held, new, rotation)
     rows = remote.ask("keys.list")
     remote.show(rows, keys_view)

@@ -25,7 +25,7 @@ from transport.errors import QuorateError
 from transport.key_text import variable_of
 from transport.links.port import why_not_free
 from transport.system.disk import lock_file, replacing
-from transport.system.processes import Facts, boot_id, facts_of
+from transport.system.processes import ProcessInfo, boot_id, facts_of
 from transport.util.decoding import UNDECODABLE
 from transport.util.program_name import IS_INSTALLED, PROGRAM
 from transport.util.text import counted
@@ -359,7 +359,7 @@ class ProcessIdentity(msgspec.Struct, frozen=True):
             time.sleep(0.005)
         return True
 
-    def _facts(self) -> Facts | None:
+    def _facts(self) -> ProcessInfo | None:
         with suppress(PermissionError):  # Another user's process has the id.
             if (facts := facts_of(self.pid)) and _started(facts) == self.started:
                 return facts
@@ -372,7 +372,7 @@ def identify(pid: int) -> ProcessIdentity | None:
     return ProcessIdentity(pid, _started(facts)) if facts else None
 
 
-def _started(facts: Facts) -> str:
+def _started(facts: ProcessInfo) -> str:
     return f"{boot_id()}:{facts.started}"
 
 

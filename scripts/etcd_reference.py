@@ -9,12 +9,12 @@ from typing import Final
 from msgspec.structs import fields
 
 from actors.etcd.auth import Auth
-from actors.etcd.cluster import Cluster
-from actors.etcd.keys import Keys, Leases
-from actors.etcd.locks import Locks
-from actors.etcd.methods import METHODS, Method, MethodKind
-from actors.etcd.snapshot import Snapshots
-from actors.etcd.watch import Watches
+from actors.etcd.cluster import ClusterService
+from actors.etcd.keys import KvService, LeaseService
+from actors.etcd.locks import LockService
+from actors.etcd.methods import METHODS, MethodKind, Rpc
+from actors.etcd.snapshot import SnapshotService
+from actors.etcd.watch import WatchService
 
 HEAD: Final = """\
 # Methods of etcd's API
@@ -47,7 +47,10 @@ If the server uses [tokens](../operations/security.md), send your token in the `
 | `GET /health` | no token | 200 if the server is ready, otherwise 503; `?serializable=true` needs no leader |
 | `GET /metrics` | any token | [Quorate's metrics](metrics.md) |"""
 
-_SERVICES: Final = {kind.__name__.lower(): kind for kind in (Auth, Cluster, Keys, Leases, Locks, Snapshots, Watches)}
+_SERVICES: Final = {
+    kind.__name__.lower(): kind
+    for kind in (Auth, ClusterService, KvService, LeaseService, LockService, SnapshotService, WatchService)
+}
 
 
 def etcd_reference() -> str:
@@ -64,16 +67,16 @@ def _lines() -> Iterator[str]:
             yield f"| {', '.join(map(_name, alike))} | {paths} | {request} | {needs} | {notes} |"
 
 
-def _name(method: Method) -> str:
+def _name(method: Rpc) -> str:
     return method.name.partition("/")[2] + " (stream)" * (method.kind is not MethodKind.UNARY)
 
 
-def _description(method: Method) -> tuple[str, str, str]:
+def _description(method: Rpc) -> tuple[str, str, str]:
     """Neighbouring methods with the same description share a row."""
     return ", ".join(f"`{one.name}`" for one in fields(method.request)), method.needs.value, _notes(method)
 
 
-def _notes(method: Method) -> str:
+def _notes(method: Rpc) -> str:
     if method.instead:
         return f"Refused with code 12, because {method.instead}."
     service, _, name = method.handler.partition(".")

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from actors.etcd.feed import HELD_BYTES_MAX
 from actors.etcd.grpc.limits import CALLS_MAX
-from actors.gateway.admission.budget import FREE_BYTES, SMALL_BYTES, Budget, Pool, with_spare
+from actors.gateway.admission.budget import FREE_BYTES, SMALL_BYTES, ClientMemoryBudget, MemoryPool, with_spare
 from actors.gateway.admission.request_limits import TIMEOUT_MAX_S, GatewayLimits
 from actors.http.limits import CONNECTIONS_MAX, READ_BYTES
 from actors.http.sending import PART_BYTES
@@ -669,10 +669,10 @@ _CALL_BYTES: Final = 24 << 10
 
 def memory_rows() -> list[tuple[str, int, str]]:
     """What clients can make a server hold, how much, and one client's share."""
-    budget: Budget[int] = Budget()
+    budget: ClientMemoryBudget[int] = ClientMemoryBudget()
     links, pending = LinkLimits(), GatewayLimits().pending_bytes_max
 
-    def row(what: str, pool: Pool[int]) -> tuple[str, int, str]:
+    def row(what: str, pool: MemoryPool[int]) -> tuple[str, int, str]:
         return (
             what,
             pool.capacity,

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from storage.growth import puts_of
 from storage.kv.messages.commit_protocol import Commit
-from storage.kv.messages.index_entries import Definition, definition_in, table_of
+from storage.kv.messages.index_entries import IndexDefinition, definition_in, table_of
 from storage.kv.messages.keys import key_bytes, key_text, prefix_span
 from storage.kv.state.indexes import AT_ONCE_ROWS, COUNTED_BUILDS, RAW_INDEX_FOLDER
 from storage.kv.state.keyspace import Keyspace
@@ -58,7 +58,7 @@ def _is_early_build(command: object) -> bool:
     return isinstance(command, Commit) and bool(command.counts) and command.absent == [*command.writes][:1]
 
 
-def _index_bytes(keys: Keyspace, definition: Definition, table: bytes, *, for_quota: bool) -> int:
+def _index_bytes(keys: Keyspace, definition: IndexDefinition, table: bytes, *, for_quota: bool) -> int:
     span = prefix_span(table)
     rows = keys.records.sample(*span, _SAMPLED_PLACES, _ROWS_PER_PLACE)
     entries = sorted(

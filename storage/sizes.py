@@ -60,7 +60,7 @@ class Piece(NamedTuple):
     size: float
 
 
-class Survey:
+class SizeEstimate:
     """One estimate. A quota counts only the records and the entries of indexes, and both without compression."""
 
     def __init__(self, *, for_quota: bool) -> None:

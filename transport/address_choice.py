@@ -95,7 +95,7 @@ def _begin(
     original("_thread", "start_new_thread")(run, ())
 
 
-class Route:
+class AddressChooser:
     """Connects a ZeroMQ socket to a host, and fails over to the host's other addresses.
 
     ZeroMQ gets an address as it is, and repeats connects that fail. A name is looked up again whenever there is no

@@ -46,7 +46,7 @@ class OtherVersionError(WireError):
     """A frame of another protocol version."""
 
 
-class Origin(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class FrameOrigin(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Who made a frame. It is the same for all frames of a session, unless the server finds its cluster meanwhile."""
 
     sender: str = ""
@@ -61,7 +61,7 @@ class Origin(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Which connection object of the sender made the frame; 0 for a client."""
 
 
-CLIENT = Origin()
+CLIENT = FrameOrigin()
 """The origin of a client's frames."""
 
 
@@ -81,7 +81,7 @@ class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Position of the frame in its session, from 1; 0 from and to a client."""
     ask: Annotated[int, Meta(ge=1 - 2**63, le=2**63 - 1)]
     """0 for a tell, n > 0 for ask number n of the sender, -n for the reply to it: both have to fit."""
-    origin: Origin | None
+    origin: FrameOrigin | None
     """None between servers: as an earlier frame of this connection said. None to a client: the server that it asked."""
 
 
@@ -243,7 +243,7 @@ class ErrorReply(Struct, frozen=True):
     message: str
 
 
-class Letter(Struct, frozen=True, gc=False):
+class OutgoingMessage(Struct, frozen=True, gc=False):
     """A message to be sent, without its place in a session yet. The fields are those of a Header."""
 
     to: str
@@ -262,6 +262,6 @@ class Stamp:
         self.address = address
         self.cluster_id = cluster_id
 
-    def origin(self, session: int) -> Origin:
+    def origin(self, session: int) -> FrameOrigin:
         """Who this server is, in one of its sessions."""
-        return Origin(self.server_id, self.address, self.cluster_id(), self.incarnation, session)
+        return FrameOrigin(self.server_id, self.address, self.cluster_id(), self.incarnation, session)

@@ -31,10 +31,10 @@ from storage.backup.retention import (
     DAY_S,
     LEVELS,
     SMALL_BYTES,
-    Clocks,
     Content,
     Log,
-    Policy,
+    RetentionClocks,
+    RetentionPolicy,
     merges,
     prune,
     with_holders,
@@ -57,7 +57,7 @@ UNMERGED_BYTES_MAX: Final = 1 << 20
 _log = logger("quorate.backups")
 
 
-class Leader(Protocol):
+class CompactionHost(Protocol):
     """What the compaction needs of its server."""
 
     async def is_in_doubt(self) -> bool:
@@ -76,17 +76,17 @@ class Leader(Protocol):
         """Take the warning of the last round, or ""."""
 
 
-def policy_of(config: NodeConfig) -> Policy:
+def policy_of(config: NodeConfig) -> RetentionPolicy:
     """What a server with these settings retains."""
     retain_s = BACKUP_RETAIN_DEFAULT_S if config.backup_retain is None else config.backup_retain
-    return Policy(config.backup_keep, retain_s, config.backup_every)
+    return RetentionPolicy(config.backup_keep, retain_s, config.backup_every)
 
 
 class Compaction:
     """The work of one leader, for as long as it leads."""
 
     def __init__(
-        self, leader: Leader, target: Target, cluster_id: str, policy: Policy, now: Callable[[], float]
+        self, leader: CompactionHost, target: Target, cluster_id: str, policy: RetentionPolicy, now: Callable[[], float]
     ) -> None:
         self._leader, self._target, self._folder = leader, target, target.below(FOLDER)
         self._cluster_id, self._policy, self._now = cluster_id, policy, now
@@ -173,7 +173,7 @@ class Compaction:
             for run in runs:
                 await self._merge(run)
         # The ownership lease is renewed all the time, so its date is the target's clock.
-        clocks = Clocks(time.time(), next((one.modified_at for one in entries if one.name == LEASE_NAME), 0.0))
+        clocks = RetentionClocks(time.time(), next((one.modified_at for one in entries if one.name == LEASE_NAME), 0.0))
         if self._backlog_from:
             await self._clear_backlog(clocks.target)
             return ""

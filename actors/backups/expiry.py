@@ -23,7 +23,7 @@ _LONG_ENOUGH_S: Final = 3_600.0
 """No rule waits longer for a silent owner, so the file need not be written any more."""
 
 
-class Seen(Struct, frozen=True):
+class LeaseObservation(Struct, frozen=True):
     """What a server keeps in its data directory."""
 
     location: str = field(name="place")
@@ -43,7 +43,7 @@ class Seen(Struct, frozen=True):
 class ExpiryWatch(LeaseWatch):
     """A watch that goes on from what an earlier process has kept.  The actor saves `kept` when that changes."""
 
-    def __init__(self, stale_s: float, kept: Seen) -> None:
+    def __init__(self, stale_s: float, kept: LeaseObservation) -> None:
         super().__init__(stale_s)
         self.kept, self.location = kept, kept.location
         self._living = self.kept.living

@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from actors.backups.expiry import Seen
+from actors.backups.expiry import LeaseObservation
 from actors.backups.lease import (
     NAME,
     Claimant,
@@ -23,7 +23,7 @@ from actors.backups.lease import (
     needs_put,
 )
 from actors.backups.messages import TargetChanged, Throttled
-from actors.backups.ownership import Ownership, Reading, Time
+from actors.backups.ownership import LeaseReading, Ownership, Time
 from actors.runtime.actor import Context
 from storage.backup.catalog import Backup, recent_backups
 from storage.backup.target import LostRaceError, Stored, Target, TargetError
@@ -46,16 +46,16 @@ def time_of(context: Context) -> Time:
     return Time(context.now(), context.boot_now())
 
 
-def load_seen(data_dir: Path, location: str) -> Seen:
+def load_seen(data_dir: Path, location: str) -> LeaseObservation:
     """What earlier processes have seen at this target; nothing if the file is lost or damaged."""
     with suppress(OSError, ValueError):
-        seen = msgspec.json.decode((data_dir / FILE_NAME).read_bytes(), type=Seen)
+        seen = msgspec.json.decode((data_dir / FILE_NAME).read_bytes(), type=LeaseObservation)
         if seen.location == location:
             return seen
-    return Seen(location)
+    return LeaseObservation(location)
 
 
-def save_seen(data_dir: Path, seen: Seen) -> None:
+def save_seen(data_dir: Path, seen: LeaseObservation) -> None:
     """Keep it for the next process, if the disk allows."""
     draft = data_dir / f"{FILE_NAME}.new"
     with suppress(OSError):
@@ -76,7 +76,7 @@ class LeaseClient:
         self._claims = 0
         """How many are under way or waiting."""
 
-    async def read(self) -> Reading:
+    async def read(self) -> LeaseReading:
         """Read the ownership lease.  Raises TargetError, and LeaseRefusedError if it is damaged."""
         async with self.reading:
             asked_at = time_of(self._context)
@@ -86,7 +86,7 @@ class LeaseClient:
                 self._failed()
                 raise
 
-    async def peek(self) -> Reading:
+    async def peek(self) -> LeaseReading:
         """Read it once, without an effect on the count of its expiry."""
         asked_at = time_of(self._context)
         return self._decode(await self._target.read(NAME), asked_at)
@@ -202,9 +202,9 @@ class LeaseClient:
         self._flush()
         return lease, backups
 
-    def _decode(self, stored: Stored | None, asked_at: Time) -> Reading:
+    def _decode(self, stored: Stored | None, asked_at: Time) -> LeaseReading:
         lease, version = (decode(stored.data, str(self._target)), stored.version) if stored else (None, None)
-        return Reading(lease, version, asked_at, time_of(self._context))
+        return LeaseReading(lease, version, asked_at, time_of(self._context))
 
     def _failed(self) -> None:
         self._core.target_failed()

@@ -13,12 +13,12 @@ ASK_TIMEOUT_S: Final = 60.0
 
 
 @message("mark.hold", retry=False)
-class Hold(Struct, frozen=True):
+class HoldLease(Struct, frozen=True):
     """Renew or claim the ownership lease now.  That ends a release.  Only the leader gets a yes."""
 
 
 @message("mark.record", retry=False)
-class Record(Struct, frozen=True):
+class RecordBackup(Struct, frozen=True):
     """Record an uploaded backup in the ownership lease. After a yes, the backups before it may be pruned."""
 
     name: str
@@ -26,7 +26,7 @@ class Record(Struct, frozen=True):
 
 
 @message("mark.release", retry=False)
-class Release(Struct, frozen=True):
+class ReleaseLease(Struct, frozen=True):
     """Free the ownership lease, because the cluster takes no more writes and the target has them all."""
 
     is_shipped: bool = False
@@ -96,12 +96,12 @@ class RecoveryOutlook(Struct, frozen=True):
 
 
 @message("mark.news_request", retry=False)
-class LeaseStatusRequest(Struct, frozen=True):
-    """For `status` and `health`, and from a follower that may not serve.  Answered with `LeaseStatus`."""
+class OwnershipStatusRequest(Struct, frozen=True):
+    """For `status` and `health`, and from a follower that may not serve.  Answered with `OwnershipStatus`."""
 
 
 @message("mark.news", retry=False)
-class LeaseStatus(Struct, frozen=True):
+class OwnershipStatus(Struct, frozen=True):
     """The state of the ownership lease and of the restore. The leader also sends it to the other servers."""
 
     error: str = field(default="", name="trouble")
@@ -123,7 +123,7 @@ class LeaseStatus(Struct, frozen=True):
     yields: bool = False
     """True if `error` is about a successor."""
     state: str = ""
-    """The value of a `State` of ownership.py."""
+    """The value of an `OwnershipState` of ownership.py."""
     succession: Succession | None = None
     """The clusters that this one has replaced. Followers learn them here, because only the leader reads the target."""
     progress: list[Progress] = []

@@ -10,11 +10,11 @@ from math import inf
 
 from msgspec.structs import replace
 
-from actors.backups.lease_messages import LeaseStatus
-from actors.progress import Tracker, Work
+from actors.backups.lease_messages import OwnershipStatus
+from actors.progress import ProgressTracker, WorkDone
 from actors.raft.status import PeerStatus
 from actors.verdict import Succession
-from storage.backup.replay import OnProgress, Stage
+from storage.backup.replay import OnProgress, RestoreStage
 from transport.telemetry.logs import logger
 from transport.util.text import escaped
 
@@ -26,25 +26,25 @@ class LeaseReport:
 
     def __init__(self, server_id: str, location: str, stale_s: float) -> None:
         self._server_id, self._location, self._stale_s = server_id, location, stale_s
-        self.latest = LeaseStatus()
+        self.latest = OwnershipStatus()
         self.lease_error = self.restore_error = ""
-        self._restore_work: list[Work | None] = [None]
-        self._progress = Tracker(_log.info)
+        self._restore_work: list[WorkDone | None] = [None]
+        self._progress = ProgressTracker(_log.info)
         self._cannot_restore = False
         self._current_until = inf
         self._tells_until = -inf
         self._founders: set[str] = set()
         """The servers of the cluster when this one restored.  Later ones get the present data, so they are not told."""
 
-    def current(self, now: float) -> LeaseStatus:
+    def current(self, now: float) -> OwnershipStatus:
         """The latest status, without an error, a warning or progress that is out of date."""
         return self.latest if now < self._current_until else replace(self.latest, error="", warning="", progress=[])
 
     def say(self, why_not: str, *, until: float) -> None:
         """Show why this server founds no cluster.  Gossip logs it."""
-        self.latest, self._current_until = LeaseStatus(why_not), until
+        self.latest, self._current_until = OwnershipStatus(why_not), until
 
-    def heard(self, status: LeaseStatus, now: float) -> None:
+    def heard(self, status: OwnershipStatus, now: float) -> None:
         """Take the leader's lines."""
         restored = escaped(status.restored) or self.latest.restored
         self._note(replace(status, error=escaped(status.error), restored=restored, warning=escaped(status.warning)))
@@ -64,11 +64,11 @@ class LeaseReport:
     def restoring(self) -> Iterator[OnProgress]:
         """Yield the function by which one attempt to restore says how far it is. Any thread may call it."""
         # Each attempt has a list of its own, because a thread can outlive an attempt that was cancelled.
-        latest: list[Work | None] = [None]
+        latest: list[WorkDone | None] = [None]
 
-        def note(stage: Stage, done: int, total: int) -> None:
-            step = f"step {[*Stage].index(stage) + 1} of {len(Stage)}"
-            latest[0] = Work(f"restoring the backup, {step} ({stage.value})", done, total)
+        def note(stage: RestoreStage, done: int, total: int) -> None:
+            step = f"step {[*RestoreStage].index(stage) + 1} of {len(RestoreStage)}"
+            latest[0] = WorkDone(f"restoring the backup, {step} ({stage.value})", done, total)
 
         self._restore_work = latest
         try:
@@ -86,9 +86,9 @@ class LeaseReport:
         now: float,
         *,
         fences: bool | None,
-        restored: LeaseStatus | None,
+        restored: OwnershipStatus | None,
         succession: Succession | None,
-    ) -> dict[str, LeaseStatus]:
+    ) -> dict[str, OwnershipStatus]:
         """Update the leader's lines.  Returns what to tell, by address: during a fault, and shortly after a change."""
         before, warning = self.latest, ""
         if restored:
@@ -120,7 +120,7 @@ class LeaseReport:
             if peer.id != self._server_id and now < self._tells_until
         }
 
-    def _note(self, status: LeaseStatus) -> None:
+    def _note(self, status: OwnershipStatus) -> None:
         if status.error and status.error != self.latest.error:
             _log.warning("%s", status.error)
         if status.warning and status.warning != self.latest.warning:

@@ -74,7 +74,7 @@ class BackupKeys(Struct, frozen=True):
 
 
 @message("backup_key.news", retry=False)
-class KeyNews(Struct, frozen=True):
+class BackupKeyChanged(Struct, frozen=True):
     """For the leader's `backups`. outdated: the latest base or the log, if that is not under the key in use."""
 
     warnings: list[str]
@@ -104,7 +104,7 @@ class HandOverLog(Struct, frozen=True):
 
 
 @message("shipper.tail", retry=False)
-class Tail(Struct, frozen=True):
+class ShippingStatus(Struct, frozen=True):
     """How shipping stands.
 
     ships: false for a program's own state machine, of which only whole backups are made.
@@ -130,7 +130,7 @@ class Tail(Struct, frozen=True):
 
 
 @message("shipper.tail_request")
-class TailRequest(Struct, frozen=True):
+class ShippingStatusRequest(Struct, frozen=True):
     """From a follower, which drops what is shipped. The answer is a Tail."""
 
 

@@ -13,7 +13,7 @@ from actors.backups.lease import NAME, LeaseRefusedError, OwnershipLease, decode
 from storage.backup.catalog import Backup, recent_backups
 from storage.backup.chain import last_number, tail_number
 from storage.backup.file_format import BackupError, BackupReader
-from storage.backup.replay import Found, Scratch, fetched
+from storage.backup.replay import ReplayedBackup, Scratch, fetched
 from storage.backup.retention import Log
 from storage.backup.segments import route
 from storage.backup.target import Target, TargetError, in_thread
@@ -73,7 +73,7 @@ def _why_no_base(lease: OwnershipLease | None, backups: Sequence[Backup]) -> str
     return ""
 
 
-def _read_through(found: Found) -> None:
+def _read_through(found: ReplayedBackup) -> None:
     if isinstance(state := found.read(), BackupReader):
         state.check()
     else:

@@ -25,7 +25,7 @@ from collections.abc import Iterable, Sequence
 from math import inf
 from typing import Final
 
-from actors.gossip.member import GossipMember, Status
+from actors.gossip.member import GossipMember, MemberStatus
 from actors.raft.status import PeerStatus, RaftStatus
 
 SERVING_SHARE: Final = 0.75
@@ -46,7 +46,7 @@ class SelfFence:
     def members_seen(self, members: Sequence[GossipMember]) -> None:
         """Take gossip's members, which include servers that Raft has removed."""
         self._names = {member.id: member.name for member in members}
-        self._left = frozenset(member.id for member in members if member.status == Status.LEFT)
+        self._left = frozenset(member.id for member in members if member.status == MemberStatus.LEFT)
         self.counted -= self._left
 
     def renewed(self, raft: RaftStatus, asked_at: float) -> None:

@@ -14,15 +14,32 @@ from typing import Final
 from msgspec.structs import replace
 
 from actors.backups.lease_messages import ASK_TIMEOUT_S as LEASE_TIMEOUT_S
-from actors.backups.lease_messages import Hold, Permit
-from actors.backups.messages import BaseUploaded, HandOverLog, IsTargetAhead, ShipTail, Tail, TailRequest, TargetChanged
+from actors.backups.lease_messages import HoldLease, Permit
+from actors.backups.messages import (
+    BaseUploaded,
+    HandOverLog,
+    IsTargetAhead,
+    ShippingStatus,
+    ShippingStatusRequest,
+    ShipTail,
+    TargetChanged,
+)
 from actors.backups.recovery_point import NOT_COMPARABLE, reach_of
-from actors.backups.shipping import BACKLOG_BYTES_MAX, BACKLOG_BYTES_MIN, Confirm, End, Find, Recall, Shipping, Step
-from actors.backups.spool import ASK_TIMEOUT_S, OwnCopy
+from actors.backups.shipping import (
+    BACKLOG_BYTES_MAX,
+    BACKLOG_BYTES_MIN,
+    ConfirmOwnership,
+    FindLogEnd,
+    LogEnd,
+    ReadHistory,
+    Shipping,
+    Step,
+)
+from actors.backups.spool import ASK_TIMEOUT_S, LocalReplica
 from actors.backups.uncommitted import next_segment
 from actors.config import NodeConfig
 from actors.identity import Identity
-from actors.raft.apply.changes import Cut, CutNow, CutRequest, Preview, PreviewRequest
+from actors.raft.apply.changes import ChangeBatch, ChangeBatchRequest, ChangesWaiting, Preview, PreviewRequest
 from actors.raft.core.messages import LeaderChanged, WhoLeads
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from storage.backup.catalog import listing_hints, recent_backups
@@ -53,16 +70,16 @@ class ShipperActor(Actor):
         super().__init__(context)
         self._target, self._folder = target, target.below(FOLDER)
         self._identity = identity
-        self._copy = OwnCopy(context, identity, config.data_dir)
+        self._copy = LocalReplica(context, identity, config.data_dir)
         self._core = Shipping(config.ship_every, min(max(BACKLOG_BYTES_MIN, config.history_bytes), BACKLOG_BYTES_MAX))
         self._cut_every_s = min(config.ship_every, CUT_EVERY_S)
         self._leader = LeaderChanged(term=0, leader="", address="", is_me=False, ready=False)
         self._cutting = asyncio.Lock()
         self._cut_is_due, self._step_is_due = asyncio.Event(), asyncio.Event()
-        self._askers: list[tuple[int, asyncio.Future[Tail]]] = []
+        self._askers: list[tuple[int, asyncio.Future[ShippingStatus]]] = []
         """Those who wait for the tail, each with the revision that it ends at."""
         self._answer_s, self._is_slow = ANSWER_S, False
-        self._just_stored: End | None = None
+        self._just_stored: LogEnd | None = None
         self._preview: Preview | None = None
         """It is kept for the next attempt, because each preview may cost a restart of Raft."""
         self._is_failing = False
@@ -86,8 +103,8 @@ class ShipperActor(Actor):
             self._preview = None
         self._cut_is_due.set()
 
-    @handles(CutNow)
-    def _on_cut_now(self, msg: CutNow, sender: Sender) -> None:
+    @handles(ChangesWaiting)
+    def _on_cut_now(self, msg: ChangesWaiting, sender: Sender) -> None:
         self._cut_is_due.set()
 
     @handles(TargetChanged)
@@ -101,24 +118,24 @@ class ShipperActor(Actor):
             self._core.based(msg.log_from)
             self._report()
 
-    @handles(TailRequest)
-    def _on_tail_request(self, msg: TailRequest, sender: Sender) -> Tail:
+    @handles(ShippingStatusRequest)
+    def _on_tail_request(self, msg: ShippingStatusRequest, sender: Sender) -> ShippingStatus:
         return self._core.tail(self.context.boot_now())
 
     @handles(ShipTail)
-    async def _on_ship_tail(self, msg: ShipTail, sender: Sender) -> Tail:
+    async def _on_ship_tail(self, msg: ShipTail, sender: Sender) -> ShippingStatus:
         if not sender.is_local:
-            return Tail(self._core.server.ships, "only this server's own actors can ask for that")
+            return ShippingStatus(self._core.server.ships, "only this server's own actors can ask for that")
         try:
             await self._cut()
             if msg.catches_up and self._core.server.is_behind:
                 await self._copy.catch_up(final=False)
                 await self._cut()
         except (BackupError, QuorateError, AskError) as error:
-            return Tail(self._core.server.ships, str(error))
+            return ShippingStatus(self._core.server.ships, str(error))
         if not self._core.server.ships:
-            return Tail()
-        answer: asyncio.Future[Tail] = asyncio.get_running_loop().create_future()
+            return ShippingStatus()
+        answer: asyncio.Future[ShippingStatus] = asyncio.get_running_loop().create_future()
         self._askers.append((self._core.server.revision, answer))
         self._core.hurry()
         self._step_is_due.set()
@@ -185,9 +202,11 @@ class ShipperActor(Actor):
             cut = await self._ask_store(self._core.revision)
             self._core.cut(self.context.boot_now(), cut)
 
-    async def _ask_store(self, after: int | None, *, is_recall: bool = False, until: int = 0) -> Cut:
-        request = CutRequest(after, self._core.backlog.segment_bytes, self._core.backlog.bytes_max, is_recall, until)
-        cut: Cut = (await self.context.ref("raft").ask(request, timeout_s=ASK_TIMEOUT_S)).value
+    async def _ask_store(self, after: int | None, *, is_recall: bool = False, until: int = 0) -> ChangeBatch:
+        request = ChangeBatchRequest(
+            after, self._core.backlog.segment_bytes, self._core.backlog.bytes_max, is_recall, until
+        )
+        cut: ChangeBatch = (await self.context.ref("raft").ask(request, timeout_s=ASK_TIMEOUT_S)).value
         return cut
 
     async def _follow(self) -> None:
@@ -197,7 +216,7 @@ class ShipperActor(Actor):
             if leader.address and not leader.is_me and self._core.tail(self.context.boot_now()).unshipped_s:
                 with suppress(AskError):
                     there = self.context.ref(self.context.name, leader.address)
-                    tail = await there.ask(TailRequest(), timeout_s=CUT_EVERY_S)
+                    tail = await there.ask(ShippingStatusRequest(), timeout_s=CUT_EVERY_S)
                     self._core.heard(self.context.boot_now(), tail)
 
     def _report(self) -> None:
@@ -243,19 +262,19 @@ class ShipperActor(Actor):
     async def _take(self, step: Step) -> None:
         began, stored, self._just_stored = self.context.boot_now(), self._just_stored, None
         match step:
-            case Find(number):
+            case FindLogEnd(number):
                 end = await self._find(number, stored)
                 await self._cut()
                 self._core.found(began, end)
-            case Recall(after, until):
+            case ReadHistory(after, until):
                 async with self._cutting:
                     self._core.recalled(await self._ask_store(after, is_recall=True, until=until))
-            case Confirm(why):
+            case ConfirmOwnership(why):
                 await self._confirm(why)
             case Segment():
                 await self._put(step)
 
-    async def _find(self, number: int, stored: End | None) -> End:
+    async def _find(self, number: int, stored: LogEnd | None) -> LogEnd:
         """Where the log ends. stored: the segment that this server has just created, which it need not read."""
         async with self._patience():
             for backup in () if stored else await recent_backups(self._target):
@@ -264,7 +283,7 @@ class ShipperActor(Actor):
                     self._core.based(backup.log_from)
             parts = await self._last_parts(number)
         if not parts or parts[-1].last < number:
-            return End(number)
+            return LogEnd(number)
         last = parts[-1]
         if stored and stored.number == last.first:
             return stored
@@ -273,12 +292,12 @@ class ShipperActor(Actor):
                 found = await self._folder.read(last.name, last.entry.size)
             if found is None:
                 raise TargetError(f"{self._folder} lists {last.name}, but the file is missing")
-            return await in_thread(lambda: [*map(End.of, segments_in(last.name, found.data))][-1])
+            return await in_thread(lambda: [*map(LogEnd.of, segments_in(last.name, found.data))][-1])
         except LostKeyError:
-            return End(last.last)
+            return LogEnd(last.last)
         except LogError as error:
             _log.warning("%s at %s", error, self._target)
-            return End(last.last)
+            return LogEnd(last.last)
 
     async def _last_parts(self, number: int) -> list[Part]:
         """The end of the log from a segment on. If that is many pages away, the ownership lease names a nearer one."""
@@ -291,7 +310,7 @@ class ShipperActor(Actor):
 
     async def _confirm(self, why: str) -> None:
         await self._copy.catch_up(final=False)
-        permit: Permit = await self.context.ref("mark").ask(Hold(), timeout_s=LEASE_TIMEOUT_S)
+        permit: Permit = await self.context.ref("mark").ask(HoldLease(), timeout_s=LEASE_TIMEOUT_S)
         if permit.why_not:
             raise BackupError(permit.why_not)
         await self._cut()
@@ -306,7 +325,7 @@ class ShipperActor(Actor):
         except LostRaceError:
             self._core.lost_race()
             return
-        self._just_stored = End.of(segment)
+        self._just_stored = LogEnd.of(segment)
         self._core.stored(self.context.boot_now(), segment)
         if self._is_failing:
             self._is_failing = False

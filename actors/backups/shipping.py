@@ -30,8 +30,8 @@ from typing import Final, NamedTuple
 from attrs import frozen
 from msgspec.structs import replace
 
-from actors.backups.messages import Tail
-from actors.raft.apply.changes import Cut, size_of
+from actors.backups.messages import ShippingStatus
+from actors.raft.apply.changes import ChangeBatch, size_of
 from storage.backup.segments import Frame, Segment, Uncommitted
 
 BACKLOG_BYTES_MAX: Final = 64 << 20
@@ -53,14 +53,14 @@ NO_BASE: Final = "the log at the backup target has a gap, and the backup that re
 
 
 @frozen
-class Find:
+class FindLogEnd:
     """Read the log's last segment, for `found`. number: one that the log has reached, or 0."""
 
     number: int
 
 
 @frozen
-class Recall:
+class ReadHistory:
     """Cut one frame after a revision from the store's history, for `recalled`.
 
     until: the revision after which the backlog has the changes, or 0 if it has none. The frame should end there,
@@ -72,17 +72,17 @@ class Recall:
 
 
 @frozen
-class Confirm:
+class ConfirmOwnership:
     """Confirm the quorum and hold the ownership lease, for `confirmed`. why: the reason for the gap that follows."""
 
     why: str
 
 
-Step = Find | Recall | Confirm | Segment
+Step = FindLogEnd | ReadHistory | ConfirmOwnership | Segment
 """A segment is to be created, for `stored` or `lost_race`."""
 
 
-class End(NamedTuple):
+class LogEnd(NamedTuple):
     """Where the log ends. An empty log, or a damaged last segment, is of no cluster."""
 
     number: int = 0
@@ -95,7 +95,7 @@ class End(NamedTuple):
     uncommitted: Uncommitted | None = None
 
     @classmethod
-    def of(cls, last: Segment) -> End:
+    def of(cls, last: Segment) -> LogEnd:
         """The end of a log with this last segment."""
         revision, at = (last.frames[-1].revision, last.frames[-1].at) if last.frames else (-1, 0.0)
         uncommitted = last.frames[-1].uncommitted if last.frames else None
@@ -204,7 +204,7 @@ class Shipping:
     def __init__(self, every_s: float, backlog_bytes: int) -> None:
         self._every_s = every_s
         self.backlog = Backlog(backlog_bytes)
-        self.server = Cut()
+        self.server = ChangeBatch()
         """How this server stood at the last cut."""
         self.revision: int | None = None
         """Where the next cut begins."""
@@ -212,7 +212,7 @@ class Shipping:
         self._led_from: float = 0
         """The revision at which this leadership began, until it has joined the log. Disks that were put back to an
         earlier state may have passed the log's revision since, by other changes."""
-        self._end: End | None = None
+        self._end: LogEnd | None = None
         """None while it has to be read."""
         self._end_seen_at = -inf
         self._number, self._shipped = 0, -1
@@ -225,7 +225,7 @@ class Shipping:
         """What the history has after the log's end; None until it was asked."""
         self._sending: Segment | None = None
         """A put is repeated unchanged: where conditions are ignored, a late copy must not replace a longer one."""
-        self._gap: End | None = None
+        self._gap: LogEnd | None = None
         """Where the log ends with the gap that was last prepared."""
         self._mistrust = self._error = ""
         self._pause_s = RETRY_MIN_S
@@ -238,7 +238,7 @@ class Shipping:
 
     # --- what happens at this server ---
 
-    def cut(self, now: float, cut: Cut) -> None:
+    def cut(self, now: float, cut: ChangeBatch) -> None:
         """Take the frames after `revision`."""
         before, self.server = self.server, replace(cut, frames=[])
         if (cut.cluster_id, cut.term, cut.leads) != (before.cluster_id, before.term, before.leads):
@@ -259,7 +259,7 @@ class Shipping:
             # Cuts do not come exactly on time, and one that is a little early must not wait for the next.
             self._wanted, self._due_at = cut.revision, now + self._every_s - min(self._every_s, 1.0) / 2
 
-    def _dated(self, before: Cut, cut: Cut) -> list[Frame]:
+    def _dated(self, before: ChangeBatch, cut: ChangeBatch) -> list[Frame]:
         """The frames of a cut, marked if their changes may be older than they seem (rule 1)."""
         since = self._complete_at
         # Right after a pause or a partition, heartbeats that were held up make a server look up to date.
@@ -270,7 +270,7 @@ class Shipping:
             return [replace(frame, is_undated=True, since=since) for frame in cut.frames]
         return cut.frames
 
-    def _has_caught_up(self, before: Cut) -> bool:
+    def _has_caught_up(self, before: ChangeBatch) -> bool:
         """Whether the last cut has reached what another server has shipped in this term (rule 7)."""
         end, server = self._end, self.server
         if end is None or self._sending is not None or (end.cluster_id, end.term) != (server.cluster_id, server.term):
@@ -291,7 +291,7 @@ class Shipping:
         """Note a good backup of this cluster at the target."""
         self._base = max(self._base, log_from)
 
-    def heard(self, now: float, leader: Tail) -> None:
+    def heard(self, now: float, leader: ShippingStatus) -> None:
         """Take the leader's word for what is shipped."""
         if leader.number and not self.server.leads:
             self._note_shipped(now - leader.unshipped_s, leader.number, leader.revision, leader.awaits_base)
@@ -311,7 +311,7 @@ class Shipping:
     def _next(self) -> Step | None:
         end, server = self._end, self.server
         if end is None:
-            return Find(self._number)
+            return FindLogEnd(self._number)
         if self._sending is not None:
             return self._sending
         if not (why := self._why_not_continued(end)):
@@ -324,12 +324,12 @@ class Shipping:
                 )
                 return self._sending
             if self._recalled is None:
-                return Recall(end.revision, self.backlog.resumes_at(end.revision))
+                return ReadHistory(end.revision, self.backlog.resumes_at(end.revision))
             why = "the store was restored, or there were too many unshipped changes to keep"
         # A sealed cluster may have released the ownership lease. Its final backup needs no gap.
-        return Confirm(why) if server.leads and not server.is_sealed else None
+        return ConfirmOwnership(why) if server.leads and not server.is_sealed else None
 
-    def _why_not_continued(self, end: End) -> str:
+    def _why_not_continued(self, end: LogEnd) -> str:
         server = self.server
         if end.cluster_id != server.cluster_id:
             return "its last segment does not belong to this cluster"
@@ -339,7 +339,7 @@ class Shipping:
             return "it ends with changes that this cluster may not have committed"
         return self._mistrust if server.leads else ""
 
-    def found(self, now: float, end: End) -> None:
+    def found(self, now: float, end: LogEnd) -> None:
         """Take the log's end. now: when the request began. A cut must lie between its answer and this call."""
         if end == self._gap:  # its answer may have been lost
             self._mistrust, self._led_from, self._gap = "", inf, None
@@ -350,7 +350,7 @@ class Shipping:
             self._led_from = inf
             self._note_shipped(now, end.number, end.revision, end.awaits_base)
 
-    def recalled(self, cut: Cut) -> None:
+    def recalled(self, cut: ChangeBatch) -> None:
         """Take what the history has for a gap in the backlog."""
         # A restore stops at the first frame that is too late. Dated now, this one would hide the backlog's times.
         self._recalled = [
@@ -372,14 +372,14 @@ class Shipping:
                 frame, self._before_gap = replace(frame, at=max(frame.at, end.at + GAP_APART_S)), end.at
             index = server.applied_index if server.is_in_term else 0
             self._sending = Segment(end.number + 1, server.cluster_id, server.term, [frame], end.number + 2, index)
-            self._gap = End.of(self._sending)
+            self._gap = LogEnd.of(self._sending)
         return self._sending is not None
 
     def stored(self, now: float, segment: Segment) -> None:
         """Note that a segment was created."""
         self._error, self._pause_s = "", RETRY_MIN_S
         if segment is self._sending and now - self._end_seen_at < SILENCE_S:
-            self.found(now, End.of(segment))
+            self.found(now, LogEnd.of(segment))
         else:
             self.lost_race()
 
@@ -409,10 +409,10 @@ class Shipping:
         """Whether the log has got to a revision."""
         return self._shipped >= revision and not (self._mistrust and self.server.leads)
 
-    def tail(self, now: float, revision: int | None = None) -> Tail:
+    def tail(self, now: float, revision: int | None = None) -> ShippingStatus:
         """How shipping stands: in general, or for the changes up to a revision."""
         if not self.server.serves:
-            return Tail(self.server.ships, "" if revision is None else "this server has no state to ship yet")
+            return ShippingStatus(self.server.ships, "" if revision is None else "this server has no state to ship yet")
         # One lost answer is no news, unless somebody waits.
         error = self._error if revision is not None or self._pause_s > 2 * RETRY_MIN_S else ""
         why_not = f"this server's copy is in doubt: {self.server.doubt}" if self.server.doubt else error
@@ -422,7 +422,9 @@ class Shipping:
             needs_base |= not (is_shipped or why_not)
             why_not = NO_BASE if needs_base else "" if is_shipped else why_not
         shipped, age_s = max(self._shipped, 0), max(0.0, now - self._unshipped_since)
-        tail = Tail(True, why_not, shipped, needs_base, age_s, self._number, self._awaits_base, self._before_gap)
+        tail = ShippingStatus(
+            True, why_not, shipped, needs_base, age_s, self._number, self._awaits_base, self._before_gap
+        )
         return tail if self._awaits_base else replace(tail, lacks_from=min(self.server.at, self.backlog.earliest_at()))
 
     @property

@@ -23,7 +23,7 @@ from msgspec.msgpack import encode
 
 from actors.app import STORE
 from actors.gateway.admission.calls import READ
-from actors.gateway.data.local_client import Requests
+from actors.gateway.data.embedded_client import EmbeddedClient
 from actors.identity import Identity
 from actors.raft.core.messages import BackupRequest, RaftStatusRequest
 from actors.raft.status import RaftStatus
@@ -44,14 +44,14 @@ RESERVE_BYTES: Final = 128 << 20
 
 
 @frozen
-class Position:
+class StatePosition:
     """How far the state has come. It has not changed while this stays the same. doubt: as in `Head`."""
 
     revision: int
     doubt: str
 
 
-class Spool:
+class SpooledBackup:
     """A backup in a file on this server."""
 
     def __init__(self, file: BinaryIO, head: Head) -> None:
@@ -94,13 +94,13 @@ def _is_lock(key: str, head: bytes) -> bool:
     return not fields.lease or is_lock(fields.key, fields.lease)  # a view does not name a lease that has ended
 
 
-class OwnCopy:
+class LocalReplica:
     """This server's copy of the state. Its methods raise BackupError, ClientError or AskError."""
 
     def __init__(self, context: Context, identity: Identity, folder: Path) -> None:
         self._identity, self._folder = identity, folder
         self._raft = context.ref("raft")
-        self._requests = Requests(lambda: context.ref("gateway"))
+        self._requests = EmbeddedClient(lambda: context.ref("gateway"))
 
     async def is_held_back(self) -> bool:
         """Whether the cluster is being restored, or is sealed: a scheduled backup would hide the one that counts."""
@@ -111,7 +111,7 @@ class OwnCopy:
         """Whether it may be damaged."""
         return bool((await self._status()).doubt)
 
-    async def catch_up(self, *, final: bool) -> Position:
+    async def catch_up(self, *, final: bool) -> StatePosition:
         """Wait until the copy has every write that was acknowledged before this call.
 
         That takes a quorum, or for a final backup the applied seal: no write stands behind it.
@@ -126,10 +126,10 @@ class OwnCopy:
                 raise BackupError("this server did not catch up with its cluster in time")
             await asyncio.sleep(0.02)
         page = decode_result(answers[0]) if queries else None
-        return Position(page.revision if isinstance(page, Page) else index, status.doubt)
+        return StatePosition(page.revision if isinstance(page, Page) else index, status.doubt)
 
     @asynccontextmanager
-    async def spooled(self, position: Position, *, final: bool) -> AsyncIterator[Spool]:
+    async def spooled(self, position: StatePosition, *, final: bool) -> AsyncIterator[SpooledBackup]:
         """A backup of the copy as it is now. A subclass of the store is saved whole, as any program's own state."""
         view = secrets.randbits(63)
         page = await self._page(view, "")
@@ -140,7 +140,7 @@ class OwnCopy:
         cluster_id, made_at = self._identity.cluster_id, self._identity.time_of_day()
         head = Head(revision, cluster_id, made_at, __version__, app, time_ms, None, position.doubt, final)
         async with self.scratch_file() as file:
-            spool = Spool(file, head)
+            spool = SpooledBackup(file, head)
             await in_thread(partial(spool.add, page))
             while page.next:
                 page = await self._page(view, page.next)

@@ -15,14 +15,14 @@ from actors.origin import TERMS
 from storage.backup.segments import Segment, Uncommitted
 
 if TYPE_CHECKING:
-    from actors.backups.shipping import End
+    from actors.backups.shipping import LogEnd
     from actors.raft.apply.changes import LastWrite, Preview
 
 SUCCESSOR_LACKS: Final = "the successor is missing writes of this cluster"
 DOES_NOT_FIT: Final = "the last entries of this server's log cannot be added to the changes at the backup target"
 
 
-def next_segment(end: End, preview: Preview) -> Segment | str:
+def next_segment(end: LogEnd, preview: Preview) -> Segment | str:
     """The segment that adds the previewed writes to the target's log, or why there is none; "" if none is needed."""
     write, earlier = preview.last_write, end.uncommitted
     if end.cluster_id != preview.cluster_id:

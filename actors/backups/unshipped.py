@@ -18,7 +18,7 @@ from actors.backups.uncommitted import SUCCESSOR_LACKS, is_restored
 from storage.backup.segments import Uncommitted
 
 if TYPE_CHECKING:
-    from actors.backups.messages import Tail
+    from actors.backups.messages import ShippingStatus
     from actors.raft.apply.changes import LastWrite
     from actors.raft.status import RaftStatus
 
@@ -77,7 +77,7 @@ class UnshippedWrites:
         is_due = raft.applied_index > self._shipped_index and now >= max(self._ships_at, self._began_at + ELECTION_S)
         return is_due and not raft.quorum and self._may_ship and self._is_fresh(now)
 
-    def shipped(self, raft: RaftStatus, tail: Tail, now: float) -> None:
+    def shipped(self, raft: RaftStatus, tail: ShippingStatus, now: float) -> None:
         """Take the shipper's answer.  raft: from before the question."""
         # A final backup stands in for a log with a gap.  A server that has not served has applied no client's write.
         is_moot = (tail.needs_base and self._is_released) or not raft.serves

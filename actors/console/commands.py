@@ -30,7 +30,7 @@ from actors.console.views import actors_view, dead_letters_view, list_view, memb
 from actors.runtime.actor import AskError
 from transport.address import Address
 from transport.errors import QuorateError
-from transport.telemetry.audit import ANONYMOUS, OK, REFUSED, Change
+from transport.telemetry.audit import ANONYMOUS, OK, REFUSED, AuditedChange
 from transport.util.text import escaped, escaped_lines, with_texts
 
 ANSWER_TIMEOUT_S = 2.0
@@ -71,7 +71,7 @@ class NodeMonitor(Monitor):
 
     async def cancel_monitored_task(self, task_id: str | int) -> str:
         """Cancel a task, for the command `cancel` or the web page."""
-        with Change("task.cancel", ANONYMOUS, "console", details={"target": task_id}).logged():
+        with AuditedChange("task.cancel", ANONYMOUS, "console", details={"target": task_id}).logged():
             return await super().cancel_monitored_task(task_id)
 
     def on_server_loop(self, op: str, arguments: Mapping[str, Any]) -> Future[Any]:
@@ -164,7 +164,9 @@ async def web(monitor: NodeMonitor) -> str:
 
 def _audited_signal(signame: str, send: Any = do_signal.callback) -> None:
     # The line comes first: the signal may end the process.
-    Change("signal", ANONYMOUS, "console", details={"name": signame}).log(OK if hasattr(signal, signame) else REFUSED)
+    AuditedChange("signal", ANONYMOUS, "console", details={"name": signame}).log(
+        OK if hasattr(signal, signame) else REFUSED
+    )
     send(signame=signame)
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from aiohttp import web
 
 from actors.etcd.backend import Backend
-from actors.etcd.grpc.port import NO_EXTRA, NoGrpc, Undecided
+from actors.etcd.grpc.port import NO_EXTRA, NoGrpc, ProtocolSniffer
 from actors.etcd.json_api import JsonApi
 from actors.etcd.services import Services
 from actors.gateway.data.messages import Finish
@@ -19,7 +19,7 @@ from transport.wire import Json
 
 if TYPE_CHECKING:
     from actors.gateway.admission.admission import Admission
-    from actors.gateway.operations.server_interface import Server
+    from actors.gateway.operations.server_interface import ServerInterface
 
 _missing: ImportError | None = None
 try:
@@ -34,7 +34,7 @@ class EtcdActor(HttpActor):
     api = "etcd"
     prefers_http2 = _missing is None
 
-    def __init__(self, context: Context, server: Server, admission: Admission) -> None:
+    def __init__(self, context: Context, server: ServerInterface, admission: Admission) -> None:
         config = server.config
         names = (*config.http_hosts, config.etcd_advertised.partition("://")[2])
         super().__init__(context, config.etcd, admission, names, server.tls)
@@ -47,7 +47,7 @@ class EtcdActor(HttpActor):
             log.info("etcd: without %s, %s", _missing.name, NO_EXTRA)
 
     def _make_protocol(self) -> asyncio.BaseProtocol:
-        return Undecided(super()._make_protocol, self._grpc.connection if self._grpc else NoGrpc)
+        return ProtocolSniffer(super()._make_protocol, self._grpc.connection if self._grpc else NoGrpc)
 
     def _make_runner(self, shutdown_timeout: float, **options: Any) -> web.BaseRunner:
         # A watch, or a wait for a lock, is cancelled when its client has gone.

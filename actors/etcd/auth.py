@@ -14,7 +14,7 @@ from actors.etcd import errors
 from actors.etcd import messages as m
 from actors.etcd.errors import EtcdError
 from actors.etcd.methods import Needs
-from actors.gateway.admission.admission import Admission, Caller, Reason
+from actors.gateway.admission.admission import Admission, Caller, DenialReason
 from actors.gateway.admission.lease_rights import store_checks
 from actors.gateway.admission.permissions import EVERY_KEY, keys_in
 from storage.kv.messages.keys import key_bytes
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
     from storage.kv.messages.protocol import Rights
 
 _ERRORS: Final = {
-    Reason.NO_TOKEN: errors.NO_TOKEN,
-    Reason.UNKNOWN_TOKEN: errors.BAD_TOKEN,
-    Reason.FORBIDDEN: errors.DENIED,
-    Reason.OVER_RATE: errors.TOO_MANY_REQUESTS,
-    Reason.IN_DOUBT: errors.TIMED_OUT,
+    DenialReason.NO_TOKEN: errors.NO_TOKEN,
+    DenialReason.UNKNOWN_TOKEN: errors.BAD_TOKEN,
+    DenialReason.FORBIDDEN: errors.DENIED,
+    DenialReason.OVER_RATE: errors.TOO_MANY_REQUESTS,
+    DenialReason.IN_DOUBT: errors.TIMED_OUT,
 }
 
 
@@ -57,9 +57,9 @@ class EtcdCaller(Caller):
         super().__init__(admission, f"Bearer {unquote(token)}" if token and " " not in token else token, transport)
         self.needs_leader = needs_leader
 
-    def error(self, reason: Reason, why: str) -> EtcdError:
+    def error(self, reason: DenialReason, why: str) -> EtcdError:
         """etcd's own error: its clients recognize the text."""
-        if reason is Reason.OTHER_USER:
+        if reason is DenialReason.OTHER_USER:
             return EtcdError(errors.PERMISSION_DENIED, f"quorate: {why}")
         return EtcdError(*_ERRORS[reason])
 

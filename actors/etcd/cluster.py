@@ -28,7 +28,7 @@ API_VERSION: Final = "3.5.24"
 only from 3.5.13 on."""
 
 
-class Cluster:
+class ClusterService:
     """The services Cluster and Maintenance."""
 
     def __init__(self, backend: Backend) -> None:

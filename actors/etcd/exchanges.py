@@ -13,7 +13,7 @@ from aiohttp import web
 from actors.http.api import ask_for_body
 from actors.http.callers import drop_unread
 from actors.http.checks import RequestHead
-from actors.http.sending import PART_BYTES, Output, respond
+from actors.http.sending import PART_BYTES, ResponseWriter, respond
 
 if TYPE_CHECKING:
     from asyncio import BaseTransport
@@ -25,7 +25,7 @@ HEADERS: Final = {"Content-Type": "application/json", "Cache-Control": "no-store
 STREAM_HEADERS: Final = {**HEADERS, "X-Accel-Buffering": "no"}
 
 
-class Reply(NamedTuple):
+class SmallResponse(NamedTuple):
     """A response that is small enough to be sent without a reservation."""
 
     body: bytes
@@ -53,8 +53,11 @@ class EtcdRequest(RequestHead, Protocol):
         """Its connection."""
 
 
-class Exchange(Protocol):
-    """What a handler reads from and writes to.  It returns a `Reply`, or calls `respond`, or `write` for each line."""
+class HttpExchange(Protocol):
+    """What a handler reads from and writes to.
+
+    The handler returns a `SmallResponse`, or calls `respond`, or calls `write` for each line.
+    """
 
     reply_bytes_max: int
     has_begun: bool
@@ -87,7 +90,7 @@ class Exchange(Protocol):
 
 
 class Http1Exchange:
-    """An `Exchange` on aiohttp.  That of HTTP/2 is in json_http2.py, since it needs the extra `grpc`."""
+    """An `HttpExchange` on aiohttp.  That of HTTP/2 is in json_http2.py, since it needs the extra `grpc`."""
 
     reply_bytes_max = PART_BYTES
     """A connection has one response at a time, and connections are limited."""
@@ -119,7 +122,9 @@ class Http1Exchange:
     async def write(self, caller: Caller, line: bytes) -> None:
         if self.response is None:
             self.response, self.has_begun = web.StreamResponse(headers=STREAM_HEADERS), True
-        await Output(self.request, caller, self.response).write_chunk(line)  # etcd3gw decodes each chunk by itself
+        await ResponseWriter(self.request, caller, self.response).write_chunk(
+            line
+        )  # etcd3gw decodes each chunk by itself
 
     def drop_unread(self) -> None:
         drop_unread(self.request)

@@ -55,7 +55,7 @@ _last = attrgetter("last")
 class FeedStream(Protocol):
     """What the feed needs of a client's stream."""
 
-    due: dict[Watcher, None]
+    due: dict[EtcdWatcher, None]
     """The feed adds watchers that were idle, and now have news or are behind."""
 
     def wake(self) -> None:
@@ -65,7 +65,7 @@ class FeedStream(Protocol):
         """End with this error."""
 
 
-class Options(NamedTuple):
+class WatchOptions(NamedTuple):
     """What a watch wants to know of a change."""
 
     prev_kv: bool
@@ -73,7 +73,7 @@ class Options(NamedTuple):
 
 
 @define(eq=False)
-class Watcher:
+class EtcdWatcher:
     """One watch of a stream.  It has been sent all changes up to `after`; if it is idle, up to the feed's cursor."""
 
     id: int
@@ -101,9 +101,9 @@ class _WatcherGroup:
     """news: all changes after `floor`, up to the feed's cursor.  busy: how many of its watchers are not idle."""
 
     span: Span
-    options: Options
+    options: WatchOptions
     floor: int
-    watchers: dict[Watcher, None] = field(factory=dict)
+    watchers: dict[EtcdWatcher, None] = field(factory=dict)
     news: deque[EventBatch] = field(factory=deque)
     busy: int = 0
 
@@ -118,14 +118,14 @@ class WatchFeed:
         self.waiting: set[FeedStream] = set()
         """Streams that are woken when the cursor has moved, also without news."""
         self._spans = Spans()
-        self._groups: dict[Span, dict[Options, _WatcherGroup]] = {}
+        self._groups: dict[Span, dict[WatchOptions, _WatcherGroup]] = {}
         self._holders: dict[_WatcherGroup, None] = {}
         """The groups that keep news, in the order in which they began to."""
         self._task: asyncio.Task[None] | None = None
 
     # --- watchers -----------------------------------------------------------------------------------------------------
 
-    def add(self, watcher: Watcher, span: Span, options: Options, revision: int) -> None:
+    def add(self, watcher: EtcdWatcher, span: Span, options: WatchOptions, revision: int) -> None:
         """Add a watcher, which is due unless it is idle then.  revision: the cluster's present one."""
         if self._task is None:
             self._skip_to(revision)
@@ -139,7 +139,7 @@ class WatchFeed:
         group.busy += 1
         self.advance(watcher, watcher.after)
 
-    def remove(self, watcher: Watcher) -> None:
+    def remove(self, watcher: EtcdWatcher) -> None:
         """Remove a watcher."""
         group = watcher.group
         if not watcher.is_idle:
@@ -151,7 +151,7 @@ class WatchFeed:
                 del self._groups[group.span]
                 self._spans.remove(group.span)
 
-    def advance(self, watcher: Watcher, revision: int) -> None:
+    def advance(self, watcher: EtcdWatcher, revision: int) -> None:
         """A watcher has been sent all up to this revision.  It is idle if there is no more."""
         group = watcher.group
         watcher.after = revision
@@ -164,7 +164,7 @@ class WatchFeed:
             # Should it fall behind, it needs no history before its next change.
             watcher.after = max(revision, news[bisect_right(news, revision, key=_last)].first - 1)
 
-    async def read(self, watcher: Watcher, records_bytes: int = 0) -> EventBatch:
+    async def read(self, watcher: EtcdWatcher, records_bytes: int = 0) -> EventBatch:
         """The next step of a watcher that is not idle.  Raises EtcdError if the history has dropped its changes.
 
         records_bytes: read on up to this size if one answer of the store has not all records for `prev_kv`.
@@ -200,7 +200,7 @@ class WatchFeed:
                 return changes + rest
             changes += whole
 
-    def _rest(self, watcher: Watcher) -> None:
+    def _rest(self, watcher: EtcdWatcher) -> None:
         group = watcher.group
         watcher.is_idle = True
         group.busy -= 1

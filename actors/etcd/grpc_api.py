@@ -23,11 +23,11 @@ from actors.etcd.grpc_codec import Codec
 from actors.etcd.grpc_direct import METHOD_NAMES, DirectCalls
 from actors.etcd.json_api import PAIRS_PER_YIELD, SHORT_BYTES_MAX, JsonApi, LateBodyError, metadata, reply_to
 from actors.etcd.json_http2 import Http2Exchange
-from actors.etcd.methods import METHODS, Method, MethodKind, Needs
+from actors.etcd.methods import METHODS, MethodKind, Needs, Rpc
 from actors.etcd.services import WAITING, Services
 from actors.etcd.store_client import LongRange
 from actors.gateway.admission.budget import FREE_BYTES, Slots
-from actors.gateway.admission.memory import Reservation
+from actors.gateway.admission.memory import MemoryReservation
 from actors.gateway.admission.pacing import DecodeThrottle
 from actors.http.limits import BODY_TIMEOUT_S
 from storage.kv.messages.etcd_protocol import TOO_LARGE, RangeResponse
@@ -47,14 +47,14 @@ class GrpcApi:
         self._services = services
         self._port = port
         self._connections: WeakSet[GrpcConnection] = WeakSet()
-        self._codecs: dict[Method, Codec] = {}
+        self._codecs: dict[Rpc, Codec] = {}
         for method in METHODS:
             with suppress(KeyError):  # it is refused, or for JSON alone
                 self._codecs[method] = Codec(method)
         self._methods = {one.route.encode(): one for one in METHODS if one in self._codecs or one.instead}
         self._calls = Slots()
         self._direct = DirectCalls(services, self._calls, self._repeat)
-        self._direct_methods: dict[bytes | None, Method] = {
+        self._direct_methods: dict[bytes | None, Rpc] = {
             path: one for path, one in self._methods.items() if one.name in METHOD_NAMES and not services.trace
         }
         self._health = grpc_health.Health()
@@ -103,7 +103,7 @@ class GrpcApi:
         if connection.is_refused:
             connection.go_away()
 
-    def _begin_direct(self, call: GrpcCall, method: Method | None) -> bool:
+    def _begin_direct(self, call: GrpcCall, method: Rpc | None) -> bool:
         if method is None:
             return False
         caller = None
@@ -120,7 +120,7 @@ class GrpcApi:
     async def _repeat(self, call: GrpcCall, caller: EtcdCaller) -> None:
         await self._unary(call, self._methods[call.headers[b":path"]], caller, is_counted=True)
 
-    def _admit(self, call: GrpcCall, method: Method) -> EtcdCaller:
+    def _admit(self, call: GrpcCall, method: Rpc) -> EtcdCaller:
         get = call.headers.get
         token = (get(b"token") or get(b"authorization", b"")).decode("latin-1")
         return self._services.admit(method, token, get(b"hasleader") == b"true", call.connection.transport)
@@ -169,7 +169,7 @@ class GrpcApi:
         finally:
             self._calls.release(client)
 
-    async def _unary(self, call: GrpcCall, method: Method, caller: EtcdCaller, is_counted: bool = False) -> None:
+    async def _unary(self, call: GrpcCall, method: Rpc, caller: EtcdCaller, is_counted: bool = False) -> None:
         codec = self._codecs[method]
         bytes_max = SHORT_BYTES_MAX if method.needs is Needs.NOTHING else limits.MESSAGE_BYTES_MAX
         request = await caller.decode(codec.decode, await _only_message(call, caller, bytes_max))
@@ -191,7 +191,7 @@ class GrpcApi:
             caller.keep_only_answer()
             await caller.send(call, call.send(message))
 
-    async def _stream(self, call: GrpcCall, method: Method, caller: EtcdCaller) -> None:
+    async def _stream(self, call: GrpcCall, method: Rpc, caller: EtcdCaller) -> None:
         if method.kind is not MethodKind.SERVER_STREAM:
             call.count_unread(_window(caller))
         requests, encode = self._requests(call, method, caller), self._codecs[method].encode
@@ -203,7 +203,7 @@ class GrpcApi:
                     await caller.send(call, call.send(encode(response)))
                 del response  # a quiet stream must not keep its last one
 
-    async def _requests(self, call: GrpcCall, method: Method, caller: EtcdCaller) -> AsyncIterator[Any]:
+    async def _requests(self, call: GrpcCall, method: Rpc, caller: EtcdCaller) -> AsyncIterator[Any]:
         """The requests of a stream, without a timeout: clients open watch and lease streams long before use."""
         decode = self._codecs[method].decode
         if method.kind is MethodKind.SERVER_STREAM:
@@ -229,8 +229,8 @@ async def _only_message(call: GrpcCall, caller: EtcdCaller, bytes_max: int) -> b
     return message
 
 
-def _window(caller: EtcdCaller) -> Reservation:
-    return Reservation(caller.admission.memory.budget.windows, caller.client)
+def _window(caller: EtcdCaller) -> MemoryReservation:
+    return MemoryReservation(caller.admission.memory.budget.windows, caller.client)
 
 
 async def _in_time(reading: Awaitable[bytes]) -> bytes:

@@ -13,7 +13,7 @@ from msgspec.structs import asdict, fields
 
 from actors.etcd.errors import INVALID_ARGUMENT, EtcdError
 from actors.etcd.grpc.schema import messages_of
-from actors.etcd.methods import Method
+from actors.etcd.methods import Rpc
 from storage.kv.messages.etcd_protocol import NESTED_OPS_MAX, TOO_MANY_OPS
 
 _ITEMS_MAX: Final = NESTED_OPS_MAX
@@ -25,7 +25,7 @@ _Reader = Callable[[Any], Any]
 class Codec:
     """The messages of one method.  Raises KeyError if proto/ does not have it."""
 
-    def __init__(self, method: Method) -> None:
+    def __init__(self, method: Rpc) -> None:
         self._request, self._response = messages_of(method.route)
         self._readers: dict[type, _Reader] = {}
         self._read = self._reader(method.request, self._request.DESCRIPTOR)

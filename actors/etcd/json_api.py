@@ -25,10 +25,10 @@ from actors.etcd.cluster import API_VERSION
 from actors.etcd.deadlines import json_limit
 from actors.etcd.encoded_events import Fanout
 from actors.etcd.errors import EtcdError
-from actors.etcd.exchanges import HEADERS, STREAM_HEADERS, EtcdRequest, Exchange, Http1Exchange, Reply
+from actors.etcd.exchanges import HEADERS, STREAM_HEADERS, EtcdRequest, Http1Exchange, HttpExchange, SmallResponse
 from actors.etcd.json_codec import decode, dumps, plain
 from actors.etcd.messages import Empty
-from actors.etcd.methods import METHODS, Method, MethodKind, Needs
+from actors.etcd.methods import METHODS, MethodKind, Needs, Rpc
 from actors.etcd.store_client import LongRange
 from actors.gateway.admission.budget import FREE_BYTES
 from actors.http.actor import ABOUT_THE_SERVER, Connections
@@ -78,7 +78,7 @@ class JsonApi:
         self._bound = bound
         self._names = frozenset(map(str.lower, names))
         self._counts = HttpCounts()
-        self._routes: dict[tuple[str, str], Callable[[Exchange], Awaitable[Reply | None]]] = {
+        self._routes: dict[tuple[str, str], Callable[[HttpExchange], Awaitable[SmallResponse | None]]] = {
             ("POST", path): partial(self._unary if method.kind is MethodKind.UNARY else self._stream, method)
             for method in METHODS
             for path in method.paths
@@ -97,12 +97,12 @@ class JsonApi:
             response.force_close()
         return response
 
-    async def answer(self, exchange: Exchange, is_over: bool) -> Reply | None:
+    async def answer(self, exchange: HttpExchange, is_over: bool) -> SmallResponse | None:
         """The reply to any request; None if it is written already.  is_over: beyond the limit of connections."""
         request = exchange.request
         path = request.path
         handler = self._routes.get((request.method, path))
-        reply: Reply | None
+        reply: SmallResponse | None
         try:
             check_request(request, self._bound, self._names)
             if is_over and path not in ABOUT_THE_SERVER:
@@ -119,7 +119,7 @@ class JsonApi:
         self._counts.add(path if handler else UNMATCHED, reply.status if reply else 200)
         return reply
 
-    def _no_route(self, path: str) -> Reply:
+    def _no_route(self, path: str) -> SmallResponse:
         for verb in ("POST", "GET"):
             if (verb, path) in self._routes:
                 return _error(405, errors.UNIMPLEMENTED, f"quorate: {path} takes a {verb}", {"Allow": verb})
@@ -129,7 +129,7 @@ class JsonApi:
             f"quorate: {shortened(path)} is not a path of etcd's v3 API; a valid path looks like /v3/kv/put",
         )
 
-    async def _unary(self, method: Method, exchange: Exchange) -> Reply | None:
+    async def _unary(self, method: Rpc, exchange: HttpExchange) -> SmallResponse | None:
         request = exchange.request
         caller = self._services.admit(method, *metadata(request), request.transport)
         with caller, json_limit(request.headers.get("Grpc-Timeout"), caller):
@@ -146,13 +146,13 @@ class JsonApi:
                 return None
             answer = await _encode(answer)
             if len(answer) <= exchange.reply_bytes_max:
-                return Reply(answer)
+                return SmallResponse(answer)
             await caller.answer.wait(len(answer))
             caller.keep_only_answer()
             await exchange.respond(caller, answer)
             return None
 
-    async def _stream(self, method: Method, exchange: Exchange) -> None:
+    async def _stream(self, method: Rpc, exchange: HttpExchange) -> None:
         caller = self._services.admit(method, *metadata(exchange.request), exchange.request.transport)
         client, caller.is_json = caller.client, True
         # Watches must leave connections for other calls, and must not end leases.
@@ -177,12 +177,12 @@ class JsonApi:
         finally:
             self._counts.streams.release(client)
 
-    async def _version(self, exchange: Exchange) -> Reply:
+    async def _version(self, exchange: HttpExchange) -> SmallResponse:
         """Clients ask for the API's version before they log in, so a closed server tells that too."""
         release = {} if self._caller(exchange).is_shut_out else {"quorate": __version__}
-        return Reply(dumps({"etcdserver": API_VERSION, "etcdcluster": API_VERSION, **release}))
+        return SmallResponse(dumps({"etcdserver": API_VERSION, "etcdcluster": API_VERSION, **release}))
 
-    async def _health(self, exchange: Exchange) -> Reply:
+    async def _health(self, exchange: HttpExchange) -> SmallResponse:
         """A server is healthy if it answers a read.  With ?serializable=true it needs no leader for that."""
         backend = self._services.backend
         is_local = exchange.request.query.get("serializable") == "true"
@@ -196,14 +196,14 @@ class JsonApi:
         if reason and self._caller(exchange).is_shut_out:
             reason = "see `quorate health`"
         health = {"health": "false", "reason": reason} if reason else {"health": "true"}
-        return Reply(dumps(health), 503 if reason else 200)
+        return SmallResponse(dumps(health), 503 if reason else 200)
 
-    async def _metrics(self, exchange: Exchange) -> Reply:
+    async def _metrics(self, exchange: HttpExchange) -> SmallResponse:
         self._caller(exchange).admit(Needs.TOKEN)
         samples = await self._services.backend.ask("metrics", {}) | self._counts.samples()
-        return Reply(exposition(samples), headers={**HEADERS, "Content-Type": CONTENT_TYPE})
+        return SmallResponse(exposition(samples), headers={**HEADERS, "Content-Type": CONTENT_TYPE})
 
-    def _caller(self, exchange: Exchange) -> EtcdCaller:
+    def _caller(self, exchange: HttpExchange) -> EtcdCaller:
         return EtcdCaller(self._services.admission, *metadata(exchange.request), exchange.request.transport)
 
 
@@ -220,7 +220,7 @@ class LateBodyError(EtcdError):
         super().__init__(errors.DEADLINE_EXCEEDED, f"quorate: the body did not arrive within {BODY_TIMEOUT_S:g} s")
 
 
-def reply_to(error: EtcdError) -> Reply:
+def reply_to(error: EtcdError) -> SmallResponse:
     """An error as etcd's gateway sends it."""
     is_busy = (error.code, error.message) == errors.TOO_MANY_REQUESTS
     return _error(_status_of(error), error.code, error.message, {"Retry-After": "1"} if is_busy else None)
@@ -230,8 +230,8 @@ def _status_of(error: EtcdError) -> int:
     return 408 if isinstance(error, LateBodyError) else _STATUS.get(error.code, 500)
 
 
-def _error(status: int, code: int, message: str, headers: dict[str, str] | None = None) -> Reply:
-    return Reply(dumps({"error": message, "message": message, "code": code}), status, HEADERS | (headers or {}))
+def _error(status: int, code: int, message: str, headers: dict[str, str] | None = None) -> SmallResponse:
+    return SmallResponse(dumps({"error": message, "message": message, "code": code}), status, HEADERS | (headers or {}))
 
 
 async def _encode(response: Any) -> bytes:
@@ -245,7 +245,7 @@ async def _encode(response: Any) -> bytes:
     return dumps(plain(replace(response, kvs=[])) | {"kvs": parts})
 
 
-async def _write_lines(exchange: Exchange, caller: EtcdCaller, message: Any) -> None:
+async def _write_lines(exchange: HttpExchange, caller: EtcdCaller, message: Any) -> None:
     for line in message.as_json() if type(message) is Fanout else [dumps({"result": plain(message)}) + b"\n"]:
         await exchange.write(caller, line)
 
@@ -262,7 +262,7 @@ async def _parts(found: LongRange) -> AsyncIterator[bytes]:
     yield b'],"more":true}' if has_more else b"]}"
 
 
-async def _body(exchange: Exchange, caller: EtcdCaller, bytes_max: int) -> bytes:
+async def _body(exchange: HttpExchange, caller: EtcdCaller, bytes_max: int) -> bytes:
     told = exchange.body_bytes()
     size = bytes_max if told is None else min(told, bytes_max)
     if size > FREE_BYTES:
@@ -284,7 +284,7 @@ async def _body(exchange: Exchange, caller: EtcdCaller, bytes_max: int) -> bytes
     return bytes(body)
 
 
-async def _requests(method: Method, exchange: Exchange, caller: EtcdCaller) -> AsyncIterator[Any]:
+async def _requests(method: Rpc, exchange: HttpExchange, caller: EtcdCaller) -> AsyncIterator[Any]:
     """The requests of a stream as they arrive.  Only the first has to come in time."""
     deadline: float | None = asyncio.get_running_loop().time() + BODY_TIMEOUT_S
     rest = b""

@@ -1,4 +1,4 @@
-"""A request of JSON on a stream of HTTP/2: the `Exchange` of exchanges.py on a `GrpcCall`."""
+"""A request of JSON on a stream of HTTP/2: the `HttpExchange` of exchanges.py on a `GrpcCall`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 from urllib.parse import parse_qsl, unquote
 
-from actors.etcd.exchanges import HEADERS, STREAM_HEADERS, Reply
+from actors.etcd.exchanges import HEADERS, STREAM_HEADERS, SmallResponse
 from actors.etcd.grpc.headers import header_block
 from actors.gateway.admission.budget import FREE_BYTES
 from actors.http.limits import READ_BYTES
@@ -41,7 +41,7 @@ class Http2Request:
 
 
 class Http2Exchange:
-    """An `Exchange` on one call."""
+    """An `HttpExchange` on one call."""
 
     reply_bytes_max = FREE_BYTES
     has_begun = False
@@ -97,9 +97,9 @@ class Http2Exchange:
                     while await self.read(READ_BYTES):
                         pass
 
-    async def finish(self, caller: Caller, reply: Reply | None) -> None:
+    async def finish(self, caller: Caller, reply: SmallResponse | None) -> None:
         """End the response.  Half of one must not pass for a whole one, so a reply after a part cuts it off."""
-        call, reply = self._call, reply or (None if self.has_begun else Reply(b""))
+        call, reply = self._call, reply or (None if self.has_begun else SmallResponse(b""))
         if reply is None:
             call.end_with()
         elif self.has_begun or not caller.answer.take(len(reply.body)):

@@ -39,7 +39,7 @@ _PART_S: Final = 30e-6
 """What each further one is charged to its client.  Decoding, which is measured, is only a tenth of the work for it."""
 
 
-class Keys:
+class KvService:
     """The service KV."""
 
     def __init__(self, backend: Backend) -> None:
@@ -131,7 +131,7 @@ def reserving_for(caller: EtcdCaller) -> Reserving:
     return lambda read, size_of: caller.answer.read(lambda: read_page(read), size_of)
 
 
-class Leases:
+class LeaseService:
     """The service Lease."""
 
     def __init__(self, backend: Backend) -> None:

@@ -10,19 +10,19 @@ from typing import TYPE_CHECKING, Any, Final
 
 from actors.etcd import errors
 from actors.etcd.auth import Auth, EtcdCaller
-from actors.etcd.cluster import Cluster
+from actors.etcd.cluster import ClusterService
 from actors.etcd.errors import EtcdError
-from actors.etcd.keys import Keys, Leases
-from actors.etcd.locks import Locks
+from actors.etcd.keys import KvService, LeaseService
+from actors.etcd.locks import LockService
 from actors.etcd.messages import AlarmRequest, MoveLeaderRequest
-from actors.etcd.methods import CHANGES, METHODS, Method
+from actors.etcd.methods import CHANGES, METHODS, Rpc
 from actors.etcd.sizes import result_bytes_max
-from actors.etcd.snapshot import Snapshots
-from actors.etcd.watch import Watches
+from actors.etcd.snapshot import SnapshotService
+from actors.etcd.watch import WatchService
 from transport.frozen_texts import ETCD_PREFIX
 from transport.links.port import peer_host
 from transport.telemetry import tracing
-from transport.telemetry.audit import DENIED, OK, REFUSED, UNKNOWN, Change
+from transport.telemetry.audit import DENIED, OK, REFUSED, UNKNOWN, AuditedChange
 
 if TYPE_CHECKING:
     from actors.etcd.backend import Backend
@@ -50,21 +50,21 @@ class Services:
     def __init__(self, backend: Backend, admission: Admission) -> None:
         self.admission = admission
         self.backend = backend
-        self.keys = Keys(backend)
-        self.leases = Leases(backend)
-        self.watches = Watches(backend, admission.etcd_watchers)
-        self.locks = Locks(backend, self.leases)
-        self.cluster = Cluster(backend)
-        self.snapshots = Snapshots(backend)
+        self.keys = KvService(backend)
+        self.leases = LeaseService(backend)
+        self.watches = WatchService(backend, admission.etcd_watchers)
+        self.locks = LockService(backend, self.leases)
+        self.cluster = ClusterService(backend)
+        self.snapshots = SnapshotService(backend)
         self.auth = Auth(admission.tokens)
         self._handlers = {method: attrgetter(method.handler)(self) for method in METHODS if method.handler}
-        self.trace: Callable[[Method, Headers, Awaitable[Any]], Awaitable[Any]] | None = None
+        self.trace: Callable[[Rpc, Headers, Awaitable[Any]], Awaitable[Any]] | None = None
         if tracing.is_on():
             from actors.etcd.traced import trace
 
             self.trace = trace
 
-    async def answer(self, method: Method, request: Any, caller: EtcdCaller, is_counted: bool = False) -> Any:
+    async def answer(self, method: Rpc, request: Any, caller: EtcdCaller, is_counted: bool = False) -> Any:
         """The response to a unary call.  is_counted: the rate limit has seen it already."""
         if self.admission.rate and not is_counted and method.name.startswith(_COUNTED):
             try:
@@ -83,7 +83,7 @@ class Services:
         self.backend.sign(response.header)
         return response
 
-    async def stream(self, method: Method, requests: AsyncIterator[Any], caller: EtcdCaller) -> AsyncGenerator[Any]:
+    async def stream(self, method: Rpc, requests: AsyncIterator[Any], caller: EtcdCaller) -> AsyncGenerator[Any]:
         """The responses of a streaming call.  Take the next when the client has room, and close it in the end."""
         async with aclosing(self._handlers[method](requests, caller)) as responses:
             async for response in responses:
@@ -92,7 +92,7 @@ class Services:
                 del response  # a quiet stream must not keep its last one
 
     def admit(
-        self, method: Method, token: str, needs_leader: bool = False, transport: BaseTransport | None = None
+        self, method: Rpc, token: str, needs_leader: bool = False, transport: BaseTransport | None = None
     ) -> EtcdCaller:
         """The checks that need no request.  A transport reads and answers the call inside `with` of the result."""
         caller = EtcdCaller(self.admission, token, needs_leader, transport)
@@ -109,7 +109,7 @@ class Services:
         return caller
 
 
-def _change(method: Method, caller: EtcdCaller, request: Any = None) -> Change:
+def _change(method: Rpc, caller: EtcdCaller, request: Any = None) -> AuditedChange:
     transport = caller.transport
     details: dict[str, object] = {"revision": getattr(request, "revision", 0)}
     if type(request) is AlarmRequest:
@@ -118,10 +118,10 @@ def _change(method: Method, caller: EtcdCaller, request: Any = None) -> Change:
         details = {"target": f"{request.targetID:016x}"}
     if certificate := transport and transport.get_extra_info("peercert"):
         details["certificate"] = dict(pair for part in certificate["subject"] for pair in part).get("commonName")
-    return Change(method.name, caller.who, "etcd", peer_host(transport), details)
+    return AuditedChange(method.name, caller.who, "etcd", peer_host(transport), details)
 
 
-async def _audited(change: Change, answering: Awaitable[Any]) -> Any:
+async def _audited(change: AuditedChange, answering: Awaitable[Any]) -> Any:
     outcome, why = UNKNOWN, ""
     try:
         response = await answering

@@ -42,7 +42,7 @@ _VIEW_LOST: Final = (
 )
 
 
-class Snapshots:
+class SnapshotService:
     """The method Snapshot of the service Maintenance."""
 
     def __init__(self, backend: Backend) -> None:

@@ -21,12 +21,12 @@ from typing import TYPE_CHECKING, Any, Final
 from actors.etcd import errors
 from actors.etcd.encoded_events import FRAGMENT_BYTES, EventBatch, Fanout, room_for
 from actors.etcd.errors import EtcdError
-from actors.etcd.feed import RECORDS_BYTES_MAX, Options, Watcher, WatchFeed
+from actors.etcd.feed import RECORDS_BYTES_MAX, EtcdWatcher, WatchFeed, WatchOptions
 from actors.etcd.messages import WatchCreateRequest, WatchRequest, WatchResponse
 from actors.etcd.pipeline import Pipeline
 from actors.gateway.admission.budget import FREE_BYTES, Slots
 from actors.gateway.admission.calls import SMALL_ANSWER_BYTES
-from actors.gateway.admission.memory import Reservation
+from actors.gateway.admission.memory import MemoryReservation
 from storage.kv.messages.etcd_protocol import RangeWatch, ResponseHeader, Revisions
 from storage.kv.messages.keys import span_of
 
@@ -54,7 +54,7 @@ _FANOUT_MAX: Final = 256
 """A stream sends this many responses, or this many bytes of small ones, before it lets other tasks run."""
 
 
-class Watches:
+class WatchService:
     """The service Watch.  slots: the watchers of all streams."""
 
     def __init__(self, backend: Backend, slots: Slots) -> None:
@@ -76,28 +76,28 @@ class _WatchStream:
     A watcher that is not idle is in one of `due`, `_round` and `_steps`.
     """
 
-    def __init__(self, service: Watches, caller: EtcdCaller) -> None:
+    def __init__(self, service: WatchService, caller: EtcdCaller) -> None:
         self._service = service
         self._backend = service.backend
         self._feed = service.feed
         self._caller = caller
         self._client = caller.client
-        self._watchers: dict[int, Watcher] = {}
+        self._watchers: dict[int, EtcdWatcher] = {}
         self._ids = count()
         self._tasks: set[asyncio.Task[None]] = set()
         self._outbox: asyncio.Queue[WatchResponse | Fanout | BaseException] = asyncio.Queue()
         """All but the news of rounds.  It goes first."""
         self._woken = asyncio.Event()
 
-        self.due: dict[Watcher, None] = {}
+        self.due: dict[EtcdWatcher, None] = {}
         """The watchers of the next round."""
-        self._round: deque[Watcher] = deque()
+        self._round: deque[EtcdWatcher] = deque()
         self._round_revision = 0
-        self._room = Reservation(caller.admission.memory.budget.answers, self._client)
+        self._room = MemoryReservation(caller.admission.memory.budget.answers, self._client)
         """For the news of a round.  Steps use the caller's."""
         self._room_for = partial(room_for, is_json=caller.is_json)
 
-        self._steps: dict[Watcher, asyncio.Task[None]] = {}
+        self._steps: dict[EtcdWatcher, asyncio.Task[None]] = {}
         self._send_lock = asyncio.Lock()
         """Held by the step whose large news are being sent."""
         self._queued = 0
@@ -105,7 +105,7 @@ class _WatchStream:
 
         self._progress_requests: deque[int] = deque(maxlen=_PROGRESS_REQUESTS_MAX)
         """For each one that is not answered, the cluster's revision when it came."""
-        self._notified: dict[Watcher, int] = {}
+        self._notified: dict[EtcdWatcher, int] = {}
         """The watchers with `progress_notify`, and what each had seen when they were last looked at."""
         self._notifying: asyncio.Task[None] | None = None
 
@@ -216,8 +216,8 @@ class _WatchStream:
             self._send(0, watch_id, canceled=True, compact_revision=now.compact_revision or -1)
             self._service.slots.release(self._client)
             return
-        watcher = self._watchers[watch_id] = Watcher(watch_id, self, query.after, query.after, request.fragment)
-        options = Options(request.prev_kv, frozenset(request.filters))
+        watcher = self._watchers[watch_id] = EtcdWatcher(watch_id, self, query.after, query.after, request.fragment)
+        options = WatchOptions(request.prev_kv, frozenset(request.filters))
         self._feed.add(watcher, span_of(query.key, query.range_end), options, now.revision)
         if not watcher.is_idle:
             self.due[watcher] = None
@@ -303,7 +303,7 @@ class _WatchStream:
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
-    async def _step(self, watcher: Watcher) -> None:
+    async def _step(self, watcher: EtcdWatcher) -> None:
         try:
             revision = await self._pass_on(watcher)
         except EtcdError as error:
@@ -322,7 +322,7 @@ class _WatchStream:
                 self.due[watcher] = None
             self.wake()
 
-    async def _pass_on(self, watcher: Watcher) -> int:
+    async def _pass_on(self, watcher: EtcdWatcher) -> int:
         """Send a watcher's next news.  Returns the revision that it has reached."""
         read = partial(self._feed.read, watcher)
         news: EventBatch | None = await read()
@@ -350,7 +350,7 @@ class _WatchStream:
         finally:
             self._queued -= 1
 
-    async def _deliver(self, watcher: Watcher, news: EventBatch) -> int:
+    async def _deliver(self, watcher: EtcdWatcher, news: EventBatch) -> int:
         if news.size:
             watcher.seen = news.last
             self._post(Fanout(ResponseHeader(revision=news.revision), _deliveries(watcher, news)))
@@ -385,7 +385,7 @@ class _WatchStream:
             await self._outbox.join()
 
 
-def _deliveries(watcher: Watcher, news: EventBatch) -> list[tuple[int, EventBatch]]:
+def _deliveries(watcher: EtcdWatcher, news: EventBatch) -> list[tuple[int, EventBatch]]:
     if watcher.wants_fragments and news.size > FRAGMENT_BYTES:
         return [(watcher.id, part) for part in news.fragments()]
     return [(watcher.id, news)]

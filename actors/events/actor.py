@@ -18,10 +18,19 @@ from msgspec.structs import asdict, replace
 
 from actors.events.coalescing import MemberCoalescer, UserCoalescer, Window
 from actors.events.event_json import EventJson, json_of, restart_json
-from actors.events.handlers import QUERY, USER, Handler, Job, member_job, query_job, self_environment, user_job
+from actors.events.handlers import (
+    QUERY,
+    USER,
+    EventHandler,
+    HandlerInvocation,
+    member_job,
+    query_job,
+    self_environment,
+    user_job,
+)
 from actors.events.member_events import KnownMembers, MemberEvent
-from actors.events.messages import Decided, EventsStatusRequest, FollowQuery, WatchEvents
-from actors.events.runner import Outcome, Runner
+from actors.events.messages import ConfigurationDecision, EventsStatusRequest, FollowQuery, WatchEvents
+from actors.events.runner import HandlerOutcome, HandlerRunner
 from actors.events.stream import EventFeed
 from actors.gossip.messages import (
     AnswerQuery,
@@ -63,7 +72,7 @@ class EventsActor(Actor):
         context: Context,
         *,
         identity: Identity,
-        handlers: Iterable[Handler],
+        handlers: Iterable[EventHandler],
         key_file: Path | None = None,
         backup_keys: Iterable[Path] = (),
         wall_clock: Callable[[], float] = time.time,
@@ -80,7 +89,7 @@ class EventsActor(Actor):
         self._known_members = KnownMembers()
         self._coalesced_members = MemberCoalescer()
         self._coalesced_users = UserCoalescer()
-        self._runner = Runner(lambda coro: context.spawn(coro, name="handler"), self._on_handler_end)
+        self._runner = HandlerRunner(lambda coro: context.spawn(coro, name="handler"), self._on_handler_end)
         self._key_file = key_file
         # Scripts print their environment, so they inherit no key's text and no credentials of the bucket.
         self._blanked = {name: "" for name in (*SECRET_VARIABLES, *map(variable_of, backup_keys)) if name in os.environ}
@@ -108,8 +117,8 @@ class EventsActor(Actor):
     def _on_member(self, msg: MemberChanged, sender: Sender) -> None:
         self._member_changed(msg.member, forgotten=msg.forgotten)
 
-    @handles(Decided)
-    def _on_decided(self, msg: Decided, sender: Sender) -> None:
+    @handles(ConfigurationDecision)
+    def _on_decided(self, msg: ConfigurationDecision, sender: Sender) -> None:
         self._publish(json_of(msg))
 
     @handles(EventHeard)
@@ -209,13 +218,13 @@ class EventsActor(Actor):
     def _wanted(self, kind: str, name: str = "") -> bool:
         return any(handler.wants(kind, name) for handler in self._handlers)
 
-    def _run_all(self, kind: str, name: str, job: Job) -> None:
+    def _run_all(self, kind: str, name: str, job: HandlerInvocation) -> None:
         own = self._blanked | self_environment(self._identity.name, self._identity.address, self._key_file, self._tags)
         for handler in self._handlers:
             if handler.wants(kind, name):
                 self._runner.submit(replace(job, command=handler.command, environment=own | job.environment))
 
-    def _on_handler_end(self, job: Job, outcome: Outcome) -> None:
+    def _on_handler_end(self, job: HandlerInvocation, outcome: HandlerOutcome) -> None:
         """Answer the query of a handler that has ended, or was not run."""
         if job.query:
             answer = b"" if outcome.error else outcome.output.removesuffix(b"\n")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from base64 import b64encode
 from typing import Any, Final
 
-from actors.events.messages import Decided
+from actors.events.messages import ConfigurationDecision
 from actors.gossip.messages import EventHeard, QueryDone, QueryHeard, QueryReplied
 
 EventJson = dict[str, Any]
@@ -18,10 +18,10 @@ def restart_json() -> EventJson:
     return {"event": RESTART, "reason": "the server restarted its event stream, so some events may have been lost"}
 
 
-def json_of(told: Decided | EventHeard | QueryHeard | QueryReplied | QueryDone) -> EventJson:
+def json_of(told: ConfigurationDecision | EventHeard | QueryHeard | QueryReplied | QueryDone) -> EventJson:
     """What happened to the configuration, a user event, a query to this server, or a reply to one of its own."""
     match told:
-        case Decided(what, member_id, name, address, reason):
+        case ConfigurationDecision(what, member_id, name, address, reason):
             member = {"id": member_id, "name": name, "address": address, "tags": {}}
             return {"event": f"raft-{what.replace('_', '-')}", "member": member, "reason": reason}
         case EventHeard(event):

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from actors.gossip.member import GossipMember
-    from actors.gossip.messages import Query, UserEvent
+    from actors.gossip.messages import UserEvent, UserQuery
 
 HANDLERS_MAX: Final = 64
 USER: Final = "user"
@@ -42,7 +42,7 @@ class HandlerError(QuorateError):
     exit_code = 2
 
 
-class Filter(Struct, frozen=True):
+class EventFilter(Struct, frozen=True):
     """Selects events.  name: of a user event or a query; "" for any."""
 
     kind: str
@@ -52,10 +52,10 @@ class Filter(Struct, frozen=True):
         return self.kind == ANY or (self.kind == kind and self.name in ("", name))
 
 
-class Handler(Struct, frozen=True):
+class EventHandler(Struct, frozen=True):
     """A command and the events it is run for."""
 
-    filters: tuple[Filter, ...]
+    filters: tuple[EventFilter, ...]
     command: tuple[str, ...]
     text: str
 
@@ -63,7 +63,7 @@ class Handler(Struct, frozen=True):
         return any(one.matches(kind, name) for one in self.filters)
 
 
-class Job(Struct, frozen=True):
+class HandlerInvocation(Struct, frozen=True):
     """What a handler is run with.
 
     given: its standard input.
@@ -77,7 +77,7 @@ class Job(Struct, frozen=True):
     command: tuple[str, ...] = ()
 
 
-def parse_handler(text: str) -> Handler:
+def parse_handler(text: str) -> EventHandler:
     """Parse FILTER=COMMAND, or a COMMAND for all events.  Raises HandlerError."""
     filters, equals, command = text.partition("=")
     if not equals:
@@ -89,7 +89,7 @@ def parse_handler(text: str) -> Handler:
         raise HandlerError(f"--event-handler {_without_command(text)}: cannot parse the command: {error}") from None
     if not words:
         raise HandlerError(f"--event-handler {_without_command(text)} has no command: write FILTER=COMMAND")
-    return Handler(parsed, words, text)
+    return EventHandler(parsed, words, text)
 
 
 def _without_command(text: str) -> str:
@@ -98,14 +98,14 @@ def _without_command(text: str) -> str:
     return shortened(f"{filters}=..." if equals else f"{text.split(maxsplit=1)[0]} ..." if text.strip() else text)
 
 
-def _parse_filter(text: str, one: str) -> Filter:
+def _parse_filter(text: str, one: str) -> EventFilter:
     kind, colon, name = one.partition(":")
     if kind not in _KINDS or (colon and (kind not in (USER, QUERY) or not name)):
         raise HandlerError(
             f"--event-handler {_without_command(text)}: {shortened(one)} is not an event. Before the = and the "
             f"command, write one or more of {', '.join(_KINDS)}, user:NAME or query:NAME, separated by commas"
         )
-    return Filter(kind, name)
+    return EventFilter(kind, name)
 
 
 def listed_handlers(text: str) -> list[str]:
@@ -132,30 +132,30 @@ def _begins_handler(text: str) -> bool:
     return not equals or _is_handler(f"{filters}=command")
 
 
-def answers(handlers: Iterable[Handler], query: str) -> bool:
+def answers(handlers: Iterable[EventHandler], query: str) -> bool:
     """Whether one of the handlers answers a query of this name."""
     return any(handler.wants(QUERY, query) for handler in handlers)
 
 
-def member_job(event: MemberEvent, members: Iterable[GossipMember]) -> Job:
+def member_job(event: MemberEvent, members: Iterable[GossipMember]) -> HandlerInvocation:
     """The job of a member event.  Its input has a tab-separated line per member: name, address, role, tags, id."""
     lines = [
         "\t".join((member.name, member.address, member.tags.get("role", ""), _tags(member.tags), member.id))
         for member in members
     ]
-    return Job({"QUORATE_EVENT": event.value}, "".join(f"{line}\n" for line in lines).encode())
+    return HandlerInvocation({"QUORATE_EVENT": event.value}, "".join(f"{line}\n" for line in lines).encode())
 
 
-def user_job(event: UserEvent) -> Job:
+def user_job(event: UserEvent) -> HandlerInvocation:
     """The job of a user event, whose payload is the input."""
     told = {"QUORATE_EVENT": USER, "QUORATE_USER_EVENT": event.name, "QUORATE_USER_LTIME": str(event.ltime)}
-    return Job(told, event.payload)
+    return HandlerInvocation(told, event.payload)
 
 
-def query_job(query: Query) -> Job:
+def query_job(query: UserQuery) -> HandlerInvocation:
     """The job of a query, whose payload is the input; the output is the answer."""
     told = {"QUORATE_EVENT": QUERY, "QUORATE_QUERY_NAME": query.name, "QUORATE_QUERY_LTIME": str(query.ltime)}
-    return Job(told, query.payload, query.id)
+    return HandlerInvocation(told, query.payload, query.id)
 
 
 def self_environment(name: str, address: str, key_file: Path | None, tags: Mapping[str, str]) -> dict[str, str]:

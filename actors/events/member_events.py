@@ -8,7 +8,7 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
-from actors.gossip.member import Status
+from actors.gossip.member import MemberStatus
 
 if TYPE_CHECKING:
     from actors.gossip.member import GossipMember
@@ -24,7 +24,7 @@ class MemberEvent(StrEnum):
     REAP = "member-reap"
 
 
-_GONE = {Status.FAILED.value: MemberEvent.FAILED, Status.LEFT.value: MemberEvent.LEAVE}
+_GONE = {MemberStatus.FAILED.value: MemberEvent.FAILED, MemberStatus.LEFT.value: MemberEvent.LEAVE}
 
 
 class KnownMembers:
@@ -54,7 +54,7 @@ class KnownMembers:
         if gone is not None:
             return gone if gone is not last else None
         if last is not MemberEvent.JOIN:
-            return MemberEvent.JOIN if member.status == Status.ALIVE else None
+            return MemberEvent.JOIN if member.status == MemberStatus.ALIVE else None
         return MemberEvent.UPDATE if self._details.get(member.id) != _details(member) else None
 
 

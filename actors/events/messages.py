@@ -40,7 +40,7 @@ class EventsStatusRequest(Struct, frozen=True):
 
 
 @message("reconciler.decided")
-class Decided(Struct, frozen=True):
+class ConfigurationDecision(Struct, frozen=True):
     """Tells of a change of the Raft configuration that was made, or that is due and was refused.
 
     what: the kind of the change, as in raft's `Configure`, or `refused`.

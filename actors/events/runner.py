@@ -16,7 +16,7 @@ from transport.system.open_files import with_first_limit
 from transport.telemetry.logs import describe_error, logger
 
 if TYPE_CHECKING:
-    from actors.events.handlers import Job
+    from actors.events.handlers import HandlerInvocation
 
 _log = logger("quorate.events")
 
@@ -41,7 +41,7 @@ class RunnerLimits:
     output_bytes_max: int = 8192
 
 
-class Outcome(Struct, frozen=True):
+class HandlerOutcome(Struct, frozen=True):
     """How a run has ended.
 
     error: "" for exit code 0, otherwise the reason with the end of stderr, for the sender of a query.
@@ -53,13 +53,13 @@ class Outcome(Struct, frozen=True):
     ending: str = ""
 
 
-class Runner:
+class HandlerRunner:
     """Runs the handlers of one server.  `spawn` starts a task; `on_end` gets each job that has ended or was dropped."""
 
     def __init__(
         self,
         spawn: Callable[[Coroutine[Any, Any, None]], object],
-        on_end: Callable[[Job, Outcome], None],
+        on_end: Callable[[HandlerInvocation, HandlerOutcome], None],
         limits: RunnerLimits | None = None,
     ) -> None:
         self.runs = 0
@@ -71,7 +71,7 @@ class Runner:
         self._slots = asyncio.Semaphore(self._limits.running_max)
         self._open = 0
 
-    def submit(self, job: Job) -> None:
+    def submit(self, job: HandlerInvocation) -> None:
         if self._open < self._limits.running_max + self._limits.waiting_max:
             self._open += 1
             self._spawn(self._work(job))
@@ -88,7 +88,7 @@ class Runner:
             "dropped": self.dropped,
         }
 
-    def _drop(self, job: Job) -> None:
+    def _drop(self, job: HandlerInvocation) -> None:
         self.dropped += 1
         # Logged are the first, the second, the fourth, ...: a flood must not fill the log.
         if self.dropped & (self.dropped - 1) == 0:
@@ -100,9 +100,9 @@ class Runner:
                 self._limits.waiting_max,
                 self.dropped,
             )
-        self._on_end(job, Outcome(b"", "the server is busy with other event handlers"))
+        self._on_end(job, HandlerOutcome(b"", "the server is busy with other event handlers"))
 
-    async def _work(self, job: Job) -> None:
+    async def _work(self, job: HandlerInvocation) -> None:
         try:
             async with self._slots:
                 outcome = await self._run(job)
@@ -114,11 +114,11 @@ class Runner:
             _log.warning("event handler %s %s", _program(job), outcome.ending or outcome.error)
         self._on_end(job, outcome)
 
-    async def _run(self, job: Job) -> Outcome:
+    async def _run(self, job: HandlerInvocation) -> HandlerOutcome:
         try:
             process = await _start(job)
         except (OSError, ValueError) as error:
-            return Outcome(b"", f"cannot be run: {error}", f"cannot be run: {describe_error(error)}")
+            return HandlerOutcome(b"", f"cannot be run: {error}", f"cannot be run: {describe_error(error)}")
         try:
             async with asyncio.timeout(self._limits.time_s):
                 return await self._communicate(process, job)
@@ -127,9 +127,9 @@ class Runner:
             await _end(process)
             if not isinstance(error, TimeoutError):
                 raise
-            return Outcome(b"", f"was killed after {self._limits.time_s:g} s")
+            return HandlerOutcome(b"", f"was killed after {self._limits.time_s:g} s")
 
-    async def _communicate(self, process: asyncio.subprocess.Process, job: Job) -> Outcome:
+    async def _communicate(self, process: asyncio.subprocess.Process, job: HandlerInvocation) -> HandlerOutcome:
         assert process.stdout is not None, "it was made with a pipe"
         assert process.stderr is not None, "it was made with a pipe"
         output, said, _ = await asyncio.gather(
@@ -137,12 +137,14 @@ class Runner:
         )
         code = await process.wait()
         if code == 0:
-            return Outcome(output, "")
+            return HandlerOutcome(output, "")
         why = said.decode(errors="replace").strip()[-200:]
         ended = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
         if not why:
-            return Outcome(output, ended)
-        return Outcome(output, f"{ended}: {why}", f"{ended}; its stderr is not logged, because it may contain secrets")
+            return HandlerOutcome(output, ended)
+        return HandlerOutcome(
+            output, f"{ended}: {why}", f"{ended}; its stderr is not logged, because it may contain secrets"
+        )
 
     async def _read(self, stream: asyncio.StreamReader) -> bytes:
         """The beginning of a stream.  The rest is read and dropped, so that the process can go on."""
@@ -152,7 +154,7 @@ class Runner:
         return kept
 
 
-async def _start(job: Job) -> asyncio.subprocess.Process:
+async def _start(job: HandlerInvocation) -> asyncio.subprocess.Process:
     """Start the process of a job, in a session of its own, so that all it starts can be killed with it."""
     starting = asyncio.ensure_future(
         asyncio.create_subprocess_exec(
@@ -184,7 +186,7 @@ async def _end(process: asyncio.subprocess.Process) -> None:
             await process.communicate()
 
 
-def _program(job: Job) -> str:
+def _program(job: HandlerInvocation) -> str:
     """A handler's name in the log.  Its arguments may be secret, and so may be what follows a = in its first word."""
     return job.command[0].partition("=")[0]
 

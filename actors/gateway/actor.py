@@ -24,10 +24,10 @@ from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gateway.admission.screening import UNSCREENED_BYTES_MAX, why_too_large
 from actors.gateway.data.leaderless import SEAL_CHECK_S, Leaderless
 from actors.gateway.data.messages import (
-    Continue,
     Finish,
     Forward,
     Forwarded,
+    GatewayContinue,
     GatewayTick,
     LocalRequest,
     OperatorRequest,
@@ -39,14 +39,22 @@ from actors.gateway.operations.audit import details_of, log_answer, only_stages
 from actors.gateway.operations.metrics import gateway_samples
 from actors.gateway.operations.operations import Operations, Prefixes
 from actors.gossip.messages import MemberChanged
-from actors.raft.core.messages import AppliedUpTo, Expect, Follow, LeaderChanged, Read, Results, WhoLeads
+from actors.raft.core.messages import (
+    AppliedUpTo,
+    AwaitApplied,
+    ExpectForwarded,
+    LeaderChanged,
+    RaftResults,
+    Read,
+    WhoLeads,
+)
 from actors.runtime.actor import Actor, Context, Died, Sender, handles
 from actors.verdict import OwnershipVerdict
 from transport.local_socket import TICKET, SocketTicket
 from transport.operations import OPERATIONS, operation
 from transport.protocol import NO_GATEWAY, RESTORE_STEP, Code, LimitedRequest, Request, Response, encode_payload
 from transport.telemetry import tracing
-from transport.telemetry.audit import ANONYMOUS, DENIED, Change
+from transport.telemetry.audit import ANONYMOUS, DENIED, AuditedChange
 from transport.telemetry.logs import logger
 from transport.util.text import escaped
 from transport.wire import Json
@@ -55,7 +63,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from actors.gateway.operations.metrics import Samples
-    from actors.gateway.operations.server_interface import Server
+    from actors.gateway.operations.server_interface import ServerInterface
 
 _FOR_RAFT: Final = frozenset(name for name, row in OPERATIONS.items() if row.answered_by == "raft")
 _NO_LEADER: Final = Code.NO_LEADER.value
@@ -73,7 +81,7 @@ class Gateway(Actor):
     def __init__(
         self,
         context: Context,
-        server: Server,
+        server: ServerInterface,
         limits: GatewayLimits | None = None,
         admission: Admission | None = None,
         calls: ClientCalls | None = None,
@@ -108,14 +116,14 @@ class Gateway(Actor):
         self._operations = Operations(context, server, self._core, self._leaderless, self._samples)
         self._operations_running = 0
         self._raft = context.ref("raft")
-        self._commits: dict[tuple[Sender, int], Change | None] = {}
+        self._commits: dict[tuple[Sender, int], AuditedChange | None] = {}
         """Commits of restores whose audit line waits for their answer, by sender and request."""
         self._backlog = ThrottledWork(DecodeThrottle(context.now), self._limits.pending_bytes_max)
         self._resumes = False
         """Whether a `Resume` is on its way."""
         self._ticking = False
         self._continues = False
-        """Whether a `Continue` is on its way, with which more requests are answered."""
+        """Whether a `GatewayContinue` is on its way, with which more requests are answered."""
         self._finishing: list[Sender] = []
         """The senders to tell when all requests are answered."""
         self._stopping = asyncio.Event()
@@ -219,8 +227,8 @@ class Gateway(Actor):
         """Handle the leader's answers to forwarded requests."""
         self._core.forwarded(self.context.boot_now(), msg)
 
-    @handles(Results)
-    def on_results(self, msg: Results, sender: Sender) -> None:
+    @handles(RaftResults)
+    def on_results(self, msg: RaftResults, sender: Sender) -> None:
         """Pass Raft's results to the watches and to the core."""
         if msg.batch and max(msg.batch)[0] >= WATCH_KEYS_FROM:
             msg = replace(msg, batch=self._watches.results(msg.batch))
@@ -264,8 +272,8 @@ class Gateway(Actor):
         if self._watches.count:
             self._watches.tick(now)
 
-    @handles(Continue)
-    def on_continue(self, msg: Continue, sender: Sender) -> None:
+    @handles(GatewayContinue)
+    def on_continue(self, msg: GatewayContinue, sender: Sender) -> None:
         """Other actors have had a turn: give up more requests, and answer more watches."""
         self._continues = False
         if self._core.has_more:
@@ -293,7 +301,7 @@ class Gateway(Actor):
             self._continues = self._watches.has_more or self._core.has_more
             if self._continues:
                 # A timer, so that sockets are read first.
-                self.context.after(0.0, Continue())
+                self.context.after(0.0, GatewayContinue())
         is_busy = self._core.is_busy or self._watches.count
         if is_busy and not self._ticking:
             self._ticking = True
@@ -315,7 +323,7 @@ class Gateway(Actor):
                 else:
                     self.context.reply(effect.sender, effect.response)
             elif isinstance(effect, ToRaft):
-                if not self._raft.tell(effect.message) and not isinstance(effect.message, Expect):
+                if not self._raft.tell(effect.message) and not isinstance(effect.message, ExpectForwarded):
                     self._core.refused(now, [item[0] for item in effect.message.batch], Code.OVERLOADED)
                     is_refused = True
             elif not self.context.ref(self.context.name, effect.address).tell(effect.message) and isinstance(
@@ -325,7 +333,7 @@ class Gateway(Actor):
                 is_refused = True
         return is_refused
 
-    def _carry_out_watch(self, effect: AnswerClient | Read | Follow) -> None:
+    def _carry_out_watch(self, effect: AnswerClient | Read | AwaitApplied) -> None:
         if isinstance(effect, AnswerClient):
             self._reply_to_read(effect.sender, effect.response)
         elif not self._raft.tell(effect):
@@ -345,10 +353,10 @@ class Gateway(Actor):
         change = None
         if operation(msg.op).is_audited and not msg.is_audited:
             via = "server" if sender.address else "console"
-            change = Change(msg.op, ANONYMOUS, via, sender.address, details_of(msg.payload))
+            change = AuditedChange(msg.op, ANONYMOUS, via, sender.address, details_of(msg.payload))
         self._operate(replace(msg, is_audited=True), sender, 0, change)
 
-    def _change_of(self, msg: Request | LimitedRequest, sender: Sender) -> Change | None:
+    def _change_of(self, msg: Request | LimitedRequest, sender: Sender) -> AuditedChange | None:
         """What the audit says of a request; None if it needs no line, or an actor of this server writes it."""
         request, role = (msg.request, msg.grant.role) if isinstance(msg, LimitedRequest) else (msg, "all")
         if not operation(request.op).is_audited:
@@ -358,7 +366,7 @@ class Gateway(Actor):
         who = self._admission.key_holder("invalid" if sender.key_file == INVALID_KEY_FILE else role)
         host = self._server.client_host(sender.routing_id) if sender.routing_id else ""
         details = {"user": request.user, **details_of(request.payload)}
-        return Change(request.op, who, sender.actor or "port", host, details)
+        return AuditedChange(request.op, who, sender.actor or "port", host, details)
 
     def _samples(self) -> Samples:
         watches = self._watches.count - self._watches.raw_count + self._admission.etcd_watchers.used
@@ -369,7 +377,7 @@ class Gateway(Actor):
         request: OperatorRequest,
         sender: Sender,
         request_id: int,
-        change: Change | None,
+        change: AuditedChange | None,
         prefixes: Prefixes = None,
     ) -> None:
         if self._operations_running >= self._limits.operations_max:
@@ -381,7 +389,12 @@ class Gateway(Actor):
         self.context.spawn(self._run_operation(request, sender, request_id, change, prefixes), name=escaped(request.op))
 
     async def _run_operation(
-        self, request: OperatorRequest, sender: Sender, request_id: int, change: Change | None, prefixes: Prefixes
+        self,
+        request: OperatorRequest,
+        sender: Sender,
+        request_id: int,
+        change: AuditedChange | None,
+        prefixes: Prefixes,
     ) -> None:
         answer = Response(0, Code.OUTCOME_UNKNOWN, b"")  # if the gateway ends meanwhile
         try:

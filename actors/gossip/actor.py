@@ -24,11 +24,11 @@ from msgspec.structs import asdict, replace
 from tenacity import AsyncRetrying, retry_if_exception_type, wait_fixed
 
 from actors.gossip import messages
-from actors.gossip.context import Beginning, Source, Wanted
+from actors.gossip.context import InitialState, Source, Wanted
 from actors.gossip.core import Swim
 from actors.gossip.events import DispatchError
 from actors.gossip.leave import ForceLeaveError
-from actors.gossip.member import GossipMember, Intent, Liveness, MemberRecord, Status, first_seen, record_error
+from actors.gossip.member import GossipMember, Intent, Liveness, MemberRecord, MemberStatus, first_seen, record_error
 from actors.gossip.state import CLOCK_RESERVE, RESERVE
 from actors.gossip.tags import TagsError, changed, tags_at_start, tags_error
 from actors.identity import Identity
@@ -73,7 +73,7 @@ class IdentityTakenError(QuorateError):
     """Another live server has this one's name or id: it was not let in, or it yields."""
 
 
-class Process(Struct, frozen=True):
+class ProcessHooks(Struct, frozen=True):
     """loop_lag_s: how late the event loop runs. end: end the process, because of this."""
 
     loop_lag_s: Callable[[], float]
@@ -89,7 +89,7 @@ class GossipActor(Actor):
     """One incarnation of this server's gossip."""
 
     def __init__(
-        self, context: Context, *, identity: Identity, config: GossipConfig, process: Process, wanted: Wanted
+        self, context: Context, *, identity: Identity, config: GossipConfig, process: ProcessHooks, wanted: Wanted
     ) -> None:
         super().__init__(context)
         self._identity = identity
@@ -168,7 +168,7 @@ class GossipActor(Actor):
         self._swim.no_link(msg.address, msg.reason)
         # The address of a member that has gone is still dialled, and in containers it goes with the member.
         holders = [one for one in self._swim.report.members(self.context.now()) if one.address == msg.address]
-        should_answer = any(one.status == Status.ALIVE and not self._has_announced_stop(one) for one in holders)
+        should_answer = any(one.status == MemberStatus.ALIVE and not self._has_announced_stop(one) for one in holders)
         if (should_answer or not self._identity.cluster_id) and self._no_link_rate.take("no link") is not None:
             _log.warning("this server needs to reach %s, but has no link to it: %s", msg.address, msg.reason)
 
@@ -283,7 +283,7 @@ class GossipActor(Actor):
                 self._tell_change(effect)
             case messages.Heard() | messages.LookElsewhere():
                 (self._events if isinstance(effect, messages.Heard) else self._links).tell(effect)
-            case messages.Store():
+            case messages.StoreEffect():
                 self._serf.store(effect)
             case messages.Adopt():
                 self._adopt(effect)
@@ -325,15 +325,15 @@ class GossipActor(Actor):
     def _add_step(self, change: messages.MemberChanged) -> None:
         member = change.member
         status = "forgotten" if change.forgotten else member.status
-        if status == Status.FAILED and self._has_announced_stop(member):
+        if status == MemberStatus.FAILED and self._has_announced_stop(member):
             _log.info("%s at %s has stopped, as it announced", member.name, member.address)
-        elif status == Status.SUSPECT and self._has_announced_stop(member):
+        elif status == MemberStatus.SUSPECT and self._has_announced_stop(member):
             _log.debug("%s at %s is stopping, as it announced", member.name, member.address)
-        elif status == Status.FAILED and change.old_status in ("", Status.FAILED):
+        elif status == MemberStatus.FAILED and change.old_status in ("", MemberStatus.FAILED):
             # Only the servers that saw it go know why.
             _log.info("%s at %s is down", member.name, member.address)
         else:
-            level = logging.WARNING if status == Status.FAILED else logging.INFO
+            level = logging.WARNING if status == MemberStatus.FAILED else logging.INFO
             is_said = change.reason in ("", first_seen(status, member.address))
             why = "" if is_said else f" ({change.reason})"
             _log.log(level, "%s at %s is %s%s", member.name, member.address, status, why)
@@ -423,7 +423,7 @@ def _address_error(address: str) -> str:
     return ""
 
 
-def outlook(beginning: Beginning) -> str:
+def outlook(beginning: InitialState) -> str:
     """Describe for the log what this server is about to do."""
     cluster_id, remembered, wanted = beginning.cluster_id, beginning.remembered, beginning.wanted
     named = ", ".join(wanted.peers)
@@ -455,7 +455,7 @@ class SerfWriter:
         self._persistence = context.ref("persistence")
         self._gathered: list[SerfWrite] = []
 
-    async def begin(self, identity: Identity, wanted: Wanted) -> Beginning:
+    async def begin(self, identity: Identity, wanted: Wanted) -> InitialState:
         """The initial state of a run, once its incarnations and Lamport times are reserved.
 
         Raises TagsError and IdentityError.
@@ -485,7 +485,7 @@ class SerfWriter:
         )
         known = tuple(map(_remembered_record, state.members))
         heard = state.event_clock, state.query_clock
-        return Beginning(own, identity.cluster_id, state.clock, reserved, *heard, known, wanted)
+        return InitialState(own, identity.cluster_id, state.clock, reserved, *heard, known, wanted)
 
     def write(self, write: SerfWrite) -> None:
         """Send a write without waiting for it."""
@@ -513,7 +513,7 @@ class SerfWriter:
         self.write_gathered()
         await self.written(SerfWrite(cluster_id=cluster_id))
 
-    def store(self, effect: messages.Store) -> None:
+    def store(self, effect: messages.StoreEffect) -> None:
         """Write the Lamport clock and the tags now, and the rest in a moment, with what else comes until then."""
         match effect:
             case messages.StoreClock(upto):
@@ -548,6 +548,6 @@ def _known_member(record: MemberRecord) -> KnownMember:
 
 def _remembered_record(member: KnownMember) -> MemberRecord:
     """A stored member as a record. Its Lamport time is not kept, so whatever is heard of it now is later."""
-    liveness = Liveness.DEAD if member.status == Status.FAILED else Liveness.ALIVE
-    intent = Intent.LEAVING if member.status == Status.LEAVING else Intent.JOIN
+    liveness = Liveness.DEAD if member.status == MemberStatus.FAILED else Liveness.ALIVE
+    intent = Intent.LEAVING if member.status == MemberStatus.LEAVING else Intent.JOIN
     return MemberRecord(member.id, member.name, member.address, member.tags, member.incarnation, 0, liveness, intent)

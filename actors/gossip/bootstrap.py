@@ -57,7 +57,7 @@ from transport.util.text import escaped, shortened
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from actors.gossip.context import Shared, Source, Wanted
+    from actors.gossip.context import GossipState, Source, Wanted
     from actors.gossip.join import Joiner
     from actors.gossip.messages import Join, LeaseOwner
     from actors.gossip.peer_names import PeerNames
@@ -121,7 +121,9 @@ class _HeardJoin(Struct, frozen=True):
 class Bootstrap:
     """One server's part in founding a cluster, if it expects others (`Wanted.expect`)."""
 
-    def __init__(self, shared: Shared, wanted: Wanted, joiner: Joiner, calls: FounderCalls, names: PeerNames) -> None:
+    def __init__(
+        self, shared: GossipState, wanted: Wanted, joiner: Joiner, calls: FounderCalls, names: PeerNames
+    ) -> None:
         self._shared = shared
         self._config = shared.config
         self._joiner = joiner

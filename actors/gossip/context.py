@@ -1,4 +1,4 @@
-"""`Shared`, the state that the parts of the gossip core share, and the small classes that it is made of."""
+"""`GossipState`, the state that the parts of the gossip core share, and the small classes that it is made of."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from msgspec import Struct
 from actors.gossip.cluster_name import ClusterName
 from actors.gossip.coordinates import Coordinates
 from actors.gossip.dissemination import Broadcasts, UserBroadcasts
-from actors.gossip.members import Roster
+from actors.gossip.members import MemberTable
 from actors.gossip.messages import Effect, MemberChanged, Note, Send
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ class Wanted(Struct, frozen=True):
     """The clusters that this server's cluster has replaced."""
 
 
-class Beginning(Struct, frozen=True):
+class InitialState(Struct, frozen=True):
     """The initial state of a run: what earlier runs have stored, and the start options."""
 
     own: MemberRecord
@@ -117,7 +117,7 @@ class Awareness:
         return duration_s * (self.score + 1)
 
 
-class Step(Struct, frozen=True):
+class TimelineStep(Struct, frozen=True):
     """One step on the way to a member's status. by: id of the member that did or said it, "" for this server."""
 
     at: float
@@ -126,7 +126,7 @@ class Step(Struct, frozen=True):
     detail: str
 
 
-class TurnedAway:
+class RefusedJoins:
     """The servers that were turned away last, by address, for status: a line in a log is easily missed."""
 
     def __init__(self) -> None:
@@ -174,7 +174,7 @@ class Deadlines:
         return sorted(due, key=self.times.__getitem__)
 
 
-class Shared:
+class GossipState:
     """One core's state that more than one part needs."""
 
     def __init__(self, own: MemberRecord, cluster_id: str, config: GossipConfig, rng: Random) -> None:
@@ -192,14 +192,14 @@ class Shared:
         """For how long this process was paused in this run, see `Swim._wake`."""
         self.config = config
         self.rng = rng
-        self.roster = Roster(own, rng)
+        self.roster = MemberTable(own, rng)
         self.broadcasts = Broadcasts(self.roster, config)
         self.user_broadcasts = UserBroadcasts(self.roster, config)
         self.awareness = Awareness(config.health_max)
         self.coordinates = Coordinates(rng)
-        self.timelines: defaultdict[str, deque[Step]] = defaultdict(partial(deque, maxlen=STEPS_PER_MEMBER))
+        self.timelines: defaultdict[str, deque[TimelineStep]] = defaultdict(partial(deque, maxlen=STEPS_PER_MEMBER))
         """Why each member is what it is: the last steps that led to its status, for `members --why`."""
-        self.turned_away = TurnedAway()
+        self.turned_away = RefusedJoins()
         self.out: list[Effect] = []
         self.counts: Counter[str] = Counter()
         self._changes: list[tuple[str, str]] = []
@@ -250,7 +250,7 @@ class Shared:
         return changes
 
     def add_step(self, now: float, member_id: str, event: str, detail: str = "", *, by: str = "") -> None:
-        self.timelines[member_id].append(Step(now, event, by, detail))
+        self.timelines[member_id].append(TimelineStep(now, event, by, detail))
 
     def take(self) -> list[Effect]:
         taken, self.out = self.out, []

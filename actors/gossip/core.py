@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Protocol
 from actors.gossip import messages
 from actors.gossip.bootstrap import Bootstrap
 from actors.gossip.cluster_name import ClusterName, name_in, names_of, present
-from actors.gossip.context import Shared
+from actors.gossip.context import GossipState
 from actors.gossip.coordinates import pack
 from actors.gossip.dissemination import RECORDS_PER_PART, Gossiper, StateExchange
 from actors.gossip.events import DispatchError, UserMessages
 from actors.gossip.failure_detector import Prober, Relays
 from actors.gossip.join import Joiner, JoinHandshake
 from actors.gossip.leave import LeaveAnnouncement, to_force
-from actors.gossip.member import PROCESS_GONE, Intent, MemberRecord, Status
+from actors.gossip.member import PROCESS_GONE, Intent, MemberRecord, MemberStatus
 from actors.gossip.name_conflicts import IdConflicts, NameConflicts
 from actors.gossip.peer_names import PeerNames
 from actors.gossip.report import Report
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from actors.gossip.config import GossipConfig
-    from actors.gossip.context import Beginning, Source
+    from actors.gossip.context import InitialState, Source
     from actors.gossip.messages import Effect, LeaseOwner, QueryStarted, UserEvent
 
 # How many members ping one that somebody has accused of being gone: all of a small cluster, some of a large one.
@@ -51,7 +51,7 @@ _UNJOINED = (
 )
 
 
-class Timed(Protocol):
+class Ticking(Protocol):
     """A part of the core that does what is due in `tick`, and says when that is the next time."""
 
     def tick(self, now: float) -> None: ...
@@ -62,10 +62,10 @@ class Timed(Protocol):
 class Swim:
     """One run of one server's gossip."""
 
-    def __init__(self, beginning: Beginning, *, config: GossipConfig, rng: Random) -> None:
+    def __init__(self, beginning: InitialState, *, config: GossipConfig, rng: Random) -> None:
         self._beginning = beginning
         self._config = config
-        self._shared = shared = Shared(beginning.own, beginning.cluster_id, config, rng)
+        self._shared = shared = GossipState(beginning.own, beginning.cluster_id, config, rng)
         shared.cluster_name = ClusterName(beginning.wanted.cluster_name, name_in(beginning.own.tags))
         self._roster = shared.roster
         self._id_conflicts = IdConflicts(shared)
@@ -99,7 +99,7 @@ class Swim:
         self._leave = LeaveAnnouncement(shared, self._local)
         self.report = Report(shared, self._local, self._joiner, self._bootstrap, self._user_messages, others)
         # In the order in which they act when time passes.
-        self._timed: tuple[Timed, ...] = (
+        self._timed: tuple[Ticking, ...] = (
             self._prober,
             self._relays,
             self._states,
@@ -134,8 +134,8 @@ class Swim:
             messages.Joined: self._handshake.on_joined,
             messages.JoinRefused: self._handshake.on_refused,
             messages.BootstrapStatus: self._bootstrap.on_status,
-            messages.Notice: self._on_notice,
-            messages.NoticeAck: self._leave.on_ack,
+            messages.LeaveNotice: self._on_notice,
+            messages.LeaveNoticeAck: self._leave.on_ack,
             # Two servers with one name or one id
             messages.NameAsk: self._name_conflicts.on_ask,
             messages.NameAnswer: self._name_conflicts.on_answer,
@@ -212,7 +212,7 @@ class Swim:
         now = self._wake(now)
         if prune:
             self._states.announce_for(now, member.id, Intent.PRUNED)
-        elif member.status is Status.FAILED:
+        elif member.status is MemberStatus.FAILED:
             # A member that is dead and leaving has left, see `MemberRecord.status`.
             self._states.announce_for(now, member.id, Intent.LEAVING)
         return self._roster.get(member.id) or member, self._finish(now)
@@ -333,7 +333,7 @@ class Swim:
         self._learn(now, source, ping.records)
         # A pinger that is not alive to us has to know, and so has one that is behind about us.
         pinger = self._roster.get(source.id)
-        first = [] if pinger is None or pinger.status is Status.ALIVE else [pinger.id]
+        first = [] if pinger is None or pinger.status is MemberStatus.ALIVE else [pinger.id]
         if any(record.id == self._roster.own_id for record in ping.records):
             first.append(self._roster.own_id)
         records = self._shared.broadcasts.take(now, first=first) if self.cluster_id else []
@@ -359,10 +359,10 @@ class Swim:
         self._user_messages.events.learn(gossip.events, source.id)
         self._user_messages.queries.learn(now, gossip.queries, source.id)
 
-    def _on_notice(self, now: float, source: Source, notice: messages.Notice) -> None:
+    def _on_notice(self, now: float, source: Source, notice: messages.LeaveNotice) -> None:
         if notice.record.id == source.id:
             self._learn(now, source, [notice.record])
-            self._shared.send(source.address, messages.NoticeAck(notice.sequence))
+            self._shared.send(source.address, messages.LeaveNoticeAck(notice.sequence))
 
     # --- the beginning and the end of each call ---
 
@@ -408,13 +408,13 @@ class Swim:
     def _follow_up(self, now: float, record: MemberRecord, old_status: str) -> None:
         """React to a change of another member: check for a name conflict, and probe it or look for it."""
         self._name_conflicts.on_change(now, record)
-        if record.status is Status.ALIVE and self.cluster_id:
+        if record.status is MemberStatus.ALIVE and self.cluster_id:
             self._shared.cluster_name.learn(name_in(record.tags))
-        if record.is_live and old_status in ("", Status.FAILED, Status.LEFT):
+        if record.is_live and old_status in ("", MemberStatus.FAILED, MemberStatus.LEFT):
             self._prober.admit(record.id)
-        if record.status is Status.FAILED:
+        if record.status is MemberStatus.FAILED:
             self._joiner.look_for(now, record)
-        elif record.status is Status.SUSPECT:
+        elif record.status is MemberStatus.SUSPECT:
             self._greet_if_gone(now, record)
 
     def _greet_if_gone(self, now: float, record: MemberRecord) -> None:

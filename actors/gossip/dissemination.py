@@ -13,17 +13,17 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from msgspec.structs import replace
 
-from actors.gossip.member import COUNTER_MAX, Status
-from actors.gossip.messages import Ack, CompareMembers, Gossip, Query, Sync, UserEvent
+from actors.gossip.member import COUNTER_MAX, MemberStatus
+from actors.gossip.messages import Ack, CompareMembers, Gossip, Sync, UserEvent, UserQuery
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable
 
     from actors.gossip.config import GossipConfig
-    from actors.gossip.context import Shared, Source
+    from actors.gossip.context import GossipState, Source
     from actors.gossip.events import UserMessages
     from actors.gossip.member import MemberRecord
-    from actors.gossip.members import Roster
+    from actors.gossip.members import MemberTable
     from actors.gossip.state import MemberStates
 
 QUEUE_MAX: Final = 1024
@@ -42,7 +42,7 @@ T = TypeVar("T")
 class _BroadcastQueue(Generic[T]):
     """A queue of broadcasts with limited retransmissions, the least sent first (memberlist's order)."""
 
-    def __init__(self, roster: Roster, config: GossipConfig) -> None:
+    def __init__(self, roster: MemberTable, config: GossipConfig) -> None:
         self._roster = roster
         self._config = config
         self._sends: dict[Hashable, int] = {}
@@ -115,7 +115,7 @@ class Broadcasts(_BroadcastQueue[str]):
         return list(islice(ids, self._config.message_bytes // 32 + 1))
 
 
-class UserBroadcasts(_BroadcastQueue[UserEvent | Query]):
+class UserBroadcasts(_BroadcastQueue[UserEvent | UserQuery]):
     """User events and queries to be passed on, the oldest first, so that they are heard in their order."""
 
     dropped = 0
@@ -126,7 +126,7 @@ class UserBroadcasts(_BroadcastQueue[UserEvent | Query]):
         """Whether this server should wait before it sends something of its own, so that nothing is lost."""
         return len(self) >= OWN_MAX
 
-    def add(self, message: UserEvent | Query) -> None:
+    def add(self, message: UserEvent | UserQuery) -> None:
         """Queue a message.  A full queue evicts the one that was sent most often."""
         if len(self._roster) == 1:
             # Nobody is there; a server that comes later gets it in an exchange, if it wants it.
@@ -137,9 +137,9 @@ class UserBroadcasts(_BroadcastQueue[UserEvent | Query]):
             self.dropped += 1
         self._put(id(message), message)
 
-    def take(self, room: int, *, alone: bool) -> list[UserEvent | Query]:
+    def take(self, room: int, *, alone: bool) -> list[UserEvent | UserQuery]:
         """The broadcasts to piggyback within this room.  alone: the message has nothing else, so one always fits."""
-        taken: dict[Hashable, UserEvent | Query] = {}
+        taken: dict[Hashable, UserEvent | UserQuery] = {}
         for sends in sorted(self._levels):
             for key, message in self._levels[sends].items():
                 if message.weight <= room or (alone and not taken):
@@ -199,7 +199,7 @@ class StateExchange:
     the other's. Two that know the same send nothing more; memberlist sends it all each time.
     """
 
-    def __init__(self, shared: Shared, states: MemberStates) -> None:
+    def __init__(self, shared: GossipState, states: MemberStates) -> None:
         self.welcomed_by = ""
         """The id of the server that admitted this one.  Its records are not rebroadcast: the others know them."""
         self._shared = shared
@@ -244,7 +244,7 @@ class Gossiper:
     members, and the time of the latest user event.
     """
 
-    def __init__(self, shared: Shared, exchange: StateExchange, user_messages: UserMessages) -> None:
+    def __init__(self, shared: GossipState, exchange: StateExchange, user_messages: UserMessages) -> None:
         self._shared = shared
         self._config = shared.config
         self._roster = shared.roster
@@ -280,7 +280,7 @@ class Gossiper:
             self._gossip(now)
         if now >= self._exchange_at:
             self._exchange_at = now + self._config.push_pull_s(self._roster.live_count)
-            for partner in self._roster.choose(1, lambda record: record.status is Status.ALIVE):
+            for partner in self._roster.choose(1, lambda record: record.status is MemberStatus.ALIVE):
                 self._exchange.begin(partner.address)
                 self._user_messages.begin_sync(partner.address)
 
@@ -323,7 +323,7 @@ class Gossiper:
             messages = self._shared.user_broadcasts.take(room, alone=not records)
             if records or messages:
                 events = [message for message in messages if isinstance(message, UserEvent)]
-                queries = [message for message in messages if isinstance(message, Query)]
+                queries = [message for message in messages if isinstance(message, UserQuery)]
                 self._shared.send(target.address, Gossip(records, events, queries))
 
     def _next_targets(self, now: float) -> list[MemberRecord]:
@@ -341,6 +341,6 @@ class Gossiper:
 
     def _hears_gossip(self, now: float, record: MemberRecord) -> bool:
         """Whether to gossip to a member: it is live, or failed so recently that it may still refute."""
-        if record.status is Status.FAILED:
+        if record.status is MemberStatus.FAILED:
             return self._roster.age_s(record.id, now) < self._config.gossip_to_dead_s
         return record.is_live

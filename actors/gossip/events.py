@@ -12,14 +12,13 @@ from msgspec import Struct
 from msgspec.structs import astuple, replace
 
 from actors.gossip.context import WARNING
-from actors.gossip.member import COUNTER_MAX, DIGEST_MODULUS, Status
+from actors.gossip.member import COUNTER_MAX, DIGEST_MODULUS, MemberStatus
 from actors.gossip.messages import (
     ANSWER_BYTES_MAX,
     INTERNAL,
     PING,
     EventHeard,
     EventSync,
-    Query,
     QueryDone,
     QueryHeard,
     QueryRelay,
@@ -29,6 +28,7 @@ from actors.gossip.messages import (
     SendQuery,
     StoreEventClocks,
     UserEvent,
+    UserQuery,
     event_error,
     query_error,
     reply_error,
@@ -38,7 +38,7 @@ from actors.gossip.pattern import compiled
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator
 
-    from actors.gossip.context import Beginning, Shared, Source
+    from actors.gossip.context import GossipState, InitialState, Source
     from actors.gossip.member import MemberRecord
     from actors.gossip.messages import Joined
 
@@ -61,7 +61,7 @@ class DispatchError(ValueError):
 class UserMessages:
     """The user events and queries of one core, and what two members tell each other of both."""
 
-    def __init__(self, shared: Shared, beginning: Beginning) -> None:
+    def __init__(self, shared: GossipState, beginning: InitialState) -> None:
         wanted = beginning.wanted
         self._shared = shared
         self.events = UserEvents(shared, clock=beginning.event_clock, replay=wanted.replay)
@@ -99,7 +99,7 @@ class UserEvents:
     (`start --replay`).
     """
 
-    def __init__(self, shared: Shared, *, clock: int, replay: bool) -> None:
+    def __init__(self, shared: GossipState, *, clock: int, replay: bool) -> None:
         self._shared = shared
         self._replay = replay
         self._told_before = 0
@@ -173,7 +173,7 @@ def _digest(events: Iterable[UserEvent]) -> int:
 class AskedQuery(Struct):
     """One query of this server. Sets of ids of members."""
 
-    query: Query
+    query: UserQuery
     until: float
     expected: set[str]
     acked: set[str]
@@ -194,13 +194,13 @@ class Queries:
     only for those who do not. Names that begin with _quorate_ are answered here, or by nobody.
     """
 
-    def __init__(self, shared: Shared, *, clock: int, answers: Callable[[str], bool]) -> None:
+    def __init__(self, shared: GossipState, *, clock: int, answers: Callable[[str], bool]) -> None:
         self._shared = shared
         self._roster = shared.roster
         self._answers = answers
         self._recent: Recent[None] = Recent(clock, count_max=KEPT_MAX, bytes_max=QUERIES_KEPT_BYTES_MAX)
         self._asked: dict[int, AskedQuery] = {}
-        self._open: dict[int, tuple[Query, float]] = {}
+        self._open: dict[int, tuple[UserQuery, float]] = {}
         """Queries that this server may answer once, and until when."""
 
     @property
@@ -211,7 +211,7 @@ class Queries:
 
     def ask(self, now: float, wanted: SendQuery) -> QueryStarted:
         """Ask all members that the filters let through, this one included. Raises DispatchError."""
-        query = Query(self.clock + 1, self._shared.sequence(), self._roster.own_id, *astuple(wanted))
+        query = UserQuery(self.clock + 1, self._shared.sequence(), self._roster.own_id, *astuple(wanted))
         if not query.timeout_s:
             query = replace(query, timeout_s=self._shared.config.query_s(self._roster.live_count))
         error = query_error(query)
@@ -263,7 +263,7 @@ class Queries:
 
     # --- answering ---
 
-    def learn(self, now: float, queries: list[Query], teller: str) -> None:
+    def learn(self, now: float, queries: list[UserQuery], teller: str) -> None:
         for query in queries[:QUERIES_PER_MESSAGE]:
             error = query_error(query)
             if error:
@@ -304,7 +304,7 @@ class Queries:
 
     # --- one query ---
 
-    def _take(self, now: float, query: Query) -> None:
+    def _take(self, now: float, query: UserQuery) -> None:
         if not self._recent.add(query.ltime, (query.origin, query.id), None, query.weight):
             return
         self._shared.user_broadcasts.add(query)
@@ -321,7 +321,7 @@ class Queries:
                 self._open[query.id] = query, now + query.timeout_s
             self._shared.out.append(QueryHeard(query, self._roster.name_of(query.origin)))
 
-    def _reply(self, query: Query, reply: QueryReply) -> None:
+    def _reply(self, query: UserQuery, reply: QueryReply) -> None:
         origin = self._roster.get(query.origin)
         if origin is None:
             self._shared.counts["queries of strangers"] += 1
@@ -330,7 +330,7 @@ class Queries:
         else:
             self._shared.send(origin.address, reply)
             for carrier in self._roster.choose(
-                query.relays, lambda record: record.status is Status.ALIVE and record.id != origin.id
+                query.relays, lambda record: record.status is MemberStatus.ALIVE and record.id != origin.id
             ):
                 self._shared.send(carrier.address, QueryRelay(origin.id, reply))
 
@@ -345,7 +345,7 @@ class Queries:
         self._shared.out.append(QueryDone(query_id, self._roster.names_of(missing)))
 
 
-def _matches_filters(query: Query, record: MemberRecord) -> bool:
+def _matches_filters(query: UserQuery, record: MemberRecord) -> bool:
     """Whether the filters of a query let a member through: any of the names, and all of the tags."""
     if query.nodes and record.name not in query.nodes and record.id not in query.nodes:
         return False

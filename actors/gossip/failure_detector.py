@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from actors.gossip.member import ADDRESS_CHARS_MAX, Liveness, Status
+from actors.gossip.member import ADDRESS_CHARS_MAX, Liveness, MemberStatus
 from actors.gossip.messages import Ack, Nack, Ping, PingRequest, Stranger
 from transport.frozen_texts import ADDRESS_TAKEN
 
 if TYPE_CHECKING:
-    from actors.gossip.context import Shared, Source
+    from actors.gossip.context import GossipState, Source
     from actors.gossip.member import MemberRecord
     from actors.gossip.state import MemberStates
 
@@ -43,7 +43,7 @@ class Probe(Struct):
 class Prober:
     """Probes one member an interval."""
 
-    def __init__(self, shared: Shared, states: MemberStates) -> None:
+    def __init__(self, shared: GossipState, states: MemberStates) -> None:
         self._shared = shared
         self._roster = shared.roster
         self._awareness = shared.awareness
@@ -151,7 +151,7 @@ class Prober:
         self._shared.counts["indirect probes"] += 1
         relays = self._roster.choose(
             self._shared.config.indirect_probes,
-            lambda record: record.status is Status.ALIVE and record.id != target.id,
+            lambda record: record.status is MemberStatus.ALIVE and record.id != target.id,
         )
         wait_s = (probe.until - now) * _RELAY_SHARE
         for relay in relays:
@@ -192,7 +192,7 @@ class Relay(Struct):
 class Relays:
     """Probes on behalf of others: SWIM's ping-req, with Lifeguard's nacks."""
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: GossipState) -> None:
         self._shared = shared
         self._relays: dict[int, Relay] = {}
         """By the number of this server's ping."""

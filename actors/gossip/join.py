@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from actors.gossip.cluster_name import differ, is_sound, names_of, present, ways_out
 from actors.gossip.context import INFO, WARNING, Deadlines
-from actors.gossip.member import Intent, Status, record_error
+from actors.gossip.member import Intent, MemberStatus, record_error
 from actors.gossip.messages import (
     ID_TAKEN,
     MYSELF,
@@ -38,11 +38,11 @@ from transport.frozen_texts import CONNECTION_REFUSED
 from transport.util.text import escaped, shortened
 
 if TYPE_CHECKING:
-    from actors.gossip.context import Shared, Source
+    from actors.gossip.context import GossipState, Source
     from actors.gossip.dissemination import StateExchange
     from actors.gossip.events import UserMessages
     from actors.gossip.member import MemberRecord
-    from actors.gossip.members import Roster
+    from actors.gossip.members import MemberTable
     from actors.gossip.name_conflicts import NameConflicts
     from actors.gossip.second_cluster import FounderCalls, OtherClusters
     from actors.gossip.state import LocalMember, MemberStates
@@ -84,7 +84,7 @@ class Joiner:
     make it a member of both.
     """
 
-    def __init__(self, shared: Shared, calls: FounderCalls) -> None:
+    def __init__(self, shared: GossipState, calls: FounderCalls) -> None:
         self._shared = shared
         self._calls = calls
         self._config = shared.config
@@ -272,7 +272,7 @@ class Joiner:
         if not target.is_peer or self._roster.holder_of_address(target.address) is not None:
             return False
         counts = Counter(record.status for record in self._roster)
-        return counts[Status.FAILED] + counts[Status.SUSPECT] >= counts[Status.ALIVE]
+        return counts[MemberStatus.FAILED] + counts[MemberStatus.SUSPECT] >= counts[MemberStatus.ALIVE]
 
     def _under_way(self, nonce: int) -> JoinTarget | None:
         return next((target for target in self._targets.values() if target.nonce and target.nonce == nonce), None)
@@ -288,10 +288,10 @@ class Joiner:
         holder = self._roster.holder_of_address(target.address)
         expected = self._roster.get(target.member_id)
         if target.is_peer:
-            is_vacant = all(record is None or record.status is not Status.ALIVE for record in (holder, expected))
+            is_vacant = all(record is None or record.status is not MemberStatus.ALIVE for record in (holder, expected))
             return is_vacant or self._may_lead_to_more(target)
         # A member that has failed: looked for where it was, unless somebody lives there or it has turned up.
-        lost = expected is not None and expected.status in (Status.FAILED, Status.SUSPECT)
+        lost = expected is not None and expected.status in (MemberStatus.FAILED, MemberStatus.SUSPECT)
         return lost and expected is not None and expected.address == target.address
 
     def _consider(self, now: float, target: JoinTarget) -> None:
@@ -373,7 +373,7 @@ class Joiner:
 class JoinHandshake:
     """What two servers say when they meet, for the first time or again: Join, and Joined or JoinRefused."""
 
-    _shared: Shared
+    _shared: GossipState
     _local: LocalMember
     _states: MemberStates
     _joiner: Joiner
@@ -384,7 +384,7 @@ class JoinHandshake:
     _other_clusters: OtherClusters
 
     @property
-    def _roster(self) -> Roster:
+    def _roster(self) -> MemberTable:
         return self._shared.roster
 
     def on_join(self, now: float, source: Source, join: Join) -> None:
@@ -528,7 +528,7 @@ class JoinHandshake:
         taken = (
             f"the name {record.name} is taken by {namesake.id} at {namesake.address}, which is {namesake.status.value}"
         )
-        if namesake.status is not Status.ALIVE:
+        if namesake.status is not MemberStatus.ALIVE:
             return NOT_READY, taken
         if not self._name_conflicts.confirms_life(now, namesake):
             return NOT_READY, f"{taken}; checking whether that server is still alive"

@@ -8,14 +8,14 @@ from __future__ import annotations
 from math import inf
 from typing import TYPE_CHECKING
 
-from actors.gossip.member import Intent, Status
-from actors.gossip.messages import LeaveDone, Notice
+from actors.gossip.member import Intent, MemberStatus
+from actors.gossip.messages import LeaveDone, LeaveNotice
 
 if TYPE_CHECKING:
-    from actors.gossip.context import Shared, Source
+    from actors.gossip.context import GossipState, Source
     from actors.gossip.member import MemberRecord
-    from actors.gossip.members import Roster
-    from actors.gossip.messages import LeavePhase, NoticeAck
+    from actors.gossip.members import MemberTable
+    from actors.gossip.messages import LeaveNoticeAck, LeavePhase
     from actors.gossip.state import LocalMember
 
 # In a large cluster these many random members are told directly, and the rest by gossip.
@@ -35,7 +35,7 @@ SILENT_AFTER = 3
 class LeaveAnnouncement:
     """The announcement under way, if there is one, and the members that have yet to acknowledge it."""
 
-    def __init__(self, shared: Shared, local: LocalMember) -> None:
+    def __init__(self, shared: GossipState, local: LocalMember) -> None:
         self._shared = shared
         self._local = local
         self._phase: LeavePhase | None = None
@@ -60,7 +60,7 @@ class LeaveAnnouncement:
         self._send_notices(now)
         self._end_if_done()
 
-    def on_ack(self, now: float, source: Source, ack: NoticeAck) -> None:
+    def on_ack(self, now: float, source: Source, ack: LeaveNoticeAck) -> None:
         if self._phase is not None and ack.sequence == self._sequence and source.id in self._missing:
             self._missing.discard(source.id)
             self._acknowledged.add(source.id)
@@ -80,7 +80,7 @@ class LeaveAnnouncement:
         self._notices += 1
         self._again_at = now + self._shared.config.gossip_interval_s
         for record in self._awaited():
-            self._shared.send(record.address, Notice(self._sequence, self._local.record))
+            self._shared.send(record.address, LeaveNotice(self._sequence, self._local.record))
 
     def _awaited(self) -> list[MemberRecord]:
         """The members that have yet to acknowledge it, without those that have died or left meanwhile."""
@@ -104,14 +104,14 @@ class LeaveAnnouncement:
         self._until = self._again_at = inf
 
 
-def to_force(roster: Roster, name: str, *, prune: bool) -> MemberRecord:
+def to_force(roster: MemberTable, name: str, *, prune: bool) -> MemberRecord:
     """The member meant by a name or an id: failed ones come first, for they cannot leave by themselves.
 
     One that lives would object, and Raft would lose a voter and take it in again meanwhile. Raises ForceLeaveError.
     """
     found = [record for record in roster.named(name) if record.id != roster.own_id]
     exact = [record for record in found if record.id == name]
-    failed = [record for record in found if record.status is Status.FAILED]
+    failed = [record for record in found if record.status is MemberStatus.FAILED]
     live = [record for record in found if record.is_live]
     choice = exact or failed or live or found[:1]
     if not choice and name in (roster.own.name, roster.own_id):
@@ -122,12 +122,12 @@ def to_force(roster: Roster, name: str, *, prune: bool) -> MemberRecord:
         ids = ", ".join(record.id for record in choice)
         raise ForceLeaveError(f"{len(choice)} members are named {name}: give the id of one of them ({ids})")
     member = choice[0]
-    if member.status is Status.ALIVE:
+    if member.status is MemberStatus.ALIVE:
         raise ForceLeaveError(
             f"{member.name} is alive, so it cannot be forced to leave: run 'leave' on it (--address "
             f"{member.address}), or stop it first"
         )
-    if member.status is Status.SUSPECT or (member.status is Status.LEAVING and prune):
+    if member.status is MemberStatus.SUSPECT or (member.status is MemberStatus.LEAVING and prune):
         raise ForceLeaveError(
             f"{member.name} is {member.status.value}: try again in a few seconds, when its status has settled"
         )

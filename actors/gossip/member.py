@@ -33,7 +33,7 @@ AGE_S_MAX = 10 * 365 * 24 * 3600
 PROCESS_GONE = frozenset((CONNECTION_REFUSED, ADDRESS_TAKEN))
 
 
-class Status(StrEnum):
+class MemberStatus(StrEnum):
     """How a member is shown."""
 
     ALIVE = "alive"
@@ -96,17 +96,17 @@ class MemberRecord(Struct, frozen=True, array_like=True):
     """For how long the sender has known it dead or left. A duration, since no two clocks are ever compared."""
 
     @property
-    def status(self) -> Status:
+    def status(self) -> MemberStatus:
         """How the two parts are shown together.
 
         A member that is leaving and dead has left, it has not failed. So a failed member is declared left by the report
         that it is leaving; should it live after all, it is only leaving, and objects.
         """
         if self.intent >= Intent.LEFT:
-            return Status.LEFT
+            return MemberStatus.LEFT
         if self.intent is Intent.LEAVING:
-            return Status.LEFT if self.liveness is Liveness.DEAD else Status.LEAVING
-        return (Status.ALIVE, Status.SUSPECT, Status.FAILED)[self.liveness]
+            return MemberStatus.LEFT if self.liveness is Liveness.DEAD else MemberStatus.LEAVING
+        return (MemberStatus.ALIVE, MemberStatus.SUSPECT, MemberStatus.FAILED)[self.liveness]
 
     @property
     def is_live(self) -> bool:

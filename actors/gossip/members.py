@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from actors.gossip.member import DIGEST_MODULUS, GossipMember, Intent, Status
+from actors.gossip.member import DIGEST_MODULUS, GossipMember, Intent, MemberStatus
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -20,7 +20,7 @@ FLICKER_S = 1.0
 """Gone for less than this, a member keeps its place among those that have its name."""
 
 
-class Roster:
+class MemberTable:
     """All members by id, this server included."""
 
     def __init__(self, own: MemberRecord, rng: Random) -> None:
@@ -138,7 +138,7 @@ class Roster:
             tags=record.tags,
             incarnation=record.incarnation,
             lamport=record.lamport,
-            status_age_s=0.0 if status is Status.ALIVE else round(self.age_s(record.id, now), 3),
+            status_age_s=0.0 if status is MemberStatus.ALIVE else round(self.age_s(record.id, now), 3),
         )
 
     def choose(self, count: int, fits: Callable[[MemberRecord], bool]) -> list[MemberRecord]:

@@ -55,7 +55,7 @@ class UserEvent(Struct, frozen=True, array_like=True):
         return int.from_bytes(blake2b(text, digest_size=8).digest(), "big")
 
 
-class Query(Struct, frozen=True, array_like=True):
+class UserQuery(Struct, frozen=True, array_like=True):
     """A question to all members that its filters let through."""
 
     ltime: int
@@ -113,7 +113,7 @@ def event_error(event: UserEvent) -> str:
     return _name_error(event.name) or _time_error(event.ltime)
 
 
-def query_error(query: Query) -> str:
+def query_error(query: UserQuery) -> str:
     """Which limit a query breaks, or ""."""
     if not 0 < query.timeout_s <= QUERY_TIMEOUT_S_MAX:
         return f"its timeout is {query.timeout_s:g} s, but must be between 0 and {QUERY_TIMEOUT_S_MAX:g}"
@@ -147,7 +147,7 @@ def _time_error(ltime: int) -> str:
     return "" if 0 <= ltime <= COUNTER_MAX else "its Lamport time is out of range"
 
 
-def _pattern_error(query: Query) -> str:
+def _pattern_error(query: UserQuery) -> str:
     try:
         for pattern in query.tags.values():
             compiled(pattern)
@@ -190,7 +190,7 @@ class Ack(Struct, frozen=True, array_like=True):
     target: str
     records: list[MemberRecord]
     digest: int = 0
-    """The answering server's `Roster.digest`; 0 from a relay."""
+    """The answering server's `MemberTable.digest`; 0 from a relay."""
     coordinate: bytes = b""
     """The answering server's Vivaldi coordinate; empty from a relay."""
     event_clock: int = 0
@@ -232,7 +232,7 @@ class Gossip(Struct, frozen=True):
 
     records: list[MemberRecord] = field(name="claims")
     events: list[UserEvent] = field(default_factory=list)
-    queries: list[Query] = field(default_factory=list)
+    queries: list[UserQuery] = field(default_factory=list)
 
 
 @message("gossip.compare", urgent=True)
@@ -276,7 +276,7 @@ class EventSync(Struct, frozen=True):
 
 
 @message("gossip.notice", urgent=True)
-class Notice(Struct, frozen=True):
+class LeaveNotice(Struct, frozen=True):
     """The sender's own record on leaving, to be acknowledged."""
 
     sequence: int
@@ -284,7 +284,7 @@ class Notice(Struct, frozen=True):
 
 
 @message("gossip.notice_ack", urgent=True)
-class NoticeAck(Struct, frozen=True):
+class LeaveNoticeAck(Struct, frozen=True):
     """The notice was heard and will be passed on."""
 
     sequence: int
@@ -413,7 +413,7 @@ class SameId(Struct, frozen=True):
 
 BETWEEN_SERVERS: Final[tuple[type, ...]] = (
     Ping, Ack, Nack, Stranger, PingRequest, Gossip, CompareMembers, Sync, EventSync, QueryReply, QueryRelay,
-    Notice, NoticeAck,
+    LeaveNotice, LeaveNoticeAck,
     Join, Joined, JoinRefused, BootstrapStatus, NameAsk, NameAnswer, SameId,
 )  # fmt: skip
 """All gossip messages between servers.  `Swim` has a table of their handlers."""
@@ -614,7 +614,7 @@ class EventHeard(Heard, frozen=True):
 class QueryHeard(Heard, frozen=True):
     """A query has arrived that matches this server, which may answer it.  origin: the asking member's name."""
 
-    query: Query
+    query: UserQuery
     origin: str
 
 
@@ -706,35 +706,35 @@ class Send(Effect, frozen=True):
     message: object
 
 
-class Store(Effect, frozen=True):
+class StoreEffect(Effect, frozen=True):
     """The base of the effects that persist state for a restart."""
 
 
-class StoreMember(Store, frozen=True):
+class StoreMember(StoreEffect, frozen=True):
     """Store what is known of this member for the next start: an address to try first. It may be written late."""
 
     record: MemberRecord
 
 
-class DropMember(Store, frozen=True):
+class DropMember(StoreEffect, frozen=True):
     """Delete this member from serf.db."""
 
     member_id: str
 
 
-class StoreTags(Store, frozen=True):
+class StoreTags(StoreEffect, frozen=True):
     """Write down this server's tags soon: the cluster's name among them has changed."""
 
     tags: dict[str, str]
 
 
-class StoreClock(Store, frozen=True):
+class StoreClock(StoreEffect, frozen=True):
     """Write down soon that Lamport times up to and with `upto` may have been used."""
 
     upto: int
 
 
-class StoreEventClocks(Store, frozen=True):
+class StoreEventClocks(StoreEffect, frozen=True):
     """Write down late that user events and queries up to these Lamport times were heard; 0 for no news."""
 
     events: int = 0

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field
 
 from actors.gossip.context import WARNING
-from actors.gossip.member import Intent, Status
+from actors.gossip.member import Intent, MemberStatus
 from actors.gossip.messages import EndProcess, NameAnswer, NameAsk, SameId
 
 if TYPE_CHECKING:
-    from actors.gossip.context import Shared, Source
+    from actors.gossip.context import GossipState, Source
     from actors.gossip.member import MemberRecord
 
 ASKED_MAX = 64
@@ -59,7 +59,7 @@ class NameConflicts:
     moment to become one. The one that yields keeps its id, its data and its vote, and comes back under another name.
     """
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: GossipState) -> None:
         self._shared = shared
         self._config = shared.config
         self._roster = shared.roster
@@ -132,7 +132,7 @@ class NameConflicts:
 
     def _is_rival(self, record: MemberRecord | None) -> bool:
         own = self._roster.own
-        if record is None or record.status is not Status.ALIVE or own.intent is not Intent.JOIN:
+        if record is None or record.status is not MemberStatus.ALIVE or own.intent is not Intent.JOIN:
             return False
         return record.name == own.name and record.id != own.id and record.address != own.address
 
@@ -219,7 +219,7 @@ class IdConflicts:
     happens here.
     """
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: GossipState) -> None:
         self._shared = shared
         self._roster = shared.roster
         self._began = 0.0

@@ -15,7 +15,7 @@ from actors.gossip.messages import LookUp
 from transport.address import parse_address
 
 if TYPE_CHECKING:
-    from actors.gossip.context import Shared
+    from actors.gossip.context import GossipState
 
 NAMES_MAX = 512
 
@@ -39,7 +39,7 @@ class Lookup(Struct):
 class PeerNames:
     """One server's lookups.  Each name has one under way at most, so a slow resolver is not flooded."""
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: GossipState) -> None:
         self._shared = shared
         self._lookups: dict[str, Lookup] = {}
 

@@ -6,19 +6,19 @@ from typing import TYPE_CHECKING, Any
 
 from attrs import frozen
 
-from actors.gossip.member import Status
+from actors.gossip.member import MemberStatus
 from actors.gossip.messages import TimelineEntry
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from actors.gossip.bootstrap import Bootstrap
-    from actors.gossip.context import Shared
+    from actors.gossip.context import GossipState
     from actors.gossip.coordinates import Coordinate
     from actors.gossip.events import UserMessages
     from actors.gossip.join import Joiner
     from actors.gossip.member import GossipMember, MemberRecord
-    from actors.gossip.members import Roster
+    from actors.gossip.members import MemberTable
     from actors.gossip.second_cluster import OtherClusters
     from actors.gossip.state import LocalMember
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 class Report:
     """One server's answers about its membership."""
 
-    _shared: Shared
+    _shared: GossipState
     _local: LocalMember
     _joiner: Joiner
     _bootstrap: Bootstrap
@@ -35,7 +35,7 @@ class Report:
     _other_clusters: OtherClusters
 
     @property
-    def _roster(self) -> Roster:
+    def _roster(self) -> MemberTable:
         return self._shared.roster
 
     def members(self, now: float) -> list[GossipMember]:
@@ -120,7 +120,7 @@ class Report:
             return self._local.record.status.value
         if not self._shared.cluster_id:
             return "joining"
-        return "joined" if any(record.status is Status.ALIVE for record in self._roster.others()) else "alone"
+        return "joined" if any(record.status is MemberStatus.ALIVE for record in self._roster.others()) else "alone"
 
     def _place(self, member_id: str) -> Coordinate | None:
         coordinates = self._shared.coordinates

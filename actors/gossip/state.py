@@ -13,7 +13,7 @@ from actors.gossip.member import (
     Accusation,
     Intent,
     Liveness,
-    Status,
+    MemberStatus,
     add_accusers,
     first_seen,
     merge,
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from actors.gossip.config import GossipConfig
-    from actors.gossip.context import Shared
+    from actors.gossip.context import GossipState
     from actors.gossip.member import MemberRecord
     from actors.gossip.name_conflicts import IdConflicts
 
@@ -51,7 +51,7 @@ class MemberStates:
     news from the other side of a healed partition), it starts a suspicion, and the accused has time to object.
     """
 
-    def __init__(self, shared: Shared, local: LocalMember) -> None:
+    def __init__(self, shared: GossipState, local: LocalMember) -> None:
         self._shared = shared
         self._local = local
         self._roster = shared.roster
@@ -228,7 +228,7 @@ class MemberStates:
         before = _shown(known) if known is not None else None
         if before != _shown(record):
             self._shared.changed(now, record, known.status.value if known is not None else "")
-        if record.status is Status.LEFT:
+        if record.status is MemberStatus.LEFT:
             self._shared.out.append(DropMember(record.id))
         elif before != _shown(record) or (known is not None and known.incarnation != record.incarnation):
             self._shared.out.append(StoreMember(record))
@@ -256,7 +256,7 @@ class MemberStates:
 
     def _reap_limit_s(self, record: MemberRecord) -> float:
         config = self._shared.config
-        return config.left_reap_s if record.status is Status.LEFT else config.failed_reap_s
+        return config.left_reap_s if record.status is MemberStatus.LEFT else config.failed_reap_s
 
     def _reap(self, now: float) -> None:
         self._reap_at = now + _REAP_PERIOD_S
@@ -347,7 +347,7 @@ class AddressChanges:
     member that is suspected or has failed already may be elsewhere at once.
     """
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: GossipState) -> None:
         self._shared = shared
         self._held: dict[str, MemberRecord] = {}
         self._deadlines = Deadlines()
@@ -355,7 +355,7 @@ class AddressChanges:
     def hold_back(self, now: float, known: MemberRecord, record: MemberRecord) -> bool:
         """Let a record wait if it is such a change, and ask the old address. False for any other record."""
         is_move = record.address != known.address and record.incarnation > known.incarnation
-        if not is_move or known.status is not Status.ALIVE:
+        if not is_move or known.status is not MemberStatus.ALIVE:
             return False
         held = self._held.get(record.id)
         if held is None:
@@ -387,7 +387,7 @@ class LocalMember:
     what this server has said corrects it (`answer`).
     """
 
-    def __init__(self, shared: Shared, id_conflicts: IdConflicts, *, clock: int, reserved: int) -> None:
+    def __init__(self, shared: GossipState, id_conflicts: IdConflicts, *, clock: int, reserved: int) -> None:
         self.clock = clock
         self.refutations = 0
         self._shared = shared

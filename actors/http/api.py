@@ -99,7 +99,7 @@ def json_response(value: Any, status: int = 200, headers: dict[str, str] | None 
     return web.Response(text=text, status=status, content_type="application/json", headers=headers)
 
 
-class Gateway(Protocol):
+class GatewayInterface(Protocol):
     """The gateway actor of this server, or a connection to that of another (relay.py)."""
 
     def ask(self, request: Request, /, *, timeout_s: float) -> Awaitable[Any]:
@@ -109,7 +109,7 @@ class Gateway(Protocol):
 class HttpApi:
     """The handlers of one server."""
 
-    def __init__(self, gateway: Gateway, counts: HttpCounts) -> None:
+    def __init__(self, gateway: GatewayInterface, counts: HttpCounts) -> None:
         self._gateway = gateway
         self._counts = counts
         self._first_samples = FirstSamples()

@@ -14,7 +14,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
 from actors.gateway.admission.admission import Admission, Caller, Denied
-from actors.http.api import Gateway, HttpApi, continue_later, json_response
+from actors.http.api import GatewayInterface, HttpApi, continue_later, json_response
 from actors.http.callers import CALLER, admit, drop_unread, error_of
 from actors.http.checks import ApiError, check_request
 from actors.http.metrics import HttpCounts
@@ -64,7 +64,7 @@ _REFUSED_HEADERS: Final = {
 
 
 def make_app(
-    gateway: Gateway, bound: Address, admission: Admission | None = None, names: Iterable[str] = ()
+    gateway: GatewayInterface, bound: Address, admission: Admission | None = None, names: Iterable[str] = ()
 ) -> web.Application:
     """The application that serves the API at `bound` by asking `gateway`.
 

@@ -20,7 +20,7 @@ from attrs import define, field
 
 from actors.gateway.operations.metrics import QUEUE_SERIES_MAX, QUEUE_STATES, Samples
 from actors.http.checks import ApiError
-from storage.kv.messages.catalog_protocol import Browse, Catalog, Group, Row
+from storage.kv.messages.catalog_protocol import Browse, Catalog, CatalogGroup, CatalogRow
 from storage.kv.messages.layout import ROOT
 
 FULLEST: Final = 50
@@ -42,9 +42,9 @@ class QueueCounts:
 
     prefix: str
     counts: dict[str, int] = field(factory=lambda: dict.fromkeys(QUEUE_STATES, 0))
-    oldest: Row | None = None
+    oldest: CatalogRow | None = None
 
-    def add(self, counts: Iterable[tuple[str, int]], oldest: Row | None) -> None:
+    def add(self, counts: Iterable[tuple[str, int]], oldest: CatalogRow | None) -> None:
         """Count more items."""
         for state, count in counts:
             self.counts[state] += count
@@ -63,7 +63,7 @@ class Census:
     begun_at: float = field(factory=monotonic)
     _open: dict[str, QueueCounts] = field(factory=dict)
 
-    def add(self, groups: Iterable[Group]) -> None:
+    def add(self, groups: Iterable[CatalogGroup]) -> None:
         """Take the next groups. Those of one queue are apart, but those of one instance follow each other."""
         for group in groups:
             if self._open and not next(iter(self._open)).startswith(group.prefix[:-1].rpartition("/")[0] + "/"):
@@ -128,12 +128,12 @@ class Ages:
                     kept.append(one)
             self._seen = kept[-_SIGHTINGS_MAX * 3 // 4 :]
 
-    def of(self, row: Row | None, now: float) -> float:
+    def of(self, row: CatalogRow | None, now: float) -> float:
         """The seconds for which a row has been there at least; 0 for none."""
         at = bisect_left(self._seen, (row.waits_since,)) if row else len(self._seen)
         return round(max(0.0, now - self._seen[at][1]), 3) if at < len(self._seen) else 0.0
 
-    def at_most(self, row: Row | None, now: float) -> float | None:
+    def at_most(self, row: CatalogRow | None, now: float) -> float | None:
         """The seconds since the store was last seen without a row; 0 for none, and None if that is not known."""
         if row is None:
             return 0.0

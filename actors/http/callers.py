@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import web
 
-from actors.gateway.admission.admission import Admission, Caller, Denied, Reason
+from actors.gateway.admission.admission import Admission, Caller, DenialReason, Denied
 from actors.http.checks import ApiError
 from transport.protocol import Code
 
@@ -26,12 +26,12 @@ _BESIDE_APPLICATION: Final = (
 )
 
 _ERRORS: Final = {
-    Reason.NO_TOKEN: (401, "unauthorized"),
-    Reason.UNKNOWN_TOKEN: (401, "unauthorized"),
-    Reason.FORBIDDEN: (403, "forbidden"),
-    Reason.OTHER_USER: (403, "forbidden"),
-    Reason.OVER_RATE: (429, "rate_limited"),
-    Reason.IN_DOUBT: (504, Code.OUTCOME_UNKNOWN),
+    DenialReason.NO_TOKEN: (401, "unauthorized"),
+    DenialReason.UNKNOWN_TOKEN: (401, "unauthorized"),
+    DenialReason.FORBIDDEN: (403, "forbidden"),
+    DenialReason.OTHER_USER: (403, "forbidden"),
+    DenialReason.OVER_RATE: (429, "rate_limited"),
+    DenialReason.IN_DOUBT: (504, Code.OUTCOME_UNKNOWN),
 }
 
 
@@ -46,7 +46,7 @@ def admit(request: web.Request, caller: Caller) -> None:
     resource = request.match_info.route.resource
     route = resource.canonical if resource is not None else ""
     if admission.closes_http and route not in PROBES:
-        raise Denied(Reason.NO_TOKEN, _BESIDE_APPLICATION)
+        raise Denied(DenialReason.NO_TOKEN, _BESIDE_APPLICATION)
     if not _is_open(route, admission):
         caller.require(*_needs(request, route))
     renews_or_revokes = request.method in ("PUT", "DELETE")

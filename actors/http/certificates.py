@@ -20,7 +20,7 @@ from weakref import WeakKeyDictionary
 
 from actors.config import ConfigError
 from actors.http.x509 import Certificate, Crl, certificate_of, certificates_in, crls_in
-from transport.telemetry.audit import ANONYMOUS, OK, REFUSED, Change
+from transport.telemetry.audit import ANONYMOUS, OK, REFUSED, AuditedChange
 from transport.telemetry.logs import logger
 from transport.util.paths import state_of
 from transport.util.text import content_of, shortened
@@ -137,7 +137,7 @@ class Certificates:
             self._read = self._seen
             refusal = await self._renew()
             if self._read or not self._refusal:  # a certificate that waits for its time is read at each look
-                Change("tls.reload", ANONYMOUS, "file").log(REFUSED if refusal else OK)
+                AuditedChange("tls.reload", ANONYMOUS, "file").log(REFUSED if refusal else OK)
             self._refusal = refusal and f"{refusal}; the previous certificates remain in use"
         logged, self._logged = self._logged, self.error
         if self._logged not in ("", logged):

@@ -32,7 +32,7 @@ def tag_of(revision: int) -> str:
 
 
 @frozen
-class Tags:
+class EntityTags:
     """The revisions that one of the headers lists.  Other tags match no key, and are left out."""
 
     is_any: bool
@@ -44,8 +44,8 @@ class Tags:
 class Preconditions:
     """The headers of a request, None for one that is not given."""
 
-    match: Tags | None
-    none_match: Tags | None
+    match: EntityTags | None
+    none_match: EntityTags | None
 
     @classmethod
     def of(cls, request: web.Request) -> Preconditions | None:
@@ -118,14 +118,14 @@ def _none_of(key: str, revisions: frozenset[int]) -> list[store.Compare]:
     return [store.Compare(key, "revision", "!=", revision) for revision in sorted(revisions)]
 
 
-def _tags(request: web.Request, name: str) -> Tags | None:
+def _tags(request: web.Request, name: str) -> EntityTags | None:
     lines = request.headers.getall(name, None)
     if lines is None:
         return None
     # Several headers of one name are one list.
     text = ",".join(lines)
     if text.strip(" \t") == "*":
-        return Tags(is_any=True, strong=frozenset(), weak=frozenset())
+        return EntityTags(is_any=True, strong=frozenset(), weak=frozenset())
     tags = _TAG.findall(text)
     # What is between two commas is one tag or nothing; no header has a NUL.
     if not tags or any(part.strip(" \t") not in ("", "\0") for part in _TAG.sub("\0", text).split(",")):
@@ -133,4 +133,4 @@ def _tags(request: web.Request, name: str) -> Tags | None:
         raise ApiError(400, Code.BAD_REQUEST, why)
     revisions = [(weak, int(tag)) for weak, tag in tags if re.fullmatch("[1-9][0-9]{0,17}", tag)]
     strong = frozenset(revision for weak, revision in revisions if not weak)
-    return Tags(is_any=False, strong=strong, weak=frozenset(revision for weak, revision in revisions if weak))
+    return EntityTags(is_any=False, strong=strong, weak=frozenset(revision for weak, revision in revisions if weak))

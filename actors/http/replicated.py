@@ -21,7 +21,7 @@ from actors.http.api import flag, json_response, prefix_of
 from actors.http.backlog import Census, JobBacklog, QueueCounts
 from actors.http.callers import CALLER
 from actors.http.checks import ApiError
-from storage.kv.messages.catalog_protocol import Browse, Catalog, Row
+from storage.kv.messages.catalog_protocol import Browse, Catalog, CatalogRow
 from storage.kv.messages.layout import QUEUES, ROOT, queue_of, stored_name
 from storage.kv.messages.row_keys import (
     DIGITS,
@@ -33,7 +33,7 @@ from storage.kv.messages.row_keys import (
     tuple_text,
 )
 from storage.kv.messages.topic_keys import ids_in
-from storage.kv.state.claims import Name, state_prefix
+from storage.kv.state.claims import ItemName, state_prefix
 from transport.protocol import Code
 from transport.util.text import shortened
 
@@ -184,7 +184,7 @@ def _queue(request: web.Request, queue: QueueCounts, oldest_s: float) -> Json:
     return {**report, "kind": "queue", **states, "oldest_s": oldest_s}
 
 
-def _rows(prefix: str, rows: list[Row]) -> list[Json]:
+def _rows(prefix: str, rows: list[CatalogRow]) -> list[Json]:
     now_ms = time.time() * 1000
     items = []
     for row, key in zip(rows, readable_keys([row.key[len(prefix) :] for row in rows]), strict=True):
@@ -203,7 +203,7 @@ def _rows(prefix: str, rows: list[Row]) -> list[Json]:
 
 
 def _failures(key: str) -> int:
-    name = Name.of(key)
+    name = ItemName.of(key)
     return name.failures + name.is_lost
 
 

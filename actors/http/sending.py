@@ -19,13 +19,13 @@ from transport.system.tcp import bytes_moved
 
 if TYPE_CHECKING:
     from actors.gateway.admission.admission import Caller
-    from actors.gateway.admission.memory import Reservation
+    from actors.gateway.admission.memory import MemoryReservation
 
 PART_BYTES: Final = 64 << 10
 _PARTS_PER_YIELD: Final = 16
 
 
-class Output:
+class ResponseWriter:
     """A response on its way to a client, which is dropped if it reads nothing."""
 
     def __init__(self, request: web.BaseRequest, caller: Caller, response: web.StreamResponse) -> None:
@@ -75,7 +75,7 @@ async def respond(
 ) -> web.StreamResponse:
     """Send a 200 whose memory the caller has reserved."""
     response = web.StreamResponse(headers=headers)
-    output = Output(request, caller, response)
+    output = ResponseWriter(request, caller, response)
     try:
         # aiohttp notices a lost connection again when the handler returns.
         with suppress(ConnectionError):
@@ -91,7 +91,7 @@ async def respond(
     return response
 
 
-async def reserve(reservation: Reservation, size: int) -> None:
+async def reserve(reservation: MemoryReservation, size: int) -> None:
     """Reserve memory before anything is changed.  The wait is bounded, since a handler outlives its client."""
     if reservation.take(size):
         return

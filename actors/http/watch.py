@@ -24,7 +24,7 @@ from aiohttp import web
 
 from actors.http.callers import CALLER
 from actors.http.checks import ApiError
-from actors.http.sending import Output, reserve
+from actors.http.sending import ResponseWriter, reserve
 from storage.kv.messages.json_codec import update_report
 from storage.kv.messages.protocol import Changes, Failed, KvResult, watch
 from transport.util.text import on_one_line
@@ -73,7 +73,7 @@ class WatchStream:
         await response.prepare(request)
         if request.method == "HEAD":
             return response
-        output, room = Output(request, request[CALLER], response), request[CALLER].answer
+        output, room = ResponseWriter(request, request[CALLER], response), request[CALLER].answer
         size = 0
         # If this server fails to answer, the stream ends, and the client connects again, perhaps to another server.
         with suppress(ApiError, ConnectionError):

@@ -29,7 +29,7 @@ from actors.keyring.messages import (
 from actors.runtime.actor import Actor, AskError, Context, Ref, RemoteError, Sender, handles
 from storage.disk.keyring_file import KeyringWrite, KeyringWritten
 from transport.errors import QuorateError
-from transport.keys import Ring, Stage, decode_ring, encode_ring, parse
+from transport.keys import Ring, RotationStage, decode_ring, encode_ring, parse
 from transport.telemetry.logs import logger
 from transport.wire import ErrorReply, Json
 
@@ -121,7 +121,7 @@ class KeyringActor(Actor):
         member, ring = msg.member, self._keyring.ring
         if member.id in self._helping:
             self._helping.pop(member.id).cancel()
-        is_rotated = ring is not None and (ring.stage is not Stage.SETTLED or bool(ring.retired))
+        is_rotated = ring is not None and (ring.stage is not RotationStage.SETTLED or bool(ring.retired))
         if member.id != self._server_id and member.status == "alive" and is_rotated:
             self._helping[member.id] = self.context.spawn(self._catch_up(member.address), name="catch up")
 
@@ -203,9 +203,9 @@ class KeyringActor(Actor):
             raise RefusedError("this cluster runs without a key: start its servers with --key FILE")
         if not self._keyring.is_proven(msg.proof, msg.member, msg.stage, msg.new):
             raise RefusedError("you need the cluster key to rotate it: pass its file with --key")
-        if msg.stage not in set(Stage):
+        if msg.stage not in set(RotationStage):
             raise RefusedError(f"{msg.stage[:40]!r} is not a stage of a key rotation")
-        offer = KeysOffer(encode_ring(ring.at(parse(msg.new.encode(), "the new key"), Stage(msg.stage))))
+        offer = KeysOffer(encode_ring(ring.at(parse(msg.new.encode(), "the new key"), RotationStage(msg.stage))))
         timeout_s = msg.timeout_s * SHARE
         if msg.member == self._server_id:
             async with self._lock:

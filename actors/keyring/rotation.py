@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from transport.keys import Stage
+from transport.keys import RotationStage
 
 PATIENCE_S: Final = 30.0
 """How long a rotation goes on while no member takes a step."""
@@ -28,7 +28,7 @@ SETTLE_S: Final = 0.3
 
 RETRY_S: Final = 0.5
 
-STEPS: Final = (Stage.INSTALLED, Stage.USING, Stage.SETTLED)
+STEPS: Final = (RotationStage.INSTALLED, RotationStage.USING, RotationStage.SETTLED)
 
 _LIVE: Final = frozenset({"alive", "suspect"})
 
@@ -45,7 +45,7 @@ class Tell(Struct, frozen=True):
 
     member: str
     name: str
-    stage: Stage
+    stage: RotationStage
 
 
 class Wait(Struct, frozen=True):
@@ -67,7 +67,7 @@ Action = ListKeys | Tell | Wait | Done
 class Rotation:
     """One run towards the key with the fingerprint `new`, up to the step `goal`."""
 
-    def __init__(self, new: str, goal: Stage, now: float, *, force: bool = False) -> None:
+    def __init__(self, new: str, goal: RotationStage, now: float, *, force: bool = False) -> None:
         self._new = new
         self._goal = STEPS.index(goal) + 1
         self._force = force
@@ -131,7 +131,7 @@ class Rotation:
             self._end = Done("", self._off())
         return self._end
 
-    def _tell(self, now: float, behind: Sequence[Row], stage: Stage) -> Action:
+    def _tell(self, now: float, behind: Sequence[Row], stage: RotationStage) -> Action:
         silent = [f"{row['name']} ({row['error']})" for row in behind if row["error"]]
         if silent:
             self._error = f"no answer from {', '.join(silent)}"
@@ -159,9 +159,9 @@ class Rotation:
         """How many steps a member has taken."""
         if self._new not in row["holds"]:
             return 0
-        if row["stage"] == Stage.SETTLED:
+        if row["stage"] == RotationStage.SETTLED:
             return len(STEPS)
-        return 2 if row["stage"] == Stage.USING and row["uses"] == self._new else 1
+        return 2 if row["stage"] == RotationStage.USING and row["uses"] == self._new else 1
 
     def _look_at(self, at: float) -> None:
         self._is_looking = True

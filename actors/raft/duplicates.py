@@ -14,7 +14,7 @@ from typing import Final
 from actors.runtime.actor import Context
 from storage.errors import DamagedPageError
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.tables.unique import Search
+from storage.kv.tables.unique import DuplicateSearch
 
 _PAUSE_S: Final = 0.02
 _LOOK_S: Final = 1.0
@@ -25,7 +25,7 @@ class DuplicateWatch:
 
     def __init__(self, context: Context, keyspace: Callable[[], Keyspace | None]) -> None:
         self._context, self._keyspace = context, keyspace
-        self._search: Search | None = None
+        self._search: DuplicateSearch | None = None
         self._is_searching = False
         self._look_at, self._revision = 0.0, 0
 
@@ -38,7 +38,7 @@ class DuplicateWatch:
             self._search = None
             return
         if self._search is None or not self._search.is_of(keys):
-            self._search = Search(keys)
+            self._search = DuplicateSearch(keys)
         if keys.revision != self._revision:
             self._revision = keys.revision
             self._search.look_again(keys)
@@ -46,7 +46,7 @@ class DuplicateWatch:
             self._is_searching = True
             self._context.spawn(self._run(self._search), name="duplicates")
 
-    async def _run(self, search: Search) -> None:
+    async def _run(self, search: DuplicateSearch) -> None:
         try:
             with suppress(DamagedPageError):  # The Raft actor sees that too, and puts the store in quarantine.
                 while (keys := self._keyspace()) and search.has_work(keys):

@@ -14,11 +14,11 @@ from actors.raft.memory.guard import MemoryGuard
 from actors.raft.memory.headroom import Headroom
 from actors.raft.proposals import Proposals
 from actors.raft.restoring import Restoring
-from actors.raft.rule_spreader import RuleSpreader
-from actors.raft.scheduler import Scheduler
+from actors.raft.scheduler import BackgroundScheduler
 from actors.raft.snapshot_tasks import SnapshotMaker
 from actors.raft.table_sizes import TableSizes
 from actors.raft.turn import LogClock
+from actors.raft.unique_backfill import UniqueBackfill
 from actors.raft.wall_clock import WallClock
 from actors.runtime.actor import Context
 from storage.kv.state.keyspace import Keyspace
@@ -58,12 +58,12 @@ class RaftParts:
         self.wall_clock = WallClock(core, applier, lambda: time.time_ns() // 1_000_000, now)
         identity.time_of_day = lambda: time.time() - self.wall_clock.error_s()
         log_clock = LogClock(core, applier, self.wall_clock)
-        self.scheduler = Scheduler(core, applier, log_clock, self.wall_clock)
+        self.scheduler = BackgroundScheduler(core, applier, log_clock, self.wall_clock)
         self.guard = MemoryGuard(
             core, config, loaded_keyspace, send, now, machine=lambda: applier.machine, meter=identity.memory
         )
         self.sizes = TableSizes(context, loaded_keyspace, self.quota, self.guard)
         self.instance_sizes = InstanceSizes(context, loaded_keyspace, self.quota)
         self.duplicates = DuplicateWatch(context, loaded_keyspace)
-        self.rules = RuleSpreader(loaded_keyspace)
+        self.rules = UniqueBackfill(loaded_keyspace)
         self.proposals = Proposals(core, applier, log_clock, self.scheduler, now, self.guard)

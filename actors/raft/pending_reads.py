@@ -11,7 +11,7 @@ from typing import Protocol
 from actors.raft.apply.applier import Answer, Query
 from actors.raft.apply.loading import Loading
 from actors.raft.apply_loop import TIMER_SLACK_S
-from actors.raft.core.messages import AppliedUpTo, AwaitChange, Continue, Read
+from actors.raft.core.messages import AppliedUpTo, AwaitChange, RaftContinue, Read
 from actors.raft.parts import RaftParts
 from actors.raft.restoring import NOT_RESTORED
 from actors.raft.turn import NEWS_S, answer_local
@@ -40,7 +40,7 @@ class PendingReads:
         self._context, self._core, self._applier = parts.context, parts.core, parts.applier
         self._restoring, self._comparison, self._snapshots = parts.restoring, parts.comparison, parts.snapshots
         self.loading: Loading | None = Loading(parts.core, parts.applier, parts.context.now())
-        parts.context.after(self.loading.patience_s + TIMER_SLACK_S, Continue())
+        parts.context.after(self.loading.patience_s + TIMER_SLACK_S, RaftContinue())
         self._reads: dict[int, list[Query]] = {}
         """Linearizable queries that wait for an index, by the token that the core knows them by."""
         self._snapshot_askers: dict[int, Sender] = {}

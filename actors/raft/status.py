@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec import Struct, to_builtins
 from msgspec.structs import asdict, replace
 
-from actors.progress import Progress, Tracker, Work
+from actors.progress import Progress, ProgressTracker, WorkDone
 from actors.raft.core.messages import RaftView, ServerView
 from storage.kv.messages.keys import prefix_span
 from transport.telemetry.logs import logger
@@ -138,7 +138,7 @@ class StatusReporter:
 
     def __init__(self, parts: RaftParts, disk: Disk, replays: Replays, evidence: list[str]) -> None:
         self._parts, self._disk, self._replays, self._evidence = parts, disk, replays, evidence
-        self.progress = Tracker(logger("quorate.raft").info)
+        self.progress = ProgressTracker(logger("quorate.raft").info)
 
     def report(self, prefixes: tuple[str, ...]) -> RaftStatus:
         """Return the current status. Its lines about the store's size name the largest table, if `prefixes` allow."""
@@ -247,13 +247,13 @@ def with_store(status: RaftStatus, keys: Keyspace, quota: Quota) -> RaftStatus:
     )
 
 
-def index_builds(keys: Keyspace) -> Work:
+def index_builds(keys: Keyspace) -> WorkDone:
     """How many rows the builds have passed. If there are many builds, the first ones stand for all."""
     building = keys.indexes.building
     sample = [*islice(building.values(), _SAMPLED_BUILDS)]
     done = sum(keys.records.count(index.table, index.next_row or index.table) for index in sample)
     total = sum(keys.records.count(*prefix_span(index.table)) for index in sample)
-    return Work("building indexes", done * len(building) // len(sample), total * len(building) // len(sample))
+    return WorkDone("building indexes", done * len(building) // len(sample), total * len(building) // len(sample))
 
 
 def _has_quorum(core: RaftCore) -> bool:

@@ -24,7 +24,7 @@ from storage.growth import memory_of
 from storage.kv.messages.keys import key_text
 from storage.kv.state.keyspace import Keyspace
 from storage.quota import Quota
-from storage.sizes import Survey, TableSize
+from storage.sizes import SizeEstimate, TableSize
 from transport.telemetry.logs import logger
 from transport.util.text import amount, escaped
 from transport.wire import Json, message
@@ -123,7 +123,7 @@ class TableSizes:
         self._surveying = self._context.spawn(self._survey(keys), name="sizes")
 
     async def _survey(self, keys: Keyspace) -> None:
-        survey = Survey(for_quota=bool(self._quota.limit))
+        survey = SizeEstimate(for_quota=bool(self._quota.limit))
         revision, charged_bytes, begun_at = keys.revision, keys.charged_bytes, monotonic()
         total = self._total(keys)
         try:

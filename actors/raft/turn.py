@@ -14,7 +14,7 @@ from actors.raft.apply.applier import Applier, Query
 from actors.raft.core.core import RaftCore
 from actors.raft.core.entries import encode_commands, time_of
 from actors.raft.core.journal import FRESH_ANCHOR_INDEX
-from actors.raft.core.messages import Expect, Read, SnapshotChunk
+from actors.raft.core.messages import ExpectForwarded, Read, SnapshotChunk
 from actors.raft.wall_clock import WallClock
 from storage.disk.raft_messages import RaftWrite
 from transport.protocol import ATTESTED, LINEARIZABLE, LOCAL, Attestation, encode_attestation
@@ -55,7 +55,7 @@ def answer_local(read: Read, core: RaftCore, applier: Applier, *, differs: bool 
     return linearizable
 
 
-def expect_forwarded(expect: Expect, core: RaftCore, applier: Applier, *, differs: bool = False) -> None:
+def expect_forwarded(expect: ExpectForwarded, core: RaftCore, applier: Applier, *, differs: bool = False) -> None:
     """Have forwarded commands answered as soon as this server applies them, unless its copy is behind or in doubt."""
     if not differs and core.reads.may_be_local:
         core.follower.want_commits(core.state.now + NEWS_S)
@@ -82,7 +82,7 @@ def _attest_at(query: Query, core: RaftCore, applier: Applier, index: int) -> No
 NOTICED_S: Final = 0.01
 
 
-class Sleeps:
+class Suspensions:
     """Records when this machine was suspended, because the core's clock stood still while other servers kept writing.
 
     A message that was sent before a sleep may be read after it, and would make an outdated server look up to date. So a

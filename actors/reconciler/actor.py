@@ -20,11 +20,11 @@ import logging
 from contextlib import suppress
 from typing import Any
 
-from actors.events.messages import Decided
+from actors.events.messages import ConfigurationDecision
 from actors.gossip.messages import MemberChanged, MembersRequest, MemberStops, MembersView
 from actors.raft.core.messages import Configure, LeaderChanged, ProbeDisks, RaftView, SetSeal, ViewRequest, WhoLeads
 from actors.reconciler.messages import ReadinessRequest, ReconcilerStatusRequest, RemoveServer, StopNotice, WhoStops
-from actors.reconciler.plan import Decision, Planner, Policy
+from actors.reconciler.plan import Decision, MembershipPolicy, Planner
 from actors.reconciler.readiness import Readiness
 from actors.reconciler.stop_plan import StopNotices
 from actors.runtime.actor import Actor, AskError, Context, Sender, handles
@@ -44,7 +44,7 @@ _log = logger("quorate.reconciler")
 class Reconciler(Actor):
     """Makes one change at a time, and knows the reason for each server's place."""
 
-    def __init__(self, context: Context, *, server_id: str, policy: Policy) -> None:
+    def __init__(self, context: Context, *, server_id: str, policy: MembershipPolicy) -> None:
         super().__init__(context)
         self._policy = policy
         self._planner = Planner(policy)
@@ -170,7 +170,7 @@ class Reconciler(Actor):
         outcome: dict[str, Any] = answer.value
         if outcome["ok"]:
             _log.info("%s (%s): %s", change.name, change.address, why)
-            self._events.tell(Decided(change.kind, change.id, change.name, change.address, why))
+            self._events.tell(ConfigurationDecision(change.kind, change.id, change.name, change.address, why))
         return str(outcome["reason"])
 
     def _keep_reasons(self, decision: Decision, members: MembersView, view: RaftView) -> None:
@@ -182,7 +182,7 @@ class Reconciler(Actor):
             name, address = known[server]
             _log.log(logging.WARNING if server in decision.refused else logging.DEBUG, "%s: %s", name, reason)
             if server in decision.refused:
-                self._events.tell(Decided("refused", server, name, address, reason))
+                self._events.tell(ConfigurationDecision("refused", server, name, address, reason))
         self._reasons = dict(decision.reasons)
 
     async def _remove(self, name: str) -> str:

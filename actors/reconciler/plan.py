@@ -32,7 +32,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from actors.config import OWNERSHIP_S, NodeConfig
-from actors.gossip.member import GossipMember, Status
+from actors.gossip.member import GossipMember, MemberStatus
 from actors.raft.core.configuration import SERVERS_MAX
 from actors.raft.core.messages import Configure, RaftView, ServerView
 from actors.reconciler.zones import evens_out, node_of, nodes_stand_in, vital_zones, zone_of
@@ -54,7 +54,7 @@ STALLED = "failed: it answers, but does not store entries"
 _VOTER = "voter"
 """The reason that gives way to any other."""
 _HOUR_S = 3600.0
-_GONE = frozenset((Status.LEFT, Status.LEAVING))
+_GONE = frozenset((MemberStatus.LEFT, MemberStatus.LEAVING))
 
 
 class WaitReason(str):
@@ -70,7 +70,7 @@ class RefusalReason(str):
 
 
 @frozen
-class Policy:
+class MembershipPolicy:
     """What an operator decides about the configuration.  The leader's policy counts; all servers should have the same.
 
     voters_max: at most so many servers vote.
@@ -92,7 +92,7 @@ class Policy:
     backs_up: bool = False
 
     @classmethod
-    def of(cls, config: NodeConfig) -> "Policy":
+    def of(cls, config: NodeConfig) -> "MembershipPolicy":
         """The policy in a server's settings."""
         timing = config.raft_timing
         # A server that is cut off may begin a successor, so the cluster must pause before it forgets that server.
@@ -155,7 +155,7 @@ class ClusterView:
     but the last `LAG_ENTRIES_MAX` committed entries.
     """
 
-    policy: Policy
+    policy: MembershipPolicy
     now: float
     members: Mapping[str, GossipMember]
     view: RaftView
@@ -189,12 +189,12 @@ class ClusterView:
 
     def is_alive(self, server: ServerView) -> bool:
         """Whether it is alive in gossip, or only suspected."""
-        return self.status(server.id) in (Status.ALIVE, Status.SUSPECT)
+        return self.status(server.id) in (MemberStatus.ALIVE, MemberStatus.SUSPECT)
 
     def has_failed(self, server: ServerView, for_s: float = 0.0) -> bool:
         """Whether it is failed in gossip, and has been for `for_s` seconds."""
         member = self.members.get(server.id)
-        return member is not None and member.status == Status.FAILED and member.status_age_s >= for_s
+        return member is not None and member.status == MemberStatus.FAILED and member.status_age_s >= for_s
 
     def why_ill(self, server: ServerView) -> str:
         """Why a server is not healthy; "" when it is."""
@@ -215,7 +215,7 @@ class ClusterView:
     def is_up(self, server: ServerView) -> bool:
         """Whether its vote can be counted on: a suspect may be dead; a leaving server votes until it is removed."""
         return self.is_local(server) or (
-            self.status(server.id) in (Status.ALIVE, Status.LEAVING) and self._is_working(server)
+            self.status(server.id) in (MemberStatus.ALIVE, MemberStatus.LEAVING) and self._is_working(server)
         )
 
     def is_stale(self, server: ServerView) -> bool:
@@ -244,7 +244,7 @@ class ClusterView:
             return "standby: not alive"
         if server.id in self.stopping:
             return "standby: it is stopping"
-        ill = self.why_ill(server) or ("suspected" if self.status(server.id) == Status.SUSPECT else "")
+        ill = self.why_ill(server) or ("suspected" if self.status(server.id) == MemberStatus.SUSPECT else "")
         if ill:
             return WaitReason(f"waiting: {ill}")
         stable_s = self.now - self.observed.healthy_since.get(server.id, self.now)
@@ -264,7 +264,7 @@ class ClusterView:
 
     @property
     def spreads_over_nodes(self) -> bool:
-        return nodes_stand_in([member for member in self.members.values() if member.status == Status.ALIVE])
+        return nodes_stand_in([member for member in self.members.values() if member.status == MemberStatus.ALIVE])
 
     @property
     def votes_by_zone(self) -> Counter[str]:
@@ -383,7 +383,7 @@ class Decision(Struct, frozen=True):
 class Planner:
     """Plans for one leadership; the next one gets a new planner."""
 
-    policy: Policy
+    policy: MembershipPolicy
     _observed: Observations | None = None
     _refused: dict[Configure, str] = field(factory=dict)
     """Changes that are due and that Raft has refused, with its reason, in the order of the latest refusals."""
@@ -462,10 +462,10 @@ def _hold_unproven(cluster: ClusterView, due: dict[Configure, str], reasons: dic
 def _departures(cluster: ClusterView) -> Proposals:
     for server in cluster.view.servers:
         status = cluster.status(server.id)
-        if status == Status.LEAVING and cluster.is_needed_despite_stop(server):
+        if status == MemberStatus.LEAVING and cluster.is_needed_despite_stop(server):
             yield from _demote_silent_voters(cluster, server)
         elif status in _GONE and not cluster.is_local(server):
-            why = "removing: it has left" if status == Status.LEFT else "removing: it is leaving"
+            why = "removing: it has left" if status == MemberStatus.LEFT else "removing: it is leaving"
             yield _unless_needed(cluster, "remove", server, why)
 
 
@@ -480,7 +480,7 @@ def _updates(cluster: ClusterView) -> Proposals:
     view = cluster.view
     for server in view.servers:
         member = cluster.members.get(server.id)
-        if member is None or member.status != Status.ALIVE:
+        if member is None or member.status != MemberStatus.ALIVE:
             continue
         if (member.address, member.name) != (server.address, server.name):
             change = Configure("update", view.configuration_index, server.id, member.name, member.address)
@@ -490,7 +490,7 @@ def _updates(cluster: ClusterView) -> Proposals:
 def _additions(cluster: ClusterView) -> Proposals:
     known = {server.id for server in cluster.view.servers}
     for member in sorted(cluster.members.values(), key=lambda member: member.id):
-        if member.id not in known and member.status == Status.ALIVE:
+        if member.id not in known and member.status == MemberStatus.ALIVE:
             yield from _addition(cluster, member)
 
 

@@ -11,7 +11,7 @@ from math import inf
 from attrs import define
 
 from actors.raft.core.messages import RaftView
-from actors.reconciler.plan import Policy, has_answered
+from actors.reconciler.plan import MembershipPolicy, has_answered
 from transport.frozen_texts import ENOUGH_VOTERS
 
 
@@ -20,7 +20,7 @@ class Readiness:
     """Tracks whether a starting server still waits for its vote."""
 
     server_id: str
-    policy: Policy
+    policy: MembershipPolicy
     why_wait: str = "no leader has decided yet whether this server votes"
     """Why the server is not ready yet; empty once it is."""
     _first_look: float = inf

@@ -27,10 +27,10 @@ from typing import Literal
 
 from attrs import define, field, frozen
 
-from actors.gossip.member import GossipMember, Status
+from actors.gossip.member import GossipMember, MemberStatus
 from actors.raft.core.messages import RaftView, ServerView
 from actors.reconciler.messages import StopNotice
-from actors.reconciler.plan import Policy, has_answered, is_working
+from actors.reconciler.plan import MembershipPolicy, has_answered, is_working
 
 NOTICE_S = 10.0
 """How long a notice holds.  A stop that takes longer repeats it."""
@@ -46,7 +46,7 @@ DOUBT_S = 2.0
 LINGER_S = 1.0
 """How long the last quorum stays after the final backup, for servers that are leaving or have not heard of it."""
 
-_RUNNING = (Status.ALIVE, Status.SUSPECT, Status.LEAVING)
+_RUNNING = (MemberStatus.ALIVE, MemberStatus.SUSPECT, MemberStatus.LEAVING)
 
 
 @define
@@ -70,7 +70,7 @@ class StopNotices:
 
 
 @frozen
-class Step:
+class StopStep:
     """What to do now.  "leave" and "stop" end the handover; "transfer" has a successor."""
 
     kind: Literal["wait", "transfer", "leave", "stop"]
@@ -82,13 +82,13 @@ class Handover:
     """The decisions of one stopping server.  leaves: `--leave-on-stop`.  began: when it was told to stop."""
 
     server_id: str
-    policy: Policy
+    policy: MembershipPolicy
     leaves: bool
     began: float
     _tries: Counter[str] = field(factory=Counter, init=False)
     """How often each server was chosen as successor: one that answers may still be unable to lead."""
 
-    def next(self, now: float, members: Iterable[GossipMember], stopping: Container[str], view: RaftView) -> Step:
+    def next(self, now: float, members: Iterable[GossipMember], stopping: Container[str], view: RaftView) -> StopStep:
         """The next step.  `view` is the leader's, or this server's own while no leader answers."""
         statuses = {member.id: member.status for member in members}
         voters = [server for server in view.servers if server.voter]
@@ -96,42 +96,44 @@ class Handover:
         staying = [
             server
             for server in running
-            if server.id != self.server_id and server.id not in stopping and statuses.get(server.id) != Status.LEAVING
+            if server.id != self.server_id
+            and server.id not in stopping
+            and statuses.get(server.id) != MemberStatus.LEAVING
         ]
         is_patient = now - self.began < VOTE_WAIT_S
         if not view.servers and self.leaves:
-            return Step("wait" if is_patient and self._may_be_added(now, statuses, stopping) else "stop")
+            return StopStep("wait" if is_patient and self._may_be_added(now, statuses, stopping) else "stop")
         if sum(server.voter for server in running) * 2 <= len(voters):
-            return Step("stop")
+            return StopStep("stop")
         if not staying:
-            return Step("wait" if is_patient and self._may_get_heir(now, statuses, stopping, view) else "stop")
+            return StopStep("wait" if is_patient and self._may_get_heir(now, statuses, stopping, view) else "stop")
         if view.is_leader and view.local == self.server_id:
             if successors := [
                 server for server in staying if server.voter and not (server.is_catching_up and is_patient)
             ]:
                 successor = max(successors, key=lambda one: self._fitness(one, statuses.get(one.id)))
                 self._tries[successor.id] += 1
-                return Step("transfer", successor)
-            return Step("wait" if is_patient else "stop")
+                return StopStep("transfer", successor)
+            return StopStep("wait" if is_patient else "stop")
         if is_patient and (self._may_lose_vote(view, staying) or self._may_get_vote(now, voters, staying)):
-            return Step("wait")
+            return StopStep("wait")
         if not self.leaves:
-            return Step("wait" if is_patient and self._may_save_quorum(now, view, staying) else "stop")
-        return Step("leave" if view.is_leader and now - self.began >= TOGETHER_S else "wait")
+            return StopStep("wait" if is_patient and self._may_save_quorum(now, view, staying) else "stop")
+        return StopStep("leave" if view.is_leader and now - self.began >= TOGETHER_S else "wait")
 
     def _may_be_added(self, now: float, statuses: Mapping[str, str], stopping: Container[str]) -> bool:
         """Whether a leader may be adding this new server.  Its entries, or the answer to the join, are on their way."""
         others = {one: status for one, status in statuses.items() if one != self.server_id}
         if not others:
             return now - self.began < NEWCOMERS_S
-        return any(status == Status.ALIVE and one not in stopping for one, status in others.items())
+        return any(status == MemberStatus.ALIVE and one not in stopping for one, status in others.items())
 
     def _may_get_heir(self, now: float, statuses: Mapping[str, str], stopping: Container[str], view: RaftView) -> bool:
         """Whether a new server may have joined that Raft does not know yet.  A seal would leave it without a quorum."""
         if not (self.leaves and self.policy.backs_up):
             return False
         known = {self.server_id, *(server.id for server in view.servers)}
-        alive = [one for one, status in statuses.items() if status == Status.ALIVE]
+        alive = [one for one, status in statuses.items() if status == MemberStatus.ALIVE]
         is_early = len(known) > 1 and not view.seal and now - self.began < NEWCOMERS_S
         return is_early or any(one not in known and one not in stopping for one in alive)
 
@@ -139,11 +141,11 @@ class Handover:
         if server.id in (self.server_id, view.local):
             return True
         if view.is_leader:
-            return status not in (Status.FAILED, Status.LEFT) and is_working(server, self.policy.heard_s)
+            return status not in (MemberStatus.FAILED, MemberStatus.LEFT) and is_working(server, self.policy.heard_s)
         return status in _RUNNING
 
     def _fitness(self, server: ServerView, status: str | None) -> tuple[int, bool, bool, int, float, str]:
-        is_up = status == Status.ALIVE and is_working(server, self.policy.heard_s / 2)
+        is_up = status == MemberStatus.ALIVE and is_working(server, self.policy.heard_s / 2)
         round_trip_s = inf if server.round_trip_s is None else server.round_trip_s
         return (
             -self._tries[server.id],
@@ -179,7 +181,7 @@ class Handover:
 
 
 @frozen
-class Roll:
+class RollCall:
     """The answers to a roll call.  stops: by id, whether each voter that has answered is stopping."""
 
     view: RaftView
@@ -211,7 +213,7 @@ Verdict = Literal["go", "wait", "ask", "saved", "missed"]
 
 
 @define
-class Ending:
+class FinalBackupPlan:
     """The decisions of one stopping server about the final backup.  began: when its handover was over."""
 
     server_id: str
@@ -229,7 +231,7 @@ class Ending:
         """The leader has answered that the final backup is stored."""
         self._saved_at = min(self._saved_at, now)
 
-    def next(self, now: float, members: Iterable[GossipMember], noticed: Container[str], roll: Roll) -> Verdict:
+    def next(self, now: float, members: Iterable[GossipMember], noticed: Container[str], roll: RollCall) -> Verdict:
         """The next step.  noticed: the servers whose notice this one has."""
         view = roll.view
         statuses = {member.id: member.status for member in members}
@@ -259,7 +261,7 @@ class Ending:
         if not view.is_leader:
             return False
         others = [one for one in view.servers if one.id != self.server_id and statuses.get(one.id) in _RUNNING]
-        if any(status == Status.LEAVING for one, status in statuses.items() if one != self.server_id):
+        if any(status == MemberStatus.LEAVING for one, status in statuses.items() if one != self.server_id):
             return True  # also one that is removed already, since only the leader can tell it so
         if others and view.seal == "held":
             return True  # the seal does not say that all is saved, so they have to ask the leader

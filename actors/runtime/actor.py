@@ -16,15 +16,15 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 from msgspec import Struct
 
-from transport.wire import NO_ACTOR, ErrorReply, Letter, encode_body, kind_of, message
+from transport.wire import NO_ACTOR, ErrorReply, OutgoingMessage, encode_body, kind_of, message
 
 if TYPE_CHECKING:
     import asyncio
     import random
     from collections.abc import Callable, Coroutine
 
-    from actors.runtime.frames import Route
-    from actors.runtime.system import Life, System
+    from actors.runtime.frames import MessageRoute
+    from actors.runtime.system import Incarnation, System
 
 
 # --- messages of the runtime ---
@@ -152,7 +152,7 @@ class Ref:
         self.address = address
         self._system = system
         self._owner = owner
-        self._routes: dict[type, Route] = {}
+        self._routes: dict[type, MessageRoute] = {}
 
     def __repr__(self) -> str:
         return f"Ref({self.label})"
@@ -170,7 +170,7 @@ class Ref:
         route = self._routes.get(type(msg)) or self._make_route(msg)
         if self.address is None:
             return self._system.post(self.actor, route, encode_body(msg))
-        letter = Letter(self.actor, route.head.kind, encode_body(msg), self._owner)
+        letter = OutgoingMessage(self.actor, route.head.kind, encode_body(msg), self._owner)
         return self._system.send(self.address, letter, urgent=route.urgent)
 
     async def ask(self, msg: object, *, timeout_s: float) -> Any:
@@ -196,7 +196,7 @@ class Ref:
         kind = route.head.kind
         body = encode_body(msg)
         if self.address is not None:
-            letter = Letter(self.actor, kind, body, self._owner, number)
+            letter = OutgoingMessage(self.actor, kind, body, self._owner, number)
             if not self._system.send(self.address, letter, urgent=route.urgent):
                 raise MailboxFull(f"no link can carry {kind} to {self.label}")
         elif not self._system.post(self.actor, route, body, number):
@@ -211,7 +211,7 @@ class Ref:
         if not future.done():
             future.set_exception(Timeout(f"{self.label} did not answer {kind_of(msg)} within {timeout_s:g} s"))
 
-    def _make_route(self, msg: object) -> Route:
+    def _make_route(self, msg: object) -> MessageRoute:
         route = self._routes[type(msg)] = self._system.route(kind_of(msg), self._owner)
         return route
 
@@ -228,7 +228,7 @@ class Timer:
     RETRY_S = 0.01
     """How soon a single timer that met a full mailbox tries again: its actor may depend on it."""
 
-    def __init__(self, life: Life, number: int, message: object, delay_s: float, period_s: float | None) -> None:
+    def __init__(self, life: Incarnation, number: int, message: object, delay_s: float, period_s: float | None) -> None:
         self._message = message
         self._period_s = period_s
         self._life = life
@@ -365,7 +365,7 @@ class Actor:
 class Context:
     """The runtime, as one incarnation of an actor may use it."""
 
-    def __init__(self, life: Life, rng: random.Random) -> None:
+    def __init__(self, life: Incarnation, rng: random.Random) -> None:
         self._life = life
         self._refs: dict[tuple[str, str | None], Ref] = {}
         self.name: str = life.name

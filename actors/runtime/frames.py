@@ -36,7 +36,7 @@ class FrameHead(Struct, array_like=True, frozen=True, gc=False):
         return Sender(self.server, self.address, self.actor, ask, self.routing_id)
 
 
-class Route(Struct, frozen=True, gc=False):
+class MessageRoute(Struct, frozen=True, gc=False):
     """How messages with the same head travel."""
 
     head: FrameHead
@@ -53,13 +53,15 @@ class Route(Struct, frozen=True, gc=False):
         return _PREFIX.pack(ask, len(self.packed)) + self.packed
 
 
-def route_of(head: FrameHead) -> Route:
+def route_of(head: FrameHead) -> MessageRoute:
     """The route of messages with this head.  Only an actor of this server can be owed one."""
     kind = head.kind
     is_local = not head.address and head.routing_id is None
     packed = msgspec.msgpack.encode(head)
     told = _PREFIX.pack(0, len(packed)) + packed
-    return Route(head, packed, told, is_urgent(kind), is_local and is_owed(kind), not (is_local and is_lazy(kind)))
+    return MessageRoute(
+        head, packed, told, is_urgent(kind), is_local and is_owed(kind), not (is_local and is_lazy(kind))
+    )
 
 
 read_head: Final = msgspec.msgpack.Decoder(FrameHead).decode

@@ -20,7 +20,7 @@ Job = Generator[Callable[[], object], None, None]
 _POLL_S: Final = 0.002
 
 
-class Worker(Protocol):
+class WorkerThread(Protocol):
     """A thread that runs one call at a time. It may outlive an incarnation of the actor."""
 
     @property
@@ -31,10 +31,10 @@ class Worker(Protocol):
         """Begin a call; `done` gets what it has raised, or None."""
 
 
-class Jobs:
+class BlockingJobs:
     """The jobs of one incarnation. An exception that leaves one is a crash, and those behind it are never begun."""
 
-    def __init__(self, context: Context, worker: Worker) -> None:
+    def __init__(self, context: Context, worker: WorkerThread) -> None:
         self._context = context
         self._worker = worker
         self._jobs: deque[Job] = deque()

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from actors.runtime.actor import Actor, Context
-    from actors.runtime.system import Cell, System
+    from actors.runtime.system import ActorCell, System
 
 log = logger("quorate.supervisor")
 
@@ -68,7 +68,7 @@ class RestartLimits:
     """Longer than `period_s`, so that a child that crashes just below the intensity gets the longest delay."""
 
 
-class Restart(Struct, frozen=True):
+class RestartChildren(Struct, frozen=True):
     """Stop `children`, the last one first, wait, and start them in order."""
 
     children: tuple[str, ...]
@@ -83,7 +83,7 @@ class Escalate(Struct, frozen=True):
     reason: str
 
 
-Decision = Restart | Escalate
+Decision = RestartChildren | Escalate
 
 
 class _CrashStreak(Struct):
@@ -121,11 +121,11 @@ class RestartPolicy:
             return Escalate(
                 f"{len(self._crashes)} crashes within {self.limits.period_s:g} s, most recently in {child}: {error}"
             )
-        return Restart(self.affected(child), self._delay_s(self._streaks[child], now), len(self._crashes))
+        return RestartChildren(self.affected(child), self._delay_s(self._streaks[child], now), len(self._crashes))
 
-    def killed(self, child: str) -> Restart:
+    def killed(self, child: str) -> RestartChildren:
         """Decide after the end of an incarnation that did not crash."""
-        return Restart(self.affected(child), 0.0, len(self._crashes))
+        return RestartChildren(self.affected(child), 0.0, len(self._crashes))
 
     def _delay_s(self, streak: _CrashStreak, now: float) -> float:
         if now - streak.last_crash > self.limits.calm_s:
@@ -178,7 +178,7 @@ class Supervisor:
         }
         self._policy = RestartPolicy(strategy, list(self._specs), limits or RestartLimits(), system.rng)
         self._on_escalate = on_escalate
-        self._crashes: deque[tuple[Cell, BaseException]] = deque()
+        self._crashes: deque[tuple[ActorCell, BaseException]] = deque()
         """Crashes that have not been dealt with."""
         self._wanted: set[str] = set()
         """Children that `start` was called for.  No others are started after a crash."""
@@ -189,7 +189,7 @@ class Supervisor:
         self._crashed = asyncio.Event()
         self._work: asyncio.Task[None] | None = None
         """Starts children and deals with crashes, while there is anything to do."""
-        self._starting: Cell | None = None
+        self._starting: ActorCell | None = None
         self._stopping = False
         self._why_stopped = f"supervisor {name} was stopped"
         system.add_supervisor(self)
@@ -236,7 +236,7 @@ class Supervisor:
         ]
         return {"name": self.name, "strategy": str(self._policy.strategy), "children": children}
 
-    def _on_crash(self, cell: Cell, error: BaseException) -> None:
+    def _on_crash(self, cell: ActorCell, error: BaseException) -> None:
         self._crashes.append((cell, error))
         self._crashed.set()
         if self._starting is not None and self._starting.name in self._policy.affected(cell.name):
@@ -289,7 +289,7 @@ class Supervisor:
             self._starting = None
         self._down.discard(name)
 
-    async def _take_down(self, cell: Cell, error: BaseException) -> None:
+    async def _take_down(self, cell: ActorCell, error: BaseException) -> None:
         """Stop a crashed child and those that are restarted with it, and set the back-off."""
         if cell.state is not ActorState.CRASHED:
             # It was stopped with another child since.
@@ -304,7 +304,7 @@ class Supervisor:
         self._down.update(self._wanted.intersection(decision.children))
         self._not_before = max(self._not_before, self._system.clock() + decision.delay_s)
 
-    def _decide(self, cell: Cell, error: BaseException) -> Decision:
+    def _decide(self, cell: ActorCell, error: BaseException) -> Decision:
         if isinstance(error, OperatorKill):
             log.warning("actor %s was killed by an operator", cell.label)
             return self._policy.killed(cell.name)

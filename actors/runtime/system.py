@@ -1,7 +1,7 @@
 """The actor system keeps track of one server's actors, delivers their messages and gives them their turns.
 
-`System` delivers a message to a local mailbox, or passes it to the links. Each actor has a `Cell`, which survives
-restarts. Each incarnation has a `Life`, whose resources are released when that incarnation ends. The `Scheduler` runs
+`System` delivers a message to a local mailbox, or passes it to the links. Each actor has a `ActorCell`, which survives
+restarts. Each run of the actor is an `Incarnation`, whose resources are released when it ends. The `TurnScheduler` runs
 the actors that have messages. Everything runs on one event loop, which must be running when you create the system.
 """
 
@@ -35,7 +35,7 @@ from actors.runtime.actor import (
     Timer,
     TimerDue,
 )
-from actors.runtime.frames import PREFIX_BYTES, FrameHead, Route, origin_of, read_head, read_prefix, route_of
+from actors.runtime.frames import PREFIX_BYTES, FrameHead, MessageRoute, origin_of, read_head, read_prefix, route_of
 from actors.runtime.stalls import HandlerWatch, LoopLag
 from transport.links.sockets import IO_THREADS
 from transport.mailbox import Mailbox
@@ -47,9 +47,9 @@ from transport.wire import (
     NO_ACTOR,
     PROTOCOL_VERSION,
     ErrorReply,
+    FrameOrigin,
     Header,
-    Letter,
-    Origin,
+    OutgoingMessage,
     WireError,
     decode_body,
     decoder_of,
@@ -193,7 +193,7 @@ class Inbox:
         return self.mailbox.stats() | {"depth": len(self)}
 
 
-class Life:
+class Incarnation:
     """One incarnation of an actor: the instance, its timers and tasks, and the asks that it has not answered.
 
     `on_crash(error)` is called when a spawned task fails.
@@ -324,7 +324,7 @@ class _Delivery(NamedTuple):
     frame: bytes
 
 
-class Cell:
+class ActorCell:
     """The place of one actor in the system: its state, its mail, and its present incarnation.
 
     A message whose handler crashed goes to the next incarnation, before all others; after a second crash it is poison
@@ -341,7 +341,7 @@ class Cell:
         factory: Callable[[Context], Actor],
         *,
         supervisor: str,
-        on_crash: Callable[[Cell, BaseException], None],
+        on_crash: Callable[[ActorCell, BaseException], None],
     ) -> None:
         self.name = name
         self.supervisor = supervisor
@@ -365,7 +365,7 @@ class Cell:
         self._coroutines_max = system.limits.coroutines_per_actor
         self._factory = factory
         self._on_crash = on_crash
-        self._life: Life | None = None
+        self._life: Incarnation | None = None
         self._heads: dict[bytes, _Known] = {}
         self._ending: asyncio.Task[None] | None = None
 
@@ -396,7 +396,7 @@ class Cell:
         self._move(ActorEvent.START)
         self.incarnation += 1
         self.is_being_killed = False
-        life = self._life = Life(self._system, self.name, self.incarnation, self.crash)
+        life = self._life = Incarnation(self._system, self.name, self.incarnation, self.crash)
         try:
             starting = life.run(life.build(self._factory).on_start())
             await asyncio.wait({starting}, timeout=timeout_s)
@@ -428,7 +428,7 @@ class Cell:
         if self._ending is not None:
             await asyncio.shield(self._ending)
 
-    async def _end(self, life: Life, timeout_s: float, *, server_stops: bool) -> None:
+    async def _end(self, life: Incarnation, timeout_s: float, *, server_stops: bool) -> None:
         if life.actor is not None:
             await self._run_on_stop(life, life.actor, timeout_s)
         if self.state is ActorState.STOPPING:
@@ -465,7 +465,7 @@ class Cell:
         if running:
             self._on_crash(self, error)
 
-    async def _run_on_stop(self, life: Life, actor: Actor, timeout_s: float) -> None:
+    async def _run_on_stop(self, life: Incarnation, actor: Actor, timeout_s: float) -> None:
         stopping = self._system.loop.create_task(actor.on_stop(), name=f"{life.label} on_stop")
         await asyncio.wait({stopping}, timeout=timeout_s)
         if not stopping.done():
@@ -474,7 +474,7 @@ class Cell:
         elif not stopping.cancelled() and (error := stopping.exception()):
             log.warning("%s failed while stopping: %s", life.label, describe_error(error), exc_info=error)
 
-    def _tell_watchers(self, life: Life, reason: str) -> None:
+    def _tell_watchers(self, life: Incarnation, reason: str) -> None:
         for watcher in self.watchers:
             self._system.tell_died(watcher, self.name, life.incarnation, reason)
 
@@ -522,7 +522,7 @@ class Cell:
             self._system.scheduler.add(self)
         return now
 
-    def _handle(self, life: Life, frame: bytes, began: float) -> float:
+    def _handle(self, life: Incarnation, frame: bytes, began: float) -> float:
         """Handle one frame, and return the time at which its handler finished. `began` is the present time."""
         ask, size = read_prefix(frame)
         body_at = PREFIX_BYTES + size
@@ -568,7 +568,7 @@ class Cell:
         known = self._heads[packed] = head.kind, head.sender(0), decoder_of(head.kind)
         return known
 
-    def _take_result(self, life: Life, result: object, delivery: _Delivery) -> None:
+    def _take_result(self, life: Incarnation, result: object, delivery: _Delivery) -> None:
         if not isinstance(result, CoroutineType):
             life.reply(delivery.sender, result)
             return
@@ -576,10 +576,10 @@ class Cell:
         life.coroutines += 1
         task.add_done_callback(partial(self._coroutine_done, life, delivery))
 
-    def _coroutine_done(self, life: Life, delivery: _Delivery, task: asyncio.Task[Any]) -> None:
+    def _coroutine_done(self, life: Incarnation, delivery: _Delivery, task: asyncio.Task[Any]) -> None:
         life.coroutines -= 1
         if life.ended:
-            # An ask has been answered by `Life.end`.
+            # An ask has been answered by `Incarnation.end`.
             cut_short = task.cancelled() or task.exception() is not None
             if cut_short and not delivery.sender.ask:
                 self._bury(delivery, "the actor ended while it handled this")
@@ -611,13 +611,13 @@ class Cell:
     def _bury(self, delivery: _Delivery, reason: str, detail: str = "") -> None:
         self._system.bury(delivery.kind, delivery.sender, reason, to=self.name, detail=detail)
 
-    def _refuse_unhandled(self, life: Life, kind: str, sender: Sender) -> None:
+    def _refuse_unhandled(self, life: Incarnation, kind: str, sender: Sender) -> None:
         self._system.bury(kind, sender, "the actor has no handler for it", to=self.name)
         if sender.ask:
             life.reply(sender, ErrorReply("NoHandler", f"{self.name} has no handler for {kind}"))
 
 
-class Scheduler:
+class TurnScheduler:
     """Gives the actors with mail their turns, round-robin.
 
     A message costs no task and no trip through epoll: one callback of the event loop serves the queue until it is empty
@@ -631,12 +631,12 @@ class Scheduler:
         self._loop = loop
         self._clock = clock
         self._limits = limits
-        self._queue: deque[Cell] = deque()
+        self._queue: deque[ActorCell] = deque()
         self._next_run: asyncio.Handle | None = None
         """What the event loop will call."""
         self._closed = False
 
-    def add(self, cell: Cell) -> None:
+    def add(self, cell: ActorCell) -> None:
         """Queue a running actor that has mail."""
         if cell.queued:
             return
@@ -747,10 +747,10 @@ class InjectedFault(Exception):  # noqa: N818 - made on purpose
 class RemoteSender(Protocol):
     """The links, as the system uses them: they send to other servers and to clients."""
 
-    def send(self, address: str, letter: Letter, *, urgent: bool) -> bool:
+    def send(self, address: str, letter: OutgoingMessage, *, urgent: bool) -> bool:
         """Send a letter to an actor of another server; False when it is certain that it will not arrive."""
 
-    def reply(self, routing_id: bytes, letter: Letter) -> bool:
+    def reply(self, routing_id: bytes, letter: OutgoingMessage) -> bool:
         """Send a letter to a client; False when it is certain that it will not arrive."""
 
     def is_full(self, routing_id: bytes, key_file: str = "") -> bool:
@@ -784,7 +784,7 @@ class System:
         self.rng = rng
         self.zmq_context: zmq.SyncContext = zmq.Context(IO_THREADS)
         self.asks = Asks(self.loop, first=1 + rng.getrandbits(48), limit=self.limits.open_asks)
-        self.scheduler = Scheduler(self.loop, clock, self.limits)
+        self.scheduler = TurnScheduler(self.loop, clock, self.limits)
         self.handler_watch = HandlerWatch(clock, slow_s=self.limits.slow_handler_s, period_s=self.limits.watch_period_s)
         self.handler_watch.start()
         self.loop_lag = LoopLag(self.loop, period_s=self.limits.lag_period_s)
@@ -792,10 +792,10 @@ class System:
         self._server_id = server_id
         self._address = address
         self._wall_clock = wall_clock
-        self._cells: dict[str, Cell] = {}
+        self._cells: dict[str, ActorCell] = {}
         self._supervisors: list[Supervisor] = []
         self._links: RemoteSender | None = None
-        self._routes: dict[FrameHead, Route] = {}
+        self._routes: dict[FrameHead, MessageRoute] = {}
         self._dead_letters = DeadLetters(self.limits.dead_letters)
 
     # --- actors and links ---
@@ -806,12 +806,12 @@ class System:
         factory: Callable[[Context], Actor],
         *,
         supervisor: str,
-        on_crash: Callable[[Cell, BaseException], None],
-    ) -> Cell:
+        on_crash: Callable[[ActorCell, BaseException], None],
+    ) -> ActorCell:
         """Add an actor, not started yet; its mail is kept from now on.  Raises ValueError when the name is taken."""
         if name in self._cells:
             raise ValueError(f"there are two actors {name}")
-        cell = self._cells[name] = Cell(self, name, factory, supervisor=supervisor, on_crash=on_crash)
+        cell = self._cells[name] = ActorCell(self, name, factory, supervisor=supervisor, on_crash=on_crash)
         return cell
 
     def add_supervisor(self, supervisor: Supervisor) -> None:
@@ -838,18 +838,18 @@ class System:
         """The actor of that name here, or on the server at `address`.  `owner`: the actor that sends through it."""
         return Ref(self, actor, None if address in (None, "", self._address()) else address, owner)
 
-    def route(self, kind: str, actor: str) -> Route:
+    def route(self, kind: str, actor: str) -> MessageRoute:
         """How messages of this kind come to actors of this server from another one."""
         head = FrameHead(kind, self._server_id(), actor=actor)
         return self._routes.get(head) or self._make_route(head)
 
-    def _make_route(self, head: FrameHead) -> Route:
+    def _make_route(self, head: FrameHead) -> MessageRoute:
         if len(self._routes) >= self.limits.known_heads:
             self._routes.clear()
         route = self._routes[head] = route_of(head)
         return route
 
-    def post(self, name: str, route: Route, body: bytes, ask: int = 0) -> bool:
+    def post(self, name: str, route: MessageRoute, body: bytes, ask: int = 0) -> bool:
         """Put a message into an actor's mailbox.  False, and a dead letter, when it is refused."""
         cell = self._cells.get(name)
         if cell is not None and cell.accepts:
@@ -877,7 +877,7 @@ class System:
             self.scheduler.run()
         return taken
 
-    def send(self, address: str, letter: Letter, *, urgent: bool) -> bool:
+    def send(self, address: str, letter: OutgoingMessage, *, urgent: bool) -> bool:
         """Send to an actor of another server.  False, and a dead letter, when it will certainly not arrive."""
         if self._links is not None and self._links.send(address, letter, urgent=urgent):
             return True
@@ -893,9 +893,11 @@ class System:
         elif self._links is None:
             answered = False
         elif sender.routing_id is not None:
-            answered = self._links.reply(sender.routing_id, Letter("", kind, encode_body(msg), ask=-sender.ask))
+            answered = self._links.reply(
+                sender.routing_id, OutgoingMessage("", kind, encode_body(msg), ask=-sender.ask)
+            )
         else:
-            letter = Letter(sender.actor, kind, encode_body(msg), actor, -sender.ask)
+            letter = OutgoingMessage(sender.actor, kind, encode_body(msg), actor, -sender.ask)
             answered = self._links.send(sender.address, letter, urgent=is_urgent(kind))
         if not answered:
             # Clients go when they like, also those of this server's HTTP: one that watches always has a question open.
@@ -916,7 +918,7 @@ class System:
 
     # --- receiving from links ---
 
-    def deliver(self, header: Header, origin: Origin, body: bytes, routing_id: bytes | None) -> bool:
+    def deliver(self, header: Header, origin: FrameOrigin, body: bytes, routing_id: bytes | None) -> bool:
         """Put a frame from a link into a mailbox, or hand it to the ask that it answers.
 
         routing_id: the client that sent it, None for a server.  False when the frame was refused without an answer.
@@ -980,7 +982,7 @@ class System:
         self.loop.call_later(self.limits.kill_delay_s, self._carry_out_kill, cell, incarnation)
         return f"killed {cell.label}; its supervisor starts {name}@{incarnation + 1}"
 
-    def _carry_out_kill(self, cell: Cell, incarnation: int) -> None:
+    def _carry_out_kill(self, cell: ActorCell, incarnation: int) -> None:
         if cell.incarnation == incarnation:
             cell.crash(OperatorKill("killed by an operator"))
 
@@ -1001,7 +1003,7 @@ class System:
         if self.serves(watcher):
             self.ref(watcher, owner=name).tell(Died(name, incarnation, reason))
 
-    def _running_cell(self, name: str) -> Cell:
+    def _running_cell(self, name: str) -> ActorCell:
         cell = self._cells.get(name)
         if cell is None:
             raise ValueError(f"there is no actor {name}; the actors are {', '.join(sorted(self._cells))}")

@@ -13,7 +13,7 @@ from logging import INFO
 from shlex import quote
 
 from actors.config import CONSOLE_PORTS, HISTORY_SIZE_DEFAULT, HTTP_PORT_OFFSET, NodeConfig
-from actors.exposure import Access, is_closed, port_access, unprotected
+from actors.exposure import PortAccess, is_closed, port_access, unprotected
 from actors.gateway.operations.log_tap import json_line
 from actors.identity import Identity
 from actors.server.node import EXIT_OK, Node, StoppedEarlyError
@@ -21,7 +21,7 @@ from actors.server.systemd import Systemd
 from transport.address import PORT_MAX, Address, format_address, parse_address
 from transport.links.port import why_not_free
 from transport.system.open_files import raise_open_files
-from transport.telemetry.audit import ANONYMOUS, OK, Change
+from transport.telemetry.audit import ANONYMOUS, OK, AuditedChange
 from transport.telemetry.logs import logger
 from transport.util.program_name import PROGRAM
 
@@ -56,7 +56,7 @@ def banner(config: NodeConfig, identity: Identity, remembered: Collection[str] =
         # A server of a local cluster, to which `cluster up` adds others.
         return "\n".join(lines)
     lines += [f"open      {line}" for line in unprotected(config)]
-    if port_access(config) is Access.OWN_USER:
+    if port_access(config) is PortAccess.OWN_USER:
         lines.append("private   to this user and root; other users need a key or a token")
     if is_closed(config):
         page = f"{PROGRAM} page --address {identity.address} --key {quote(str(config.key_file))}"
@@ -232,7 +232,7 @@ class ServerProcess(ABC):
 
 def audit_stop(cause: str) -> None:
     """Write the audit line of a stop that a signal has asked for."""
-    Change("stop", ANONYMOUS, "signal", details={"name": cause}).log(OK)
+    AuditedChange("stop", ANONYMOUS, "signal", details={"name": cause}).log(OK)
 
 
 # --- the process of `start` ---

@@ -14,7 +14,7 @@ import click
 from commands.common.printing import say
 from quorate.settings.environment import KeySetting, environment
 from quorate.settings.option_types import FILE
-from storage.backup.encrypted_target import EncryptedTarget, Keys
+from storage.backup.encrypted_target import BackupKeyring, EncryptedTarget
 from storage.backup.encryption import (
     HEAD_BYTES,
     BackupKey,
@@ -66,7 +66,7 @@ def with_key(target: Target, key: BackupKey | None, *, takes_plain: bool = True)
         if plain[0] is place:
             _warn_of_plain(place)
 
-    return EncryptedTarget(target, Keys(key), on_plain)
+    return EncryptedTarget(target, BackupKeyring(key), on_plain)
 
 
 def decrypted(file: BinaryIO, shown: str, key: BackupKey | None, home: Target | None = None) -> BinaryIO:

@@ -20,7 +20,7 @@ from commands.backups.key import backup_key_file
 from commands.common.printing import say
 from commands.common.remote import Remote
 from storage.backup.chain import moment_text
-from storage.backup.staging import Abort, Begin, Build, Commit, Step, UploadPart
+from storage.backup.staging import AbortUpload, BeginUpload, BuildUpload, CommitUpload, Step, UploadPart
 from transport.address import parse_addresses
 from transport.client.errors import (
     ClientError,
@@ -107,7 +107,7 @@ class ClusterConnection:
         self._client = self.server.client()
 
     @contextmanager
-    def uploading(self, begin: Begin, **details: object) -> Iterator[None]:
+    def uploading(self, begin: BeginUpload, **details: object) -> Iterator[None]:
         """Begin an upload, and give it up if the block fails.  The details are for the audit."""
         self._send(begin)
         self.server.audit("restore", "begun", **details)
@@ -115,12 +115,12 @@ class ClusterConnection:
             yield
         except BaseException:
             with suppress(ClientError):
-                self.server.ask(RESTORE_STEP, Abort(begin.upload))
+                self.server.ask(RESTORE_STEP, AbortUpload(begin.upload))
             self.server.audit("restore", "failed", **details)
             raise
         self.server.audit("restore", "done", **details)
 
-    def send_parts(self, begin: Begin, parts: Iterator[bytes]) -> None:
+    def send_parts(self, begin: BeginUpload, parts: Iterator[bytes]) -> None:
         """Send the parts in order.  A thread makes the next one while the servers work."""
         number = size = 0
         with closing(ProgressLine("sent")) as progress, ThreadPoolExecutor(1) as thread:
@@ -131,24 +131,24 @@ class ClusterConnection:
                 number, size = number + 1, size + len(data)
                 progress.show(0, size)
 
-    def build_indexes(self, begin: Begin) -> None:
+    def build_indexes(self, begin: BeginUpload) -> None:
         """Have the servers build the indexes of a whole upload."""
         sent, steps, has_said = 0, 1, False
         while sent < steps:  # The servers may find more indexes as they go.
-            sent, steps = sent + 1, self._stage(Build(begin.upload))
+            sent, steps = sent + 1, self._stage(BuildUpload(begin.upload))
             if steps > _SILENT_STEPS_MAX and not has_said:
                 say("building the indexes", err=True)
                 has_said = True
 
-    def keep_upload(self, begin: Begin) -> None:
+    def keep_upload(self, begin: BeginUpload) -> None:
         """Send a spare build step, so that the servers do not drop a whole upload as abandoned."""
-        self._stage(Build(begin.upload))
+        self._stage(BuildUpload(begin.upload))
 
-    def commit(self, begin: Begin, *, replace: bool) -> Any:
+    def commit(self, begin: BeginUpload, *, replace: bool) -> Any:
         """Make the upload the state; returns the servers' answer."""
         try:
             with self.shipping_around(is_atomic=True):
-                return self._send(Commit(begin.upload, replace), LOAD_S)
+                return self._send(CommitUpload(begin.upload, replace), LOAD_S)
         except Refused:
             raise
         except ClientError as error:
@@ -228,7 +228,7 @@ class ClusterConnection:
                 return saved
             time.sleep(0.2)
 
-    def _stage(self, step: UploadPart | Build) -> Any:
+    def _stage(self, step: UploadPart | BuildUpload) -> Any:
         try:
             return self._send(step)
         except OutcomeUnknown:

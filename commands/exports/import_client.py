@@ -13,10 +13,10 @@ from quorate.errors import Compacted
 from quorate.replicated.calls.links import decoded
 from storage.kv.messages.commit_protocol import (
     RANGES_MAX,
+    CommitConflict,
     Fetched,
     IndexFetch,
     Range,
-    Retry,
     Rows,
     TimedCommit,
 )
@@ -90,11 +90,11 @@ class ImportClient:
             yield from (row for _, (rows, _) in pages for row in rows)
             ranges = [(rows[-1][0] + "\0", end) for (_, end), (rows, has_more) in pages if has_more]
 
-    def commit(self, commit: TimedCommit) -> Retry | None:
+    def commit(self, commit: TimedCommit) -> CommitConflict | None:
         """Returns None if it is made."""
         result = self._client.propose(ForStore(encode(commit)))
-        answer = decoded(result, Changed | Retry)
-        if isinstance(answer, Retry):
+        answer = decoded(result, Changed | CommitConflict)
+        if isinstance(answer, CommitConflict):
             return answer
         self.revision = answer.revision
         return None

@@ -23,8 +23,8 @@ from commands.restore.keys import HAS_KEYS, check_cluster, holds_only_locks, new
 from quorate.errors import Conflict, StoreFull
 from quorate.replicated.calls.links import decoded
 from storage.backup.file_format import BackupError, BackupReader, Head
-from storage.backup.upload import Survey
-from storage.kv.messages.commit_protocol import Retry, TimedCommit
+from storage.backup.upload import BackupSummary
+from storage.kv.messages.commit_protocol import CommitConflict, TimedCommit
 from storage.kv.messages.etcd_protocol import (
     DeadlinesRequest,
     DeadlinesResponse,
@@ -41,7 +41,7 @@ from storage.kv.messages.layout import (
     is_block,
     is_counter,
     is_locator,
-    is_unique_mark,
+    is_unique_flag,
     is_unique_pause,
     key_path_of,
 )
@@ -75,7 +75,9 @@ class _PutBatch(Protocol):
     def __call__(self, batch: list[_RestoredRow], *, force: bool) -> Coroutine[Any, Any, None]: ...
 
 
-def restore_batches(remote: Remote, file: BinaryIO, survey: Survey, *, force: bool, replace: bool, owner: str) -> int:
+def restore_batches(
+    remote: Remote, file: BinaryIO, survey: BackupSummary, *, force: bool, replace: bool, owner: str
+) -> int:
     """Write the keys of a backup that was checked; returns how many keys were deleted."""
     cluster_id = survey.head.cluster_id
     try:
@@ -98,7 +100,9 @@ def _copy_of_store(remote: Remote, cluster_id: str, owner: str, *, force: bool) 
         yield copy
 
 
-async def _restore(remote: Remote, wanted: BinaryIO, survey: Survey, present: BinaryIO | None, *, force: bool) -> int:
+async def _restore(
+    remote: Remote, wanted: BinaryIO, survey: BackupSummary, present: BinaryIO | None, *, force: bool
+) -> int:
     """Returns how many keys were deleted."""
     async with remote.cluster_client() as client, AsyncExitStack() as stack:
         details = {"revision": _reader(wanted).head.revision, "force": force, "replace": present is not None}
@@ -177,7 +181,7 @@ async def _raise_revision(client: Client, head: Head) -> None:
 async def _replace(
     client: Client,
     put: _PutBatch,
-    survey: Survey,
+    survey: BackupSummary,
     wanted: BinaryIO,
     present: BinaryIO,
     leased: defaultdict[int, list[_RestoredRow]],
@@ -215,7 +219,7 @@ def _is_counter_ahead(now: _RestoredRow | None, then: _RestoredRow) -> bool:
 
 
 async def _write(
-    survey: Survey,
+    survey: BackupSummary,
     read: Callable[[], Iterator[_RestoredRow]],
     put: Callable[[list[_RestoredRow]], Coroutine[Any, Any, None]],
 ) -> None:
@@ -259,13 +263,13 @@ def _permanent(file: BinaryIO, leased: defaultdict[int, list[_RestoredRow]] | No
 
 
 def _to_restore(
-    file: BinaryIO, survey: Survey, leased: defaultdict[int, list[_RestoredRow]] | None = None
+    file: BinaryIO, survey: BackupSummary, leased: defaultdict[int, list[_RestoredRow]] | None = None
 ) -> Iterator[_RestoredRow]:
     """The marks of unique indexes are left out, because they come last."""
     for row in _permanent(file, leased):
         if (key := key_bytes(row.key)) in survey.jumps:
             yield row._replace(value=value_of(survey.jumps[key]))
-        elif not (is_block(key) or is_unique_mark(row.key)):
+        elif not (is_block(key) or is_unique_flag(row.key)):
             yield row
 
 
@@ -371,7 +375,7 @@ async def _grant(client: Client, ttl_ms: int) -> int:
     return await client.kv.grant(min(ttl_ms, TTL_MAX_MS) / 1000)
 
 
-async def _way_to_put(client: Client, survey: Survey) -> _PutBatch:
+async def _way_to_put(client: Client, survey: BackupSummary) -> _PutBatch:
     """`_put`, or `_commit` if deadlines have to be set or ended."""
     if not survey.has_deadlines:
         try:
@@ -397,7 +401,7 @@ async def _deadlines(client: Client) -> DeadlinesResponse:
 
 async def _commit(client: Client, wall_ms: Callable[[], int], batch: list[_RestoredRow], *, force: bool) -> None:
     """As `_put`, and each key gets what is left of its time.  One whose time is over is absent afterwards."""
-    while isinstance(answer := await _try_commit(client, wall_ms, batch, force=force), Retry):
+    while isinstance(answer := await _try_commit(client, wall_ms, batch, force=force), CommitConflict):
         if not answer.is_blocked:
             raise _written_meanwhile(batch)
         await asyncio.sleep(_DELETE_POLL_S)  # Only a large delete blocks a commit that has no ticket.
@@ -413,7 +417,7 @@ async def _try_commit(client: Client, wall_ms: Callable[[], int], batch: list[_R
             commit.writes[key] = None
         else:
             commit.writes[key], commit.expiries[key] = value, deadline and min(max(left_ms, 1), EXPIRY_MAX_MS)
-    return decoded(await client.propose(ForStore(encode(commit))), Changed | Retry)
+    return decoded(await client.propose(ForStore(encode(commit))), Changed | CommitConflict)
 
 
 async def _put(client: Client, batch: list[_RestoredRow], *, force: bool) -> None:

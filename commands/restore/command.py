@@ -29,7 +29,7 @@ from storage.backup.encryption import BackupKey
 from storage.backup.file_format import BackupError, BackupReader, Head
 from storage.backup.folder_target import FolderTarget
 from storage.backup.location import Bucket
-from storage.backup.upload import Survey
+from storage.backup.upload import BackupSummary
 from transport.util.text import counted
 
 
@@ -122,7 +122,7 @@ def restore(
                 remote.show(report_of(file, checked), lambda done: f"restored {summary(done)}", err=file == STDIO)
                 return
             # Even a final backup may lack writes, because its servers can have started again.
-            survey = Survey(checked, lacks_writes=not _is_own(checked.head, remote))
+            survey = BackupSummary(checked, lacks_writes=not _is_own(checked.head, remote))
             deleted = restore_keys(remote, wanted, survey, force=force, replace=replace, owner=owner)
             if deleted is None:
                 if survey.mixed_instance:  # Only an atomic restore lets the servers complete it.

@@ -25,7 +25,7 @@ from quorate.replicated.schema.registry import Registry, SchemaVersion, parts_of
 from quorate.replicated.transactions.transaction import prefix_end
 from quorate.results import exception_of, result_of
 from storage.backup.file_format import BackupError
-from storage.kv.messages.commit_protocol import Fetch, Fetched, Retry
+from storage.kv.messages.commit_protocol import CommitConflict, Fetch, Fetched
 from storage.kv.messages.key_counters import after_gap
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.layout import (
@@ -34,7 +34,7 @@ from storage.kv.messages.layout import (
     KEY_COUNTERS,
     QUEUES,
     RESERVATIONS_KEY,
-    UNIQUE_MARK,
+    UNIQUE_FLAG,
     is_counter,
     key_path_of,
     rule_key,
@@ -121,7 +121,7 @@ def _returning_indexes(
     present = {(index.table, parts_of(index.definition)) for index in now}
     for key, (table, definition, _) in then.items():
         parts = parts_of(definition)
-        for stored, is_unique in (key, False), (key + UNIQUE_MARK, True):
+        for stored, is_unique in (key, False), (key + UNIQUE_FLAG, True):
             is_declared = any(release.has_index(table, parts, is_unique=is_unique) for release in releases)
             if (table, parts) not in present and (is_declared or not releases):
                 yield stored
@@ -261,11 +261,11 @@ class _InstanceUpload:
                 say_at = float("inf")
             time.sleep(retry.wait_ms / 1000)
 
-    def _send(self, step: str, **fields: Any) -> Retry | None:
+    def _send(self, step: str, **fields: Any) -> CommitConflict | None:
         command = self._command(step, **fields)
         answer = decode_result(self._cluster.ask(lambda client: client.propose(command)))
         if not isinstance(answer, Failed):
-            return answer if isinstance(answer, Retry) else None
+            return answer if isinstance(answer, CommitConflict) else None
         if answer.code == "not_found":
             raise BackupError(
                 "another restore of the instance has taken the place of this one, or it was idle too long"

@@ -16,9 +16,9 @@ from commands.common.remote import Remote
 from quorate.errors import StoreFull
 from quorate.results import result_of
 from storage.backup.file_format import BackupError, BackupReader, Head
-from storage.backup.staging import Begin, Mode, StorePlan
+from storage.backup.staging import BeginUpload, Mode, StorePlan
 from storage.backup.store_draft import PART_KEYS_MAX
-from storage.backup.upload import Survey, next_epoch, upload_of_keys
+from storage.backup.upload import BackupSummary, next_epoch, upload_of_keys
 from storage.kv.messages.commit_protocol import BEING_DELETED, Fetch
 from storage.kv.messages.etcd_protocol import (
     EtcdError,
@@ -46,7 +46,7 @@ _DELETES_POLL_S: Final = 0.5
 
 
 def restore_keys(
-    remote: Remote, file: BinaryIO, survey: Survey, *, force: bool, replace: bool, owner: str = ""
+    remote: Remote, file: BinaryIO, survey: BackupSummary, *, force: bool, replace: bool, owner: str = ""
 ) -> int | None:
     """Returns how many keys were deleted; None, with nothing done, if the cluster or the key file needs batches."""
     with closing(ClusterConnection(remote)) as cluster:
@@ -100,7 +100,7 @@ def restore_keys(
             raise
 
 
-def _wait_for_deletes(cluster: ClusterConnection, begin: Begin) -> None:
+def _wait_for_deletes(cluster: ClusterConnection, begin: BeginUpload) -> None:
     """The servers refuse the commit during a large delete, and a mistaken delete is a usual reason for a restore."""
     if not _is_deleting(cluster):
         return

@@ -20,8 +20,8 @@ from quorate.replicated.schema.diff import Harm, Place, SchemaFinding, compare, 
 from quorate.replicated.schema.registry import Registry, SchemaVersion, parts_of
 from quorate.replicated.schema.row_predicates import RowPredicate, ShapePredicates, any_row
 from quorate.replicated.schema.validators import has_changed
-from storage.kv.messages.index_entries import Definition, IndexPart, definition_in, has_none, tree_of
-from storage.kv.messages.layout import INDEXES, UNIQUE_MARK, KeyPath
+from storage.kv.messages.index_entries import IndexDefinition, IndexPart, definition_in, has_none, tree_of
+from storage.kv.messages.layout import INDEXES, UNIQUE_FLAG, KeyPath
 
 
 class _Risk(NamedTuple):
@@ -190,7 +190,7 @@ class StoredDefinition(NamedTuple):
     """An index of an instance, or the rule of a class."""
 
     table: str
-    definition: Definition
+    definition: IndexDefinition
     is_unique: bool
 
 
@@ -200,7 +200,7 @@ def definitions_in(stored: Mapping[str, bytes], *, are_rules: bool = False) -> d
     for key, value in stored.items():
         table, slash, _ = key.partition(f"/{INDEXES}")[2].partition("/")
         if slash and (definition := definition_in(value)):
-            found[key] = StoredDefinition(table, definition, are_rules or key + UNIQUE_MARK in stored)
+            found[key] = StoredDefinition(table, definition, are_rules or key + UNIQUE_FLAG in stored)
     return found
 
 
@@ -214,9 +214,9 @@ class DuplicateCheck:
         for release in releases:
             for table, indexes in release.indexes.items():
                 for parts in (index.parts for index in indexes if index.unique):
-                    unique.setdefault((table, parts), Definition([IndexPart(*part) for part in parts]))
+                    unique.setdefault((table, parts), IndexDefinition([IndexPart(*part) for part in parts]))
         known = {(index.table, index.definition.digest) for index in then if index.is_unique}
-        self._seen: defaultdict[str, dict[Definition, set[bytes]]] = defaultdict(dict)
+        self._seen: defaultdict[str, dict[IndexDefinition, set[bytes]]] = defaultdict(dict)
         for (table, _), definition in unique.items():
             if (table, definition.digest) not in known:
                 self._seen[table][definition] = set()

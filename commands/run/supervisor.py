@@ -143,7 +143,7 @@ def main(command: list[str]) -> int:
         os.set_inheritable(plan.lock, False)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     below = Descendants()
-    parent, notice = os.getppid(), grace.Notice()
+    parent, notice = os.getppid(), grace.GraceNotice()
     ours, theirs = socket.socketpair()
     supervisor = os.fork()
     if supervisor == 0:
@@ -218,7 +218,7 @@ class ProcessSupervisor:
     """
 
     def __init__(
-        self, plan: SupervisorSettings, command: list[str], front: Channel, parent: int, notice: grace.Notice
+        self, plan: SupervisorSettings, command: list[str], front: Channel, parent: int, notice: grace.GraceNotice
     ) -> None:
         self._plan = plan
         self._command = command

@@ -11,11 +11,11 @@ from pathlib import Path
 from quorate.hosting.folder import ACCEPTED, Folder
 from storage.disk.keyring_file import read_keyring
 from storage.errors import StorageError
-from transport.client.held_key import HeldKey
+from transport.client.rotating_key import RotatingKey
 from transport.keys import ClusterKey
 
 
-class HostKey(HeldKey):
+class HostKey(RotatingKey):
     """A key that follows the key file, and the rotations of the server in `data_dir`.  Raises KeyFileError."""
 
     def __init__(self, key_file: Path | None, data_dir: Path) -> None:

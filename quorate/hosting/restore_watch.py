@@ -11,7 +11,7 @@ from contextlib import suppress
 from math import inf
 from typing import Final, Literal
 
-from actors.backups.lease_messages import DryRun, DryRunRequest, LeaseStatusRequest
+from actors.backups.lease_messages import DryRun, DryRunRequest, OwnershipStatusRequest
 from actors.runtime.actor import AskError
 from actors.server.node import Node
 
@@ -43,7 +43,7 @@ class RestoreWatch:
             actor = self._node.system.ref("mark", owner="node")
             if self._ready_at == inf:
                 dry_run = await actor.ask(DryRunRequest(), timeout_s=_ANSWER_S)
-            ownership = await actor.ask(LeaseStatusRequest(), timeout_s=_ANSWER_S)
+            ownership = await actor.ask(OwnershipStatusRequest(), timeout_s=_ANSWER_S)
             if ownership.restored and ownership.had_backup and self._returning_at == -inf:
                 self._returning_at = time.monotonic()  # The restore has ended before the application's first failure.
         now = time.monotonic()

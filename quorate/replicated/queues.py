@@ -19,7 +19,7 @@ from quorate.replicated.tables.rows import Rows
 from quorate.replicated.transactions.prefetch import RowOrigin
 from quorate.replicated.transactions.transaction import prefix_end
 from storage.kv.messages.job_keys import TAG_START, locator_key, locator_key_of, tag_for, tag_in
-from storage.kv.state.claims import Failure, state_prefix
+from storage.kv.state.claims import DeadLetterReason, state_prefix
 from transport.telemetry.logs import with_log_text
 
 if TYPE_CHECKING:
@@ -185,7 +185,7 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
             item_id = key[len(prefix) :]
             while why_key < errors + item_id:
                 why_key, why = next(whys, (prefix_end(errors), b""))
-            failure = Failure.of(why if why_key == errors + item_id else None)
+            failure = DeadLetterReason.of(why if why_key == errors + item_id else None)
             item = None
             with suppress(TypeError):
                 item = self._codec.decode(raw, key)

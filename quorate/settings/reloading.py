@@ -14,7 +14,7 @@ from actors.gateway.operations.log_tap import NUMBERS, ROOT, level_override
 from quorate.settings.server_options import SERVER
 from storage.backup.location import anchored
 from transport.errors import QuorateError
-from transport.telemetry.audit import ANONYMOUS, OK, REFUSED, Change
+from transport.telemetry.audit import ANONYMOUS, OK, REFUSED, AuditedChange
 from transport.telemetry.logs import logger
 
 _log = logger("quorate.node")
@@ -27,9 +27,9 @@ def reload_settings(running: NodeConfig, read: Callable[[], NodeConfig]) -> None
     except (QuorateError, click.UsageError) as error:
         why = error.format_message() if isinstance(error, click.UsageError) else str(error)
         _log.error("cannot reload the settings, so the previous settings remain in effect: %s", why)
-        Change("reload", ANONYMOUS, "signal").log(REFUSED)
+        AuditedChange("reload", ANONYMOUS, "signal").log(REFUSED)
         return
-    Change("reload", ANONYMOUS, "signal", details={"level": config.log_level}).log(OK)
+    AuditedChange("reload", ANONYMOUS, "signal", details={"level": config.log_level}).log(OK)
     level_override(ROOT).set_own(NUMBERS[config.log_level])
     _log.info("reloaded the settings: the log level is %s", config.log_level)
     before, now = _comparable(running), _comparable(config)

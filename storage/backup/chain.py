@@ -21,7 +21,7 @@ from typing import Final
 from storage.backup.catalog import Backup
 from storage.backup.file_format import Head
 from storage.backup.segments import Frame, Part, Uncommitted
-from storage.kv.state.keyspace import Sweep
+from storage.kv.state.keyspace import PendingDelete
 
 NOTHING: Final = Head(0, "", 0.0, "")
 """The state before the first takeover. A log that begins with an empty store needs no base."""
@@ -34,7 +34,7 @@ class Walk:
         self.cluster_id, self.revision = head.cluster_id, head.revision
         self.moment = head.made_at
         """When the store was as it is here."""
-        self.sweeps: list[Sweep] = []
+        self.sweeps: list[PendingDelete] = []
         """The large deletes that are in progress here."""
         self.uncommitted: Uncommitted | None = None
         """The label of the last frame that was taken."""

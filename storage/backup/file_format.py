@@ -155,21 +155,21 @@ class StatePage(msgspec.Struct, frozen=True):
     is_empty: bool = False
 
 
-class End(msgspec.Struct, tag="end", array_like=True, frozen=True):
+class Trailer(msgspec.Struct, tag="end", array_like=True, frozen=True):
     """The end, with the size of everything before it."""
 
     keys: int
     bytes: int
 
 
-Block: TypeAlias = Head | Pairs | TimedPairs | Chunks | End
+Block: TypeAlias = Head | Pairs | TimedPairs | Chunks | Trailer
 B = TypeVar("B")
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode: Decode[Block] = decoder(Block)
 
 
-class Output(Protocol):
+class BackupOutput(Protocol):
     """Where a backup is written to."""
 
     def write(self, data: bytes, /) -> object:
@@ -199,7 +199,7 @@ class BackupWriter:
     compress: for a file that is to be kept. with_digest: for etcd's clients, and only of keys.
     """
 
-    def __init__(self, file: Output, head: Head, *, compress: bool = False, with_digest: bool = False) -> None:
+    def __init__(self, file: BackupOutput, head: Head, *, compress: bool = False, with_digest: bool = False) -> None:
         self.head = head
         self.keys = 0
         self.bytes = 0
@@ -233,7 +233,7 @@ class BackupWriter:
 
     def end(self) -> None:
         """Write the end. The file is not synced yet."""
-        self._block(End(self.keys, self.bytes))
+        self._block(Trailer(self.keys, self.bytes))
         if self._digest:
             self._file.write(self._digest.trailer())
 
@@ -328,7 +328,7 @@ class BackupReader:
             yield block.chunks
 
     def _blocks(self, kind: type[B]) -> Iterator[B]:
-        while not isinstance(block := self._block(), End):
+        while not isinstance(block := self._block(), Trailer):
             if not isinstance(block, kind):
                 raise self._damaged("it has two heads" if isinstance(block, Head) else "it mixes keys and chunks")
             yield block

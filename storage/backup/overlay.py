@@ -22,7 +22,7 @@ from storage.backup.file_format import BackupReader, BackupWriter, Head, Pair
 from storage.backup.segments import Frame
 from storage.kv.messages.keys import ALL_KEYS, all_key_bytes, key_text
 from storage.kv.state.deadlines import LOG_TIME_BASE, as_time_left
-from storage.kv.state.keyspace import Sweep
+from storage.kv.state.keyspace import PendingDelete
 from storage.kv.state.leases import TTL_MIN_MS
 from storage.kv.state.records import (
     IS_TIMED,
@@ -48,7 +48,7 @@ Change: TypeAlias = tuple[bytes, bytes | None, int]
 _decode_run_block: Final = Decoder(list[Change]).decode
 
 
-class Overlay:
+class ChangeOverlay:
     """The frames of one walk (chain.py). spill: an empty file. buffer_bytes: a limit for the first run."""
 
     def __init__(self, spill: BinaryIO, buffer_bytes: float = inf) -> None:
@@ -76,7 +76,7 @@ class Overlay:
             self._write_run()
 
     @property
-    def sweeps(self) -> list[Sweep]:
+    def sweeps(self) -> list[PendingDelete]:
         """The large deletes that have not ended."""
         return [sweep for end in self._ends for sweep in end.sweeps]
 
@@ -120,7 +120,7 @@ class Overlay:
 class Overlaid:
     """A base with the changes, to be read once like a BackupReader. Raises BackupError if the base is damaged."""
 
-    def __init__(self, head: Head, base: BackupReader | None, overlay: Overlay) -> None:
+    def __init__(self, head: Head, base: BackupReader | None, overlay: ChangeOverlay) -> None:
         self.head = head
         self.keys = self.bytes = 0
         """They are right once all pairs are read."""

@@ -22,7 +22,7 @@ from storage.backup.catalog import Backup, recent_backups
 from storage.backup.chain import NOTHING, Walk, bases_until, first_number, last_number, moment_text, tail_number
 from storage.backup.encryption import WrongKeyError
 from storage.backup.file_format import BackupError, BackupReader, Head
-from storage.backup.overlay import Overlaid, Overlay
+from storage.backup.overlay import ChangeOverlay, Overlaid
 from storage.backup.retention import LEVELS
 from storage.backup.segments import FOLDER, LogError, Part, missing, part_name, parts_in, route, segments_in
 from storage.backup.target import SMALL_BYTES_MAX, Stored, Target, TargetError, in_thread
@@ -41,7 +41,7 @@ Scratch: TypeAlias = Callable[[], AbstractContextManager[BinaryIO]]
 """Opens an empty temporary file."""
 
 
-class Stage(Enum):
+class RestoreStage(Enum):
     """The stages of a restore from a target, in their order. This module carries out the first two."""
 
     DOWNLOAD = "downloading the base"
@@ -51,7 +51,7 @@ class Stage(Enum):
     BUILD = "building indexes"
 
 
-OnProgress: TypeAlias = Callable[[Stage, int, int], None]
+OnProgress: TypeAlias = Callable[[RestoreStage, int, int], None]
 """Is told a stage, how much of it is done, and its total. It is also called from other threads."""
 
 
@@ -75,7 +75,7 @@ class BrokenLogError(BackupError):
 
 
 @frozen
-class Found:
+class ReplayedBackup:
     """A state that a cluster once had.
 
     file: a backup of it, which has yet to be checked; None if the target has none. `fetched` gives the base alone.
@@ -108,7 +108,9 @@ class Found:
 
 
 @asynccontextmanager
-async def replayed(target: Target, scratch: Scratch, at: float | None = None, reaches: int = 0) -> AsyncIterator[Found]:
+async def replayed(
+    target: Target, scratch: Scratch, at: float | None = None, reaches: int = 0
+) -> AsyncIterator[ReplayedBackup]:
     """The latest state at a target, or the last one up to a time. Raises BackupError, and the files' OSError.
 
     reaches: the last segment that the ownership lease names. Without it, a missing end of the log cannot be told.
@@ -134,8 +136,8 @@ async def fetched(
     on_progress: OnProgress = lambda *_: None,
     *,
     buffer_bytes: float = inf,
-) -> AsyncIterator[Found]:
-    """Like `replayed`, for a caller that uses `Found.read`. That saves the time and the room for a second file.
+) -> AsyncIterator[ReplayedBackup]:
+    """Like `replayed`, for a caller that uses `ReplayedBackup.read`. That saves writing a second file.
 
     buffer_bytes: a lower limit than usual for what is read ahead, and for the changes that gather in memory.
     """
@@ -254,15 +256,15 @@ class _Replay:
         """Those that have not been tried, the latest last."""
         self._bases |= {one.name: one for one in (backups if at is None else bases_until(backups, at))}
 
-    async def find(self, files: ExitStack) -> Found:
+    async def find(self, files: ExitStack) -> ReplayedBackup:
         """The state. Its file is closed with `files`."""
-        outcome: Found | str = next(reversed(self._bases))
+        outcome: ReplayedBackup | str = next(reversed(self._bases))
         while isinstance(outcome, str):
             files.close()
             outcome = await self._from(self._bases.pop(outcome), files)
         return outcome
 
-    async def _from(self, base: Backup | None, files: ExitStack) -> Found | str:
+    async def _from(self, base: Backup | None, files: ExitStack) -> ReplayedBackup | str:
         """The state that a base leads to, or the name of the base to try instead."""
         file = files.enter_context(self._scratch()) if base else None
 
@@ -274,10 +276,10 @@ class _Replay:
 
         if base and file:
             size = base.entry.size
-            self._on_progress(Stage.DOWNLOAD, 0, size)
+            self._on_progress(RestoreStage.DOWNLOAD, 0, size)
             async with self._target.transfer_of(size):
                 await self._target.download(
-                    base.name, file, lambda: self._on_progress(Stage.DOWNLOAD, file.tell(), size)
+                    base.name, file, lambda: self._on_progress(RestoreStage.DOWNLOAD, file.tell(), size)
                 )
         with _reading_base():
             reader = read_base()
@@ -286,7 +288,7 @@ class _Replay:
             self._bases.setdefault("", None)
             return next(reversed(self._bases))
         walk = Walk(base, head, self._until)
-        overlay = Overlay(files.enter_context(self._scratch()), self._log.buffer_bytes)
+        overlay = ChangeOverlay(files.enter_context(self._scratch()), self._log.buffer_bytes)
         is_alone = head.app or head.doubt or head.stale
         number = first_number(base, self._backups)
         lacks, number = ("", number) if is_alone else await self._follow(walk, overlay, number)
@@ -298,9 +300,9 @@ class _Replay:
             reader = read_base()
             return reader if reader and not walk.has_moved else Overlaid(head, reader, overlay)
 
-        return Found(file, head, base, walk.has_moved, lacks, walk.next_at, self._last, read, walk, number)
+        return ReplayedBackup(file, head, base, walk.has_moved, lacks, walk.next_at, self._last, read, walk, number)
 
-    async def _follow(self, walk: Walk, overlay: Overlay, number: int) -> tuple[str, int]:
+    async def _follow(self, walk: Walk, overlay: ChangeOverlay, number: int) -> tuple[str, int]:
         """Take the frames from a segment on; returns what the state lacks, and the segment to go on with."""
 
         def take(part: Part, data: bytes) -> None:
@@ -313,7 +315,7 @@ class _Replay:
                         elif walk.next_at is not None:
                             return
                     number += 1
-                    self._on_progress(Stage.FOLLOW, number - start, self._last + 1 - start)
+                    self._on_progress(RestoreStage.FOLLOW, number - start, self._last + 1 - start)
 
         reading: tuple[Part, float] | None = None
         start = first = number

@@ -11,7 +11,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from itertools import chain, zip_longest
 from typing import Protocol
 
-from storage.backup.staging import Begin, Build, Staging, Upload, UploadProgress, decode_step
+from storage.backup.staging import BeginUpload, BuildUpload, Staging, Upload, UploadProgress, decode_step
 from storage.envelope import MALFORMED, RAW, RESTORE, SESSION
 from storage.errors import BadSnapshotError
 from storage.kv.state.history import History
@@ -118,9 +118,9 @@ class RestorableMachine(StagingMachine):
             step = decode_step(command[1:])
         except ValueError:
             return MALFORMED + frozen_texts.BAD_RESTORE_STEP
-        if isinstance(step, Build):
+        if isinstance(step, BuildUpload):
             return MALFORMED + frozen_texts.BAD_RESTORE_STEP
-        if isinstance(step, Begin) and step.app != self.app:
+        if isinstance(step, BeginUpload) and step.app != self.app:
             return RESTORE + frozen_texts.OTHER_APP.format(self.app).encode()
         why = self._staging.apply(step, self.time_ms, self._install)
         if self._staging.upload is not upload:

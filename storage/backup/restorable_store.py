@@ -10,8 +10,8 @@ from sys import maxsize
 from typing import Final
 
 from storage.backup.restorable_machine import StagingMachine
-from storage.backup.staging import Begin, Build, Building, Outcome, Upload, UploadPart, decode_step
-from storage.backup.store_draft import PART_KEYS_MAX, Draft
+from storage.backup.staging import BeginUpload, Building, BuildUpload, Outcome, Upload, UploadPart, decode_step
+from storage.backup.store_draft import PART_KEYS_MAX, StoreDraft
 from storage.envelope import MALFORMED, RESTORE
 from storage.kv.store import KeyValueStore
 from storage.levels import BUILD_LEVEL, COUNTERS_LEVEL, LEVEL, STAGING_LEVEL, SURVEY_LEVEL
@@ -20,7 +20,7 @@ from transport import frozen_texts
 CATCH_UP_REVISIONS: Final = 32
 """How far a draft may fall behind the store while no part comes."""
 SURVEYED_KEYS_MAX = 128
-"""How many definitions of indexes one `Build` looks at."""
+"""How many definitions of indexes one `BuildUpload` looks at."""
 LARGE_BYTES: Final = 8 << 20
 
 
@@ -30,7 +30,7 @@ class RestorableStore(StagingMachine):
     def __init__(self, store: KeyValueStore) -> None:
         super().__init__(store)
         self._kv = store
-        self._draft: Draft | None = None
+        self._draft: StoreDraft | None = None
         self.leftovers: list[object] = []
         """What the end of a large restore has made needless. The server frees it in steps."""
 
@@ -65,9 +65,9 @@ class RestorableStore(StagingMachine):
             step = decode_step(command[1:])
         except ValueError:
             return MALFORMED + frozen_texts.BAD_RESTORE_STEP
-        if isinstance(step, Build) and self._level < BUILD_LEVEL:
+        if isinstance(step, BuildUpload) and self._level < BUILD_LEVEL:
             return MALFORMED + frozen_texts.BAD_RESTORE_STEP
-        if isinstance(step, Begin) and step.plan is None:
+        if isinstance(step, BeginUpload) and step.plan is None:
             return RESTORE + frozen_texts.NOT_OF_STORE
         self._note_use()
         staging, upload = self._staging, self._staging.upload
@@ -76,7 +76,7 @@ class RestorableStore(StagingMachine):
         else:
             outcome = staging.apply(step, self.time_ms, self._install)
         if upload and staging.upload is upload and step.upload == upload.begin.upload:
-            outcome = self._build() if isinstance(step, Build) else self._take_parts(upload, self._level)
+            outcome = self._build() if isinstance(step, BuildUpload) else self._take_parts(upload, self._level)
             if isinstance(step, UploadPart) and self._draft and self._draft.has_empty_part:
                 self._keep_counters(PART_KEYS_MAX)
         if staging.upload is not upload:
@@ -88,7 +88,7 @@ class RestorableStore(StagingMachine):
             self.leftovers.append(self._draft)
         upload, self._draft = self._staging.upload, None
         if upload is not None and upload.begin.plan is not None:
-            self._draft = Draft(self._kv.keyspace, upload.begin.plan)
+            self._draft = StoreDraft(self._kv.keyspace, upload.begin.plan)
             self._take_parts(upload, LEVEL)
             if self._staging.building:
                 self._draft.build_all_indexes(self._staging.building)
@@ -123,7 +123,7 @@ class RestorableStore(StagingMachine):
         return building.steps
 
     def _with_one_more_step(self, building: Building) -> Building:
-        """Count a `Build`. If it is the last that is known to be needed, it looks at the next definitions."""
+        """Count a `BuildUpload`. If it is the last that is known to be needed, it looks at the next definitions."""
         assert self._draft is not None, "each upload has a draft"
         steps, start, sent = building.steps, building.next_definition, building.sent + 1
         if start is not None and sent >= steps:

@@ -28,7 +28,7 @@ MERGED_BYTES_MAX: Final = 2 << 20
 
 
 @frozen
-class Policy:
+class RetentionPolicy:
     """The settings --backup-keep, --backup-retain and --backup-every. With `retain_s` 0 only the count decides."""
 
     keep: int
@@ -37,7 +37,7 @@ class Policy:
 
 
 @frozen
-class Clocks:
+class RetentionClocks:
     """The time of day at the leader and at the target. Either may be wrong."""
 
     leader: float
@@ -98,7 +98,7 @@ class Log:
 
 
 @frozen
-class Plan:
+class PruningPlan:
     """What can be deleted, or else the parts that have to be read to tell."""
 
     bases: Sequence[Backup] = ()
@@ -129,7 +129,9 @@ def _runs(log: Log, width: int) -> Iterator[list[Part]]:
         yield run
 
 
-def prune(backups: Sequence[Backup], log: Log, cluster_id: str, policy: Policy, clocks: Clocks) -> Plan:
+def prune(
+    backups: Sequence[Backup], log: Log, cluster_id: str, policy: RetentionPolicy, clocks: RetentionClocks
+) -> PruningPlan:
     """What no retained moment needs. It never has a backup that pruning by count would keep."""
     good = [one for one in backups if one.number and one.is_good]
     anchor = _anchor(good, policy, clocks)
@@ -159,11 +161,11 @@ def prune(backups: Sequence[Backup], log: Log, cluster_id: str, policy: Policy, 
         elif holder is not part and log.contents[holder.name].is_plain:
             parts.append(part)
     if to_read:
-        return Plan(to_read=list(dict.fromkeys(to_read)))
-    return Plan([one for one in backups if one in beyond_count and one not in kept], parts)
+        return PruningPlan(to_read=list(dict.fromkeys(to_read)))
+    return PruningPlan([one for one in backups if one in beyond_count and one not in kept], parts)
 
 
-def _anchor(good: Sequence[Backup], policy: Policy, clocks: Clocks) -> int | None:
+def _anchor(good: Sequence[Backup], policy: RetentionPolicy, clocks: RetentionClocks) -> int | None:
     """The index of the anchor; None while no base is old enough."""
     if not policy.retain_s:
         return len(good) - policy.keep if len(good) >= policy.keep else None
@@ -177,7 +179,7 @@ def _anchor(good: Sequence[Backup], policy: Policy, clocks: Clocks) -> int | Non
     return anchor
 
 
-def _follows(before: Backup, base: Backup, log: Log, policy: Policy, clocks: Clocks) -> bool:
+def _follows(before: Backup, base: Backup, log: Log, policy: RetentionPolicy, clocks: RetentionClocks) -> bool:
     """Whether the base before can stand in for this one, as far as the log was read."""
     if before.made_at // DAY_S != base.made_at // DAY_S:
         return False

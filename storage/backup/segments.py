@@ -22,7 +22,7 @@ from attrs import frozen
 
 from storage.backup.file_format import FORGED, WHY_FORGED, BackupError
 from storage.backup.target import Entry
-from storage.kv.state.keyspace import Sweep
+from storage.kv.state.keyspace import PendingDelete
 from storage.kv.state.records import is_whole
 from transport.util.decoding import decoder
 
@@ -72,7 +72,7 @@ class Frame(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     revision: int
     changes: dict[bytes, bytes | None] = {}
     ttls_ms: dict[int, int] = {}
-    sweeps: list[Sweep] = []
+    sweeps: list[PendingDelete] = []
     time_ms: int = 0
     kind: Literal["changes", "break", "takeover"] = "changes"
     parent: str = ""

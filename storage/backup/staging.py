@@ -5,7 +5,7 @@ restored by it. Rules:
 
 1. Every step may be sent again: the second time it changes nothing, and gets the same answer.
 2. One upload runs at a time. A new one replaces it, so a killed command blocks nothing.
-3. An upload that gets no part and no `Build` for IDLE_MS of the log's time is dropped.
+3. An upload that gets no part and no `BuildUpload` for IDLE_MS of the log's time is dropped.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Count = Annotated[int, Meta(ge=0, le=1 << 46)]
 Revision = Annotated[int, Meta(ge=0, le=3 << 60)]
 Mode: TypeAlias = Literal["add", "overwrite", "replace"]
 Outcome: TypeAlias = str | int
-"""Why a step is refused, or "". `Build` answers a number, and the commit of keys how many it has deleted."""
+"""Why a step is refused, or "". `BuildUpload` answers a number, and the commit of keys how many it has deleted."""
 
 
 class StorePlan(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -52,7 +52,7 @@ class StorePlan(Struct, array_like=True, frozen=True, forbid_unknown_fields=True
             raise ValueError("the last revision is before the first")
 
 
-class Begin(Struct, tag="begin", array_like=True, frozen=True, forbid_unknown_fields=True):
+class BeginUpload(Struct, tag="begin", array_like=True, frozen=True, forbid_unknown_fields=True):
     """Begin an upload of this many parts. upload: a unique number. time_ms: the log's time in the backup."""
 
     upload: int
@@ -70,7 +70,7 @@ class UploadPart(Struct, tag="part", array_like=True, frozen=True, forbid_unknow
     data: bytes
 
 
-class Build(Struct, tag="build", array_like=True, frozen=True, forbid_unknown_fields=True):
+class BuildUpload(Struct, tag="build", array_like=True, frozen=True, forbid_unknown_fields=True):
     """Work on the indexes of a whole upload of keys, so that they are ready at its commit.
 
     It answers how often to send it in all. That number may rise from one answer to the next. If it is sent less
@@ -80,27 +80,27 @@ class Build(Struct, tag="build", array_like=True, frozen=True, forbid_unknown_fi
     upload: int
 
 
-class Commit(Struct, tag="commit", array_like=True, frozen=True, forbid_unknown_fields=True):
+class CommitUpload(Struct, tag="commit", array_like=True, frozen=True, forbid_unknown_fields=True):
     """Make the upload the state. replace: also if clients have written since it began."""
 
     upload: int
     replace: bool
 
 
-class Abort(Struct, tag="abort", array_like=True, frozen=True, forbid_unknown_fields=True):
+class AbortUpload(Struct, tag="abort", array_like=True, frozen=True, forbid_unknown_fields=True):
     """Drop an upload."""
 
     upload: int
 
 
-Step: TypeAlias = Begin | UploadPart | Build | Commit | Abort
+Step: TypeAlias = BeginUpload | UploadPart | BuildUpload | CommitUpload | AbortUpload
 decode_step: Decode[Step] = decoder(Step)
 
 
 class Upload(Struct, array_like=True):
     """A restore in progress. was_written: whether a client's command has been applied since it began."""
 
-    begin: Begin
+    begin: BeginUpload
     ends_ms: int
     was_written: bool = False
     parts: list[bytes] = []
@@ -113,7 +113,7 @@ class Upload(Struct, array_like=True):
 
 
 class Building(Struct, array_like=True, frozen=True):
-    """How far the `Build` steps of an upload are."""
+    """How far the `BuildUpload` steps of an upload are."""
 
     steps: int
     """The answer to the latest step: how many steps are needed in all, as far as that is known."""
@@ -135,9 +135,9 @@ class Building(Struct, array_like=True, frozen=True):
 
 
 class UploadProgress(Struct, frozen=True):
-    """How many parts and how many `Build` steps of an upload are applied, at least."""
+    """How many parts and how many `BuildUpload` steps of an upload are applied, at least."""
 
-    begin: Begin
+    begin: BeginUpload
     parts: int = 0
     builds: int = 0
 
@@ -162,7 +162,7 @@ class Staging:
         self._outcomes: dict[int, Outcome] = {}
         # No snapshot has these two: they only spare work.
         self._builds = 0
-        self._committed: Begin | None = None
+        self._committed: BeginUpload | None = None
 
     def progress(self) -> UploadProgress | None:
         """That of the latest upload, if it is in progress or has restored keys."""
@@ -176,7 +176,7 @@ class Staging:
             return self._outcomes[step.upload]
         upload = self.upload
         if upload is None or upload.begin.upload != step.upload:
-            if not isinstance(step, Begin):
+            if not isinstance(step, BeginUpload):
                 return _GONE
             self.end(_GONE)
             self.upload, self._builds = Upload(step, time_ms + IDLE_MS), 0
@@ -187,16 +187,16 @@ class Staging:
             case UploadPart() if step.number == len(upload.parts):
                 upload.parts.append(step.data)
                 upload.ends_ms = time_ms + IDLE_MS
-            case Build() | Commit() if not upload.is_whole:
+            case BuildUpload() | CommitUpload() if not upload.is_whole:
                 return self.end(frozen_texts.PARTS_MISSING.format(len(upload.parts), upload.begin.parts))
-            case Build():
+            case BuildUpload():
                 self._builds += 1
                 upload.ends_ms = time_ms + IDLE_MS
-            case Commit() if upload.was_written and not step.replace:
+            case CommitUpload() if upload.was_written and not step.replace:
                 return self.end(frozen_texts.WRITTEN_MEANWHILE)
-            case Commit():
+            case CommitUpload():
                 return self.end(install(upload))
-            case Abort():
+            case AbortUpload():
                 return self.end(frozen_texts.RESTORE_GIVEN_UP)
         return ""
 

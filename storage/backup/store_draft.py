@@ -9,7 +9,7 @@ only the parts, which the draft gives back, and a server builds it again from th
 4. A key of the backup has the backup's deadline, or none. If that has passed, no read shows the key.
 5. Once `keep_counters` was called, a counter of `Table.add` stays if it is higher than the backup's, or missing there.
 
-After the `Build` steps, the indexes are ready at the commit, except any that a client has defined since the first
+After the `BuildUpload` steps, the indexes are ready at the commit, except any that a client has defined since the first
 step. Without these steps they all begin anew.
 """
 
@@ -81,7 +81,7 @@ def _decode_part(data: bytes, level: int) -> Records:
     return _decode_records(data)
 
 
-class Draft:
+class StoreDraft:
     """One restore into one store."""
 
     def __init__(self, store: Keyspace, plan: StorePlan) -> None:
@@ -95,9 +95,9 @@ class Draft:
         """The number of keys in each part, and its TTLs."""
         self.part_bytes = 0
         self._indexes = Indexes(BUILD_LEVEL)
-        """They take the level of the first `Build`, which is replicated. The cluster's may rise during a restore."""
+        """They take the level of the first `BuildUpload`, which is replicated. The cluster's may rise meanwhile."""
         self._redefined: set[bytes] = set()
-        """The definitions that clients may have changed since the first `Build`."""
+        """The definitions that clients may have changed since the first `BuildUpload`."""
         self._last_key = b""
         self._records = store.records.copy() if store.records and not self._replaces else self._backup
         """The result. It is the same map as the backup until they differ, which in a new cluster they never do."""
@@ -214,7 +214,7 @@ class Draft:
         return steps_for(work, self.size) if rows or start else 0, None
 
     def build_all_indexes(self, building: Building) -> None:
-        """Do the work of all `Build` steps, as a server that has loaded a snapshot amid them."""
+        """Do the work of all `BuildUpload` steps, as a server that has loaded a snapshot amid them."""
         self._settle_all()
         self._indexes.level = SURVEY_LEVEL if building.sent else BUILD_LEVEL
         keys = self._records.keys_with(RAW_INDEX_FOLDER)

@@ -15,7 +15,7 @@ from storage.backup.catalog import Backup, recent_backups
 from storage.backup.chain import NOTHING, Walk, bases_until, first_number, tail_number
 from storage.backup.file_format import BackupError, BackupReader, Head
 from storage.backup.overlay import Overlaid
-from storage.backup.replay import SAME_MOMENT_S, BrokenLogError, Found, LogReader, Scratch, fetched
+from storage.backup.replay import SAME_MOMENT_S, BrokenLogError, LogReader, ReplayedBackup, Scratch, fetched
 from storage.backup.segments import Frame, LogError, Segment, segments_in
 from storage.backup.target import Target
 from storage.kv.messages.keys import ALL_KEYS, Span
@@ -98,7 +98,7 @@ class Timeline:
         why = "does not reach back so far" if first_at else "has no backup"
         return TooEarlyError(f"{self._target} {why}", first_at)
 
-    async def _resume(self, found: Found) -> None:
+    async def _resume(self, found: ReplayedBackup) -> None:
         await self._observer.load(found.read())
         self._walk, self._number = found.walk, found.next_number
         self._walk.extend(self._until)

@@ -26,7 +26,7 @@ from storage.errors import CorruptFile, DataDirError, StorageError
 Db = TypeVar("Db", RaftDb, SerfDb)
 
 
-class Finding(Struct, frozen=True):
+class FileProblem(Struct, frozen=True):
     """Something that is wrong with a file."""
 
     file: str
@@ -36,7 +36,7 @@ class Finding(Struct, frozen=True):
 class DataCheck(Struct, frozen=True):
     """The result of a check."""
 
-    findings: list[Finding] = field(default_factory=list)
+    findings: list[FileProblem] = field(default_factory=list)
     server: dict[str, object] = field(default_factory=dict)
     """The server's identity, and what the files hold, as far as they can be read."""
 
@@ -60,12 +60,12 @@ def check_files(path: Path) -> DataCheck:
     try:
         read_keyring(path)
     except StorageError as error:
-        result.findings.append(Finding(KEYRING, str(error)))
+        result.findings.append(FileProblem(KEYRING, str(error)))
     with ExitStack() as opened:
         raft = _checked(path / RAFT_DB, RaftDb, _check_raft, result, opened)
         serf = _checked(path / SERF_DB, SerfDb, _check_serf, result, opened)
         if raft is not None and serf is not None:
-            result.findings.extend(Finding(RAFT_DB, reason) for reason in why_not_together(raft, serf))
+            result.findings.extend(FileProblem(RAFT_DB, reason) for reason in why_not_together(raft, serf))
     return result
 
 
@@ -80,13 +80,13 @@ def _checked(
         opened.callback(close_db, db)
         check(result, db)
     except CorruptFile as error:
-        result.findings.append(Finding(error.path.name, error.what))
+        result.findings.append(FileProblem(error.path.name, error.what))
     return db
 
 
 def _check_raft(result: DataCheck, raft: RaftDb) -> None:
     errors = list(raft.errors())
-    result.findings.extend(Finding(RAFT_DB, error) for error in errors)
+    result.findings.extend(FileProblem(RAFT_DB, error) for error in errors)
     result.server.update(id=raft.server_id, cluster_id=raft.cluster_id)
     if errors:
         return

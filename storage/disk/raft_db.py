@@ -19,9 +19,9 @@ from msgspec.structs import astuple, replace
 from storage.disk.log_table import SCHEMA as LOG_SCHEMA
 from storage.disk.log_table import Entry, LogTable
 from storage.disk.raft_messages import HardState, RaftLoaded, RaftWrite, SnapshotSave
-from storage.disk.snapshot_store import Snapshots, SnapshotStore
+from storage.disk.snapshot_store import SnapshotSet, SnapshotStore
 from storage.disk.snapshot_table import SCHEMA as SNAPSHOT_SCHEMA
-from storage.disk.snapshot_table import SnapshotRow, Staging
+from storage.disk.snapshot_table import SnapshotRow, StagedChunks
 from storage.disk.sqlite_file import Commit, FreeSpace, SqliteFile, errors_of, record_checksum
 from storage.errors import CorruptFile, InvalidWriteError
 from storage.levels import LEVEL
@@ -273,7 +273,7 @@ class RaftDb:
     def prepare_stage(self, first: int, *chunks: bytes) -> Commit:
         """`stage` up to its commit."""
         snapshots = self._snapshots.present
-        self._snapshots.adopt(replace(snapshots, made=Staging()), has_garbage=True)
+        self._snapshots.adopt(replace(snapshots, made=StagedChunks()), has_garbage=True)
         with self._file.preparation():
             for number, chunk in enumerate(chunks, first):
                 snapshots = replace(snapshots, made=self._snapshots.stage(snapshots.made, number, chunk))
@@ -321,7 +321,7 @@ class RaftDb:
             has_garbage = self._snapshots.has_garbage and self._snapshots.collect_garbage(snapshots)
         return partial(self._commit, state, first_row, snapshots, has_garbage)
 
-    def _commit(self, state: JournalState, first_row: int, snapshots: Snapshots, has_garbage: bool) -> None:
+    def _commit(self, state: JournalState, first_row: int, snapshots: SnapshotSet, has_garbage: bool) -> None:
         """Commit, and only then take over what the transaction has changed."""
         self._file.commit()
         self._state, self._first_row = state, first_row

@@ -6,7 +6,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from storage.disk.log_table import Entry
-from storage.disk.snapshot_table import SnapshotSource, Staging
+from storage.disk.snapshot_table import SnapshotSource, StagedChunks
 from transport.wire import message
 
 Chunk = tuple[int, bytes]
@@ -172,7 +172,7 @@ class RaftLoaded(Struct, frozen=True):
     """At least the snapshot's index, at most the last entry."""
     snapshot: SnapshotSave | None
     """The last saved one, its chunks left in raft.db; its `keep_from` is the anchor."""
-    arriving: Staging = field(default_factory=Staging)
+    arriving: StagedChunks = field(default_factory=StagedChunks)
     """What has arrived of a leader's snapshot."""
     quarantine: str = ""
     """Why the store must not be served (quarantine.py); "" if it may."""

@@ -5,8 +5,8 @@ snapshot becomes current, both are discarded, except for a leader's snapshot wit
 a leader's snapshot survive a restart, so the transfer can continue. A replaced snapshot stays readable as long as it is
 held, so that its transfer to another server can finish.
 
-A transaction changes a copy of `Snapshots`. The caller passes that copy to `adopt` once the transaction is on disk, so
-a transaction that is rolled back leaves no trace here.
+A transaction changes a copy of `SnapshotSet`. The caller passes that copy to `adopt` once the transaction is on disk,
+so a transaction that is rolled back leaves no trace here.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from msgspec import Struct, field
 from msgspec.structs import astuple, replace
 
 from storage.disk.raft_messages import Chunk, SnapshotSave
-from storage.disk.snapshot_table import SnapshotRow, SnapshotSource, SnapshotTable, Staging
+from storage.disk.snapshot_table import SnapshotRow, SnapshotSource, SnapshotTable, StagedChunks
 from storage.errors import InvalidWriteError, WriteError
 
 
-class Snapshots(Struct, frozen=True):
+class SnapshotSet(Struct, frozen=True):
     """The current snapshot, and those being staged: this server's own, and one from its leader."""
 
     in_force: SnapshotRow | None
-    made: Staging = field(default_factory=Staging)
-    received: Staging = field(default_factory=Staging)
+    made: StagedChunks = field(default_factory=StagedChunks)
+    received: StagedChunks = field(default_factory=StagedChunks)
 
     @property
     def series(self) -> set[int]:
@@ -42,7 +42,7 @@ class SnapshotStore:
     def __init__(self, connection: sqlite3.Connection, path: Path) -> None:
         """Read the descriptions. Raises CorruptFile."""
         self._table = SnapshotTable(connection, path)
-        self.present = Snapshots(self._table.describe(), received=self._table.arriving())
+        self.present = SnapshotSet(self._table.describe(), received=self._table.arriving())
         # The first snapshot of a cluster has no chunks, and still a series.
         self._last_series = max(self._table.last_series(), *self.present.series)
         self._held: dict[int, SnapshotRow] = {}
@@ -75,16 +75,16 @@ class SnapshotStore:
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
-    def stage(self, made: Staging, number: int, chunk: bytes) -> Staging:
+    def stage(self, made: StagedChunks, number: int, chunk: bytes) -> StagedChunks:
         """Add a chunk; number 0 begins anew. Raises WriteError when it does not follow the one before it."""
         if number == 0:
-            made = Staging(self._new_series())
+            made = StagedChunks(self._new_series())
         if not made.series or number != made.chunks:
             raise WriteError(f"chunk {number} of a snapshot does not follow the chunks staged before")
         self._table.put_chunk(made.series, number, chunk)
         return replace(made, chunks=number + 1, size=made.size + len(chunk))
 
-    def write(self, save: SnapshotSave | None, stage: Sequence[Chunk], source: SnapshotSource | None) -> Snapshots:
+    def write(self, save: SnapshotSave | None, stage: Sequence[Chunk], source: SnapshotSource | None) -> SnapshotSet:
         """Put a snapshot of this server in force, stage chunks of a leader's, or put a leader's in force."""
         snapshots = self.present
         if save is not None and not save.received:
@@ -100,7 +100,7 @@ class SnapshotStore:
             snapshots = self._put_in_force(save, snapshots.received)
         return snapshots
 
-    def collect_garbage(self, snapshots: Snapshots) -> bool:
+    def collect_garbage(self, snapshots: SnapshotSet) -> bool:
         """Delete a few chunks that are no longer needed; returns whether there may be more."""
         if not self.has_garbage:
             return False
@@ -108,7 +108,7 @@ class SnapshotStore:
         kept = snapshots.series | self.present.series | {row.series for row in self._held.values()}
         return self._table.collect_garbage(kept)
 
-    def adopt(self, snapshots: Snapshots, *, has_garbage: bool) -> None:
+    def adopt(self, snapshots: SnapshotSet, *, has_garbage: bool) -> None:
         """Take over what a transaction has made of the snapshots: it is on the disk."""
         self.has_garbage = has_garbage
         if snapshots is self.present:
@@ -119,9 +119,9 @@ class SnapshotStore:
             self._held[replaced.index] = replaced
         self.has_garbage |= not before.series <= snapshots.series
 
-    def _put_in_force(self, save: SnapshotSave, staging: Staging) -> Snapshots:
+    def _put_in_force(self, save: SnapshotSave, staging: StagedChunks) -> SnapshotSet:
         if save.staged == 0:
-            staging = Staging(self._new_series())
+            staging = StagedChunks(self._new_series())
             for number, chunk in enumerate(save.chunks):
                 staging = self.stage(staging, number, chunk)
         elif save.chunks or not staging.series or save.staged != staging.chunks:
@@ -130,9 +130,9 @@ class SnapshotStore:
         self._table.put_in_force(row)
         arriving = self.present.received
         if not save.received and arriving.source is not None and arriving.source.index > save.index:
-            return Snapshots(row, received=arriving)
-        self._table.put_arriving(Staging())
-        return Snapshots(row)
+            return SnapshotSet(row, received=arriving)
+        self._table.put_arriving(StagedChunks())
+        return SnapshotSet(row)
 
     def _new_series(self) -> int:
         # It rises even if the transaction is rolled back: a series never mixes two snapshots.

@@ -61,7 +61,7 @@ class SnapshotSource(Struct, frozen=True):
     """How many chunks it has in all."""
 
 
-class Staging(Struct, frozen=True):
+class StagedChunks(Struct, frozen=True):
     """The chunks staged so far of an unfinished snapshot."""
 
     series: int = 0
@@ -108,7 +108,7 @@ class SnapshotTable:
             (*fields, record_checksum(*fields)),
         )
 
-    def put_arriving(self, staging: Staging) -> None:
+    def put_arriving(self, staging: StagedChunks) -> None:
         """Keep how much of a leader's snapshot has arrived, so that a restart can go on; nothing without a source."""
         source = staging.source
         if source is None:
@@ -121,13 +121,13 @@ class SnapshotTable:
             (*fields, record_checksum(*fields)),
         )
 
-    def arriving(self) -> Staging:
+    def arriving(self) -> StagedChunks:
         """How much of a leader's snapshot has arrived. Raises CorruptFile if a chunk is missing or the row damaged."""
         found = self._connection.execute(
             "SELECT series, leader, idx, term, chunks, arrived, size, crc FROM arriving"
         ).fetchone()
         if found is None:
-            return Staging()
+            return StagedChunks()
         if record_checksum(*found[:-1]) != found[-1]:
             raise CorruptFile(self._path, "the description of the arriving snapshot does not match its checksum")
         series, *source, chunks, size, _ = found
@@ -138,7 +138,7 @@ class SnapshotTable:
         ).fetchone()
         if there != (low + chunks - 1, chunks, size):
             raise CorruptFile(self._path, "a chunk of the arriving snapshot is missing, or is not as long as it was")
-        return Staging(series, chunks, size, SnapshotSource(*source))
+        return StagedChunks(series, chunks, size, SnapshotSource(*source))
 
     def last_series(self) -> int:
         """The highest series that has a chunk, garbage included; 0 when there is none."""

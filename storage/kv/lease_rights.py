@@ -22,7 +22,7 @@ from storage.kv.messages import protocol as kv
 from storage.kv.messages.keys import key_bytes, key_text
 from storage.kv.messages.protocol import Rights
 from storage.kv.state.keyspace import Keyspace
-from storage.kv.state.leases import LEASES_MAX, Lease
+from storage.kv.state.leases import LEASES_MAX, LeaseRecord
 from transport import frozen_texts
 
 RANDOM_BITS: Final = 32
@@ -72,7 +72,7 @@ def refusal(keys: Keyspace, limited: kv.Limited | kv.LimitedQuery) -> kv.Failed 
     return etcd.Refusal(*_DENIED)
 
 
-def _forbidden_lease(keys: Keyspace, request: object, rights: Rights) -> Lease | None:
+def _forbidden_lease(keys: Keyspace, request: object, rights: Rights) -> LeaseRecord | None:
     match request:
         case kv.Revoke(lease_id) | etcd.LeaseRevokeRequest(lease_id):
             lease = keys.lease(lease_id)
@@ -94,7 +94,7 @@ def _forbidden_lease(keys: Keyspace, request: object, rights: Rights) -> Lease |
     return None
 
 
-def _owns(rights: Rights, lease: Lease) -> bool:
+def _owns(rights: Rights, lease: LeaseRecord) -> bool:
     if lease.owner is None:
         return lease.id >> RANDOM_BITS == owner_prefix_of(map(key_text, rights.prefixes))
     return all(prefix.startswith(rights.prefixes) for prefix in lease.owner.prefixes)

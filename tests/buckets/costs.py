@@ -26,7 +26,7 @@ from bench.reports.figures import Figures
 from bench.workloads.loads import VALUE
 from bench.workloads.service import Service
 from quorate import Client
-from storage.backup.encrypted_target import EncryptedTarget, Keys
+from storage.backup.encrypted_target import BackupKeyring, EncryptedTarget
 from storage.backup.encryption import load_backup_key
 from storage.backup.replay import fetched
 from storage.backup.retention import DAY_S, LEVELS, Log, merges
@@ -128,7 +128,7 @@ class Replicas:
 
     def target(self):
         """Without the meter."""
-        return EncryptedTarget(open_target(self.url), Keys(load_backup_key(self.bench.backup_key)))
+        return EncryptedTarget(open_target(self.url), BackupKeyring(load_backup_key(self.bench.backup_key)))
 
     async def restorable(self):
         async with fetched(self.target(), tempfile.TemporaryFile) as found:

@@ -9,7 +9,7 @@ import pytest
 from attrs import evolve
 
 from storage.backup.bucket_target import PART_BYTES, BucketTarget
-from storage.backup.encrypted_target import EncryptedTarget, Keys
+from storage.backup.encrypted_target import BackupKeyring, EncryptedTarget
 from storage.backup.encryption import BackupKey
 from storage.backup.location import parse_location
 from storage.backup.target import TargetError, open_target
@@ -53,7 +53,7 @@ class TestBucket(TargetPromises):
 
 async def test_an_encrypted_file_of_several_parts_comes_back(target):
     key, data = BackupKey("0" * 16, os.urandom(32)), os.urandom(2 * PART_BYTES)
-    encrypted = EncryptedTarget(target, Keys(key))
+    encrypted = EncryptedTarget(target, BackupKeyring(key))
     await encrypted.upload("large", BytesIO(data))
     await target.upload("short", BytesIO(b"x"))
     await encrypted.download("large", back := BytesIO())

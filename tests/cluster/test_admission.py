@@ -17,7 +17,7 @@ from grpclib.exceptions import GRPCError, StreamTerminatedError
 
 from actors.etcd.grpc.schema import messages_of
 from actors.etcd.store_client import LongRange
-from actors.gateway.admission.budget import Budget, Pool
+from actors.gateway.admission.budget import ClientMemoryBudget, MemoryPool
 from actors.gateway.admission.pacing import DecodeThrottle
 from actors.gateway.data.requests import GatewayCore
 from storage.kv import lease_rights
@@ -408,7 +408,9 @@ async def one_client_cannot_take_the_last_watches(server, connect):
 @rule(*WITH_TOKENS)
 async def calls_beyond_a_share_wait_and_all_succeed(server, connect):
     """Each share holds one value.  The waiting puts of gRPC are more than the window of their connection."""
-    budget = server.memory.budget = Budget(*(Pool(8 << 20, share, share) for share in (4 << 20, 1, 1, 1)))
+    budget = server.memory.budget = ClientMemoryBudget(
+        *(MemoryPool(8 << 20, share, share) for share in (4 << 20, 1, 1, 1))
+    )
     client, value = await connect("shop"), b"v" * 150_000
     watches = [await opened(server, client.watch("k0")) for _ in range(4)]
 

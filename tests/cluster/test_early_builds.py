@@ -11,7 +11,7 @@ import pytest
 from quorate import Replicated, SyncClient, Table
 from quorate.replicated.calls import costs, early_builds
 from quorate.testing import count_requests
-from storage.kv.messages.layout import UNIQUE_MARK
+from storage.kv.messages.layout import UNIQUE_FLAG
 from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
 from tests.support.fixtures import made
@@ -44,7 +44,7 @@ def release(name: str, **indexes: Any) -> Any:
 def defined(client: SyncClient, name: str, instance: str = "default") -> int:
     """How many indexes the table has."""
     items = client.kv.list(f"replicated/{name}/{instance}/~index/users/").items
-    return sum(not item.key.endswith(UNIQUE_MARK) for item in items)
+    return sum(not item.key.endswith(UNIQUE_FLAG) for item in items)
 
 
 def test_a_key_that_only_reads_gets_the_index_of_a_table_that_has_grown(

@@ -12,7 +12,7 @@ from hashlib import sha256
 import pytest
 from aiohttp import ClientSession
 
-from actors.etcd.locks import Locks
+from actors.etcd.locks import LockService
 from actors.etcd.methods import METHODS, Needs
 from quorate import Client, KeyValue, LockBusy, Node, NodeConfig
 from storage import sessions
@@ -250,11 +250,11 @@ async def test_a_grant_just_before_the_deadline_is_given_back(api, monkeypatch, 
 @pytest.mark.parametrize("is_repeated", [False, True])
 async def test_a_call_that_ends_while_its_key_is_written_gives_it_up(api, monkeypatch, is_repeated):
     """Unless its client has won with that key meanwhile, by another call."""
-    join, leave, lease = Locks._join, Locks._leave_queue, await api.lease()
+    join, leave, lease = LockService._join, LockService._leave_queue, await api.lease()
     may_answer, has_left = asyncio.Event(), asyncio.Event()
 
     async def slow_join(*arguments):
-        monkeypatch.setattr(Locks, "_join", join)
+        monkeypatch.setattr(LockService, "_join", join)
         place = await join(*arguments)
         await may_answer.wait()
         return place
@@ -263,9 +263,9 @@ async def test_a_call_that_ends_while_its_key_is_written_gives_it_up(api, monkey
         await leave(*arguments)
         has_left.set()
 
-    monkeypatch.setattr(Locks, "_join", slow_join)
-    monkeypatch.setattr(Locks, "_leave_queue", noted_leave)
-    while Locks._join is slow_join:
+    monkeypatch.setattr(LockService, "_join", slow_join)
+    monkeypatch.setattr(LockService, "_leave_queue", noted_leave)
+    while LockService._join is slow_join:
         assert (await api.within("50m", "lock/lock", name=b"job", lease=lease))[0] == 504
     await api.queue_is("job/", 1)
     if is_repeated:

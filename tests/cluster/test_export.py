@@ -30,7 +30,7 @@ from storage.backup.chain import moment_text
 from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.commit_protocol import TimedCommit
 from storage.kv.messages.etcd_protocol import CompactionRequest
-from storage.kv.messages.layout import is_rule, is_unique_mark
+from storage.kv.messages.layout import is_rule, is_unique_flag
 from storage.kv.messages.protocol import VALUE_BYTES_MAX, encode
 from tests.cluster.harness import generate
 from tests.support.command import typed
@@ -134,7 +134,7 @@ def shop(client):
 
 
 def makes_unique(key):
-    return is_unique_mark(key) or is_rule(key)
+    return is_unique_flag(key) or is_rule(key)
 
 
 def forget_uniqueness(server, client):

@@ -22,7 +22,7 @@ import click
 import pytest
 
 from commands.root import root
-from storage.kv.messages.index_entries import Definition, IndexPart
+from storage.kv.messages.index_entries import IndexDefinition, IndexPart
 from storage.kv.messages.layout import INDEXES, ROOT
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM
@@ -160,7 +160,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
         cluster.form(1)
         one = cluster.servers[0]
         one.put(f"k{HOSTILE}", f"v{HOSTILE}")
-        index = Definition([IndexPart(f"name{HOSTILE}", "plain", None)])
+        index = IndexDefinition([IndexPart(f"name{HOSTILE}", "plain", None)])
         one.put(f"{ROOT}shop/default/{INDEXES}items/{index.digest}", index.value.decode())
         yield one
     finally:

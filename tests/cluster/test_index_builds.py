@@ -8,16 +8,16 @@ from itertools import count
 import pytest
 
 from quorate.client import Client
-from storage.kv.messages.commit_protocol import Fetched, IndexFetch, Retry, TimedCommit, Unindexed
-from storage.kv.messages.index_entries import Definition, IndexPart, row_key
+from storage.kv.messages.commit_protocol import CommitConflict, Fetched, IndexFetch, TimedCommit, Unindexed
+from storage.kv.messages.index_entries import IndexDefinition, IndexPart, row_key
 from storage.kv.messages.protocol import Changed, decode_result, encode, put_many
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.cluster
 
 TABLE = "replicated/site/main/users/"
-NUMBER = Definition([IndexPart("n")])
-OTHERS = [Definition([IndexPart(field)]) for field in "abcdefg"]
+NUMBER = IndexDefinition([IndexPart("n")])
+OTHERS = [IndexDefinition([IndexPart(field)]) for field in "abcdefg"]
 """Builds take turns. These hold back that of NUMBER, which a busy machine would otherwise end before the snapshot."""
 ROWS = 300_000
 
@@ -53,7 +53,7 @@ async def test_servers_agree_on_an_index_that_was_built_under_writes_and_kills(c
             guess = TimedCommit(writes={"guessed": b""}, lookups=[(*find(-2), 0)])
             if isinstance(result := decode_result(await client.propose(encode(guess))), Changed):
                 break
-            assert isinstance(result, Retry)
+            assert isinstance(result, CommitConflict)
         assert turn > 0, "the build was over before the restart"
 
     cluster.agree()

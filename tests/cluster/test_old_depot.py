@@ -7,7 +7,7 @@ import pytest
 from actors.backups import lease
 from quorate import HarmfulChange, Queue, Replicated, SyncClient, Table, change_rows, query
 from quorate.testing import check_shape
-from storage.kv.messages.layout import is_rule, is_unique_mark
+from storage.kv.messages.layout import is_rule, is_unique_flag
 from tests.releases.depot import Depot, raise_fee
 from tests.support.command import typed
 from tests.support.fixtures import made
@@ -58,7 +58,7 @@ def test_a_killed_cluster_goes_on_from_its_disk_or_its_encrypted_log(disks, expe
             state = {
                 key: value.decode()
                 for key, (value, _) in server.state().items()
-                if not (is_unique_mark(key) or is_rule(key))
+                if not (is_unique_flag(key) or is_rule(key))
             }
             shapes = [json.loads(one.pop("replicated/~shape.depot")) for one in (state, expected["state"])]
             assert state == expected["state"]

@@ -7,7 +7,7 @@ from commands.restore.batches import restore_batches
 from commands.restore.keys import restore_keys
 from quorate import NotFound, SyncClient
 from storage.backup.file_format import BackupReader, BackupWriter, Head
-from storage.backup.upload import Survey
+from storage.backup.upload import BackupSummary
 from storage.kv.messages.commit_protocol import Commit, TimedCommit
 from storage.kv.messages.etcd_protocol import DeleteRangeRequest, RangeRequest
 from storage.kv.messages.protocol import encode, etcd_result
@@ -73,7 +73,7 @@ def test_a_restore_is_unseen_until_its_end_and_outlives_its_leader(cluster, tmp_
 
     monkeypatch.setattr("commands.backups.backup_source.ProgressLine.show", midway)
     with open(written(tmp_path / "b", 10_000), "rb") as file:
-        survey = Survey(BackupReader(file, "it"))
+        survey = BackupSummary(BackupReader(file, "it"))
         assert restore_keys(Remote(leader.address, None, 5.0, "table"), file, survey, force=True, replace=True) == 1
     leader.start()
     cluster.agree()
@@ -101,7 +101,7 @@ def test_a_restore_waits_for_a_large_delete(cluster, tmp_path, monkeypatch, rest
     # The spare parts that search the store for counters would give the delete time to finish.
     monkeypatch.setattr("commands.restore.keys.PART_KEYS_MAX", 1_000_000)
     with open(written(tmp_path / "b", 2, (counter, b"32")), "rb") as file:
-        survey = Survey(BackupReader(file, "it"))
+        survey = BackupSummary(BackupReader(file, "it"))
         restore(Remote(server.address, None, DEADLINE_S, "table"), file, survey, force=True, replace=False, owner="")
     assert [*server.state()] == ["k/00000", "k/00001", counter, "timed"]
 
@@ -194,6 +194,6 @@ def test_replacing_in_batches_needs_no_room_for_a_counter_that_is_ahead(cluster,
     with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
         client.kv.put_many({counter: b"64", "unwanted": b"", "z": (large := b"x" * 200_000)})
     with open(written(tmp_path / "b", 0, (counter, b"32"), ("z", large)), "rb") as file:
-        remote, survey = Remote(server.address, None, DEADLINE_S, "table"), Survey(BackupReader(file, "it"))
+        remote, survey = Remote(server.address, None, DEADLINE_S, "table"), BackupSummary(BackupReader(file, "it"))
         assert restore_batches(remote, file, survey, force=True, replace=True, owner="") == 1
     assert fields(server, counter).value == b"64"

@@ -16,8 +16,8 @@ from quorate import Duplicate, Replicated, SyncClient, Table, command, query
 from storage.backup.chain import moment_text
 from storage.backup.file_format import BackupReader
 from storage.backup.segments import FOLDER, part_name
-from storage.backup.staging import Commit
-from storage.backup.upload import Survey
+from storage.backup.staging import CommitUpload
+from storage.backup.upload import BackupSummary
 from storage.kv.messages.protocol import put
 from tests.support.command import run
 from tests.support.going_back import PATIENTLY, founder, shipped, undo
@@ -112,14 +112,14 @@ def test_an_undo_has_the_last_write_before_the_restore(cluster, target, tmp_path
     assert server.cli("backup", str(tmp_path / "one"), *PATIENTLY).code == 0
 
     def write_and_send(self, step, *patience):
-        if isinstance(step, Commit):
+        if isinstance(step, CommitUpload):
             server.put("seat", "Bob")
         return send(self, step, *patience)
 
     with (tmp_path / "one").open("rb") as file, monkeypatch.context() as patch:
         patch.setattr(ClusterConnection, "_send", write_and_send)
         remote = Remote(server.address, None, DEADLINE_S, "table")
-        restore_keys(remote, file, Survey(BackupReader(file, "it")), force=False, replace=True)
+        restore_keys(remote, file, BackupSummary(BackupReader(file, "it")), force=False, replace=True)
     assert server.get("seat") == b"Ann"
     undo(capsys.readouterr().err)
     assert server.get("seat") == b"Bob"

@@ -5,7 +5,7 @@ import pytest
 from quorate import SyncClient
 from storage.kv.messages.commit_protocol import CountFetch, Unindexed
 from storage.kv.messages.etcd_protocol import DeleteRangeRequest
-from storage.kv.messages.index_entries import Definition, IndexPart
+from storage.kv.messages.index_entries import IndexDefinition, IndexPart
 from storage.kv.messages.protocol import decode_result, encode
 from storage.levels import LEVEL
 from tests.support.command import PROGRAM
@@ -14,7 +14,7 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(900)]
 
 KEPT, DOOMED = "replicated/site/kept/posts/", "replicated/site/doomed/posts/"
-INDEX = Definition([IndexPart("tags", "each:plain")])
+INDEX = IndexDefinition([IndexPart("tags", "each:plain")])
 TAGS, KEPT_ROWS, DOOMED_ROWS = 512, 800, 200
 """Each tag counts towards a step, so both operations take 200 steps although they have few rows."""
 

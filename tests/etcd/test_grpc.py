@@ -21,7 +21,7 @@ from h2.settings import SettingCodes
 from actors.etcd.grpc import limits
 from actors.etcd.grpc.connection import GrpcConnection
 from actors.etcd.grpc.frames import GOAWAY, PREFACE, frame
-from actors.etcd.grpc.port import Undecided
+from actors.etcd.grpc.port import ProtocolSniffer
 from actors.etcd.grpc.schema import COMPILED, FileDescriptorSet, messages_of
 from actors.etcd.methods import METHODS
 from actors.gateway.admission.pacing import DecodeThrottle
@@ -582,7 +582,7 @@ async def test_the_listener_may_have_tls(scene, tmp_path):
 
     grpc = partial(GrpcConnection, lambda call: call.start(serve), DecodeThrottle(asyncio.get_running_loop().time))
     listen = asyncio.get_running_loop().create_server
-    async with await listen(lambda: Undecided(asyncio.Protocol, grpc), HOST, scene.port, ssl=ours):
+    async with await listen(lambda: ProtocolSniffer(asyncio.Protocol, grpc), HOST, scene.port, ssl=ours):
         client = await scene.connect(ssl=theirs)
         client.open("Put", bytes(60_000), end=True)
         client.flush()

@@ -13,7 +13,7 @@ from hpack import Decoder, HPACKError
 from hyperframe.frame import DataFrame, Frame, GoAwayFrame, HeadersFrame, RstStreamFrame
 
 from actors.etcd.grpc import frames, headers, http2
-from actors.etcd.grpc.frames import FIRST_WINDOW, PREFACE, ProtocolError, Reason, frame
+from actors.etcd.grpc.frames import FIRST_WINDOW, PREFACE, Http2ErrorCode, ProtocolError, frame
 from actors.etcd.grpc.headers import HeaderDecoder, header_block
 from actors.etcd.grpc.http2 import Http2
 from actors.etcd.grpc.limits import HEADER_BYTES_MAX
@@ -128,7 +128,7 @@ def act(script, h2, told):
     elif what == 5:
         h2.end(stream, BLOCK * (size % 4 // 2))
     elif what == 6:
-        h2.reset(stream, Reason.INTERNAL_ERROR)
+        h2.reset(stream, Http2ErrorCode.INTERNAL_ERROR)
     elif stream.is_whole:
         told.append(h2.respond(stream, BLOCK, bytes(size), BLOCK))
     return 0

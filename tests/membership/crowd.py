@@ -18,11 +18,11 @@ from actors.gossip import context
 from actors.gossip.config import LAN, GossipConfig
 from actors.gossip.dissemination import Broadcasts
 from actors.gossip.member import DIGEST_MODULUS, MemberRecord
-from actors.gossip.members import Roster
+from actors.gossip.members import MemberTable
 from actors.gossip.messages import Effect, MemberChanged
 from tests.membership.layered import Layered
 from tests.unit.actors.gossip.simnet import Host, Net
-from transport.wire import PROTOCOL_VERSION, Header, Origin, pack
+from transport.wire import PROTOCOL_VERSION, FrameOrigin, Header, pack
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -60,12 +60,12 @@ class CommonView:
         self.digest = sum(record.digest for record in records) % DIGEST_MODULUS
         self.whole_digest = sum(record.whole_digest for record in records) % DIGEST_MODULUS
 
-    def lend(self, own: MemberRecord, rng: Random) -> Roster:
+    def lend(self, own: MemberRecord, rng: Random) -> MemberTable:
         """A table that holds it."""
         return _LentRoster(self, own, rng)
 
 
-class _LentRoster(Roster):
+class _LentRoster(MemberTable):
     """A table of members that lies on the common view."""
 
     def __init__(self, view: CommonView, own: MemberRecord, rng: Random) -> None:
@@ -139,7 +139,7 @@ class Crowd(Net):
         if kind not in self._heads:
             one = 1 << 20
             # Who is met this rarely has to be told each time who speaks.
-            origin = Origin(sender.id, sender.address, CLUSTER_ID, one, one)
+            origin = FrameOrigin(sender.id, sender.address, CLUSTER_ID, one, one)
             header = Header(PROTOCOL_VERSION, "gossip", kind, "gossip", one, 0, origin)
             self._heads[kind] = len(pack(header, b""))
         return self._heads[kind]
@@ -176,8 +176,8 @@ class Fellow(Host):
 
     def make_core(self, own: MemberRecord, clock: int, remembered: tuple[MemberRecord, ...]) -> Swim:
         """The core of a run."""
-        roster = Roster if self._view is None else self._view.lend
-        with mock.patch.multiple(context, Roster=roster, Broadcasts=self.net.broadcasts):
+        roster = MemberTable if self._view is None else self._view.lend
+        with mock.patch.multiple(context, MemberTable=roster, Broadcasts=self.net.broadcasts):
             return super().make_core(own, clock, remembered)
 
     def keep(self, effect: Effect) -> None:

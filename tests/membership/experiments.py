@@ -11,7 +11,7 @@ from math import inf
 from attrs import frozen
 
 from actors.gossip.config import LAN
-from actors.gossip.member import Status
+from actors.gossip.member import MemberStatus
 from tests.membership.crowd import Crowd, Fellow
 from tests.membership.starving import Hunger, starve, without_lifeguard
 from tests.unit.actors.gossip.simnet import Host
@@ -61,9 +61,9 @@ def detect(seed: int, size: int, *, lifeguard: bool = True) -> Detection:
     died, known = crowd.now, set[str]()
     while len(known) < size - 1 and crowd.now < died + DETECTION_LIMIT_S:
         crowd.run(_STEP_S)
-        known = {one.observer for one in crowd.news if one.name == victim.name and one.status == Status.FAILED}
+        known = {one.observer for one in crowd.news if one.name == victim.name and one.status == MemberStatus.FAILED}
     crowd.run(AFTERMATH_S)
-    times = [one.at - died for one in crowd.news if one.name == victim.name and one.status == Status.FAILED]
+    times = [one.at - died for one in crowd.news if one.name == victim.name and one.status == MemberStatus.FAILED]
     last = max(times) if len(known) == size - 1 else inf
     return Detection(min(times, default=inf), last, len(_deaths(crowd) - {victim.name}))
 
@@ -114,7 +114,7 @@ def _settled(seed: int, size: int, *, lifeguard: bool = True) -> tuple[Crowd, ra
 
 def _deaths(crowd: Crowd) -> set[str]:
     """Names of those whom somebody took for dead."""
-    return {one.name for one in crowd.news if one.status == Status.FAILED}
+    return {one.name for one in crowd.news if one.status == MemberStatus.FAILED}
 
 
 @frozen

@@ -95,7 +95,7 @@ def test_calls_that_began_before_a_fork_go_on_in_the_parent_only(loop: str, quor
 IMPATIENT_GREENLET = """
 import gevent.monkey; gevent.monkey.patch_all()
 import os, time
-from transport.client.local_route import Pool
+from transport.client.local_route import ConnectionPool
 from transport.local_socket import SocketTicket
 from transport.system.unix_sockets import UnixSocket, new_name, remove_name
 
@@ -104,7 +104,7 @@ silent.bind(name)
 silent.listen()
 try:
     with gevent.Timeout(0.01, own):
-        Pool(SocketTicket(name, os.geteuid(), 1, b"", b"")).ask(b"", time.monotonic() + 600)
+        ConnectionPool(SocketTicket(name, os.geteuid(), 1, b"", b"")).ask(b"", time.monotonic() + 600)
 except TimeoutError as error:
     print(error is own)
 finally:

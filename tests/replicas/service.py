@@ -17,7 +17,7 @@ from math import inf
 from attrs import frozen
 from msgspec import convert
 
-from actors.raft.recovery import Standing
+from actors.raft.recovery import RecoveryStatus
 from quorate import ClientError
 from tests.replicas.fleet import GRACE_S
 from tests.replicas.ledger import seat_number
@@ -47,7 +47,7 @@ def pause(seconds):
     yield from until(lambda: False, seconds)
 
 
-class Said(Standing, frozen=True):
+class Said(RecoveryStatus, frozen=True):
     """A server's status."""
 
     voters: tuple[str, ...] = ()

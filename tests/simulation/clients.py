@@ -21,7 +21,7 @@ from storage.kv.messages.protocol import Changed, Failed, Found, Page, cas, deco
 from tests.linearizability.operation import Operation, Outcome, Value
 from transport.client.errors import ClientError, SessionExpired
 from transport.client.quorum_reads import QuorumReads
-from transport.client.requests import COMMANDS, SESSION_COMMANDS, Call, CallLimits, Calls, ClientSession
+from transport.client.requests import COMMANDS, SESSION_COMMANDS, Call, CallLimits, ClientSession, PendingCalls
 from transport.protocol import LINEARIZABLE, NONCE_BYTES, SESSION_OPEN, STALE, Stale
 from transport.wire import decode_body, unpack
 
@@ -76,7 +76,7 @@ class SimClient:
         self.sender = Sender("", "", "", number, routing_id=self._name.encode())
         # One of the clients does without exactly-once: what is in doubt stays so.
         self._is_numbered = number > 0
-        self._calls = Calls(CallLimits(attempt_s=simulation.weather.attempt_s), self._send, self._pause_s)
+        self._calls = PendingCalls(CallLimits(attempt_s=simulation.weather.attempt_s), self._send, self._pause_s)
         self._quorum_reads = QuorumReads(self._calls)
         self._attest_rng = random.Random(f"{simulation.seed}/client/{number}/attested")
         self._preferred = self._rng.choice(list(simulation.processes))

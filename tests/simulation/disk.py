@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from storage.disk.log_table import Entry
 from storage.disk.raft_db import JournalState, fresh_state
 from storage.disk.raft_messages import HardState, RaftLoaded, RaftWrite, SnapshotSave
-from storage.disk.snapshot_table import SnapshotSource, Staging
+from storage.disk.snapshot_table import SnapshotSource, StagedChunks
 from storage.errors import InvalidWriteError, SyncError, WriteError
 
 NEVER_S: Final = -inf
@@ -110,7 +110,9 @@ class SimDisk:
             entries,
             state.commit_index,
             self.snapshot,
-            Staging(1, len(self.staged), sum(map(len, self.staged)), self.source) if self.source else Staging(),
+            StagedChunks(1, len(self.staged), sum(map(len, self.staged)), self.source)
+            if self.source
+            else StagedChunks(),
         )
 
     def term_of(self, index: int) -> int | None:

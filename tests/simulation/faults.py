@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from attrs import evolve
 
-from actors.gossip.member import Status
+from actors.gossip.member import MemberStatus
 from storage.sessions import SessionMachine
 from tests.simulation.clock import START_S
 from tests.simulation.large_packets import DIRECTIONS, links_of
@@ -167,27 +167,27 @@ class Faults:
         others = [p for p in simulation.processes.values() if p.is_alive and p is not process]
         if not others or not simulation.weather.is_reconciled:
             return False
-        simulation.gossip.announce(process.id, Status.LEAVING)
+        simulation.gossip.announce(process.id, MemberStatus.LEAVING)
         self._leave_on(process, strike, simulation.clock.now + LEAVE_TIMEOUT_S)
         return True
 
     def _leave_on(self, process: Process, strike: Strike, deadline: float) -> None:
         simulation = self._simulation
-        if simulation.gossip.statuses[process.id] is not Status.LEAVING:
+        if simulation.gossip.statuses[process.id] is not MemberStatus.LEAVING:
             return
         if any(other.has_taken_out(process.id) for other in simulation.processes.values()):
-            simulation.gossip.announce(process.id, Status.LEFT)
+            simulation.gossip.announce(process.id, MemberStatus.LEFT)
             simulation.clock.later(LEFT_S, partial(self._end, process, process.life))
             simulation.clock.later(LEFT_S + strike.pick_span(0.5, 2.0), partial(simulation.start, process))
         elif simulation.clock.now >= deadline or not simulation.is_stormy:
-            simulation.gossip.announce(process.id, Status.ALIVE)
+            simulation.gossip.announce(process.id, MemberStatus.ALIVE)
         else:
             if process.leads:
                 process.transfer("")
             simulation.clock.later(LEAVE_POLL_S, partial(self._leave_on, process, strike, deadline))
 
     def _end(self, process: Process, life: int) -> None:
-        if process.life == life and self._simulation.gossip.statuses[process.id] is Status.LEFT:
+        if process.life == life and self._simulation.gossip.statuses[process.id] is MemberStatus.LEFT:
             self._simulation.crash(process, 99, is_torn=False)
 
     def _join(self, process: Process, strike: Strike) -> bool:

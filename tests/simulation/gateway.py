@@ -13,7 +13,7 @@ from actors.runtime.actor import Sender
 from tests.simulation.watching import SimWatches
 
 if TYPE_CHECKING:
-    from actors.raft.core.messages import LeaderChanged, Results
+    from actors.raft.core.messages import LeaderChanged, RaftResults
     from tests.simulation.process import Process
     from transport.protocol import Request
 
@@ -47,7 +47,7 @@ class SimGateway:
             self._core.forwarded(now, message)
         self._flush()
 
-    def results(self, results: Results) -> None:
+    def results(self, results: RaftResults) -> None:
         """This server's Raft answers."""
         self._core.results(self._process.local_now(), results)
         self._flush()

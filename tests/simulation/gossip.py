@@ -19,7 +19,7 @@ from attrs import evolve
 
 from actors.gossip.config import LOCAL
 from actors.gossip.context import Source
-from actors.gossip.member import Accusation, GossipMember, Liveness, MemberRecord, Status
+from actors.gossip.member import Accusation, GossipMember, Liveness, MemberRecord, MemberStatus
 from actors.gossip.messages import Adopt, Effect, FoundCluster, Gossip, MemberChanged
 from tests.unit.actors.gossip.simnet import Host, Net
 from transport.links.listener import JOIN_KINDS
@@ -30,8 +30,12 @@ if TYPE_CHECKING:
     from tests.simulation.simulation import Simulation
 
 CLUSTER_ID: Final = "c0"
-_GONE: Final = frozenset({Status.FAILED, Status.LEFT})
-_PHASES: Final[dict[Status, LeavePhase]] = {Status.LEAVING: "leaving", Status.LEFT: "left", Status.ALIVE: "stay"}
+_GONE: Final = frozenset({MemberStatus.FAILED, MemberStatus.LEFT})
+_PHASES: Final[dict[MemberStatus, LeavePhase]] = {
+    MemberStatus.LEAVING: "leaving",
+    MemberStatus.LEFT: "left",
+    MemberStatus.ALIVE: "stay",
+}
 _MADE_UP: Final = (Accusation("nobody", "no answer to a probe"), Accusation("no one", "no answer to a probe"))
 
 
@@ -55,7 +59,7 @@ class SimGossip(Net):
         self._simulation = simulation
         super().__init__(0, LOCAL)
         self.rng = random.Random(f"{simulation.seed}/gossip")
-        self.statuses = dict.fromkeys(ids, Status.ALIVE)
+        self.statuses = dict.fromkeys(ids, MemberStatus.ALIVE)
         self._network = evolve(simulation.network, rng=self.rng, faults=Counter(), last_arrival={})
         self._servers: dict[str, _Server] = {}
         addresses = [simulation.address_of(id_) for id_ in self.statuses]
@@ -87,7 +91,7 @@ class SimGossip(Net):
     def begin(self, id_: str) -> None:
         """A process starts, and its gossip in a moment."""
         self._simulation.prudence.trouble([id_])
-        self.statuses[id_] = Status.ALIVE
+        self.statuses[id_] = MemberStatus.ALIVE
         life = self._simulation.processes[id_].life
         self._simulation.clock.later(0.0, partial(self._begin, id_, life))
 
@@ -120,7 +124,7 @@ class SimGossip(Net):
         if server.is_up and not server.is_paused:
             server.start()
 
-    def announce(self, id_: str, status: Status) -> None:
+    def announce(self, id_: str, status: MemberStatus) -> None:
         """A server leaves, has left, or stays after all."""
         self._simulation.prudence.trouble([id_])
         changes, self.statuses[id_] = self.statuses[id_] is not status, status

@@ -20,19 +20,19 @@ from unittest.mock import patch
 
 from actors.app import STORE
 from actors.backups.messages import BackupStatusRequest
-from actors.raft.apply.changes import CutNow
+from actors.raft.apply.changes import ChangesWaiting
 from actors.raft.core.messages import TransferLeadership
 from actors.runtime.actor import AskError
 from storage.backup import staging
 from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.inspection import inspect
 from storage.backup.replay import replayed
-from storage.backup.store_draft import Draft
+from storage.backup.store_draft import StoreDraft
 from storage.backup.target import Target, TargetError
-from storage.backup.upload import Survey, next_epoch, upload_of_keys
+from storage.backup.upload import BackupSummary, next_epoch, upload_of_keys
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
-from storage.kv.messages.claim_protocol import Claim, Claimed, Ending
+from storage.kv.messages.claim_protocol import Claim, Claimed, ClaimOutcome
 from storage.kv.messages.commit_protocol import Commit, TimedCommit
 from storage.kv.messages.keys import ALL_KEYS, prefix_span
 from storage.kv.state.claims import state_prefix
@@ -136,7 +136,7 @@ class Witness:
         return {
             f"storage.kv.store.KeyValueStore.{name}": watched(getattr(KeyValueStore, name), lambda one: one.keyspace)
             for name in ("apply", "apply_puts", "advance", "advance_wall", "take_background_step")
-        } | {"storage.backup.store_draft.Draft.install": watched(Draft.install, lambda draft: draft._store)}
+        } | {"storage.backup.store_draft.StoreDraft.install": watched(StoreDraft.install, lambda draft: draft._store)}
 
     def _note(self, keys):
         if (name := (keys.revision, *keys.sweeps)) not in self._known:  # A large delete can begin without a revision.
@@ -207,7 +207,7 @@ class Application:
 
     def _claim(self, instance):
         how = self._rng.choice(("done", "give_back", "retry", "set_aside"))
-        endings = [Ending(name, how, 1_500) for name in self._claims[-1:]]
+        endings = [ClaimOutcome(name, how, 1_500) for name in self._claims[-1:]]
         return Claim(instance + "jobs/", CLAIM_MS, [str(self._rng.getrandbits(48))], endings, self._claims[-2:-1])
 
     def _lease(self, _instance):
@@ -323,7 +323,7 @@ class History(World):
     async def _restore(self):
         """The steps of `restore --at --replace`."""
         async with replayed(self.bucket.sound_target(), tempfile.TemporaryFile, self._retained_time()) as found:
-            survey = Survey(BackupReader(found.file, "it"))
+            survey = BackupSummary(BackupReader(found.file, "it"))
             now_us, first = next_epoch(survey.head, self._witness.states[-1].revision + 1_000)
             plan = staging.StorePlan("replace", now_us, first, first + len(survey.places))
             found.file.seek(0)
@@ -334,7 +334,7 @@ class History(World):
             await self._outage()
         leader = await self._leader()
         with self._baseless.since(time.time()):
-            for step in (*steps, staging.Build(begin.upload), staging.Commit(begin.upload, replace=True)):
+            for step in (*steps, staging.BuildUpload(begin.upload), staging.CommitUpload(begin.upload, replace=True)):
                 await leader.call(lambda node, step=step: node._requests.send(RESTORE_STEP, step, None))
             self.seen["restore"] += self._witness.states[-1].revision >= first
             if self.rng.random() < 0.3:
@@ -431,4 +431,4 @@ async def _ask(node, actor, message):
 
 
 def _cut_now(node):
-    node.system.ref("shipper").tell(CutNow())
+    node.system.ref("shipper").tell(ChangesWaiting())

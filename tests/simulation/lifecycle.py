@@ -14,7 +14,7 @@ from typing import Any, Final
 from actors import leaving
 from actors.config import STOP_TIMEOUT_DEFAULT_S
 from actors.gateway.operations.reports import health_report
-from actors.gossip.member import Status
+from actors.gossip.member import MemberStatus
 from actors.gossip.messages import MembersView
 from actors.raft.status import raft_view
 from actors.reconciler.actor import WAITING_PASS_S
@@ -108,16 +108,16 @@ class Lifecycle:
         members = self._gossip.seen_by(self._process.id)
         own = next(member for member in members if member.id == self._process.id)
         for member in members:
-            if member.status not in (Status.FAILED, Status.LEFT) and (other := self._reach(member.id)):
+            if member.status not in (MemberStatus.FAILED, MemberStatus.LEFT) and (other := self._reach(member.id)):
                 other.later(self._ask_s() / 2, partial(other.reconciling.hear, StopNotice(own.id, own.incarnation)))
 
     def _leave(self) -> Task:
         id_ = self._process.id
-        self._gossip.announce(id_, Status.LEAVING)
+        self._gossip.announce(id_, MemberStatus.LEAVING)
         while not any(other.has_taken_out(id_) for other in self._simulation.processes.values()):
             yield from self._hand_over()
             yield leaving.POLL_S
-        self._gossip.announce(id_, Status.LEFT)
+        self._gossip.announce(id_, MemberStatus.LEFT)
         self._simulation.count("left on SIGTERM")
         yield ASK_S
 

@@ -18,7 +18,7 @@ from attrs import evolve
 
 from actors.config import NodeConfig
 from actors.gossip.config import LAN
-from actors.reconciler.plan import Policy
+from actors.reconciler.plan import MembershipPolicy
 from actors.runtime.actor import Sender
 from tests.simulation import bad_memory
 from tests.simulation.availability import WRITER, Availability, describe_votes, why_votes_are_wrong
@@ -78,7 +78,7 @@ class PlatformRun(Simulation):
             is_founded=False,
             is_reconciled=True,
             is_eager=False,
-            policy=Policy.of(config),
+            policy=MembershipPolicy.of(config),
             timing=config.raft_timing,
             disk_s=rng.choice((0.0, 0.002, 0.01)),
             turn_s=0.002,

@@ -15,7 +15,15 @@ from typing import TYPE_CHECKING, Final
 from actors.gateway.admission.calls import PROPOSE, READ
 from actors.gateway.data.messages import Forward, Forwarded
 from actors.raft.apply.replays import StateLostError
-from actors.raft.core.messages import Configure, Expect, LeaderChanged, Propose, Read, Results, SnapshotChunk
+from actors.raft.core.messages import (
+    Configure,
+    ExpectForwarded,
+    LeaderChanged,
+    Propose,
+    RaftResults,
+    Read,
+    SnapshotChunk,
+)
 from actors.raft.disk import RETRY_S, Disk
 from actors.raft.status import RaftStatus, raft_status
 from actors.raft.turn import NEWS_S, answer_local, expect_forwarded
@@ -316,7 +324,7 @@ class Process:
     def _answer(self) -> None:
         answers = self.server.take_answers()
         if answers:
-            self._gateway.results(Results(answers, self.server.applier.applied, 0))
+            self._gateway.results(RaftResults(answers, self.server.applier.applied, 0))
 
     def _report(self) -> None:
         core, simulation = self.server.core, self.simulation
@@ -521,7 +529,7 @@ class Process:
         """A client asks."""
         self._gateway.request(sender, request)
 
-    def from_gateway(self, message: Propose | Read | Expect) -> None:
+    def from_gateway(self, message: Propose | Read | ExpectForwarded) -> None:
         """The gateway hands on what clients ask."""
         if self.server.running is None:
             return  # the caller that waits for the answer hears that Raft has died
@@ -529,7 +537,7 @@ class Process:
             for peer in message.forwarders:
                 self.server.core.leader.note_call(peer)
             self.server.proposing.waiting.extend(message.batch)
-        elif isinstance(message, Expect):
+        elif isinstance(message, ExpectForwarded):
             expect_forwarded(message, self.server.core, self.server.applier)
         else:
             linearizable = answer_local(self._with_local_reads(message), self.server.core, self.server.applier)

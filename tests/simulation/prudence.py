@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from actors.gossip.member import Status
+from actors.gossip.member import MemberStatus
 from tests.simulation.invariants import Invariant, violated
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ class Prudence:
 
     def _is_well(self, process: Process) -> bool:
         simulation = self._simulation
-        means_to_stay = simulation.gossip.statuses[process.id] is Status.ALIVE
+        means_to_stay = simulation.gossip.statuses[process.id] is MemberStatus.ALIVE
         is_cut = any(process.id in link for link in simulation.network.cuts)
         return process.is_up and means_to_stay and not is_cut
 

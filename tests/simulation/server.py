@@ -24,14 +24,14 @@ from actors.raft.core.entries import time_of
 from actors.raft.core.lineage import label
 from actors.raft.core.messages import SnapshotChunk
 from actors.raft.proposals import Proposals
-from actors.raft.scheduler import Scheduler
+from actors.raft.scheduler import BackgroundScheduler
 from actors.raft.turn import LogClock, Turn
 from actors.raft.wall_clock import WallClock
 from storage.digests import compared_state_of
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import RaftLoaded, RaftWrite, SnapshotSave
 from storage.kv.messages.protocol import Changed, encode
-from storage.kv.state.leases import Lease
+from storage.kv.state.leases import LeaseRecord
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from storage.sessions import SessionLimits, SessionMachine
@@ -56,7 +56,7 @@ class WatchedStore(KeyValueStore):
         self._effects.append((command, result))
         return result
 
-    def _end(self, lease: Lease, most: int) -> int:
+    def _end(self, lease: LeaseRecord, most: int) -> int:
         cost = super()._end(lease, most)
         self._effects.append((encode([ENDED, lease.id]), encode(Changed(self.revision))))
         return cost
@@ -102,7 +102,7 @@ class SimServer:
     """What the state machine did since the last look."""
     applier: Applier = field(init=False)
     log_clock: LogClock = field(init=False)
-    scheduler: Scheduler = field(init=False)
+    scheduler: BackgroundScheduler = field(init=False)
     wall_clock: WallClock = field(init=False)
     wall_offset_ms: int = field(init=False, default=1_800_000_000_000)
     """What its wall clock shows when its own clock shows 0. A test makes it jump."""
@@ -228,7 +228,7 @@ class SimServer:
         self.conduct = Conduct(self.running)
         self.wall_clock = WallClock(self.running, self.applier, self.wall_ms, self._event_at)
         self.log_clock = LogClock(self.running, self.applier, self.wall_clock)
-        self.scheduler = Scheduler(self.running, self.applier, self.log_clock, self.wall_clock)
+        self.scheduler = BackgroundScheduler(self.running, self.applier, self.log_clock, self.wall_clock)
         self.proposing = Proposals(
             self.running,
             self.applier,

@@ -17,7 +17,7 @@ from typing import Final
 from unittest import mock
 
 from actors.gateway.data.messages import Forward, Forwarded
-from actors.gossip.member import Status
+from actors.gossip.member import MemberStatus
 from actors.raft.core import leader as leader_module
 from actors.raft.core.configuration import Server
 from actors.runtime.actor import Sender
@@ -200,7 +200,7 @@ class Simulation:
         for process in self.processes.values():
             process.resume()
             self.start(process)
-            self.gossip.announce(process.id, Status.ALIVE)
+            self.gossip.announce(process.id, MemberStatus.ALIVE)
         self._converge()
 
     def _converge(self) -> None:

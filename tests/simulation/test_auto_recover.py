@@ -11,7 +11,7 @@ from actors.backups.lease_io import LeaseClient
 from actors.backups.lease_messages import RecoveryOutlookRequest
 from actors.backups.messages import TargetChanged
 from actors.config import OWNERSHIP_S
-from actors.raft.backup_source import BackupSource
+from actors.raft.backup_source import BackupProvider
 from actors.raft.core.messages import StoreRequest
 from actors.server.survivor import Survivor
 from storage.kv.messages.protocol import put
@@ -344,7 +344,7 @@ async def test_a_last_write_that_was_read_before_the_log_was_applied_proves_noth
     survivor.host.reaches_bucket = True
     await stays(survivor, "the successor is missing writes")
 
-    with mock.patch.object(BackupSource, "answer", return_value=earlier):
+    with mock.patch.object(BackupProvider, "answer", return_value=earlier):
         assert (await world.ask("mark", RecoveryOutlookRequest(), survivor)).why_needed
 
 

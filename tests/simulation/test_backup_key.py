@@ -10,11 +10,11 @@ import pytest
 from attrs import evolve
 
 from actors.backups.lease import NAME
-from actors.backups.lease_messages import LeaseStatusRequest
+from actors.backups.lease_messages import OwnershipStatusRequest
 from actors.backups.messages import BackUp
 from actors.raft.core.messages import TransferLeadership
 from storage.backup.catalog import backups_in
-from storage.backup.encrypted_target import EncryptedTarget, Keys
+from storage.backup.encrypted_target import BackupKeyring, EncryptedTarget
 from storage.backup.encryption import LostKeyError, fingerprint_in, load_backup_key
 from storage.backup.file_format import BackupReader
 from storage.backup.inspection import inspect
@@ -53,7 +53,7 @@ async def warnings(world):
 
 
 async def restored(world, key, at=None):
-    target = EncryptedTarget(world.bucket.sound_target(), Keys(load_backup_key(key)))
+    target = EncryptedTarget(world.bucket.sound_target(), BackupKeyring(load_backup_key(key)))
     async with replayed(target, tempfile.TemporaryFile, at=at) as found:
         return {key: value for pairs in BackupReader(found.file, "it").pairs() for key, value in pairs}
 
@@ -62,7 +62,7 @@ async def refusal(world, **settings):
     """Why a founder with these settings does not serve."""
     founder = world.add_host(f"refused{len(world.hosts)}", peers=(), **settings).start()
     await asyncio.sleep(20)
-    ownership = await world.ask("mark", LeaseStatusRequest(), founder)
+    ownership = await world.ask("mark", OwnershipStatusRequest(), founder)
     founder.host.switch_off()
     assert not ownership.restored
     return ownership.error
@@ -383,7 +383,7 @@ def test_backups_go_on_if_a_restart_has_left_nobody_with_the_old_key(story_with_
         assert await restored(world, old, at=then) == written_then
         with pytest.raises(LostKeyError):
             await restored(world, new, at=then)
-        target = EncryptedTarget(world.bucket.sound_target(), Keys(load_backup_key(new)))
+        target = EncryptedTarget(world.bucket.sound_target(), BackupKeyring(load_backup_key(new)))
         checked = await inspect(target, tempfile.TemporaryFile)
         assert (checked.findings, len(checked.notes)) == ([], 1)
         assert then < checked.spans[0].begin <= end

@@ -11,7 +11,7 @@ import pytest
 from attrs import evolve
 
 from actors.gateway.admission.calls import PROPOSE
-from actors.gossip.member import Status
+from actors.gossip.member import MemberStatus
 from actors.raft.apply import comparison
 from actors.raft.apply.applier import Applier
 from actors.raft.apply.differences import CompareReplicas
@@ -244,7 +244,7 @@ def test_the_doubt_outlasts_the_server_that_disagreed(simulation: Simulation) ->
     """The others agree with each other, also after a restart, and that proves nothing."""
     bad, good, heir = dispute(simulation)
     good.crash(0, is_torn=False)
-    simulation.gossip.announce(good.id, Status.LEFT)
+    simulation.gossip.announce(good.id, MemberStatus.LEFT)
     until(simulation, lambda: bad.change("remove", good.id) and not bad.server.configuration.get(good.id))
     run_for(simulation, 1)
     for process in (bad, heir):

@@ -8,10 +8,10 @@ from unittest import mock
 
 import pytest
 
-from actors.raft.core.core import Terms
+from actors.raft.core.core import TermCheck
 from actors.raft.core.election import Election
 from actors.raft.core.engine import Engine
-from actors.raft.core.leader import Leader, Progress
+from actors.raft.core.leader import Leader, PeerProgress
 from actors.raft.core.messages import VoteRequest
 from actors.raft.core.state import RaftState
 from actors.raft.core.transfer import Transfer
@@ -29,7 +29,7 @@ def _acknowledge_and_rewind(engine: Engine, peer: str, match: int) -> None:
     engine.next_index[peer] = match + 1
 
 
-def _forget_in_flight(progress: Progress) -> None:
+def _forget_in_flight(progress: PeerProgress) -> None:
     progress.in_flight.clear()
     progress.in_flight_bytes = 0
 
@@ -48,9 +48,9 @@ def _moves_term_unless_a_leader_is_heard(election: Election, request: VoteReques
 
 
 MUTATIONS: dict[str, tuple[type, str, Any, Invariant]] = {
-    "row 2: no word to who led before": (Terms, "answer_old", lambda *_: None, Invariant.TERMS),
+    "row 2: no word to who led before": (TermCheck, "answer_old", lambda *_: None, Invariant.TERMS),
     "row 3: acknowledgements rewind": (Engine, "acknowledge", _acknowledge_and_rewind, Invariant.REPLICATION),
-    "row 4: every mismatch is a gap": (Progress, "void", _forget_in_flight, Invariant.REPLICATION),
+    "row 4: every mismatch is a gap": (PeerProgress, "void", _forget_in_flight, Invariant.REPLICATION),
     "row 8: no pre-vote": (Election, "tick", _stand_at_once, Invariant.PRE_VOTE),
     "row 8: no stickiness": (RaftState, "hears_leader", lambda state: state.engine.is_leader, Invariant.PRE_VOTE),
     "row 10: no check-quorum": (Leader, "hears_quorum", lambda _: True, Invariant.CHECK_QUORUM),

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from actors.backups.lease import NAME
-from actors.backups.lease_messages import LeaseStatus
+from actors.backups.lease_messages import OwnershipStatus
 from actors.config import RAFT_TIMING
 from actors.gateway.data.messages import LocalRequest
 from actors.gossip.config import GossipConfig
@@ -112,7 +112,7 @@ async def test_a_follower_drops_a_former_leaders_alarm_of_which_the_new_one_has_
     follower = next(one for one in world.servers if one is not world.leader)
 
     async def hear(node):
-        node.system.ref("mark").tell(LeaseStatus("ExpiredToken"))
+        node.system.ref("mark").tell(OwnershipStatus("ExpiredToken"))
         return await node.health()
 
     assert "ExpiredToken" in str(await follower.call(hear))

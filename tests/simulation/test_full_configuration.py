@@ -9,7 +9,7 @@ import pytest
 from attrs import evolve
 
 from actors.raft.core import configuration
-from actors.reconciler.plan import Policy
+from actors.reconciler.plan import MembershipPolicy
 from tests.simulation.clock import START_S
 from tests.simulation.simulation import Simulation
 from tests.simulation.weather import Weather
@@ -20,7 +20,7 @@ FOUNDED = evolve(
     spares=4,
     is_founded=True,
     is_reconciled=True,
-    policy=Policy(voters_max=5, stable_s=0.2),
+    policy=MembershipPolicy(voters_max=5, stable_s=0.2),
 )
 SERVERS_MAX = 3
 LONG_S = 8.0

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 MET = {"expiry", "claim", "lease", "large delete", "restore", "merged", "pruned", "timely"}
 SEEDS_MAX = 20
-TAP, SHIPPING = "actors.raft.apply.changes.Tap.", "actors.backups.shipping.Shipping."
+TAP, SHIPPING = "actors.raft.apply.changes.ChangeCapture.", "actors.backups.shipping.Shipping."
 TAKES, RETENTION = "storage.backup.chain.Walk.takes", "storage.backup.retention."
 
 

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from actors.raft.turn import LogClock
-from storage.kv.state.leases import Lease, Leases
+from storage.kv.state.leases import LeaseRecord, LeaseTable
 from storage.kv.store import KeyValueStore
 from tests.simulation.holding import SimHolder, has_holders
 from tests.simulation.invariants import Invariant
@@ -20,11 +20,11 @@ RUNS = 25
 
 _advance = KeyValueStore.advance
 _end = KeyValueStore._end
-_take_keys = Leases.take_keys
+_take_keys = LeaseTable.take_keys
 _now_ms = LogClock._now_ms
 
 
-def _count_goes_back(store: KeyValueStore, lease: Lease, most: int) -> int:
+def _count_goes_back(store: KeyValueStore, lease: LeaseRecord, most: int) -> int:
     """Tokens do not rise."""
     cost = _end(store, lease, most)
     store._keys.revision -= 1
@@ -36,7 +36,7 @@ def _ends_too_soon(store: KeyValueStore, time_ms: int) -> None:
     store.time_ms = store._keys.time_ms = time_ms
 
 
-def _keys_stay(leases: Leases, lease: Lease, most: int, **_: bool) -> list[bytes]:
+def _keys_stay(leases: LeaseTable, lease: LeaseRecord, most: int, **_: bool) -> list[bytes]:
     _take_keys(leases, lease, most)
     return []
 
@@ -55,13 +55,13 @@ BROKEN: dict[str, tuple[type, str, Any, Invariant]] = {
     "tokens are given twice": (KeyValueStore, "_end", _count_goes_back, Invariant.STATE_MACHINE_SAFETY),
     "any comer has the lock": (SimHolder, "_is_first", lambda *_: True, Invariant.LOCKS),
     "any token is good": (KeyValueStore, "_holds", lambda *_: True, Invariant.LOCKS),
-    "a renewal is nothing": (Leases, "renew", lambda *_: None, Invariant.LEASES),
+    "a renewal is nothing": (LeaseTable, "renew", lambda *_: None, Invariant.LEASES),
     "a lease ends before its time": (KeyValueStore, "advance", _ends_too_soon, Invariant.LEASES),
-    "a key outlives its lease": (Leases, "take_keys", _keys_stay, Invariant.STATE_MACHINE_SAFETY),
+    "a key outlives its lease": (LeaseTable, "take_keys", _keys_stay, Invariant.STATE_MACHINE_SAFETY),
     "the log has the time of its leader": (LogClock, "_now_ms", _own_clock, Invariant.LOCKS),
     "the log's time is fast": (LogClock, "_now_ms", _ahead, Invariant.LOCKS),
     "nobody says how late it is": (LogClock, "next_deadline", lambda *_: inf, Invariant.CONVERGENCE),
-    "a snapshot forgets leases": (Leases, "rows", lambda _: [], Invariant.STATE_MACHINE_SAFETY),
+    "a snapshot forgets leases": (LeaseTable, "rows", lambda _: [], Invariant.STATE_MACHINE_SAFETY),
 }
 
 

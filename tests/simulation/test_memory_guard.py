@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from actors.raft.apply_loop import ApplyLoop
-from actors.raft.core.messages import Continue, Propose, RaftStatusRequest
+from actors.raft.core.messages import Propose, RaftContinue, RaftStatusRequest
 from actors.raft.snapshot_tasks import SnapshotMaker
 from storage.envelope import RAW
 from storage.kv.messages.protocol import Grant, Put, Txn, decode_result, delete, encode, put
@@ -54,7 +54,7 @@ async def test_a_full_store_takes_no_burst_while_its_leader_replays_the_log(worl
     with container() as memory:
         await fill(world, memory)
         world.patch("actors.raft.apply_loop.APPLY_ENTRIES_PER_TURN", 1)
-        world.patch(ApplyLoop, "ask_for_turn", lambda loop: loop._context.after(0.05, Continue()))
+        world.patch(ApplyLoop, "ask_for_turn", lambda loop: loop._context.after(0.05, RaftContinue()))
         host = world.leader.host
         host.switch_off()
         world.servers = [host.start()]

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from actors.backups import founding
-from storage.backup.staging import Build, Commit, UploadPart
+from storage.backup.staging import BuildUpload, CommitUpload, UploadPart
 from storage.kv.messages.keys import ALL_KEYS
 from storage.kv.state.records import value_of
 from tests.simulation.life.service import until
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 INSTANCE = "replicated/shop/default/"
 STEPS = pytest.mark.parametrize(
-    "stop_after", [(UploadPart, 3), (Build, 2), (Commit, 1)], ids=["parts", "build", "commit"]
+    "stop_after", [(UploadPart, 3), (BuildUpload, 2), (CommitUpload, 1)], ids=["parts", "build", "commit"]
 )
 
 
@@ -62,7 +62,7 @@ def test_the_next_leader_repeats_no_step(monkeypatch, stop_after):
     async def story():
         await fill(world)
         taken = await interrupt(world, monkeypatch, stop_after)
-        assert (taken[UploadPart], taken[Build], taken[Commit]) == (10, 17, 1)
+        assert (taken[UploadPart], taken[BuildUpload], taken[CommitUpload]) == (10, 17, 1)
 
     world = Story()
     world.run(story)

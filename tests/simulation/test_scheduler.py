@@ -13,9 +13,9 @@ from actors.raft.turn import NEWS_S
 from storage.envelope import RAW
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.commit_protocol import TimedCommit
-from storage.kv.messages.index_entries import Definition, IndexPart
+from storage.kv.messages.index_entries import IndexDefinition, IndexPart
 from storage.kv.messages.protocol import encode, get, put
-from storage.kv.store import Work
+from storage.kv.store import BackgroundWork
 from storage.levels import LEVEL
 from tests.simulation.agreement import why_not_agreed, why_not_the_same
 from tests.simulation.ledger import Ledger
@@ -59,7 +59,7 @@ def fill(cluster, prefix, rows):
 
 
 def begin_build(cluster, rows):
-    index = Definition([IndexPart("plan")])
+    index = IndexDefinition([IndexPart("plan")])
     fill(cluster, TABLE, rows)
     cluster.write(TimedCommit(writes={index.key(TABLE): index.value}))
 
@@ -359,7 +359,7 @@ def test_the_next_leader_finishes_the_work_after_a_lost_step(cluster):
     begin_build(cluster, 20)
     cluster.write(delete(b"old"))
     cluster.until(lambda: unapplied_steps(cluster, cluster.leader))
-    assert backlog(cluster) == [Work.DELETE, Work.BUILD]
+    assert backlog(cluster) == [BackgroundWork.DELETE, BackgroundWork.BUILD]
 
     for one in cluster.all:
         one.crash(0, is_torn=False)
@@ -383,7 +383,7 @@ def test_small_operations_end_while_large_ones_continue(cluster):
 
     cluster.until(lambda: not any(cluster.holds(cluster.leader, key) for key in ("small/2", "d")))
 
-    assert backlog(cluster) == [Work.DELETE, Work.BUILD]
+    assert backlog(cluster) == [BackgroundWork.DELETE, BackgroundWork.BUILD]
 
 
 @pytest.mark.parametrize("is_building", [False, True])

@@ -12,7 +12,7 @@ from attrs import evolve
 from actors.backups.lease import NAME
 from actors.backups.messages import BackUp, BackupStatusRequest, ShipTail
 from actors.raft.apply_loop import ApplyLoop
-from actors.raft.core.messages import Continue, TransferLeadership
+from actors.raft.core.messages import RaftContinue, TransferLeadership
 from storage.backup.replay import fetched
 from storage.backup.target import Target
 from storage.backup.timeline import Timeline
@@ -47,7 +47,7 @@ async def test_a_leader_that_still_replays_its_log_uploads_one_base_to_a_new_tar
     for number in range(200):
         await world.write(f"key {number}")
     world.patch("actors.raft.apply_loop.APPLY_ENTRIES_PER_TURN", 1)
-    world.patch(ApplyLoop, "ask_for_turn", lambda loop: loop._context.after(1.0, Continue()))
+    world.patch(ApplyLoop, "ask_for_turn", lambda loop: loop._context.after(1.0, RaftContinue()))
     host = world.leader.host
     host.switch_off()
     host.config = evolve(host.config, backup_to="s3://bucket/app")

@@ -9,7 +9,7 @@ from attrs import evolve
 
 from actors.config import RAFT_TIMING
 from actors.console.views import health_view
-from actors.gateway.operations.verdict import with_verdict
+from actors.gateway.operations.health_verdict import with_verdict
 from actors.raft.core.leader import BATCH_BYTES, WINDOW_MESSAGES
 from tests.simulation import timed_cluster
 from tests.simulation.agreement import why_not_agreed

@@ -8,13 +8,13 @@ from typing import Final
 
 from attrs import define, field
 
-from storage.kv.messages.index_entries import Definition, IndexPart
-from storage.kv.messages.layout import UNIQUE_MARK
+from storage.kv.messages.index_entries import IndexDefinition, IndexPart
+from storage.kv.messages.layout import UNIQUE_FLAG
 from tests.simulation.invariants import Invariant, violated
 
 USERS: Final = "replicated/site/default/users/"
-BY_EMAIL: Final = Definition([IndexPart("email", "plain")])
-MARK: Final = BY_EMAIL.key(USERS) + UNIQUE_MARK
+BY_EMAIL: Final = IndexDefinition([IndexPart("email", "plain")])
+MARK: Final = BY_EMAIL.key(USERS) + UNIQUE_FLAG
 
 
 @define

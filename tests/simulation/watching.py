@@ -22,7 +22,7 @@ from attrs import evolve
 from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gateway.data.requests import AnswerClient
 from actors.gateway.data.watches import WATCH, Watches
-from actors.raft.core.messages import Follow, Read
+from actors.raft.core.messages import AwaitApplied, Read
 from actors.raft.turn import NEWS_S
 from actors.runtime.actor import Sender
 from storage.envelope import RAW
@@ -70,7 +70,7 @@ class SimWatches:
         self._core = Watches(_LIMITS, first_key=0)
         self._rng = random.Random(f"{process.simulation.seed}/watches/{process.id}/{process.life}")
         self._followed: int | None = None
-        self._mail: deque[Read | Follow] = deque()
+        self._mail: deque[Read | AwaitApplied] = deque()
         self._is_ticking = False
         self._loses_from = 0.0
         self._ticks = 0
@@ -124,7 +124,7 @@ class SimWatches:
             return
         message = self._mail.popleft()
         server.core.state.news_wanted_until = self._process.local_now() + NEWS_S
-        if isinstance(message, Follow):
+        if isinstance(message, AwaitApplied):
             self._followed = message.applied
             self.applied(server.applier.applied)
         elif not self._is_lost("answer"):

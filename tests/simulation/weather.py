@@ -10,7 +10,7 @@ from attrs import evolve, frozen
 
 from actors.config import RaftTiming
 from actors.raft.core import leader as leader_module
-from actors.reconciler.plan import Policy
+from actors.reconciler.plan import MembershipPolicy
 from storage.sessions import SessionLimits
 from tests.simulation.network import KINDS, Network
 
@@ -29,7 +29,7 @@ class Weather:
     """The first server founds the cluster alone, on an empty disk; else the voters start with one configuration."""
     is_reconciled: bool
     """The leader brings the configuration in line with gossip; else only operators change it."""
-    policy: Policy
+    policy: MembershipPolicy
     storm_s: float
     disk_s: float
     turn_s: float
@@ -89,9 +89,9 @@ class Weather:
         return evolve(weather, timing=evolve(timing, spread_s=rng.choice((0.0, 0.005, 0.05))))
 
 
-def _policy(rng: random.Random, timing: RaftTiming) -> Policy:
+def _policy(rng: random.Random, timing: RaftTiming) -> MembershipPolicy:
     """An operator in a hurry: servers are given up while they may yet come back."""
-    return Policy(
+    return MembershipPolicy(
         voters_max=rng.choice((1, 3, 3, 5, 5)),
         stable_s=rng.choice((0.2, 1.0)),
         voters_min=rng.choice((1, 3)),

@@ -33,7 +33,7 @@ from tests.support.command import run
 from tests.support.waiting import DEADLINE_S, PERIOD_S
 from transport import keys
 from transport.client import errors
-from transport.client.local_route import NotSentError, Pool
+from transport.client.local_route import ConnectionPool, NotSentError
 from transport.wire import unpack
 
 HOST = "127.0.0.1"
@@ -203,7 +203,7 @@ class Local(Native):
         await super().open()
         while not self.client._local.is_ready(lambda ask: ask()):  # noqa: ASYNC110
             await asyncio.sleep(PERIOD_S)
-        self.pool = Pool(self.client._local._pool._ticket)
+        self.pool = ConnectionPool(self.client._local._pool._ticket)
         self.server.stack.callback(self.pool.close)
         self.client._calls.send = self.send
 
@@ -217,7 +217,7 @@ class Local(Native):
 
     async def lock_out(self):
         await super().lock_out()
-        for pool in (self.pool, Pool(self.pool._ticket)):
+        for pool in (self.pool, ConnectionPool(self.pool._ticket)):
             with pytest.raises(NotSentError):
                 await asyncio.to_thread(pool.ask, b"", monotonic() + DEADLINE_S)
 

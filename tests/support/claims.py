@@ -2,7 +2,7 @@
 
 from uuid import uuid4
 
-from storage.kv.messages.claim_protocol import Claim, Ending
+from storage.kv.messages.claim_protocol import Claim, ClaimOutcome
 from storage.kv.messages.commit_protocol import Commit
 from storage.kv.messages.protocol import decode_result, encode
 from storage.kv.state.claims import state_prefix
@@ -25,4 +25,4 @@ def end(client, claim, how, delay_ms=0):
     if how == "commit":
         send(client, Commit(writes={state_prefix(QUEUE, "claimed") + claim: None}))
     else:
-        assert not send(client, Claim(QUEUE, 1, endings=[Ending(claim, how, delay_ms)])).lost
+        assert not send(client, Claim(QUEUE, 1, endings=[ClaimOutcome(claim, how, delay_ms)])).lost

@@ -3,11 +3,11 @@
 import sys
 
 from cli import main
-from storage.kv.state.sorted_map import Budget, SortedMap
+from storage.kv.state.sorted_map import HotBudget, SortedMap
 
 PACKING = (sys.executable, "-mtests.support.packing")
 """For `Cluster.program`."""
 
 if __name__ == "__main__":
-    SortedMap.budget = Budget(2 << 20)
+    SortedMap.budget = HotBudget(2 << 20)
     main()

@@ -14,7 +14,7 @@ from operator import is_
 from types import BuiltinMethodType, FunctionType, MemberDescriptorType, MethodType, SimpleNamespace
 
 from actors.identity import Identity
-from actors.runtime.system import Cell, Life
+from actors.runtime.system import ActorCell, Incarnation
 from actors.server.node import Node
 from actors.server.wiring import Wiring
 
@@ -32,7 +32,7 @@ def watch_sharing(patch):
     """Returns a set that fills with pairs such as ("Identity.level", "raft"). patch: `monkeypatch.setattr`."""
     changes = set()
     servers = cache(lambda system: _Server(system, changes))
-    take_turn, run, run_on_stop = Cell.take_turn, Life.run, Cell._run_on_stop
+    take_turn, run, run_on_stop = ActorCell.take_turn, Incarnation.run, ActorCell._run_on_stop
 
     def watched_turn(cell, max_messages, now):
         with servers(cell._system).step(cell.name):
@@ -47,9 +47,9 @@ def watch_sharing(patch):
     def watched_stop(cell, life, actor, timeout_s):
         return run_on_stop(cell, life, SimpleNamespace(on_stop=lambda: watched(life, actor.on_stop())), timeout_s)
 
-    patch(Cell, "take_turn", watched_turn)
-    patch(Cell, "_run_on_stop", watched_stop)
-    patch(Life, "run", watched_run)
+    patch(ActorCell, "take_turn", watched_turn)
+    patch(ActorCell, "_run_on_stop", watched_stop)
+    patch(Incarnation, "run", watched_run)
     return changes
 
 

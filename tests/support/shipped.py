@@ -10,7 +10,7 @@ from storage.backup.catalog import name_of
 from storage.backup.file_format import BackupReader, BackupWriter, Head
 from storage.backup.folder_target import FolderTarget
 from storage.backup.overlay import Overlaid
-from storage.backup.replay import Found, replayed
+from storage.backup.replay import ReplayedBackup, replayed
 from storage.backup.segments import FOLDER, Frame, Segment, merge, part_name
 from storage.kv.messages.keys import key_bytes
 from storage.kv.state.records import first_head
@@ -77,7 +77,7 @@ class Shipped:
     def replay(self, at: float | None = None) -> io.BytesIO | None:
         """The backup of a moment, or None. `found` then has the rest."""
 
-        async def run() -> tuple[Found, io.BytesIO | None]:
+        async def run() -> tuple[ReplayedBackup, io.BytesIO | None]:
             async with replayed(FolderTarget(self.folder), io.BytesIO, at, self.number) as found:
                 file = io.BytesIO(found.file.read()) if found.file else None
                 if file:

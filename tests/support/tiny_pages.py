@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from storage.kv.state import index_maps, keyspace, pages, sorted_map
-from storage.kv.state.sorted_map import Budget, SortedMap
+from storage.kv.state.sorted_map import HotBudget, SortedMap
 
 TINY_PAGES = (sys.executable, "-mtests.support.tiny_pages")
 """For `Cluster.program`: servers with such stores."""
@@ -20,7 +20,7 @@ def use_tiny_pages(patch: pytest.MonkeyPatch, hot_bytes: int = 600) -> None:
     patch.setattr(sorted_map, "BLOCK_PAIRS_MAX", 8)
     patch.setattr(pages, "PAGE_BYTES", 600)
     patch.setattr(pages, "LARGE_BYTES", 600)
-    patch.setattr(SortedMap, "budget", property(lambda _: Budget(2 * hot_bytes, hot_bytes)))
+    patch.setattr(SortedMap, "budget", property(lambda _: HotBudget(2 * hot_bytes, hot_bytes)))
     patch.setattr(index_maps, "OPEN_MAX", 1)
     patch.setattr(keyspace, "LARGE_CHANGE_KEYS", 4)
 

@@ -6,7 +6,7 @@
 - own_reads.py, stale_reads.py: reads through that server's port
 - local_route.py: a thread's own connection to that server
 - method_reports.py: sends the statistics of methods to a server
-- held_key.py: the key, and its successor after a rotation
+- rotating_key.py: the key, and its successor after a rotation
 - expected_cluster.py: which cluster a process without a server takes
 - blocking.py, entered_loop.py: the same for threads
 - one_server.py: for the command line, asking one server once

@@ -29,7 +29,7 @@ from transport.client.requests import Call
 from transport.protocol import LINEARIZABLE, STALE, Stale
 from transport.system.forks import is_uwsgi_master, keep_for_ever, notice_fork, tell_forks
 from transport.system.greenlets import original
-from transport.wire import Origin
+from transport.wire import FrameOrigin
 
 C = TypeVar("C", bound=Client)
 T = TypeVar("T")
@@ -259,7 +259,7 @@ class ClientThread(Generic[C]):
             raise
         return from_port
 
-    def _go_on(self, origin: Origin, call: Call) -> None:
+    def _go_on(self, origin: FrameOrigin, call: Call) -> None:
         """Have the loop take over a command that may have been applied in the cluster of this origin."""
         if not self.client.is_open:
             call.refuse(Unreachable(CLOSED))

@@ -34,7 +34,6 @@ from transport.client.errors import (
 )
 from transport.client.expected_cluster import ExpectedCluster
 from transport.client.frames import of_cluster
-from transport.client.held_key import held
 from transport.client.local_route import LocalRoute
 from transport.client.method_reports import MethodReports
 from transport.client.own_reads import OWN, OwnReads
@@ -47,11 +46,12 @@ from transport.client.requests import (
     TIMEOUT_MAX_S,
     Call,
     CallLimits,
-    Calls,
     ClientSession,
+    PendingCalls,
     Promise,
     checked_body,
 )
+from transport.client.rotating_key import held
 from transport.client.servers import TICK_S, KnownServers
 from transport.client.stale_reads import StaleReads
 from transport.keys import ClusterKey
@@ -115,7 +115,7 @@ class Client:
 
     def _reset(self) -> None:
         """Forget all servers and the session."""
-        self._calls = Calls(self._limits, self._send, _pause_s)
+        self._calls = PendingCalls(self._limits, self._send, _pause_s)
         self._use_key(self._held_key.key)
         self._quorum_reads = QuorumReads(self._calls)
         self._own_reads = OwnReads(self._calls)

@@ -11,7 +11,7 @@ import zmq
 from zmq import zmq_poll
 
 from transport.address import Address
-from transport.address_choice import Route
+from transport.address_choice import AddressChooser
 from transport.client.dealer import (
     CONNECTED,
     DISCONNECTED,
@@ -138,7 +138,7 @@ class ClientLink:
         self._socket_send = super(zmq.Socket, self._socket).send
         self._readable = [(self._socket, int(zmq.POLLIN))]
         self._fds = (self._socket.fileno(), self._monitor.fileno())
-        self._route = Route(self._socket, address, loop, on_error=self._note_error)
+        self._route = AddressChooser(self._socket, address, loop, on_error=self._note_error)
         self._route.connect()
         add_reader(loop, self._fds[0], self._read)
         add_reader(loop, self._fds[1], self.look)

@@ -22,8 +22,8 @@ from transport.wire import (
     OTHER_CLUSTER_ERROR,
     PROTOCOL_VERSION,
     ErrorReply,
+    FrameOrigin,
     Header,
-    Origin,
     WireError,
     decode_body,
     encode_body,
@@ -36,7 +36,7 @@ _UNREAD = {"MailboxFull": Code.OVERLOADED}
 """Errors that come before a request is handled, so it is safe to retry at another server."""
 
 
-def encode_request(request: Request, origin: Origin = CLIENT, grant: KeyGrant | None = None) -> bytes:
+def encode_request(request: Request, origin: FrameOrigin = CLIENT, grant: KeyGrant | None = None) -> bytes:
     """The frame of a request. It is an ask: if the gateway crashes over it, its server answers that.
 
     origin: from `of_cluster`, if the client knows its cluster. grant: for a client with a limited key file.
@@ -45,9 +45,9 @@ def encode_request(request: Request, origin: Origin = CLIENT, grant: KeyGrant | 
     return pack(Header(PROTOCOL_VERSION, GATEWAY, kind, "", 0, request.id, origin), encode_body(body))
 
 
-def of_cluster(cluster_id: str) -> Origin:
+def of_cluster(cluster_id: str) -> FrameOrigin:
     """The origin of a client of this cluster. A server of another cluster refuses its frames."""
-    return Origin(cluster_id=cluster_id)
+    return FrameOrigin(cluster_id=cluster_id)
 
 
 def decode_answer(frame: bytes) -> Response:

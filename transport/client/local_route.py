@@ -27,8 +27,8 @@ from transport.client import own_server
 from transport.client.connection import ClientLink
 from transport.client.errors import RequestFailed
 from transport.client.frames import encode_request
-from transport.client.own_server import CALLERS_FAULTS, Breaker
-from transport.client.requests import STALL_S, Call, Calls
+from transport.client.own_server import CALLERS_FAULTS, CircuitBreaker
+from transport.client.requests import STALL_S, Call, PendingCalls
 from transport.local_socket import LENGTH, LOCAL_BYTES_MAX, NONCE_BYTES, READ_BYTES, TICKET, SocketTicket, framed, proof
 from transport.protocol import (
     LINEARIZABLE,
@@ -73,7 +73,7 @@ class NotSentError(Exception):
     """The server has certainly not got the request."""
 
 
-class Pool:
+class ConnectionPool:
     """The connections of one ticket.  It has no lock, since a signal's handler may use it in the middle of a call."""
 
     def __init__(self, ticket: SocketTicket) -> None:
@@ -278,15 +278,15 @@ class CommitTimes:
 class LocalRoute:
     """One client's way to the local socket."""
 
-    def __init__(self, calls: Calls) -> None:
+    def __init__(self, calls: PendingCalls) -> None:
         self._calls = calls
         self.link: ClientLink | None = None
         """The connection to the port of this host's server."""
         self.question = 0
         """The id of the latest request for a ticket, or of the latest probe."""
         self.commit_times = CommitTimes()
-        self._pool: Pool | None = None
-        self.breaker = Breaker(is_usable=False, probe_at=inf)
+        self._pool: ConnectionPool | None = None
+        self.breaker = CircuitBreaker(is_usable=False, probe_at=inf)
         """Until the client has a ticket, its probes ask for a ticket."""
         self._is_wanted = False
         self._asked_at = 0.0
@@ -298,7 +298,7 @@ class LocalRoute:
     def choose(self, link: ClientLink | None) -> None:
         """Use the server of this link, or none.  A ticket ends with the connection that it was given to."""
         if link is not self.link:
-            self.breaker = Breaker(is_usable=False, probe_at=0.0 if link and has_unix_sockets() else inf)
+            self.breaker = CircuitBreaker(is_usable=False, probe_at=0.0 if link and has_unix_sockets() else inf)
             pool, self._pool = self._pool, None
             self.link, self.question = link, 0
             if pool is not None:
@@ -327,7 +327,7 @@ class LocalRoute:
                     return
                 # Behind a proxy or a tunnel the server only seems to be here.
                 if ticket.port == self.link.where.port:
-                    self._pool, self.breaker = Pool(ticket), Breaker()
+                    self._pool, self.breaker = ConnectionPool(ticket), CircuitBreaker()
                     return
             self.breaker.give_up()
 
@@ -399,7 +399,7 @@ class LocalRoute:
             self._note_refusal(response)
         return response
 
-    def _prepare(self, request: Request, bytes_max: int) -> tuple[Pool, bytes]:
+    def _prepare(self, request: Request, bytes_max: int) -> tuple[ConnectionPool, bytes]:
         pool, grant = self._pool, self._calls.grant
         body = encode_body(request if grant is None else LimitedRequest(request, grant))
         if pool is None or len(body) > bytes_max:

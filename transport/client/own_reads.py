@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 
 from transport.client import own_server
 from transport.client.frames import encode_request
-from transport.client.own_server import CALLERS_FAULTS, PROBE_S, Breaker
-from transport.client.requests import Call, Calls
+from transport.client.own_server import CALLERS_FAULTS, PROBE_S, CircuitBreaker
+from transport.client.requests import Call, PendingCalls
 from transport.protocol import LINEARIZABLE, Code, Request, Response, decode_payload, encode_payload
 from transport.util.decoding import decoder
 
@@ -22,7 +22,7 @@ OWN: Final = "own"
 _decode_answer = decoder(tuple[bytes, int, int])
 
 
-class _Asked(NamedTuple):
+class _SentRead(NamedTuple):
     call: Call | None
     """None for a probe."""
     is_linearizable: bool
@@ -36,12 +36,12 @@ class _Asked(NamedTuple):
 class OwnReads:
     """The reads of one client at its own server."""
 
-    def __init__(self, calls: Calls) -> None:
+    def __init__(self, calls: PendingCalls) -> None:
         self._calls = calls
         self.address = ""
         """The own server, or "" if there is none."""
-        self.asked: dict[int, _Asked] = {}
-        self._breaker = Breaker()
+        self.asked: dict[int, _SentRead] = {}
+        self._breaker = CircuitBreaker()
         self._trip_s = 0.0
         """How long its last linearizable read took."""
 
@@ -49,7 +49,7 @@ class OwnReads:
         """Send further reads to this server, or to no server if the address is empty."""
         if address != self.address:
             self.end()
-            self.address, self._breaker = address, Breaker()
+            self.address, self._breaker = address, CircuitBreaker()
 
     def begin(self, now: float, call: Call) -> None:
         """Send a read, or end it with None."""
@@ -59,13 +59,13 @@ class OwnReads:
             patience_s = own_server.PATIENCE_S + 2 * self._trip_s * is_linearizable
             # Most of a short timeout is left for the leader.
             ends = now + min(patience_s, (call.deadline - now) / 4)
-            if self._send(bytes(call.body), _Asked(call, is_linearizable, now, ends, now + patience_s), patience_s):
+            if self._send(bytes(call.body), _SentRead(call, is_linearizable, now, ends, now + patience_s), patience_s):
                 return
         elif self._breaker.take_probe(now):
-            self._send(encode_payload([query, LINEARIZABLE]), _Asked(None, True, now, now, now + PROBE_S), PROBE_S)
+            self._send(encode_payload([query, LINEARIZABLE]), _SentRead(None, True, now, now, now + PROBE_S), PROBE_S)
         _finish(call, None)
 
-    def _send(self, payload: bytes, asked: _Asked, timeout_s: float) -> bool:
+    def _send(self, payload: bytes, asked: _SentRead, timeout_s: float) -> bool:
         calls, traces = self._calls, asked.call.traces if asked.call else ()
         request = Request(calls.next_id(), "read", payload, max(1, round(timeout_s * 1000)), traces, "", True)
         if not calls.send(self.address, encode_request(request, calls.origin, calls.grant)):

@@ -3,8 +3,8 @@
 That server is only a short cut. After it has failed a request, calls go to the leader until it answers a *probe*, for
 which no caller waits. So a server that is dead, paused or cut off delays only the calls that were already sent.
 
-Each of the three routes to the server has its own `Breaker`, because the routes fail separately. For example, a client
-that cannot open the local socket can still read through the port, and stale reads still work without a leader.
+Each of the three routes to the server has its own `CircuitBreaker`, because the routes fail separately. For example, a
+client that cannot open the local socket can still read through the port, and stale reads still work without a leader.
 """
 
 from math import inf
@@ -33,7 +33,7 @@ def choose_own_server(servers: KnownServers, current: str) -> tuple[str, ClientL
     return address, here.get(address)
 
 
-class Breaker:
+class CircuitBreaker:
     """A circuit breaker for one route. Callers read `is_usable` directly, which saves a call for each request."""
 
     def __init__(self, *, is_usable: bool = True, probe_at: float = 0.0) -> None:

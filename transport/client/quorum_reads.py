@@ -13,7 +13,7 @@ from typing import Final
 
 from attrs import define, field
 
-from transport.client.requests import Call, Calls
+from transport.client.requests import Call, PendingCalls
 from transport.protocol import ATTESTED, Attestation, decode_attestation, is_confirmed
 from transport.wire import WireError
 
@@ -26,7 +26,7 @@ PAUSE_S: Final = 1.0
 class QuorumReads:
     """The lone reads of one client."""
 
-    def __init__(self, calls: Calls) -> None:
+    def __init__(self, calls: PendingCalls) -> None:
         self._calls = calls
         self._pause_until = 0.0
         self.confirmed = 0

@@ -76,7 +76,7 @@ from transport.telemetry import tracing
 from transport.util.decoding import decoder
 from transport.util.public import public
 from transport.util.text import shortened
-from transport.wire import CLIENT, Origin, WireError
+from transport.wire import CLIENT, FrameOrigin, WireError
 
 # --- kinds of calls ---------------------------------------------------------------------------------------------------
 
@@ -356,7 +356,7 @@ class _Sent(msgspec.Struct):
 
 
 @define(eq=False)
-class Calls:
+class PendingCalls:
     """All calls of one client.
 
     send(address, frame): returns whether a connection took the frame.
@@ -366,7 +366,7 @@ class Calls:
     limits: CallLimits
     send: Callable[[str, bytes], bool]
     pause: Callable[[int], float]
-    origin: Origin = field(default=CLIENT, init=False)
+    origin: FrameOrigin = field(default=CLIENT, init=False)
     """Names the client's cluster, once that is known (transport/protocol.py)."""
     grant: KeyGrant | None = field(default=None, init=False)
     """What a client with a limited key file may do."""
@@ -512,7 +512,7 @@ class Calls:
         return session.payload(call.sequence, [call.body])
 
     def send_to(
-        self, now: float, address: str, calls: list[Call], *, leads: bool = False, origin: Origin | None = None
+        self, now: float, address: str, calls: list[Call], *, leads: bool = False, origin: FrameOrigin | None = None
     ) -> bool:
         """Send calls that fit into one request to this very server; False when there is no connection to it."""
         self._last_id += 1

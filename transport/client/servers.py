@@ -30,7 +30,7 @@ from transport.client.frames import of_cluster
 from transport.client.requests import (
     STALL_S,
     Call,
-    Calls,
+    PendingCalls,
 )
 from transport.errors import AddressError
 from transport.wire import CLIENT
@@ -60,7 +60,7 @@ class KnownServers:
 
     def __init__(
         self,
-        calls: Calls,
+        calls: PendingCalls,
         seeds: Sequence[Address],
         timeout_s: float,
         *,

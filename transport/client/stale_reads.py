@@ -11,8 +11,8 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from transport.client.frames import encode_request
-from transport.client.own_server import CALLERS_FAULTS, PATIENCE_S, PROBE_S, Breaker
-from transport.client.requests import Call, Calls, decode_values
+from transport.client.own_server import CALLERS_FAULTS, PATIENCE_S, PROBE_S, CircuitBreaker
+from transport.client.requests import Call, PendingCalls, decode_values
 from transport.protocol import STALE, Code, Request, Response, Stale, encode_payload
 from transport.telemetry import tracing
 from transport.wire import WireError
@@ -21,7 +21,7 @@ OLD_S: Final = 1.5
 """A copy of this age has missed three heartbeats of the slowest profile: its server is cut off, or behind."""
 
 
-class _Asked(NamedTuple):
+class _SentStaleReads(NamedTuple):
     calls: list[Call]
     is_probe: bool
     """Whether the calls have taken the usual way too."""
@@ -31,19 +31,19 @@ class _Asked(NamedTuple):
 class StaleReads:
     """The stale reads of one client. One request is under way at a time, and the reads that wait share the next."""
 
-    def __init__(self, calls: Calls) -> None:
+    def __init__(self, calls: PendingCalls) -> None:
         self._calls = calls
         self._address = ""
         self._waiting: list[Call] = []
-        self.asked: dict[int, _Asked] = {}
-        self._breaker = Breaker()
+        self.asked: dict[int, _SentStaleReads] = {}
+        self._breaker = CircuitBreaker()
 
     def begin(self, now: float, call: Call, address: str) -> bool:
         """Take a read for the own server at this address; False if it has to take the usual way."""
         self._address = address
         if not self._breaker.is_usable:
             if self._breaker.take_probe(now):
-                self._send(_Asked([call], is_probe=True, due=now + PROBE_S))
+                self._send(_SentStaleReads([call], is_probe=True, due=now + PROBE_S))
             return False
         if self.asked:
             self._waiting.append(call)
@@ -100,9 +100,9 @@ class StaleReads:
     def _ask(self, now: float, calls: list[Call]) -> bool:
         # Most of a short timeout is left for another server.
         patience_s = min(PATIENCE_S, (min(call.deadline for call in calls) - now) / 4)
-        return self._send(_Asked(calls, is_probe=False, due=now + patience_s))
+        return self._send(_SentStaleReads(calls, is_probe=False, due=now + patience_s))
 
-    def _send(self, asked: _Asked) -> bool:
+    def _send(self, asked: _SentStaleReads) -> bool:
         calls, first = self._calls, asked.calls[0]
         payload = encode_payload([[call.body for call in asked.calls], STALE])
         traces = tracing.chosen(tuple(one for call in asked.calls for one in call.traces)) if first.traces else ()

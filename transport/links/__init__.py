@@ -3,7 +3,7 @@
 - links.py: all the traffic of a server
 - link.py: one outgoing socket and its flow control
 - dialer.py: all outgoing links, and why a peer is unreachable
-- entrance.py, port.py, listener.py: receiving, with one key or two
+- acceptor.py, port.py, listener.py: receiving, with one key or two
 - own_user.py: who may connect if there is no key
 - wrong_keys.py: which failed handshakes are worth a warning
 - local_listener.py: the local socket, for clients on this host

@@ -22,7 +22,7 @@ from transport.address import Address
 from transport.limits import LinkLimits
 from transport.links.unread import Connection, UnreadAnswers, borrowed, inode_of
 from transport.system.descriptors import open_descriptors
-from transport.system.filters import DISCARD_ALL, DISCARD_RESETS, HAS_FILTERS, Filter, set_filter
+from transport.system.filters import DISCARD_ALL, DISCARD_RESETS, HAS_FILTERS, SocketFilter, set_filter
 from transport.system.forks import OWN_KEEPCNT
 from transport.system.greenlets import original
 from transport.system.memory import resident_bytes
@@ -222,7 +222,7 @@ class Backpressure:
                 _filter(fd, inode, None)
 
 
-def _filter(fd: int, inode: int, program: Filter | None) -> bool:
+def _filter(fd: int, inode: int, program: SocketFilter | None) -> bool:
     """Set or remove the filter of a socket, unless it has ended. Returns whether that has worked."""
     if inode_of(fd) == inode:
         with suppress(OSError), borrowed(fd) as same:

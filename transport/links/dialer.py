@@ -21,17 +21,17 @@ import zmq
 from zmq.utils.monitor import parse_monitor_message
 
 from transport.address import Address, parse_address
-from transport.address_choice import Route, probe_soon
+from transport.address_choice import AddressChooser, probe_soon
 from transport.descriptors import DescriptorsError, check_descriptors
 from transport.errors import AddressError
 from transport.frozen_texts import CONNECTION_REFUSED
 from transport.host_names import Reached
 from transport.keys import ClusterKey, Ring
 from transport.links.context import Cuts, Drops, LinkConfig
-from transport.links.link import HANDSHAKE_HOLDS, Link, LinkState
+from transport.links.link import HANDSHAKE_HOLDS, LinkState, PeerLink
 from transport.links.sockets import make_dealer
 from transport.telemetry.logs import logger
-from transport.wire import Letter, Stamp
+from transport.wire import OutgoingMessage, Stamp
 
 _MONITORED: Final = int(zmq.EVENT_CONNECTED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED)
 """EVENT_HANDSHAKE_FAILED_PROTOCOL would let a damaged packet abort the process (sockets.py)."""
@@ -129,7 +129,7 @@ class Dialer:
         self._on_no_link = on_no_link
         self._on_broken = on_broken
         self._clock = clock
-        self._links: dict[_Lane, Link] = {}
+        self._links: dict[_Lane, PeerLink] = {}
         self._tried: dict[str, set[Address]] = {}  # by name: addresses where no link came up, or another server was
         self._monitors: dict[_Lane, HandshakeMonitor] = {}  # during a rotation of the key
         self._down: dict[str, int] = {}  # address -> dials since it went down
@@ -169,7 +169,7 @@ class Dialer:
                 self._close_link(lane)
                 self._dial(*lane)
 
-    def send(self, address: str, letter: Letter, *, urgent: bool) -> bool:
+    def send(self, address: str, letter: OutgoingMessage, *, urgent: bool) -> bool:
         """Send a letter to an actor of the server at `address`, dialling it first if there is no link.
 
         False when it is certainly not sent: no connection, a full window, too many links, a frame too large, one's own
@@ -221,11 +221,11 @@ class Dialer:
             sum((Counter(link.bytes_to) for link in links), self._bytes_closed),
         )
 
-    def _dial(self, address: str, urgent: bool) -> Link | None:
+    def _dial(self, address: str, urgent: bool) -> PeerLink | None:
         route = self._route_to(address, urgent)
         if route is None:
             return None
-        link = Link(
+        link = PeerLink(
             address,
             route,
             urgent=urgent,
@@ -246,7 +246,7 @@ class Dialer:
         self._loop.call_later(self._limits.hold_s, link.give_up)
         return link
 
-    def _route_to(self, address: str, urgent: bool) -> Route | None:
+    def _route_to(self, address: str, urgent: bool) -> AddressChooser | None:
         """A socket for this address, or None if no link may be made; the reason is counted."""
         if not self._is_open:
             return None
@@ -267,7 +267,7 @@ class Dialer:
         except (DescriptorsError, zmq.ZMQError) as error:
             self._drops.count("no socket", f"{address}: {error}")
             return None
-        return Route(socket, target, self._loop, tried=self._tried.setdefault(address, set()))
+        return AddressChooser(socket, target, self._loop, tried=self._tried.setdefault(address, set()))
 
     def _key_for(self, address: str) -> ClusterKey | None:
         if self._ring is None:
@@ -337,7 +337,7 @@ class Dialer:
     def _pause_s(self, attempts: int, max_ms: int) -> float:
         return min(self._limits.redial_s * (1 << min(attempts, _DOUBLINGS_MAX)), max_ms / 1000)
 
-    def _on_change(self, link: Link) -> None:
+    def _on_change(self, link: PeerLink) -> None:
         address = link.address
         if link.state is LinkState.UP:
             self._refusals.pop(address, None)
@@ -360,16 +360,16 @@ class Dialer:
             self._dial(address, link.urgent)
         self._probe_soon(address)
 
-    def _report_broken(self, urgent: Link, session: int) -> None:
+    def _report_broken(self, urgent: PeerLink, session: int) -> None:
         if urgent.state is LinkState.UP and urgent.session == session:
             self._on_broken(urgent.address)
 
-    def _compare_lanes(self, urgent: Link, session: int) -> None:
+    def _compare_lanes(self, urgent: PeerLink, session: int) -> None:
         """The link for entries has broken. If that for heartbeats holds, packets are lost by their size."""
         if urgent.state is LinkState.UP and urgent.session == session:
             self._drops.count("large packets lost", f"{urgent.address}: {_LARGE_LOST}")
 
-    def _probe_if_dialing(self, link: Link) -> None:
+    def _probe_if_dialing(self, link: PeerLink) -> None:
         if link.state is LinkState.DIALING:
             self._probe_soon(link.address)
 

@@ -27,10 +27,10 @@ from typing import Any
 import zmq
 from zmq import zmq_poll
 
-from transport.address_choice import Route
+from transport.address_choice import AddressChooser
 from transport.limits import LinkLimits
 from transport.links.context import Drops
-from transport.wire import PROTOCOL_VERSION, Header, Letter, Stamp, WireError, pack, unpack
+from transport.wire import PROTOCOL_VERSION, Header, OutgoingMessage, Stamp, WireError, pack, unpack
 
 ACK_KIND = "link.ack"
 """A frame from a receiver: `session` and `sequence` say up to where frames have arrived."""
@@ -60,13 +60,13 @@ _UP = LinkState.UP
 """Every send compares with it, and a member of an enum is slow to look up."""
 
 
-class Link:
+class PeerLink:
     """Sends frames to one server on one lane; used from the event loop's thread only."""
 
     def __init__(
         self,
         address: str,
-        route: Route,
+        route: AddressChooser,
         *,
         urgent: bool,
         is_secured: bool,
@@ -98,12 +98,12 @@ class Link:
         self._clock = clock
         self._loop = route.loop
         self.route = route
-        self._on_change: Callable[[Link], None] = lambda link: None
+        self._on_change: Callable[[PeerLink], None] = lambda link: None
         self._check_due = False
         self._looked_at = 0.0
         self._is_look_due = False
         self._redial: asyncio.TimerHandle | None = None
-        self._held: deque[tuple[float, Letter]] = deque()
+        self._held: deque[tuple[float, OutgoingMessage]] = deque()
         self._held_bytes = 0
         self._new_session()
 
@@ -115,7 +115,7 @@ class Link:
         self._under_way_bytes = 0
         self._shut_since: float | None = None  # since when the window refuses
 
-    def open(self, on_change: Callable[[Link], None]) -> None:
+    def open(self, on_change: Callable[[PeerLink], None]) -> None:
         """Connect, and watch the socket; `on_change(link)` is called whenever `state` has become up or down."""
         self._on_change = on_change
         self.route.connect()
@@ -135,7 +135,7 @@ class Link:
         # bytes do not wait: the kernel takes them at once.
         self._socket.close(linger_ms if self._under_way_bytes <= _LINGER_BYTES_MAX else 0)
 
-    def send(self, letter: Letter) -> bool:
+    def send(self, letter: OutgoingMessage) -> bool:
         """Send, or hold while dialing. False when refused: down, window full, too large. Never waits."""
         self.last_used = now = self._clock()
         if self.state is not _UP:
@@ -193,7 +193,7 @@ class Link:
             self.stalled = True
             self._set_state(LinkState.DOWN)
 
-    def _hold(self, letter: Letter, now: float) -> bool:
+    def _hold(self, letter: OutgoingMessage, now: float) -> bool:
         if self.state is not LinkState.DIALING:
             self._drops.quietly("link down")
             return False

@@ -1,7 +1,7 @@
 """All network traffic of one server, with other servers and with clients, on its one address.
 
 Data flows from DEALER to ROUTER only: a server sends on links of its own (dialer.py) and receives at one
-entrance (entrance.py, listener.py). Two lanes to a server keep gossip, votes and heartbeats ahead of entries and
+entrance (acceptor.py, listener.py). Two lanes to a server keep gossip, votes and heartbeats ahead of entries and
 snapshots. Everything runs on the event loop given to `open`, and nothing here ever waits.
 """
 
@@ -15,9 +15,9 @@ import zmq
 
 from transport.address import Address, format_address, parse_address
 from transport.keys import Ring
+from transport.links.acceptor import Acceptor
 from transport.links.context import Cuts, Drops, LinkConfig
 from transport.links.dialer import Dialer
-from transport.links.entrance import Entrance
 from transport.links.listener import OnFrames
 from transport.links.port import check_free
 from transport.wire import Stamp
@@ -52,7 +52,7 @@ class Links:
         self._cluster_id = cluster_id
         self._drops = Drops(clock)
         self._cuts = Cuts()
-        self._entrance = Entrance(zmq_ctx, config, drops=self._drops, cuts=self._cuts, on_frames=on_frames)
+        self._entrance = Acceptor(zmq_ctx, config, drops=self._drops, cuts=self._cuts, on_frames=on_frames)
         self._dialer = Dialer(
             zmq_ctx,
             config,

@@ -5,7 +5,7 @@ and dropped, and nothing that a peer sends can raise an exception past `Listener
 handshake that fails, a frame announced larger than the limit) is counted from the socket's monitor. The memory in
 ZeroMQ's queues is bounded in unread.py and backpressure.py.
 
-Which address a listener accepts on, and whether it is the only one, is decided in entrance.py.
+Which address a listener accepts on, and whether it is the only one, is decided in acceptor.py.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from transport.links.own_user import OwnUser
 from transport.links.port import bound_address
 from transport.links.sockets import CLIENT_USER, LIMITED_USER, SERVER_USER, make_router
 from transport.links.unread import Connection, UnreadAnswers, UnreadRequests, peer_of, port_of
-from transport.links.wrong_keys import Caller, WrongKeys
+from transport.links.wrong_keys import AcceptedPeer, WrongKeys
 from transport.liveness import STALL_CHECK_S
 from transport.protocol import GATEWAY, LIMITED_REQUEST, REQUEST, Code, Response
 from transport.telemetry.logs import logger
@@ -44,10 +44,10 @@ from transport.wire import (
     OTHER_CLUSTER_ERROR,
     PROTOCOL_VERSION,
     ErrorReply,
+    FrameOrigin,
     Header,
-    Letter,
-    Origin,
     OtherVersionError,
+    OutgoingMessage,
     Stamp,
     WireError,
     encode_body,
@@ -63,7 +63,7 @@ GOSSIP = "gossip"
 JOIN_KINDS = frozenset({"gossip.join", "gossip.joined", "gossip.join_refused"})
 
 
-def refusal(header: Header, origin: Origin, user: str | None, cluster_id: str) -> str:
+def refusal(header: Header, origin: FrameOrigin, user: str | None, cluster_id: str) -> str:
     """Why a frame is refused, or "" when it is let in. `user` is ZAP's user id, None when there are no keys.
 
     1. A frame that names a sender is a server's, and needs the server key.
@@ -95,7 +95,7 @@ def refusal(header: Header, origin: Origin, user: str | None, cluster_id: str) -
 class PeerSession(Struct):
     """What is known of a connection from a server."""
 
-    origin: Origin
+    origin: FrameOrigin
     sequence: int = 0
     frames: int = 0
     bytes: int = 0
@@ -115,7 +115,7 @@ class Sessions:
         """By connection; none for one whose sender is unknown or forgotten."""
         self.gaps = 0
 
-    def introduce(self, connection: bytes, origin: Origin) -> None:
+    def introduce(self, connection: bytes, origin: FrameOrigin) -> None:
         """Take a server for the sender of all that comes on this connection from now on."""
         session = self.known.get(connection)
         if session is not None and _is_same_session(session.origin, origin):
@@ -139,13 +139,13 @@ class Sessions:
         return True
 
 
-def _is_same_session(before: Origin, now: Origin) -> bool:
+def _is_same_session(before: FrameOrigin, now: FrameOrigin) -> bool:
     return (before.session, before.sender, before.incarnation) == (now.session, now.sender, now.incarnation)
 
 
 _log = logger("quorate.links")
 
-Arrival = tuple[Header, Origin, bytes, bytes | None]
+Arrival = tuple[Header, FrameOrigin, bytes, bytes | None]
 """A frame let in: its header, who made it, its body, and for a client's the routing id that an answer needs."""
 
 OnFrames = Callable[[list[Arrival]], None]
@@ -214,7 +214,7 @@ class Listener:
         self._socket_recv = self._socket.recv
         self._readable = [(self._socket, int(zmq.POLLIN))]
         """For `zmq_poll`: `socket.get(zmq.EVENTS)` takes longer, since pyzmq looks its option up in an enum."""
-        self._handshaking: dict[int, Caller] = {}
+        self._handshaking: dict[int, AcceptedPeer] = {}
         """The connections that have certainly not finished their handshake, by descriptor."""
         self._is_abandoned = False
         """Whether the next connection to end was abandoned by its caller during the handshake."""
@@ -335,7 +335,7 @@ class Listener:
             return True
         return False
 
-    def reply(self, routing_id: bytes, letter: Letter) -> bool:
+    def reply(self, routing_id: bytes, letter: OutgoingMessage) -> bool:
         """Answer a client. False when it is gone or does not read its answers; never waits."""
         if -letter.ask in self.local.asks:
             return self.local.reply(letter)
@@ -533,7 +533,7 @@ class Listener:
         self._heard(origin.address)
         self._arrived.append((header, origin, body, None))
 
-    def _turn_away(self, routing_id: bytes, header: Header, origin: Origin, refused: str) -> None:
+    def _turn_away(self, routing_id: bytes, header: Header, origin: FrameOrigin, refused: str) -> None:
         """Count a refused frame. A client is told why: it would wait for an answer."""
         what = f"{header.kind!r} from {origin.sender or 'a client'} {origin.address}"[:200]
         # Addresses are reused, and founders learn their cluster's id one by one. Only gossip can tell these from a

@@ -31,7 +31,7 @@ from transport.local_socket import (
 from transport.protocol import GATEWAY, LIMITED_REQUEST, REQUEST, RESPONSE, decode_payload, encode_payload
 from transport.system.forks import cover, tell_forks
 from transport.system.unix_sockets import NO_SIGPIPE, UnixSocket, new_name, remove_name
-from transport.wire import CLIENT, PROTOCOL_VERSION, Header, Letter
+from transport.wire import CLIENT, PROTOCOL_VERSION, Header, OutgoingMessage
 
 if TYPE_CHECKING:
     from transport.links.listener import Arrival, OnFrames
@@ -127,7 +127,7 @@ class LocalListener:
             cover([self._socket.fileno(), *(one.socket.fileno() for one in self._connections.values())])
             self._name = b""
 
-    def reply(self, letter: Letter) -> bool:
+    def reply(self, letter: OutgoingMessage) -> bool:
         """Answer one of `asks`.  False when its connection has ended; never waits."""
         connection = self._connections.get(-letter.ask)
         if connection is None:

@@ -1,7 +1,7 @@
 """The TCP port of a server: taken by a listening socket of our own, of which ZeroMQ gets copies.
 
 ZeroMQ can take a port itself, but not pass it on. During a rotation of the key other sockets accept on it
-(entrance.py), and if it refused connections for a moment, all other servers would take the process for dead. A copy
+(acceptor.py), and if it refused connections for a moment, all other servers would take the process for dead. A copy
 keeps the port open in between; connections that arrive meanwhile wait.
 """
 

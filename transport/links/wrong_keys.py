@@ -28,7 +28,7 @@ _QUIET_BEFORE_S, _QUIET_AFTER_S = 90.0, 2.0
 _log = logger("quorate.links")
 
 
-class Caller:
+class AcceptedPeer:
     """The other end of a connection that ZeroMQ has just accepted."""
 
     def __init__(self, connection: Connection, loop: asyncio.AbstractEventLoop, *, is_counted: bool) -> None:
@@ -58,14 +58,14 @@ class WrongKeys:
         self._suspects: set[tuple[str, int]] = set()
         self._unexplained, self._unexplained_at = 0, -inf
 
-    def accepted(self, connection: Connection) -> Caller:
+    def accepted(self, connection: Connection) -> AcceptedPeer:
         """Begin to watch a new connection."""
-        caller = Caller(connection, self._loop, is_counted=self._has_byte_counts)
+        caller = AcceptedPeer(connection, self._loop, is_counted=self._has_byte_counts)
         # If this caller is a suspect already, it has only inherited the descriptor of the connection that failed.
         self._suspects.discard((caller.host, caller.port))
         return caller
 
-    def failed(self, caller: Caller) -> None:
+    def failed(self, caller: AcceptedPeer) -> None:
         """Note that ZeroMQ has hung up on a caller during the handshake."""
         if caller.has_greeted:
             self._suspects.add((caller.host, caller.port))

@@ -24,7 +24,7 @@ _LOAD_BYTE, _JUMP_IF_SET, _KEEP_BYTES = 0x30, 0x45, 0x06
 _TCP_FLAGS_AT, _TCP_RESET = 13, 0x04
 
 
-class Filter:
+class SocketFilter:
     """A program of classic BPF.  It sees a packet from its TCP header on, and says how many bytes to keep."""
 
     def __init__(self, *instructions: tuple[int, int, int, int]) -> None:
@@ -32,8 +32,8 @@ class Filter:
         self.option = struct.pack("HP", len(instructions), ctypes.addressof(self._code))
 
 
-DISCARD_ALL: Final = Filter((_KEEP_BYTES, 0, 0, 0))
-DISCARD_RESETS: Final = Filter(
+DISCARD_ALL: Final = SocketFilter((_KEEP_BYTES, 0, 0, 0))
+DISCARD_RESETS: Final = SocketFilter(
     (_LOAD_BYTE, 0, 0, _TCP_FLAGS_AT),
     (_JUMP_IF_SET, 0, 1, _TCP_RESET),
     (_KEEP_BYTES, 0, 0, 0),
@@ -41,7 +41,7 @@ DISCARD_RESETS: Final = Filter(
 )
 
 
-def set_filter(socket: net.SocketType, program: Filter | None) -> None:
+def set_filter(socket: net.SocketType, program: SocketFilter | None) -> None:
     """Give a socket a filter, or take it away.  Raises OSError."""
     if not HAS_FILTERS:
         return

@@ -28,7 +28,7 @@ def grace_left_s() -> float | None:
         return None
 
 
-class Notice:
+class GraceNotice:
     """The side of `run`. Nothing exists before the stop, so a kill or a cleaner of old files does no harm."""
 
     def __init__(self) -> None:

@@ -53,7 +53,7 @@ _HOST_NAMESPACE: Final = "pid:[4026531836]"
 _SHELLS: Final = ("sh", "ash", "bash", "dash", "ksh", "mksh", "zsh")
 
 
-class Facts(NamedTuple):
+class ProcessInfo(NamedTuple):
     """A process.
 
     started: its start time, which tells it from a later process with the same id.
@@ -66,19 +66,21 @@ class Facts(NamedTuple):
     has_threads: bool
 
 
-def facts_of(pid: int) -> Facts | None:
+def facts_of(pid: int) -> ProcessInfo | None:
     """The process that has this id; None if there is none.  Raises PermissionError if this user may not see it."""
     if IS_LINUX:
         try:
             fields = _stat(pid)
         except (FileNotFoundError, ProcessLookupError):
             return None
-        return Facts(fields[_START_TIME], fields[_STATE] in "ZX", fields[_STATE] in "Tt", int(fields[_THREADS]) > 1)
+        return ProcessInfo(
+            fields[_START_TIME], fields[_STATE] in "ZX", fields[_STATE] in "Tt", int(fields[_THREADS]) > 1
+        )
     psutil = _psutil()
     try:
         process = psutil.Process(pid)
         status = process.status()
-        return Facts(f"{process.create_time():.6f}", status == psutil.STATUS_ZOMBIE, status == "stopped", False)
+        return ProcessInfo(f"{process.create_time():.6f}", status == psutil.STATUS_ZOMBIE, status == "stopped", False)
     except psutil.NoSuchProcess:
         return None
     except psutil.AccessDenied as error:
@@ -377,7 +379,7 @@ _SI_KERNEL: Final = 0x80
 _PENDING_POLL_S: Final = 0.02
 
 
-class Received(NamedTuple):
+class ReceivedSignal(NamedTuple):
     """A signal.  sender: the id of its process; 0 for the kernel, and if it is unknown."""
 
     number: int
@@ -392,14 +394,14 @@ def keep_blocked_signals(numbers: Collection[int]) -> None:
             signal.signal(number, lambda *_: None)
 
 
-def next_signal(numbers: Collection[int], timeout_s: float = inf) -> Received | None:
+def next_signal(numbers: Collection[int], timeout_s: float = inf) -> ReceivedSignal | None:
     """Wait for one of these blocked signals; None if the time is over.
 
     Process 1 gets a blocked signal too, although it has no default actions.
     """
     if sys.platform == "linux":
         got = signal.sigwaitinfo(numbers) if timeout_s == inf else signal.sigtimedwait(numbers, timeout_s)
-        return None if got is None else Received(got.si_signo, got.si_pid, got.si_code == _SI_KERNEL)
+        return None if got is None else ReceivedSignal(got.si_signo, got.si_pid, got.si_code == _SI_KERNEL)
     else:  # noqa: RET505 - for type checkers
         until = time.monotonic() + timeout_s
         while until < inf and signal.sigpending().isdisjoint(numbers):
@@ -407,7 +409,7 @@ def next_signal(numbers: Collection[int], timeout_s: float = inf) -> Received | 
                 return None
             time.sleep(min(left_s, _PENDING_POLL_S))
         number = signal.sigwait(numbers)
-        return Received(number, 0, _could_terminal_send(number))
+        return ReceivedSignal(number, 0, _could_terminal_send(number))
 
 
 def _could_terminal_send(number: int) -> bool:

@@ -56,7 +56,7 @@ class _UnwrittenTexts:
         return text
 
 
-class Spool:
+class OutputSpool:
     """The output of one descriptor.  It drops its oldest lines when the reader falls too far behind."""
 
     def __init__(self, descriptor: int) -> None:
@@ -168,12 +168,12 @@ class Spool:
         self._drop(text)
 
 
-STDOUT: Final = Spool(1)
-STDERR: Final = Spool(2)
+STDOUT: Final = OutputSpool(1)
+STDERR: Final = OutputSpool(2)
 
 
 class _SpoolFile(io.RawIOBase):
-    def __init__(self, spool: Spool) -> None:
+    def __init__(self, spool: OutputSpool) -> None:
         self._spool = spool
         self.name = spool.descriptor
 
@@ -191,7 +191,7 @@ class _SpoolFile(io.RawIOBase):
         return len(text)
 
 
-def is_plain_stream(stream: object, spool: Spool) -> bool:
+def is_plain_stream(stream: object, spool: OutputSpool) -> bool:
     """Whether a stream only writes to the spool's descriptor.  A program may have put its own object there."""
     try:
         # On Windows the stream also translates line ends and the console's characters.
@@ -205,7 +205,7 @@ def spool_streams() -> None:
     sys.stdout, sys.stderr = _spooled(sys.stdout, STDOUT), _spooled(sys.stderr, STDERR)
 
 
-def _spooled(stream: TextIO, spool: Spool) -> TextIO:
+def _spooled(stream: TextIO, spool: OutputSpool) -> TextIO:
     if not is_plain_stream(stream, spool):
         return stream
     return io.TextIOWrapper(_SpoolFile(spool), stream.encoding, stream.errors, line_buffering=True)

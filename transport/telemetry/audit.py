@@ -36,7 +36,7 @@ _log.setLevel(_log.level or logging.INFO)
 _denials = logger(f"{AUDIT}.denied")
 
 
-class Change(Struct, frozen=True):
+class AuditedChange(Struct, frozen=True):
     """What an operator asks for.
 
     who: what the caller has proved.  via: the way in.  details: never a secret, nor a key or value of the store.

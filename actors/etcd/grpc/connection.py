@@ -13,12 +13,12 @@ from time import thread_time
 from typing import Final, cast
 from urllib.parse import quote
 
-from actors.etcd.grpc.frames import HEAD_BYTES, PAYLOAD_BYTES_MAX, ProtocolError, Reason
+from actors.etcd.grpc.frames import HEAD_BYTES, PAYLOAD_BYTES_MAX, Http2ErrorCode, ProtocolError
 from actors.etcd.grpc.headers import BAD_TIMEOUT, GRPC_TYPE, header_block
 from actors.etcd.grpc.http2 import Http2, Stream
 from actors.etcd.grpc.limits import CALLS_PER_CONNECTION_MAX, CONTROL_FRAMES_PER_S
 from actors.etcd.grpc.status import INTERNAL, PAST_DEADLINE, UNIMPLEMENTED, UNKNOWN
-from actors.gateway.admission.memory import Reservation
+from actors.gateway.admission.memory import MemoryReservation
 from actors.gateway.admission.pacing import SHARE_PERCENT, UNPACED_BYTES_MAX, DecodeThrottle
 from actors.http.checks import request_log
 from actors.http.limits import IDLE_S
@@ -72,7 +72,7 @@ class GrpcCall:
     _has_begun = False
     _sent = 0
     _arrival: asyncio.Future[None] | None = None
-    _room: Reservation | None = None
+    _room: MemoryReservation | None = None
     _stalled_at = -1, 0, 0
     """The bytes of this call, of all calls and of the socket, when the call was last seen to move."""
 
@@ -113,7 +113,7 @@ class GrpcCall:
         self._reserve_unread()
         return data or b""
 
-    def count_unread(self, room: Reservation) -> None:
+    def count_unread(self, room: MemoryReservation) -> None:
         """From now on, keep what the client sends ahead within this room.  Raises EtcdError if it is beyond it."""
         self._room = room
         if not self._reserve_unread():
@@ -209,7 +209,7 @@ class GrpcCall:
     def reset(self) -> None:
         """Cut the response off."""
         if self.stream.is_open:
-            self.connection.h2.reset(self.stream, Reason.INTERNAL_ERROR)
+            self.connection.h2.reset(self.stream, Http2ErrorCode.INTERNAL_ERROR)
             self.connection.flush_answer()
 
     def taken(self) -> object:
@@ -342,7 +342,7 @@ class GrpcConnection(asyncio.BufferedProtocol):
         self.transport.abort()
         self.is_paused = True
         for stream in [*self.h2.streams.values()]:
-            self.h2.reset(stream, Reason.INTERNAL_ERROR)
+            self.h2.reset(stream, Http2ErrorCode.INTERNAL_ERROR)
         for call in self.calls.values():
             call.cancel()
 

@@ -22,7 +22,7 @@ FIRST_WINDOW: Final = 65_535
 INT31: Final = 2**31 - 1
 
 
-class Reason(IntEnum):
+class Http2ErrorCode(IntEnum):
     """Why a stream or a connection ends."""
 
     NO_ERROR = 0
@@ -39,7 +39,7 @@ class Reason(IntEnum):
 class ProtocolError(Exception):
     """The client has broken the protocol.  The message quotes nothing of what it sent."""
 
-    def __init__(self, message: str, reason: Reason = Reason.PROTOCOL_ERROR) -> None:
+    def __init__(self, message: str, reason: Http2ErrorCode = Http2ErrorCode.PROTOCOL_ERROR) -> None:
         super().__init__(message)
         self.reason = reason
 

@@ -18,7 +18,7 @@ from attrs import frozen
 from hpack import Decoder, Encoder, HPACKError, OversizedHeaderListError
 from hpack.huffman_table import decode_huffman
 
-from actors.etcd.grpc.frames import ProtocolError, Reason
+from actors.etcd.grpc.frames import Http2ErrorCode, ProtocolError
 from actors.etcd.grpc.limits import HEADER_BYTES_MAX, TIMEOUT_UNITS_S
 from transport.telemetry.logs import logger
 
@@ -84,9 +84,9 @@ class HeaderDecoder:
                     return known, _encoded_timeout(rest[: 1 + size])
             return _without_table(block)
         except OversizedHeaderListError:
-            raise ProtocolError("the headers are too large", Reason.ENHANCE_YOUR_CALM) from None
+            raise ProtocolError("the headers are too large", Http2ErrorCode.ENHANCE_YOUR_CALM) from None
         except HPACKError:
-            raise ProtocolError("the headers cannot be decoded", Reason.COMPRESSION_ERROR) from None
+            raise ProtocolError("the headers cannot be decoded", Http2ErrorCode.COMPRESSION_ERROR) from None
 
 
 def header_block(headers: Mapping[str, str]) -> bytes:

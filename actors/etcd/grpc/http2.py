@@ -40,8 +40,8 @@ from actors.etcd.grpc.frames import (
     SETTING,
     SETTINGS,
     WINDOW_UPDATE,
+    Http2ErrorCode,
     ProtocolError,
-    Reason,
     content_of,
     frame,
 )
@@ -146,7 +146,7 @@ class Http2:
         if stream.is_whole:
             self._close(stream)
         else:
-            self.reset(stream, Reason.NO_ERROR)
+            self.reset(stream, Http2ErrorCode.NO_ERROR)
 
     def respond(self, stream: Stream, headers: bytes, data: bytes, trailers: bytes) -> bool:
         """Send a whole response to a whole request.  Returns False, and sends nothing, unless it fits one frame now."""
@@ -168,7 +168,7 @@ class Http2:
         self._close(stream)
         return True
 
-    def reset(self, stream: Stream, reason: Reason) -> None:
+    def reset(self, stream: Stream, reason: Http2ErrorCode) -> None:
         """Give an open stream up."""
         self.output += frame(RST_STREAM, 0, stream.id, reason.to_bytes(4))
         self._close(stream)
@@ -177,7 +177,7 @@ class Http2:
         """Ask for a sign of life."""
         self.output += frame(PING, payload=bytes(8))
 
-    def go_away(self, reason: Reason = Reason.NO_ERROR) -> None:
+    def go_away(self, reason: Http2ErrorCode = Http2ErrorCode.NO_ERROR) -> None:
         """Take no more streams.  The client learns which ones it may safely send elsewhere."""
         self.is_leaving = True
         self.output += frame(GOAWAY, payload=self._last_taken.to_bytes(4) + reason.to_bytes(4))
@@ -214,7 +214,7 @@ class Http2:
         while self._has_preface and size - at >= HEAD_BYTES:
             first, flags, number = HEAD.unpack_from(data, at)
             if first >> 8 > PAYLOAD_BYTES_MAX:
-                raise ProtocolError("a frame is too large", Reason.FRAME_SIZE_ERROR)
+                raise ProtocolError("a frame is too large", Http2ErrorCode.FRAME_SIZE_ERROR)
             start = at + HEAD_BYTES
             end = start + (first >> 8)
             if end > size:
@@ -254,9 +254,9 @@ class Http2:
             return
         self._last_seen = number
         if not head.is_request or (head.body_bytes and flags & END_STREAM):
-            self._refuse(number, Reason.PROTOCOL_ERROR)
+            self._refuse(number, Http2ErrorCode.PROTOCOL_ERROR)
         elif self.is_leaving or len(self.streams) >= self._streams_max:
-            self._refuse(number, Reason.REFUSED_STREAM)
+            self._refuse(number, Http2ErrorCode.REFUSED_STREAM)
         else:
             self._last_taken = number
             stream = self.streams[number] = self._news[number] = Stream(
@@ -268,13 +268,13 @@ class Http2:
     def _on_trailers(self, flags: int, number: int, trailers: HeaderBlock) -> None:
         stream = self.streams.get(number)
         if stream and not stream.is_whole and not (trailers.is_trailers and flags & END_STREAM):
-            self._refuse(number, Reason.PROTOCOL_ERROR)
+            self._refuse(number, Http2ErrorCode.PROTOCOL_ERROR)
         elif flags & END_STREAM:
             self._on_data(END_STREAM, number, b"")
         else:
             raise ProtocolError("headers neither begin a stream nor end one")
 
-    def _refuse(self, number: int, reason: Reason) -> None:
+    def _refuse(self, number: int, reason: Http2ErrorCode) -> None:
         self._credit -= 1
         self.output += frame(RST_STREAM, 0, number, reason.to_bytes(4))
         if stream := self.streams.get(number):
@@ -289,7 +289,7 @@ class Http2:
         self._credit -= 1
         parts.append(payload)
         if len(parts) > 1 + CONTINUATIONS_MAX or sum(map(len, parts)) > HEADER_BYTES_MAX:
-            raise ProtocolError("the headers are too large", Reason.ENHANCE_YOUR_CALM)
+            raise ProtocolError("the headers are too large", Http2ErrorCode.ENHANCE_YOUR_CALM)
         if flags & END_HEADERS:
             self._continued = None
             self._on_headers(first_flags | END_HEADERS, number, b"".join(parts))
@@ -303,14 +303,14 @@ class Http2:
             self._credit -= 1
             return
         if stream.is_whole:
-            raise ProtocolError("data follows the end of a request", Reason.STREAM_CLOSED)
+            raise ProtocolError("data follows the end of a request", Http2ErrorCode.STREAM_CLOSED)
         stream.receive_window -= len(payload)
         if stream.receive_window < 0:
-            raise ProtocolError("data exceeds the window", Reason.FLOW_CONTROL_ERROR)
+            raise ProtocolError("data exceeds the window", Http2ErrorCode.FLOW_CONTROL_ERROR)
         if stream.owed is not None:
             stream.owed -= len(data)
             if stream.owed < 0 or (stream.owed and flags & END_STREAM):
-                self._refuse(number, Reason.PROTOCOL_ERROR)
+                self._refuse(number, Http2ErrorCode.PROTOCOL_ERROR)
                 return
         stream.unread += data
         self._news[number] = stream
@@ -323,7 +323,7 @@ class Http2:
         """Priorities and unknown frames are ignored.  So is GOAWAY: the client's open streams go on until it closes."""
         self._credit -= 1
         if len(payload) != _SIZES.get(kind, len(payload)) or (kind == GOAWAY and len(payload) < 8):
-            raise ProtocolError("a frame has the wrong size", Reason.FRAME_SIZE_ERROR)
+            raise ProtocolError("a frame has the wrong size", Http2ErrorCode.FRAME_SIZE_ERROR)
         if kind in (PUSH_PROMISE, CONTINUATION) or kind in ((SETTINGS, PING, GOAWAY) if number else (PRIORITY,)):
             raise ProtocolError("a frame is out of place")
         if kind == PING and not flags & ACK:
@@ -341,9 +341,9 @@ class Http2:
     def _on_settings(self, flags: int, payload: bytes) -> None:
         """Apply the peer's window size. Other settings are moot: our frames have the default size, and use no table."""
         if len(payload) % SETTING.size or (flags & ACK and payload):
-            raise ProtocolError("a frame has the wrong size", Reason.FRAME_SIZE_ERROR)
+            raise ProtocolError("a frame has the wrong size", Http2ErrorCode.FRAME_SIZE_ERROR)
         if len(payload) > SETTINGS_MAX * SETTING.size:
-            raise ProtocolError("a frame has too many settings", Reason.ENHANCE_YOUR_CALM)
+            raise ProtocolError("a frame has too many settings", Http2ErrorCode.ENHANCE_YOUR_CALM)
         if flags & ACK:
             return
         window = self._first_send_window
@@ -378,5 +378,5 @@ class Http2:
 
 def _checked(window: int) -> int:
     if window > INT31:
-        raise ProtocolError("a window is too large", Reason.FLOW_CONTROL_ERROR)
+        raise ProtocolError("a window is too large", Http2ErrorCode.FLOW_CONTROL_ERROR)
     return window

@@ -15,7 +15,7 @@ NO_EXTRA: Final = (
 )
 
 
-class Undecided(asyncio.BufferedProtocol):
+class ProtocolSniffer(asyncio.BufferedProtocol):
     """A connection before its first bytes.  http, grpc: factories of the protocol that takes it over."""
 
     def __init__(self, http: Callable[[], asyncio.BaseProtocol], grpc: Callable[[], asyncio.BaseProtocol]) -> None:

@@ -4,7 +4,7 @@ A server has one `Admission`.  HTTP, etcd's JSON and gRPC make a `Caller` for ea
 `with caller:`.  When the tokens change, each open call is judged again, and ends if it has lost its rights.
 
 Quorate's own port needs no object for a call.  A key file's rights come with each request and never change, and
-removing a key closes its connections (transport/links/entrance.py).
+removing a key closes its connections (transport/links/acceptor.py).
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final, Protocol, Self, TypeVar
 from weakref import WeakSet
 
-from actors.gateway.admission.budget import Pool, Slots
+from actors.gateway.admission.budget import MemoryPool, Slots
 from actors.gateway.admission.lease_rights import NoLeasesError, rights_of, with_rights
-from actors.gateway.admission.memory import Memory, Reservation, ResponseReader
+from actors.gateway.admission.memory import ClientMemory, MemoryReservation, ResponseReader
 from actors.gateway.admission.pacing import UNPACED_BYTES_MAX, DecodeThrottle
 from actors.gateway.admission.permissions import why_refused
 from actors.keyring.keyring import Keyring
@@ -45,7 +45,7 @@ INVALID_KEY_FILE: Final = "key:invalid"
 """All false grants are one client: they gain no share, and use up none of a true key file's."""
 
 
-class Reason(Enum):
+class DenialReason(Enum):
     """Why a call is refused or ended.  Each API has its own status for these."""
 
     NO_TOKEN = auto()
@@ -60,7 +60,7 @@ class Reason(Enum):
 class Denied(Exception):  # noqa: N818
     """A call is refused or ended."""
 
-    def __init__(self, reason: Reason, why: str) -> None:
+    def __init__(self, reason: DenialReason, why: str) -> None:
         super().__init__(why)
         self.reason = reason
 
@@ -108,7 +108,7 @@ class Admission:
         self._keyring = keyring or Keyring(None)
         self._proven: dict[KeyGrant, str] = {}
         self._proven_by = (self._keyring.ring, self._keyring.applied)
-        self.memory = Memory()
+        self.memory = ClientMemory()
         self.etcd_watchers = Slots()
         self.open_calls: dict[Caller, Serving] = {}
         """The calls that depend on a token, and what serves them."""
@@ -170,7 +170,7 @@ class Caller:
     is_under_way = False
     """Set when the request is passed on to the store.  From then on a write cannot be called back."""
 
-    _reservations: tuple[Reservation, ...] = ()
+    _reservations: tuple[MemoryReservation, ...] = ()
     _grant: TokenGrant | None = None
     _found_in: list[TokenGrant] | None = None
 
@@ -178,7 +178,7 @@ class Caller:
     _admitted_by: TokenGrant | None = None
     _role: Role = "read"
     _prefix: tuple[str, ...] = ()
-    _ended_by: tuple[Reason, str] | None = None
+    _ended_by: tuple[DenialReason, str] | None = None
 
     def __init__(self, admission: Admission, authorization: str, transport: asyncio.BaseTransport | None) -> None:
         self.admission = admission
@@ -204,17 +204,17 @@ class Caller:
         return self.admission.is_closed and self._find_grant() is None
 
     @cached_property
-    def body(self) -> Reservation:
+    def body(self) -> MemoryReservation:
         """The memory for its request.  This and the next two are taken in this order, and end with the call."""
         return self._reservation(self.admission.memory.budget.bodies)
 
     @cached_property
-    def result(self) -> Reservation:
+    def result(self) -> MemoryReservation:
         """The memory for what the store may return."""
         return self._reservation(self.admission.memory.budget.results)
 
     @cached_property
-    def answer(self) -> Reservation:
+    def answer(self) -> MemoryReservation:
         """The memory for what waits to be sent."""
         return self._reservation(self.admission.memory.budget.answers)
 
@@ -237,19 +237,21 @@ class Caller:
         """What its token allows now; None where no token is needed.  Raises if it is not let in."""
         if self.admission.tokens is None:
             if self.admission.is_for_own_user and (why := self.admission.why_other_user(self.transport)):
-                raise self.error(Reason.OTHER_USER, why)
+                raise self.error(DenialReason.OTHER_USER, why)
             return None
         if grant := self._find_grant():
             return grant
         if self._authorization:
-            raise self.error(Reason.UNKNOWN_TOKEN, self.admission.unknown_token)
+            raise self.error(DenialReason.UNKNOWN_TOKEN, self.admission.unknown_token)
         if name := self._certified_name():
             # Not UNKNOWN_TOKEN: etcd's clients would authenticate again, and this one has no password.
             raise self.error(
-                Reason.FORBIDDEN, f"no token matches the name in the client's certificate, {shortened(name)}"
+                DenialReason.FORBIDDEN, f"no token matches the name in the client's certificate, {shortened(name)}"
             )
         advice = "; if you have the cluster key, `quorate page` opens the status page" * self.admission.is_closed
-        raise self.error(Reason.NO_TOKEN, f"a token is required: send the header Authorization: Bearer TOKEN{advice}")
+        raise self.error(
+            DenialReason.NO_TOKEN, f"a token is required: send the header Authorization: Bearer TOKEN{advice}"
+        )
 
     def rights(self) -> Rights | None:
         """Its token as the store sees it; None where no token is needed."""
@@ -267,7 +269,7 @@ class Caller:
             return
         keys = tuple(keys)
         if why := grant.refusal(role, keys):
-            raise self.error(Reason.FORBIDDEN, why)
+            raise self.error(DenialReason.FORBIDDEN, why)
         self._admitted_by = grant
         if role == "write":
             self._role = role
@@ -278,7 +280,7 @@ class Caller:
         """Count the call against --rate-limit, and raise if its client is over it."""
         rate = self.admission.rate
         if rate and not rate.take(self.client):
-            raise self.error(Reason.OVER_RATE, rate.why)
+            raise self.error(DenialReason.OVER_RATE, rate.why)
 
     async def decode(self, decode: Callable[[bytes], T], body: bytes) -> T:
         """Decode a request.  A large one waits if its client is over its share of the time."""
@@ -286,7 +288,7 @@ class Caller:
             return decode(body)
         return await self.admission.throttle.decode(self.client, decode, body)
 
-    def error(self, reason: Reason, why: str) -> Exception:
+    def error(self, reason: DenialReason, why: str) -> Exception:
         """The exception for a refusal.  An API with errors of its own overrides this."""
         return Denied(reason, why)
 
@@ -296,10 +298,10 @@ class Caller:
         if before is None:
             return False
         if now is None:
-            reason = Reason.UNKNOWN_TOKEN if self._authorization else Reason.FORBIDDEN
+            reason = DenialReason.UNKNOWN_TOKEN if self._authorization else DenialReason.FORBIDDEN
             self._ended_by = reason, f"the token {before.name} was removed"
         elif now.refusal(self._role, before.prefixes) and (why := now.refusal(self._role, self._prefix)):
-            self._ended_by = Reason.FORBIDDEN, why
+            self._ended_by = DenialReason.FORBIDDEN, why
         return self._ended_by is not None
 
     def why_ended(self) -> Exception:
@@ -307,7 +309,7 @@ class Caller:
         assert self._ended_by is not None, "`has_lost_rights` has said so"
         reason, why = self._ended_by
         if self.is_under_way and self._role == "write":
-            reason, why = Reason.IN_DOUBT, f"{why}; the write may or may not have been applied"
+            reason, why = DenialReason.IN_DOUBT, f"{why}; the write may or may not have been applied"
         return self.error(reason, why)
 
     def __enter__(self) -> Self:
@@ -325,8 +327,8 @@ class Caller:
         if self._ended_by and isinstance(task, asyncio.Task) and task.uncancel() == 0 and is_cancelled:
             raise self.why_ended() from None
 
-    def _reservation(self, pool: Pool[Reservation]) -> Reservation:
-        self._reservations += (Reservation(pool, self.client),)
+    def _reservation(self, pool: MemoryPool[MemoryReservation]) -> MemoryReservation:
+        self._reservations += (MemoryReservation(pool, self.client),)
         return self._reservations[-1]
 
     def _find_grant(self) -> TokenGrant | None:

@@ -1,7 +1,7 @@
 """The memory that a server gives to its clients.  This is a pure core; memory.py waits on it.
 
 1. A reservation is granted whole or not at all, and holds nothing while it waits.  A call that needs several pools
-   takes them in the order of `Budget`'s fields.  So calls never wait for each other in a circle.
+   takes them in the order of `ClientMemoryBudget`'s fields.  So calls never wait for each other in a circle.
 2. A client has a share of each pool.  Its reservations wait in order, and clients are served round-robin.
 3. Small reservations have a share of their own, and the last quarter of the pool.  So a watch goes on beside a long
    list, also where both programs count as one client.
@@ -26,7 +26,7 @@ _Account = tuple[Hashable, bool]
 """A client, and whether these are its small reservations."""
 
 
-class Pool(Generic[Holder]):
+class MemoryPool(Generic[Holder]):
     """Bytes for one purpose.  Call `grant` after each change that may have made room."""
 
     def __init__(self, capacity: int, share: int, small_share: int) -> None:
@@ -90,16 +90,16 @@ class Pool(Generic[Holder]):
 
 
 @frozen
-class Budget(Generic[Holder]):
+class ClientMemoryBudget(Generic[Holder]):
     """The pools of one server."""
 
-    windows: Pool[Holder] = field(factory=lambda: Pool(80 << 20, 64 << 20, 64 << 20))
+    windows: MemoryPool[Holder] = field(factory=lambda: MemoryPool(80 << 20, 64 << 20, 64 << 20))
     """What HTTP/2 lets a call send before the server reads it."""
-    bodies: Pool[Holder] = field(factory=lambda: Pool(48 << 20, 12 << 20, 8 << 20))
+    bodies: MemoryPool[Holder] = field(factory=lambda: MemoryPool(48 << 20, 12 << 20, 8 << 20))
     """Requests, from their first byte to their result."""
-    results: Pool[Holder] = field(factory=lambda: Pool(96 << 20, 48 << 20, 8 << 20))
+    results: MemoryPool[Holder] = field(factory=lambda: MemoryPool(96 << 20, 48 << 20, 8 << 20))
     """The most that the transactions and ranges in progress may return."""
-    answers: Pool[Holder] = field(factory=lambda: Pool(128 << 20, 40 << 20, 8 << 20))
+    answers: MemoryPool[Holder] = field(factory=lambda: MemoryPool(128 << 20, 40 << 20, 8 << 20))
     """Answers and events, until their client has taken them."""
 
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Hashable
 from typing import Protocol, Self, TypeVar
 
-from actors.gateway.admission.budget import FREE_BYTES, Budget, Pool
+from actors.gateway.admission.budget import FREE_BYTES, ClientMemoryBudget, MemoryPool
 from transport.liveness import STALL_CHECK_S, Stall
 from transport.telemetry.logs import logger
 from transport.util.text import escaped
@@ -16,12 +16,12 @@ T = TypeVar("T")
 log = logger("quorate.gateway")
 
 
-class Reservation:
+class MemoryReservation:
     """One call's bytes in one pool.  A `with` block releases them at its end."""
 
     __slots__ = ("_client", "_granted", "_pool")
 
-    def __init__(self, pool: Pool[Reservation], client: Hashable) -> None:
+    def __init__(self, pool: MemoryPool[MemoryReservation], client: Hashable) -> None:
         self._pool = pool
         self._client = client
 
@@ -76,11 +76,11 @@ class ResponseReader(Protocol):
         """End the call.  Returns the client's host."""
 
 
-class Memory:
+class ClientMemory:
     """The budget of one server, and the readers that it waits for."""
 
     def __init__(self) -> None:
-        self.budget: Budget[Reservation] = Budget()
+        self.budget: ClientMemoryBudget[MemoryReservation] = ClientMemoryBudget()
         self._readers: dict[ResponseReader, tuple[Hashable, Stall]] = {}
         self._timer: asyncio.TimerHandle | None = None
 

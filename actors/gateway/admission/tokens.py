@@ -30,7 +30,7 @@ import msgspec
 from actors.gateway.admission.permissions import missing_right
 from transport.errors import QuorateError
 from transport.frozen_texts import MSGSPEC_AT_ROLE, MSGSPEC_AT_TOKEN
-from transport.telemetry.audit import ANONYMOUS, OK, REFUSED, Change
+from transport.telemetry.audit import ANONYMOUS, OK, REFUSED, AuditedChange
 from transport.telemetry.logs import logger
 from transport.util.paths import state_of
 from transport.util.text import content_of, escaped, shortened, toml_of
@@ -117,7 +117,7 @@ class Tokens:
             "removed": ",".join(name for name in old if name not in new),
             "changed": ",".join(name for name in new if name in old and new[name] != old[name]),
         }
-        Change("tokens.reload", ANONYMOUS, "file", details=details).log(REFUSED if self.error else OK)
+        AuditedChange("tokens.reload", ANONYMOUS, "file", details=details).log(REFUSED if self.error else OK)
 
     def _take(self, grants: Iterable[TokenGrant]) -> None:
         self.grants = list(grants)

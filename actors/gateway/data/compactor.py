@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import convert
 
 from actors.gateway.admission.calls import PROPOSE, READ
-from actors.gateway.data.local_client import Requests
+from actors.gateway.data.embedded_client import EmbeddedClient
 from actors.raft.status import RaftStatus
 from actors.runtime.actor import Actor, Context
 from storage.kv.messages.etcd_protocol import CompactionRequest
@@ -34,7 +34,7 @@ class Compactor(Actor):
         self.context.spawn(self._run(), name="compact")
 
     async def _run(self) -> None:
-        ask = Requests(lambda: self.context.ref("gateway")).send
+        ask = EmbeddedClient(lambda: self.context.ref("gateway")).send
         revisions: deque[int] = deque(maxlen=_STEPS + 1)
         compacted = 0
         while True:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from actors.gossip.member import Status
+from actors.gossip.member import MemberStatus
 from actors.gossip.messages import GossipStatusRequest, MembersRequest
 from actors.raft.core.messages import RaftStatusRequest
 from actors.raft.restoring import NOT_RESTORED
@@ -136,14 +136,14 @@ def why_no_quorum(name: str, raft: RaftStatus, view: MembersView, *, auto_recove
     if raft.sealed and raft.quorum:
         return SEALED
     members = view.members
-    alive = [member for member in members if member.status == Status.ALIVE]
+    alive = [member for member in members if member.status == MemberStatus.ALIVE]
     if not any(peer.voter for peer in raft.peers):
         return _why_empty(name, raft, members, auto_recovers=auto_recovers)
     statuses = {member.id: str(member.status) for member in members}
     known = {peer.id for peer in raft.peers}
     newcomers = {place for member in alive if member.id not in known for place in (member.name, member.address)}
     for peer in raft.peers:
-        if statuses.get(peer.id) != Status.ALIVE and newcomers & {peer.name, peer.address}:
+        if statuses.get(peer.id) != MemberStatus.ALIVE and newcomers & {peer.name, peer.address}:
             statuses[peer.id] = "replaced by a new server, which has no vote"
     advice = _ADVICE_TO_WAIT if auto_recovers else _ADVICE
     why = why_leaderless(name, raft, statuses, _ADVICE_BESIDE_ANOTHER if view.other_clusters else advice)
@@ -154,7 +154,9 @@ def _why_empty(name: str, raft: RaftStatus, members: Sequence[GossipMember], *, 
     """A server without a log knows no voters.  Only a leader can add it."""
     if raft.storage_error:
         return f"{name} has no data yet, and its disk does not accept writes ({raft.storage_error})"
-    others = [f"{one.name} at {one.address}" for one in members if one.status == Status.ALIVE and one.name != name]
+    others = [
+        f"{one.name} at {one.address}" for one in members if one.status == MemberStatus.ALIVE and one.name != name
+    ]
     ask = f"see `status` at {_some(others)}" if others else "no other member is alive"
     # Only a survivor knows whether --auto-recover can act.
     advice = "to learn whether --auto-recover can act, run `health`" if auto_recovers else _ADVICE

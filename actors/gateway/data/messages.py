@@ -79,7 +79,7 @@ class GatewayTick(Struct, frozen=True):
 
 
 @message("gateway.continue")
-class Continue(Struct, frozen=True):
+class GatewayContinue(Struct, frozen=True):
     """From the gateway to itself: there were more requests to end than one turn may."""
 
 

@@ -40,7 +40,7 @@ from actors.gateway.admission.calls import (
 from actors.gateway.admission.fair_queue import FairQueue
 from actors.gateway.data.messages import Forward, Forwarded, LocalRequest
 from actors.gateway.data.write_window import SMALL_WRITE_BYTES, WriteWindow
-from actors.raft.core.messages import APPLIED_HERE, Expect, LeaderChanged, Propose, Read, Results
+from actors.raft.core.messages import APPLIED_HERE, ExpectForwarded, LeaderChanged, Propose, RaftResults, Read
 from storage.envelope import is_long_read
 from transport.limits import PAYLOAD_BYTES_MAX
 from transport.protocol import (
@@ -75,7 +75,7 @@ class AnswerClient(Struct, frozen=True):
 class ToRaft(Struct, frozen=True):
     """Send to this server's Raft."""
 
-    message: Propose | Read | Expect
+    message: Propose | Read | ExpectForwarded
 
 
 class ToGateway(Struct, frozen=True):
@@ -255,7 +255,7 @@ class GatewayCore:
             if sender.server not in self._forwarders:
                 self._forwarders += (sender.server,)
 
-    def results(self, now: float, msg: Results) -> None:
+    def results(self, now: float, msg: RaftResults) -> None:
         """This server's Raft answers."""
         self._watermark = (msg.applied, msg.age_ms)
         for key, code, result in msg.batch:
@@ -292,13 +292,13 @@ class GatewayCore:
     def forwarded(self, now: float, msg: Forwarded) -> None:
         """The gateway of the leader answers."""
         if msg.epoch == self._epoch:
-            self.results(now, Results(msg.results, msg.applied, msg.age_ms))
+            self.results(now, RaftResults(msg.results, msg.applied, msg.age_ms))
         else:
             self.stats.late_answers += len(msg.results)
 
     def refused(self, now: float, keys: Iterable[int], code: str) -> None:
         """A message of the last flush could not be sent: Raft's mailbox was full, or there is no link to the leader."""
-        self.results(now, Results([(key, code, b"") for key in keys], *self._watermark))
+        self.results(now, RaftResults([(key, code, b"") for key in keys], *self._watermark))
 
     def leader_changed(self, now: float, msg: LeaderChanged) -> None:
         """Raft says who leads.  A new leader gets the waiting requests, and the forwarded ones that may be repeated.
@@ -449,7 +449,7 @@ class GatewayCore:
         for batch in batches:
             self._effects.append(ToGateway(address, Forward(self._epoch, reads, batch, timeout_ms, may_wait=may_wait)))
         if expected:
-            self._effects.append(ToRaft(Expect(expected)))
+            self._effects.append(ToRaft(ExpectForwarded(expected)))
 
     def _with_keys(self, call: ClientCall | PeerCall) -> list[tuple[int, bytes]]:
         """The commands of an attempt that begins, each with a new key."""

@@ -6,9 +6,9 @@ store is told "compacted", but only if it has missed a change of its own keys.
 
 1. One reader (`_ChangeReader`) serves all waiting watches.  When Raft's actor says that it has applied entries, the
    reader asks the store for every change after its cursor.  Watches are found by the changed key (pending_watches.py).
-2. A watch from before the cursor begins with a search of the store's history (`_Search`), and waits if that finds
-   nothing.  When a server dies, thousands come to another one at once.  So all ranges share one search, which looks
-   through the history once, and all watches about one key share another.
+2. A watch from before the cursor begins with a search of the store's history (`_HistorySearch`), and waits if that
+   finds nothing.  When a server dies, thousands come to another one at once.  So all ranges share one search, which
+   looks through the history once, and all watches about one key share another.
 3. A watch that reaches its deadline is answered without changes, and with the revision up to which it missed none.
 4. Thousands of watches may be answered at once.  Their answers leave in portions, and other actors have a turn
    between two of them.
@@ -38,7 +38,7 @@ from actors.gateway.admission.budget import SMALL_BYTES, Slots
 from actors.gateway.admission.calls import refusal
 from actors.gateway.data.pending_watches import ChangesFor, PendingWatch, PendingWatches
 from actors.gateway.data.requests import AnswerClient
-from actors.raft.core.messages import Follow, Read
+from actors.raft.core.messages import AwaitApplied, Read
 from storage.envelope import RAW
 from storage.kv.messages.etcd_protocol import RangeWatch
 from storage.kv.messages.keys import ALL_KEYS, Span, is_one_key, span_of
@@ -96,7 +96,7 @@ class _ChangeReader:
 
 
 @define(eq=False)
-class _Search:
+class _HistorySearch:
     """Searches the history for the watches on one key, or on ranges within its span.
 
     after: the revision up to which it has searched.
@@ -124,12 +124,12 @@ class Watches:
         self._new_keys: dict[Span, list[PendingWatch]] = {}
         """Watches about a key, and the feed's, whose search is to begin."""
         self._new_ranges: list[PendingWatch] = []
-        self._own_keys: deque[_Search] = deque()
+        self._own_keys: deque[_HistorySearch] = deque()
         """Searches of rule 6 for keys that are still to begin.  `_own_ranges` has those for ranges."""
-        self._own_ranges: deque[_Search] = deque()
-        self._searches: dict[int, _Search] = {}
+        self._own_ranges: deque[_HistorySearch] = deque()
+        self._searches: dict[int, _HistorySearch] = {}
         """The running searches, by the key of their query."""
-        self._refused_searches: list[_Search] = []
+        self._refused_searches: list[_HistorySearch] = []
         """Raft's mailbox was full: they are sent again with the next tick."""
         self._deadlines: list[tuple[float, int, PendingWatch]] = []
         self._numbers = count()
@@ -142,7 +142,7 @@ class Watches:
         self._until_next_large = 0
         self._put_off: list[PendingWatch] = []
         self._queries: list[tuple[int, bytes, str]] = []
-        self._follow: Follow | None = None
+        self._follow: AwaitApplied | None = None
         self._last_key = WATCH_KEYS_FROM + first_key
         self._checked = 0.0
         """When late answers were last looked for."""
@@ -220,9 +220,9 @@ class Watches:
         self._reader.applied = index
         self._read_on()
 
-    def refused(self, message: Read | Follow) -> None:
+    def refused(self, message: Read | AwaitApplied) -> None:
         """Raft's mailbox was full.  The message is sent again with the next tick."""
-        if isinstance(message, Follow):
+        if isinstance(message, AwaitApplied):
             self._reader.is_following = False
             return
         for key, _, _ in message.batch:
@@ -257,10 +257,10 @@ class Watches:
             self._checked = now
             self._check_for_losses()
 
-    def flush(self) -> list[AnswerClient | Read | Follow]:
+    def flush(self) -> list[AnswerClient | Read | AwaitApplied]:
         """The effects of all events since the last flush: a portion of the answers, and messages to Raft's actor."""
         self._end_waits()
-        effects: list[AnswerClient | Read | Follow] = [*self._next_responses()]
+        effects: list[AnswerClient | Read | AwaitApplied] = [*self._next_responses()]
         self._begin_searches()
         if self._queries:
             effects.append(Read(self._queries))
@@ -290,7 +290,7 @@ class Watches:
     def _refuse(self, watches: Iterable[PendingWatch], code: str, why: str) -> None:
         self._answer(watches, lambda pending: refusal(pending.request_id, code, why))
 
-    def _answer_by(self, search: _Search, code: str, result: bytes) -> tuple[int, bool]:
+    def _answer_by(self, search: _HistorySearch, code: str, result: bytes) -> tuple[int, bool]:
         """Answer the watches that the store's result answers.
 
         Returns the revision up to which the others have missed nothing, and whether there are no further changes.
@@ -312,7 +312,7 @@ class Watches:
         self._refuse(watches.take_before(inf), *refused_for)
         return 0, False
 
-    def _on_compacted(self, search: _Search, failed: Failed) -> None:
+    def _on_compacted(self, search: _HistorySearch, failed: Failed) -> None:
         """Refuse the watches that asked just what the store has refused.  The others search on their own."""
         groups: dict[tuple[Span, int], list[PendingWatch]] = {}
         for pending in search.watches.take_before(failed.revision):
@@ -321,7 +321,7 @@ class Watches:
         self._answer(groups.pop((search.span, search.after), ()), lambda pending: pending.compacted(failed))
         for (span, after), watches in groups.items():
             queue = self._own_keys if is_one_key(span) else self._own_ranges
-            queue.append(_Search(PendingWatches(watches), span, after))
+            queue.append(_HistorySearch(PendingWatches(watches), span, after))
 
     def _take_answered(self) -> Iterator[tuple[PendingWatch, _MakeResponse]]:
         """One large answer at a time joins the queue, so neither kind can starve the other."""
@@ -390,7 +390,7 @@ class Watches:
             self._put_off.clear()
         for key in [*islice(self._new_keys, max(0, self._limits.watches_per_turn - len(self._searches)))]:
             watches = self._new_keys.pop(key)
-            self._search(_Search(PendingWatches(watches), key, _oldest_revision(watches)))
+            self._search(_HistorySearch(PendingWatches(watches), key, _oldest_revision(watches)))
         while self._own_keys and len(self._searches) < self._limits.watches_per_turn:
             self._search(self._own_keys.popleft())
         running = chain(self._searches.values(), self._refused_searches)
@@ -401,15 +401,15 @@ class Watches:
             self._search(self._own_ranges.popleft())
         if self._new_ranges:
             watches, self._new_ranges = self._new_ranges, []
-            self._search(_Search(PendingWatches(watches), _around(watches), _oldest_revision(watches)))
+            self._search(_HistorySearch(PendingWatches(watches), _around(watches), _oldest_revision(watches)))
 
-    def _search(self, search: _Search) -> None:
+    def _search(self, search: _HistorySearch) -> None:
         if any(pending.is_open for pending in search.watches):
             key = self._next_key()
             self._searches[key] = search
             self._query(key, encode(ChangesIn(search.span, search.after)))
 
-    def _on_searched(self, search: _Search, code: str, result: bytes) -> None:
+    def _on_searched(self, search: _HistorySearch, code: str, result: bytes) -> None:
         """Go on until the search has reached the reader's cursor.  Then the reader serves its watches."""
         search.after, is_end = self._answer_by(search, code, result)
         for pending in search.watches:
@@ -451,11 +451,11 @@ class Watches:
         if reader.cursor < reader.asked_after:
             self._read_on()  # the cursor was set back, and the answer lacks changes after it
             return
-        seen, is_end = self._answer_by(_Search(self._waiting, ALL_KEYS, reader.asked_after), code, result)
+        seen, is_end = self._answer_by(_HistorySearch(self._waiting, ALL_KEYS, reader.asked_after), code, result)
         reader.cursor = max(reader.cursor, seen)
         if is_end:
             reader.is_following = True
-            self._follow = Follow(reader.applied)
+            self._follow = AwaitApplied(reader.applied)
         else:
             self._read_on()
 
@@ -483,7 +483,7 @@ class Watches:
             self._query(self._next_key(), _PROBE)
         self._last_key_then = self._last_key
         if self._reader.is_following:
-            self._follow = Follow(self._reader.applied)
+            self._follow = AwaitApplied(self._reader.applied)
 
 
 def _around(watches: list[PendingWatch]) -> Span:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
-from storage.backup.staging import Commit, decode_step
+from storage.backup.staging import CommitUpload, decode_step
 from transport.protocol import Code, decode_payload
-from transport.telemetry.audit import OK, REFUSED, UNKNOWN, VALUE_CHARS_MAX, Change
+from transport.telemetry.audit import OK, REFUSED, UNKNOWN, VALUE_CHARS_MAX, AuditedChange
 from transport.wire import WireError
 
 _SHOWN: Final = "actor address force instance member name peers prune replace revision stage target"
@@ -24,7 +24,7 @@ _OUTCOMES: Final[dict[str, str]] = {
 def only_stages(step: bytes) -> bool:
     """Whether a step of a restore leaves the state alone.  There may be thousands, and they get no line."""
     try:
-        return not isinstance(decode_step(step), Commit)
+        return not isinstance(decode_step(step), CommitUpload)
     except ValueError:
         return False
 
@@ -47,7 +47,7 @@ def _flat(value: object) -> object:
     return value
 
 
-def log_answer(change: Change | None, code: str) -> None:
+def log_answer(change: AuditedChange | None, code: str) -> None:
     """Write the line of a change, if it is one, by the code of its answer."""
     if change is not None:
         # A command that reports its own failure may have done a part.

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from actors.gateway.operations.log_tap import LogTap
     from actors.http.certificates import Certificates
     from actors.identity import Identity
-    from actors.progress import Tracker
+    from actors.progress import ProgressTracker
 
 
 class Actors(Protocol):
@@ -57,7 +57,7 @@ class Faults(Protocol):
         """Make an actor fail as if its code had raised; unlike a kill it counts towards the restart intensity."""
 
 
-class Survivor(Protocol):
+class SurvivorInterface(Protocol):
     """A server's part in a recovery; `actors.server.survivor.Survivor` has it."""
 
     is_recovering: bool
@@ -65,7 +65,7 @@ class Survivor(Protocol):
     copy: str
     auto_fault: str | None
     is_auto_blocked: bool
-    countdown: Tracker
+    countdown: ProgressTracker
 
     @property
     def warnings(self) -> list[str]:
@@ -82,7 +82,7 @@ class Survivor(Protocol):
         """Begin it, if the log is still that one.  All actors restart after this returns.  Raises QuorateError."""
 
 
-class Server(Protocol):
+class ServerInterface(Protocol):
     """One whole server."""
 
     @property
@@ -102,7 +102,7 @@ class Server(Protocol):
         """Its fault hooks, None when they are off."""
 
     @property
-    def survivor(self) -> Survivor:
+    def survivor(self) -> SurvivorInterface:
         """Its part in a recovery."""
 
     @property

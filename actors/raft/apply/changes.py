@@ -24,12 +24,12 @@ LOOKED_UP_BYTES: Final = 1 << 20
 
 
 @message("shipper.cut_now", retry=False)
-class CutNow(Struct, frozen=True):
+class ChangesWaiting(Struct, frozen=True):
     """From Raft: the store was restored, or has so many new changes that a later cut would take long."""
 
 
 @message("raft.cut", retry=False)
-class CutRequest(Struct, frozen=True):
+class ChangeBatchRequest(Struct, frozen=True):
     """Ask Raft for the store's changes after a revision. The answer is a Json with a Cut.
 
     frame_bytes: a frame ends once it has this size. bytes_max: a gap stands for the changes beyond this size.
@@ -74,7 +74,7 @@ class Preview(Struct, frozen=True):
     frames: list[Frame]
 
 
-class Cut(Struct, frozen=True):
+class ChangeBatch(Struct, frozen=True):
     """The latest changes of a server's store, and how that server stood at the same moment.
 
     ships: it runs the plain store. serves: it ships, and founders have restored.
@@ -104,7 +104,7 @@ class Cut(Struct, frozen=True):
     last_write: LastWrite = LastWrite()
 
 
-class Tap:
+class ChangeCapture:
     """Cuts frames between two commands. hurry: called when a restore ends the history, or many changes wait."""
 
     def __init__(self, wall_time: Callable[[], float], hurry: Callable[[], object]) -> None:
@@ -118,7 +118,7 @@ class Tap:
         self.differences += differs and not self._differs
         self._differs = differs
 
-    def cut(self, keys: Keyspace, asked: CutRequest) -> list[Frame]:
+    def cut(self, keys: Keyspace, asked: ChangeBatchRequest) -> list[Frame]:
         """The frames from a revision up to the present. Without a revision they are one break."""
         after = asked.after
         if after is None:
@@ -133,11 +133,11 @@ class Tap:
         keys.history.hold(keys.revision, partial(self._save_tail, keys, keys.revision, asked), self._hurry)
         return frames
 
-    def _save_tail(self, keys: Keyspace, after: int, asked: CutRequest) -> None:
+    def _save_tail(self, keys: Keyspace, after: int, asked: ChangeBatchRequest) -> None:
         self._tail = [*self._frames(keys, after, asked)]
         self._hurry()
 
-    def _frames(self, keys: Keyspace, after: int, asked: CutRequest) -> Iterator[Frame]:
+    def _frames(self, keys: Keyspace, after: int, asked: ChangeBatchRequest) -> Iterator[Frame]:
         at, known = self._wall_time(), max(after, keys.history.held_floor)
         if after < known:
             yield Frame(at, after, known, kind="break")

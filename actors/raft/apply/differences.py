@@ -40,7 +40,7 @@ class Difference(Struct, frozen=True):
 
 
 @message("raft.verdict")
-class Verdict(Struct, frozen=True, array_like=True):
+class ComparisonResult(Struct, frozen=True, array_like=True):
     """The end of a round: all known differences by server id, and the servers that this round has outvoted.
 
     agreed_index: where the states were last found equal. equals: the servers with equal states in this round, each
@@ -78,7 +78,7 @@ class Verify(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 @message("raft.keep")
-class Keep(Struct, frozen=True, forbid_unknown_fields=True):
+class ResolveDispute(Struct, frozen=True, forbid_unknown_fields=True):
     """Ask the leader, which has this name, to end a dispute in favour of its own store; answered with ``Json``."""
 
     name: str

@@ -149,7 +149,7 @@ class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
         return replace(other, address=known.address) if other.address == server.address else other
 
 
-class Beginning(Configuration, frozen=True):
+class ConfigurationEntry(Configuration, frozen=True):
     """A configuration's entry, with what it may tell the store. Later entries do not repeat that."""
 
     lease_seed: str = ""
@@ -158,7 +158,7 @@ class Beginning(Configuration, frozen=True):
     """The wall time at which a new epoch begins after a recovery."""
 
 
-decode_beginning = decoder(Beginning)
+decode_beginning = decoder(ConfigurationEntry)
 _encoder = msgspec.msgpack.Encoder()
 _decode = decoder(Configuration)
 

@@ -18,12 +18,12 @@ entries. This module compares the logs, and puts only new or conflicting entries
 5. The follower accepts nothing more from a leader that would replace committed entries (state.py).
 6. The follower accepts nothing from a log whose level it does not know, because it would apply the entries differently
    from the other servers (storage/levels.py).
-7. The log does not grow while this server pauses for lack of memory (actors/raft/memory/intake.py).
+7. The log does not grow while this server pauses for lack of memory (actors/raft/memory/flow_control.py).
 """
 
 from math import inf
 
-from actors.raft.core.clocks import Clocks
+from actors.raft.core.clocks import ClusterClock
 from actors.raft.core.messages import Append, AppendReply, ClockAnswer, Heartbeat, HeartbeatReply, SnapshotChunk
 from actors.raft.core.state import RaftState
 from storage.disk.log_table import Entry
@@ -36,7 +36,7 @@ _log = logger("quorate.raft")
 class Follower:
     """Takes what the leader of the current term sends; the core has compared terms."""
 
-    def __init__(self, state: RaftState, clocks: Clocks) -> None:
+    def __init__(self, state: RaftState, clocks: ClusterClock) -> None:
         self._state = state
         self._clocks = clocks
         self.is_paused = False

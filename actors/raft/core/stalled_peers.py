@@ -10,14 +10,14 @@ its acknowledgements, which every release sends.
 4. Each chunk of a snapshot counts as progress, and may take ``CHUNK_S``. The first chunk gets no extra time if the
    log has merely moved on while the peer stored nothing.
 5. A peer stays stalled until it keeps up again. An occasional acknowledgement is not enough.
-6. A pause for lack of memory (actors/raft/memory/intake.py) may take ``CHUNK_S`` too.
+6. A pause for lack of memory (actors/raft/memory/flow_control.py) may take ``CHUNK_S`` too.
 """
 
 from math import inf
 from typing import Final
 
 from actors.raft.core.entries import NO_OP
-from actors.raft.core.leader import Lag, Leader, Progress
+from actors.raft.core.leader import Lag, Leader, PeerProgress
 from actors.raft.core.snapshots import SnapshotSender
 from actors.raft.core.state import RaftState
 from actors.raft.core.stuck_disk import STUCK_TIMEOUTS
@@ -105,7 +105,7 @@ class StalledPeers:
                 _log.info("%s is storing entries again, and has caught up", state.configuration.name_of(peer))
             lag.goal, lag.behind_s = commit, 0.0
 
-    def _is_overdue(self, progress: Progress) -> bool:
+    def _is_overdue(self, progress: PeerProgress) -> bool:
         lag = progress.lag
         is_excused = progress.is_paused or (progress.has_snapshot_pending and lag.may_need_snapshot)
         patience_s = CHUNK_S if is_excused else self._stuck_s

@@ -51,7 +51,7 @@ class Divergence:
 
 
 @define
-class Quarantine:
+class StoreQuarantine:
     """Whether this server's store differs from the majority's (actors/raft/apply/comparison.py).
 
     Its log is sound, so it still votes and acknowledges entries. It applies none, answers no read, makes no snapshot
@@ -149,7 +149,7 @@ PROMISES_MAX = 10_000
 """This many messages wait for a stuck disk. Further ones are dropped, as if they were lost on the way."""
 
 
-class Outbox:
+class DurableOutbox:
     """Outgoing messages, each held until the state that it depends on is durable.
 
     A promise (a vote, a vote request, an acknowledgement, an installed snapshot) leaves after the write that makes it
@@ -204,7 +204,7 @@ class RaftState:
     rng: Random
     journal: Journal
     engine: Engine
-    outbox: Outbox
+    outbox: DurableOutbox
     configurations: ConfigurationLog
     now: float
     """When the event arrived that is being handled, in seconds of a monotonic clock."""
@@ -236,7 +236,7 @@ class RaftState:
     """Until then this server lets the others stand for election first (broken_links.py)."""
     divergence: Divergence = field(factory=Divergence)
     freshness: Freshness = field(factory=Freshness)
-    quarantine: Quarantine = field(factory=Quarantine)
+    quarantine: StoreQuarantine = field(factory=StoreQuarantine)
     lineage: Lineage = field(factory=Lineage)
     long_entries: LongEntries = field(factory=LongEntries)
     heard_dispute: Dispute | None = None

@@ -1,8 +1,8 @@
 """Measures how near this server is to its memory limit, and says what its log and its snapshots may take then.
 
 The budget (budget.py) goes by a majority, so it slows nothing for one server. That server has to help itself:
-it makes its snapshots sooner and faster (actors/raft/snapshot_tasks.py). As a follower it pauses (intake.py), and as a
-leader it holds large writes back as a last resort (actors/raft/proposals.py).
+it makes its snapshots sooner and faster (actors/raft/snapshot_tasks.py). As a follower it pauses (flow_control.py), and
+as a leader it holds large writes back as a last resort (actors/raft/proposals.py).
 
 These measures delay writes, so they go by what the other processes leave of the limit. For example, under a limit of
 2 GiB with an application of 1,860 MiB, a server acts as if it were alone under a limit of 188 MiB.

@@ -33,7 +33,7 @@ from quorate.replicated.encoding.index_layout import IndexLayout
 from quorate.replicated.transactions.index_reads import StoredIndex, stored_index
 from quorate.replicated.transactions.transaction import prefix_end
 from quorate.sync_client import AnyClient
-from storage.kv.messages.commit_protocol import Commit, Fetch, Fetched, Retry
+from storage.kv.messages.commit_protocol import Commit, CommitConflict, Fetch, Fetched
 from storage.kv.messages.index_entries import definition_in
 from storage.kv.messages.layout import rule_key
 from storage.kv.messages.protocol import Changed, encode
@@ -231,7 +231,7 @@ async def _add_marks(client: Client, unmarked: list[StoredIndex], answer: Fetche
     if unmarked:
         commit = Commit(answer.revision, [one.key for one in unmarked], writes={one.mark: b"" for one in unmarked})
         with suppress(StoreFull):
-            decoded(await Client.propose(client, ForStore(encode(commit))), Changed | Retry)
+            decoded(await Client.propose(client, ForStore(encode(commit))), Changed | CommitConflict)
 
 
 async def _lacking(client: Client, indexes: list[StoredIndex]) -> list[StoredIndex]:
@@ -265,7 +265,7 @@ async def _define(client: Client, index: StoredIndex) -> None:
     commit = Commit(answer.revision, absent=[index.key], writes={**index.writes})
     commit.counts.append((first, first + "\0", 1))
     with suppress(StoreFull):  # The table's other indexes may still fit.
-        decoded(await Client.propose(client, ForStore(encode(commit))), Changed | Retry)
+        decoded(await Client.propose(client, ForStore(encode(commit))), Changed | CommitConflict)
 
 
 async def becomes_ready(fetch: Callable[[Fetch], Awaitable[Fetched]], index: StoredIndex) -> bool:

@@ -17,7 +17,7 @@ from typing import Any, Final, TypeAlias
 from uuid import UUID
 
 from quorate.replicated.encoding.values import dump_model, real_class, to_json
-from storage.kv.messages.index_entries import TIME_KIND, Definition, IndexPart, Kind, tree_of
+from storage.kv.messages.index_entries import TIME_KIND, IndexDefinition, IndexPart, Kind, tree_of
 
 Form: TypeAlias = Callable[[Any], Any]
 """Turns an attribute's value into its decoded JSON, or into OMITTED."""
@@ -144,8 +144,8 @@ def _sample(kind: Any) -> Any:
 
 
 @cache
-def _index_by(order: Kind) -> Definition:
-    return Definition([IndexPart(0, order)])
+def _index_by(order: Kind) -> IndexDefinition:
+    return IndexDefinition([IndexPart(0, order)])
 
 
 def _has_one_entry(order: Kind, *stored: Any) -> bool:

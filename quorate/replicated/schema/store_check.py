@@ -27,7 +27,7 @@ from quorate.replicated.transactions.index_reads import StoredIndex, stored_inde
 from quorate.replicated.transactions.transaction import prefix_end
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, DuplicateFetch, Fetch, Fetched, Row
 from storage.kv.messages.index_entries import definition_in
-from storage.kv.messages.layout import RULES, UNIQUE_MARK, KeyPath, is_rule, key_path_of, shape_keys
+from storage.kv.messages.layout import RULES, UNIQUE_FLAG, KeyPath, is_rule, key_path_of, shape_keys
 from storage.kv.messages.protocol import Answered, Delete, Put, encode, txn
 from transport.client.errors import Refused
 from transport.protocol import ForStore
@@ -262,7 +262,7 @@ class StoreCheck:
                 stored = dict(rows)
                 for key, value in rows:
                     definition = definition_in(value)
-                    if definition is None or not (is_rule(key) or key + UNIQUE_MARK in stored):
+                    if definition is None or not (is_rule(key) or key + UNIQUE_FLAG in stored):
                         continue
                     if finding := still_unique(self._declared.name, folders[folder], definition.parts, removed):
                         found.setdefault(finding, f"; see {key!r}")

@@ -27,7 +27,7 @@ from quorate.replicated.workers.claim_sender import log
 from quorate.replicated.workers.claims import LOOK_S, Claims
 from quorate.replicated.workers.handlers import ClaimedJob, causes_of, drop_frames
 from quorate.watch import is_transient
-from storage.kv.messages.claim_protocol import ERROR_CHARS_MAX, Ending
+from storage.kv.messages.claim_protocol import ERROR_CHARS_MAX, ClaimOutcome
 from storage.kv.messages.job_keys import tag_in
 from transport.frozen_texts import PYTHON_EXITS
 
@@ -49,7 +49,7 @@ class RetryPolicy:
     def __init__(self, claims: Claims, attempts: int, retry_s: float) -> None:
         self._claims, self._attempts, self._retry_s = claims, attempts, retry_s
 
-    def after_error(self, job: ClaimedJob, error: BaseException, *, is_stopping: bool) -> Ending | None:
+    def after_error(self, job: ClaimedJob, error: BaseException, *, is_stopping: bool) -> ClaimOutcome | None:
         """The ending of a job whose handler has raised; None if it has to wait for room in the store."""
         causes = causes_of(error)
         try:
@@ -57,9 +57,9 @@ class RetryPolicy:
                 limit_s = job.deadline - job.began_at
                 return self.failure(job, f"TimeoutError: it ran for longer than time_limit_s={limit_s:g}")
             if job.is_over or (isinstance(error, LeaseLost) and job.may_have_committed):
-                return Ending(job.claim, "give_back")
+                return ClaimOutcome(job.claim, "give_back")
             if delay_ms := _requested_delay_ms(error):
-                return Ending(job.claim, "give_back", delay_ms)
+                return ClaimOutcome(job.claim, "give_back", delay_ms)
             if any(isinstance(cause, StoreFull) for cause in causes):
                 return None
             is_outage = any(map(is_transient, causes)) and self._claims.is_cut_off(job)
@@ -70,12 +70,12 @@ class RetryPolicy:
                     unless_replaced(job),
                     exc_info=error,
                 )
-                return Ending(job.claim, "give_back")
+                return ClaimOutcome(job.claim, "give_back")
             return self.failure(job, error)
         finally:
             drop_frames(error)
 
-    def failure(self, job: ClaimedJob, why: BaseException | str, *, stored: str = "") -> Ending:
+    def failure(self, job: ClaimedJob, why: BaseException | str, *, stored: str = "") -> ClaimOutcome:
         """Count an attempt. stored: the error for `failed()`, if it may show the item, which the log must not."""
         failures = job.item_name.failures + 1
         error, text = (None, why) if isinstance(why, str) else (why, text_of(why))
@@ -84,10 +84,10 @@ class RetryPolicy:
         cause = "" if error else f": {text}{job.hung_at}"
         if failures >= self._attempts:
             log.error("%s, and is dead-lettered%s", what, cause, exc_info=error)
-            return Ending(job.claim, "set_aside", error=stored or text)
+            return ClaimOutcome(job.claim, "set_aside", error=stored or text)
         pause_s = self.pause_s(job)
         log.warning("%s, and will be retried in %.3g s%s%s", what, pause_s, unless_replaced(job), cause, exc_info=error)
-        return Ending(job.claim, "retry", ceil(pause_s * 1_000))
+        return ClaimOutcome(job.claim, "retry", ceil(pause_s * 1_000))
 
     def pause_s(self, job: ClaimedJob) -> float:
         """The pause before its next attempt. Chance parts the items that have failed together."""

@@ -33,12 +33,12 @@ from quorate.replicated.workers.django_connections import await_as_request, call
 from quorate.replicated.workers.job_states import NEXT_STATE, Event, State
 from quorate.sync_client import AnyClient, SyncClient
 from quorate.watch import is_transient
-from storage.kv.messages.claim_protocol import Claim, Ending
+from storage.kv.messages.claim_protocol import Claim, ClaimOutcome
 from storage.kv.messages.job_keys import (
     TAG_START,
     tag_in,
 )
-from storage.kv.state.claims import Name
+from storage.kv.state.claims import ItemName
 from transport.client.errors import ClientError
 from transport.system.greenlets import hub_of_caller, original, thread_starter
 from transport.telemetry import tracing
@@ -144,13 +144,13 @@ class ClaimedJob(ClaimFence):
         self.claim, self.value = claim, value
         self.kept = value
         """The value without the fields that its class has dropped."""
-        self.token, self.item_name = claim.partition("/")[0], Name.of_claim(claim)
+        self.token, self.item_name = claim.partition("/")[0], ItemName.of_claim(claim)
         self.item_id = prefix + ((TAG_START in claim and tag_in(claim)) or self.item_name.place)
         """It is the same at each attempt, and for all jobs with one key."""
         self.item: Any = None
         """The value, once it is decoded."""
         self.renewed_at = monotonic()
-        self.ending: Ending | None = None
+        self.ending: ClaimOutcome | None = None
         """What the store is being told about it."""
         self.may_have_committed = False
         """Whether a commit of its command had an unknown outcome."""

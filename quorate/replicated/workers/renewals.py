@@ -30,7 +30,7 @@ from quorate.replicated.workers.handlers import ClaimedJob
 from quorate.replicated.workers.stops import is_exiting
 from quorate.results import result_of
 from quorate.sync_client import SyncClient
-from storage.kv.messages.claim_protocol import CLAIMS_MAX, Claim, Claimed, Ending
+from storage.kv.messages.claim_protocol import CLAIMS_MAX, Claim, Claimed, ClaimOutcome
 from storage.kv.messages.protocol import Delete, encode
 from transport.client.errors import ClientError
 from transport.protocol import ForStore
@@ -175,7 +175,7 @@ class Renewer:
 
     def _end_claim(self, spare: SyncClient, job: ClaimedJob) -> None:
         job.end()
-        ending = Ending(job.claim, "done" if job.state == "returned" else "give_back")
+        ending = ClaimOutcome(job.claim, "done" if job.state == "returned" else "give_back")
         with suppress(ClientError):
             if job.poison_flag:
                 spare.kv.txn([job.comparison], [Delete(job.poison_flag)])

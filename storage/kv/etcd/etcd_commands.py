@@ -14,7 +14,7 @@ from typing import Any, Final
 from storage.kv.etcd import etcd_rules as rules
 from storage.kv.etcd.etcd_txn import (
     DELETED_KEY_WEIGHT,
-    Transaction,
+    EtcdTransaction,
     check_lease,
     check_revision,
     check_unique,
@@ -24,8 +24,8 @@ from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.etcd_protocol import EtcdError, KeyValue, ResponseHeader
 from storage.kv.messages.keys import KEY_BYTES_MAX, Span, is_one_key, span_of
 from storage.kv.messages.protocol import LIST_BYTES_MAX, LIST_LIMIT_MAX, NUMBER_MAX, TXN_ANSWER_BYTES_MAX
-from storage.kv.state.keyspace import Keyspace, Sweep
-from storage.kv.state.leases import LEASES_MAX, Lease
+from storage.kv.state.keyspace import Keyspace, PendingDelete
+from storage.kv.state.leases import LEASES_MAX, LeaseRecord
 from storage.kv.state.records import REVISION_MAX
 from storage.kv.state.restoring import restores_of
 from storage.levels import ENTRY_STEPS_LEVEL, SCHEDULER_LEVEL
@@ -58,7 +58,7 @@ def sweeps_max(level: int) -> int:
 class EtcdKv:
     """etcd's side of one store. revoke: ends a lease now."""
 
-    def __init__(self, keys: Keyspace, revoke: Callable[[Lease], None]) -> None:
+    def __init__(self, keys: Keyspace, revoke: Callable[[LeaseRecord], None]) -> None:
         self.keys = keys
         self._end_lease = revoke
         self._handlers: dict[type, Callable[[Any], etcd.Result]] = {
@@ -142,7 +142,7 @@ class EtcdKv:
             following = start
         if following and keys.finishes_steps and has_room:
             # The caller goes on with the empty range at the end, which has a next step until the sweep is over.
-            keys.sweeps.append(Sweep(following, end, keys.revision))
+            keys.sweeps.append(PendingDelete(following, end, keys.revision))
             deleted, following = deleted + keys.count((following, end)), end
         return etcd.DeleteStep(etcd.DeleteRangeResponse(self._header(), deleted, before), following)
 
@@ -181,7 +181,7 @@ class EtcdKv:
         return visited, b""
 
     def _txn(self, request: etcd.TxnRequest) -> etcd.Result:
-        return Transaction(self.keys, sweeps_max).run(request)
+        return EtcdTransaction(self.keys, sweeps_max).run(request)
 
     def _compact(self, request: etcd.CompactionRequest) -> etcd.Result:
         if request.revision <= self.keys.compacted:

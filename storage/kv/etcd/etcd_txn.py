@@ -18,7 +18,7 @@ from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.etcd_protocol import EtcdError, KeyValue, ResponseHeader, ResponseOp
 from storage.kv.messages.keys import span_of
 from storage.kv.messages.protocol import TXN_ANSWER_BYTES_MAX
-from storage.kv.state.keyspace import Keyspace, Sweep
+from storage.kv.state.keyspace import Keyspace, PendingDelete
 from storage.kv.state.records import next_record, value_of
 from storage.kv.tables.unique import why_duplicate
 from storage.levels import SCHEDULER_LEVEL
@@ -64,12 +64,12 @@ def value_and_lease(put: etcd.PutRequest, before: KeyValue | None) -> tuple[byte
     return put.value, put.lease
 
 
-class Transaction:
+class EtcdTransaction:
     """A transaction in progress.  It changes records at once; revision, history and leases follow at its commit."""
 
     def __init__(self, keys: Keyspace, sweeps_max: Callable[[int], int]) -> None:
         self._keys, self._sweeps_max = keys, sweeps_max
-        self._sweeps: list[Sweep] = []
+        self._sweeps: list[PendingDelete] = []
         self._changes: list[tuple[bytes, bytes | None, bytes | None, int]] = []
         """(key, the record before, the record after, lease)."""
         self._visits = 0
@@ -167,7 +167,7 @@ class Transaction:
         self._changes += [(kv.key, self._keys.records.delete(kv.key), None, 0) for kv in kvs]
         if self._keys.may_have_items_due(span := span_of(request.key, request.range_end)):
             if len(self._keys.sweeps) + len(self._sweeps) < self._sweeps_max(self._keys.level):
-                self._sweeps.append(Sweep(*span, self._keys.revision))
+                self._sweeps.append(PendingDelete(*span, self._keys.revision))
             elif self._keys.level >= SCHEDULER_LEVEL:
                 raise EtcdError(etcd.RESOURCE_EXHAUSTED, frozen_texts.TOO_MANY_DELETES)
         return etcd.DeleteRangeResponse(self._header(), len(kvs), kvs if request.prev_kv else [])

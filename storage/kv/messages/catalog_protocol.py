@@ -30,7 +30,7 @@ class Browse(Struct, tag="list_catalog", array_like=True, frozen=True):
     reverse: bool = False
 
 
-class Row(Struct, array_like=True, frozen=True):
+class CatalogRow(Struct, array_like=True, frozen=True):
     """A key with the beginning of its value. deadline_ms: 0 for none. failure: of an item that was dead-lettered."""
 
     key: str
@@ -48,13 +48,13 @@ class Row(Struct, array_like=True, frozen=True):
         return self.first_revision or self.revision
 
 
-class Group(Struct, array_like=True, frozen=True):
+class CatalogGroup(Struct, array_like=True, frozen=True):
     """The keys of a class, an instance or a field. For items in any state, `prefix` is that of the ready ones."""
 
     prefix: str
     kind: Kind
     count: int
-    first: Row | None = None
+    first: CatalogRow | None = None
     retried: int = 0
     """At least so many of these items have failed before. Only the first ones are looked at."""
 
@@ -67,8 +67,8 @@ class Catalog(Struct, tag="catalog", array_like=True):
     """
 
     revision: int
-    groups: list[Group] = []
-    rows: list[Row] = []
+    groups: list[CatalogGroup] = []
+    rows: list[CatalogRow] = []
     previous: str = ""
     next: str = ""
     total: int = 0

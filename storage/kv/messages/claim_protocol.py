@@ -15,7 +15,7 @@ QUEUE_BYTES_MAX: Final = 1_600
 """The longest prefix of a queue that leaves room for the keys of its claims."""
 
 
-class Ending(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+class ClaimOutcome(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """What becomes of a claimed item. "retry" and "set_aside" count a failure, and "give_back" does not."""
 
     claim: str
@@ -37,7 +37,7 @@ class Claim(Struct, tag="claim", array_like=True, frozen=True, forbid_unknown_fi
     ttl_ms: int
     tokens: list[str] = []
     """A random text for each item to take."""
-    endings: list[Ending] = []
+    endings: list[ClaimOutcome] = []
     renewals: list[str] = []
     """Names of claims, or tokens alone."""
 

@@ -191,7 +191,7 @@ class WideTicket(Ticket, array_like=True, frozen=True, forbid_unknown_fields=Tru
 
 
 class Commit(Struct, tag="commit_txn", array_like=True, frozen=True, forbid_unknown_fields=True):
-    """Write at one new revision, if what was read at `revision` still holds. The result is `Changed` or `Retry`."""
+    """Write at one new revision, if the reads at `revision` still hold. The result is `Changed` or `CommitConflict`."""
 
     revision: int = 0
     present: list[str] = []
@@ -271,7 +271,7 @@ class TopicCommit(KeyedCommit, tag="commit_topic", array_like=True, frozen=True,
         return [*super().named_keys, *topics, *topics.values()]
 
 
-class Retry(Struct, tag="retry", array_like=True, frozen=True):
+class CommitConflict(Struct, tag="retry", array_like=True, frozen=True):
     """A commit has lost, and none of its writes was made. is_blocked: it came during another client's reservation."""
 
     wait_ms: int = 0

@@ -109,7 +109,7 @@ class IndexPart(NamedTuple):
     """The JSON of its value in a row that lacks it. Without one, such a row has no entry."""
 
 
-class Definition:
+class IndexDefinition:
     """The attributes by which an index orders a table. Raises ValueError for what no index can have."""
 
     def __init__(self, parts: Sequence[IndexPart]) -> None:
@@ -215,13 +215,13 @@ class Definition:
 _decode_parts: Final = msgspec.json.Decoder(list[tuple[str | int, Kind, str | None]]).decode
 
 
-def definition_in(value: bytes) -> Definition | None:
+def definition_in(value: bytes) -> IndexDefinition | None:
     """The definition that is stored as exactly these bytes, if there is one."""
     if len(value) > DEFINITION_BYTES_MAX:
         return None
     try:
         stored = _decode_parts(value)
-        made = Definition(
+        made = IndexDefinition(
             [IndexPart(name, kind, None if text is None else text.encode()) for name, kind, text in stored]
         )
     except UNDECODABLE:
@@ -252,7 +252,7 @@ def table_of(virtual: str) -> str:
     return found[1] + found[2] if found else ""
 
 
-def row_key(definition: Definition, virtual: str) -> str:
+def row_key(definition: IndexDefinition, virtual: str) -> str:
     """The key of the row that a virtual key stands for."""
     return table_of(virtual) + virtual[len(index_of(virtual)) + 1 :].split("#", len(definition.parts))[-1]
 

@@ -53,7 +53,7 @@ def locator_key_of(item: str) -> str:
     return locator_key(queue, tag) if (tag := tag_in(item)) and (queue := queue_of(item)) else ""
 
 
-class Notes(NamedTuple):
+class KeyNotes(NamedTuple):
     """What a key remembers while its jobs replace each other, from level 9 on."""
 
     failures: int = 0
@@ -68,7 +68,7 @@ class Notes(NamedTuple):
     """The revision at which the waiting job began to wait for its turn, if it has left its place since; or else 0."""
 
 
-NO_NOTES: Final = Notes()
+NO_NOTES: Final = KeyNotes()
 
 
 class Locator(NamedTuple):
@@ -80,7 +80,7 @@ class Locator(NamedTuple):
 
     waiting: str = ""
     claimed: str = ""
-    notes: Notes = NO_NOTES
+    notes: KeyNotes = NO_NOTES
 
     @classmethod
     def decode(cls, queue: str, value: bytes | None, *, has_notes: bool = True) -> Locator:
@@ -92,7 +92,7 @@ class Locator(NamedTuple):
         notes = NO_NOTES
         if has_notes and (found := _NOTES.search(claimed)):
             failures, retry_at_ms, is_lost, is_cancelled, due_since = map(int, found.groups())
-            notes = Notes(failures, retry_at_ms, bool(is_lost), bool(is_cancelled), due_since)
+            notes = KeyNotes(failures, retry_at_ms, bool(is_lost), bool(is_cancelled), due_since)
             claimed = claimed[: found.start()]
         return cls(waiting and _absolute(queue, waiting), claimed and _absolute(queue, claimed), notes)
 

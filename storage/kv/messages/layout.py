@@ -205,9 +205,9 @@ def blocks_of(key: str) -> str:
 DIGEST_CHARS: Final = 16
 """The length of the last segment of a definition's key."""
 
-UNIQUE_MARK: Final = ".unique"
+UNIQUE_FLAG: Final = ".unique"
 """Follows the key of a definition."""
-RAW_UNIQUE_MARK: Final = UNIQUE_MARK.encode()
+RAW_UNIQUE_FLAG: Final = UNIQUE_FLAG.encode()
 UNIQUE_PAUSE: Final = f"{INDEXES}~paused"
 """Follows the prefix of an instance."""
 RAW_UNIQUE_PAUSE: Final = UNIQUE_PAUSE.encode()
@@ -223,9 +223,9 @@ match_lookup: Final = re.compile(f"({_INSTANCE})~index/([^/]+/)[0-9a-f]{{{DIGEST
 _SHAPES: Final = re.compile(ROOT + r"(?:~shape\.([^/]+)|([^/]+)/(?:[^/]+/~index/)?~shape)").fullmatch
 
 
-def is_unique_mark(key: str) -> bool:
+def is_unique_flag(key: str) -> bool:
     """Whether this key makes an index unique."""
-    return key.endswith(UNIQUE_MARK) and within_instance(key).startswith(INDEXES)
+    return key.endswith(UNIQUE_FLAG) and within_instance(key).startswith(INDEXES)
 
 
 def is_unique_pause(key: str) -> bool:

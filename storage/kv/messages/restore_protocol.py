@@ -22,10 +22,12 @@ Count: TypeAlias = Annotated[int, Meta(ge=0, le=1 << 60)]
 
 
 class RestoreInstance(Struct, tag=RESTORE_TAG, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """A step of a restore. Each can be sent again. The result is `Changed`, or `Retry` if it has to be sent again.
+    """A step of a restore. Each can be sent again. The result is `Changed`, or `CommitConflict` if it has to be sent
+    again.
 
     "begin" takes the place of an earlier upload, so a killed command blocks nothing. "hold" stops the instance's
-    commits for a few seconds. "commit" starts the replacement, and is answered with `Retry` until that is complete.
+    commits for a few seconds. "commit" starts the replacement, and is answered with `CommitConflict` until that is
+    complete.
     """
 
     instance: str

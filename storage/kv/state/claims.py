@@ -6,7 +6,7 @@ This is a stored format. An item's value is the same plain JSON in every state, 
     …/~queue/outbox/delayed/TOKEN/NAME     has a deadline, at which it becomes ready
     …/~queue/outbox/claimed/TOKEN/NAME     has a deadline that its consumer renews; `TOKEN/NAME` names the claim
     …/~queue/outbox/failed/ID              dead-lettered
-    …/~queue/outbox/errors/ID              why, as `Failure`
+    …/~queue/outbox/errors/ID              why, as `DeadLetterReason`
 
 NAME is the item's place in the queue, followed by `~failures=N` once it has failed, and by `~lost` if its last claim
 ran out. So nothing is left behind when a program pops a ready item. An item without a place goes to the end.
@@ -30,7 +30,14 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeAlias
 
 from msgspec import Struct, json
 
-from storage.kv.messages.claim_protocol import CLAIMS_MAX, ERROR_CHARS_MAX, QUEUE_BYTES_MAX, Claim, Claimed, Ending
+from storage.kv.messages.claim_protocol import (
+    CLAIMS_MAX,
+    ERROR_CHARS_MAX,
+    QUEUE_BYTES_MAX,
+    Claim,
+    Claimed,
+    ClaimOutcome,
+)
 from storage.kv.messages.commit_protocol import appended_key, stem_after
 from storage.kv.messages.job_keys import (
     tag_in,
@@ -68,7 +75,7 @@ _QUEUES_MAX: Final = 128
 """A commit looks for such items in so many queues of an instance. Those of further ones wait for their deadline."""
 
 
-class Name(NamedTuple):
+class ItemName(NamedTuple):
     """What the end of an item's key says."""
 
     place: str
@@ -77,7 +84,7 @@ class Name(NamedTuple):
     """Whether its last claim ran out. `failures` does not count that yet."""
 
     @classmethod
-    def of(cls, text: str) -> Name:
+    def of(cls, text: str) -> ItemName:
         """Read any text."""
         if "~" not in text:
             return cls(text)
@@ -86,7 +93,7 @@ class Name(NamedTuple):
         return cls(found[1], int(found[2] or 0), bool(found[3]))
 
     @classmethod
-    def of_claim(cls, claim: str) -> Name:
+    def of_claim(cls, claim: str) -> ItemName:
         """Read what follows the token."""
         return cls.of(claim.partition("/")[2])
 
@@ -94,14 +101,14 @@ class Name(NamedTuple):
         return self.place + (f"~failures={self.failures}" if self.failures else "") + "~lost" * self.is_lost
 
 
-class Failure(Struct, frozen=True):
+class DeadLetterReason(Struct, frozen=True):
     """Why an item was dead-lettered."""
 
     error: str = ""
     attempts: int = 0
 
     @classmethod
-    def of(cls, value: bytes | None) -> Failure:
+    def of(cls, value: bytes | None) -> DeadLetterReason:
         """Read a key under `errors/`, which may be absent or hold anything."""
         try:
             return json.decode(value or b"{}", type=cls)
@@ -208,7 +215,7 @@ def _held_back_prefix(queue: str) -> bytes:
     return key_bytes(state_prefix(queue, "delayed") + "~")
 
 
-def _arrive(keys: Keyspace, revision: int, queue: str, name: Name, value: bytes) -> None:
+def _arrive(keys: Keyspace, revision: int, queue: str, name: ItemName, value: bytes) -> None:
     """Put an item into its queue, or hold it back."""
     if keys.reserved_ms:
         if left_ms := keys.reserved_ms(keys, queue):
@@ -274,12 +281,14 @@ def _held(keys: Keyspace, prefix: str, claim: str, *, may_be_token: bool) -> tup
     return (key, record) if (record := keys.record(key)) else None
 
 
-def _keep(keys: Keyspace, revision: int, queue: str, ending: Ending, item: tuple[bytes, Name, bytes]) -> Name:
+def _keep(
+    keys: Keyspace, revision: int, queue: str, ending: ClaimOutcome, item: tuple[bytes, ItemName, bytes]
+) -> ItemName:
     """Find a place for an item that is not done, and return its new name. item: its token, name and value."""
     token, name, value = item
     is_delayed = ending.delay_ms and (ending.how == "retry" or keys.level >= JOB_KEYS_LEVEL)
     if ending.how != "give_back":
-        name = Name(name.place, min(name.failures + 1, _FAILURES_MAX))
+        name = ItemName(name.place, min(name.failures + 1, _FAILURES_MAX))
     elif is_delayed:
         name = name._replace(is_lost=False)  # Its handler has run since then.
     delayed = b"%s%s/%s" % (state_prefix(queue, "delayed").encode(), token, str(name).encode())
@@ -289,7 +298,7 @@ def _keep(keys: Keyspace, revision: int, queue: str, ending: Ending, item: tuple
         keys.put(revision, key_bytes(key), value)
         why = key_bytes(state_prefix(queue, "errors") + key[len(prefix) :])
         if keys.records.get(why) == keys.record(why):  # else it is overdue, and cannot be written
-            keys.put(revision, why, json.encode(Failure(ending.error, name.failures)))
+            keys.put(revision, why, json.encode(DeadLetterReason(ending.error, name.failures)))
     elif is_delayed and len(delayed) <= KEY_BYTES_MAX and not keys.records.get(delayed):
         _put_waiting(keys, revision, queue, delayed, value, keys.wall_ms + ending.delay_ms)
     else:
@@ -329,7 +338,7 @@ def _pop_ready(keys: Keyspace, revision: int, queue: str, start: bytes) -> tuple
         jobs = JobsOfKey.of(keys, queue, name) if TAG_BYTE in name else None
         if jobs:
             failures, is_lost = jobs.inherited()
-            name = str(Name(own.place, max(own.failures, failures), own.is_lost or is_lost)).encode()
+            name = str(ItemName(own.place, max(own.failures, failures), own.is_lost or is_lost)).encode()
         if jobs is None or jobs.claim_or_block(revision, key, start + name, name, value_of(record)):
             return start + name, record
     return None
@@ -339,14 +348,14 @@ def _first(keys: Keyspace, prefix: str) -> tuple[bytes, bytes] | None:
     return next(keys.visible.pairs(*prefix_span(key_bytes(prefix))), None)
 
 
-def _name_in(keys: Keyspace, end_of_key: bytes) -> Name:
+def _name_in(keys: Keyspace, end_of_key: bytes) -> ItemName:
     """Without a place that would not fit into the keys of claims."""
-    name = Name.of(end_of_key.decode(errors="replace"))
+    name = ItemName.of(end_of_key.decode(errors="replace"))
     fits = "\ufffd" not in name.place and len(name.place.encode()) <= _PLACE_BYTES_MAX
     return name if fits else name._replace(place=_tag_of(keys, name))
 
 
-def _tag_of(keys: Keyspace, name: Name) -> str:
+def _tag_of(keys: Keyspace, name: ItemName) -> str:
     return tag_in(name.place) if keys.level >= JOB_KEYS_LEVEL else ""
 
 
@@ -355,7 +364,7 @@ def untagged(keys: Keyspace, item: bytes) -> bytes:
     return key_bytes(without_tag(key_text(item))) if TAG_BYTE in item and keys.level >= JOB_KEYS_LEVEL else item
 
 
-def _put_ready(keys: Keyspace, revision: int, queue: str, name: Name, value: bytes) -> None:
+def _put_ready(keys: Keyspace, revision: int, queue: str, name: ItemName, value: bytes) -> None:
     key = queue + (text := str(name))
     place = name.place and name.place.removesuffix(_tag_of(keys, name))
     if not place or keys.records.get(key_bytes(key)):
@@ -377,7 +386,7 @@ def _last_key(keys: Keyspace, revision: int, prefix: str, suffix: str = "") -> s
     stem, position = prefix, 0
     if last:
         last = untagged(keys, last)
-        place = Name.of(key_text(last)[len(prefix) :]).place
+        place = ItemName.of(key_text(last)[len(prefix) :]).place
         if (appended := _APPENDED.fullmatch(place)) and int(appended[2]) == revision:
             stem, position = prefix + appended[1], int(appended[3]) + 1
         else:

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from storage.kv.messages.job_keys import NO_NOTES, Locator, Notes, locator_key, tag_in
+from storage.kv.messages.job_keys import NO_NOTES, KeyNotes, Locator, locator_key, tag_in
 from storage.kv.messages.keys import key_bytes, key_text
 from storage.kv.messages.layout import side_prefix
 from storage.kv.state.records import value_of
@@ -86,14 +86,14 @@ class JobsOfKey:
             self._notes = self._notes._replace(due_since=self._notes.due_since or revision)
             self.put_waiting(revision, blocked, value, self._keys.wall_ms + BLOCKED_MS)
             return False
-        self._notes = Notes(self._notes.failures, self._notes.retry_at_ms)
+        self._notes = KeyNotes(self._notes.failures, self._notes.retry_at_ms)
         self._save(revision, "" if self._waiting == key_text(ready) else self._waiting, key_text(claim))
         return True
 
     def note_removal(self, revision: int, item: bytes) -> None:
         """Forget a job that is done, dead-lettered or cancelled, together with the key's failures."""
         if (removed := key_text(item)) == self._waiting:
-            self._notes = Notes(is_cancelled=True)
+            self._notes = KeyNotes(is_cancelled=True)
             self._save(revision, "", self._claimed)
         elif removed == self._claimed:
             self._notes = NO_NOTES
@@ -108,11 +108,11 @@ class JobsOfKey:
             self.note_removal(revision, claim)
             return
         if failed_attempt > self._notes.failures:
-            self._notes = Notes(self._notes.failures + 1, self._keys.wall_ms + pause_ms, is_lost)
+            self._notes = KeyNotes(self._notes.failures + 1, self._keys.wall_ms + pause_ms, is_lost)
         elif pause_ms and not failed_attempt:  # The handler has raised `Retry`.
             self._notes = NO_NOTES
         else:
-            self._notes = Notes(self._notes.failures, self._notes.retry_at_ms, is_lost)
+            self._notes = KeyNotes(self._notes.failures, self._notes.retry_at_ms, is_lost)
         self._end_claim(revision)
 
     def _end_claim(self, revision: int) -> None:

@@ -22,7 +22,7 @@ from storage.kv.state.claims import ReservedMs, make_ready
 from storage.kv.state.deadlines import LOG_TIME_BASE, TIME_LEFT_MAX_MS, is_waiting_item
 from storage.kv.state.history import History, KeyChange
 from storage.kv.state.indexes import RAW_INDEX_FOLDER, Indexes
-from storage.kv.state.leases import Lease, Leases
+from storage.kv.state.leases import LeaseRecord, LeaseTable
 from storage.kv.state.overdue import EXPIRED_KEYS_MAX, Cutoffs, View, unless_overdue, view_of
 from storage.kv.state.read_views import CALL_VIEWS_MAX, UNDONE_CHANGES_MAX
 from storage.kv.state.record_map import RecordMap
@@ -56,7 +56,7 @@ _STEPS_NOTED: Final = 1_024
 _INSTANCES: Final = prefix_span(ROOT.encode())
 
 
-class Sweep(NamedTuple):
+class PendingDelete(NamedTuple):
     """What is left of a large delete: the keys of a span that have not changed after a revision."""
 
     start: bytes
@@ -76,7 +76,7 @@ class Keyspace:
     records: RecordMap = field(factory=RecordMap)
     """All records, also of overdue keys. Reads use `visible`."""
     history: History = field(factory=History)
-    leases: Leases = field(factory=Leases)
+    leases: LeaseTable = field(factory=LeaseTable)
     indexes: Indexes = field(factory=Indexes)
     compacted: int = -1
     """The revision of the last compaction. Unlike the floor of the history, it is the same on every server."""
@@ -97,9 +97,9 @@ class Keyspace:
     """From level 5 on: the rule by which items are held back from their queue (claims.py)."""
     value_bytes_max: int = OLD_VALUE_BYTES_MAX
     """The size limit of a value at the cluster's level."""
-    sweeps: list[Sweep] = field(factory=list)
+    sweeps: list[PendingDelete] = field(factory=list)
     """The large deletes in progress. The first takes the next step."""
-    swept: deque[tuple[Sweep, int]] = field(factory=deque, eq=False)
+    swept: deque[tuple[PendingDelete, int]] = field(factory=deque, eq=False)
     """The latest steps of large deletes, each with the revision after it. Only this server's reads depend on them."""
     restored_at: int = field(default=0, eq=False)
     """No restore of an instance has ended after this revision. Only this server's reads depend on it."""
@@ -398,12 +398,14 @@ class Keyspace:
             start = prefix_span(instance)[1]
         self.load(self.revision, changed)
 
-    def note_step(self, step: Sweep) -> None:
+    def note_step(self, step: PendingDelete) -> None:
         """Note a step of a large delete. The oldest ones are joined: a frozen view may be older than all of them."""
         self.swept.append((step, self.revision))
         if len(self.swept) > _STEPS_NOTED:
             (one, _), (other, done) = self.swept.popleft(), self.swept.popleft()
-            both = Sweep(min(one.start, other.start), max(one.end, other.end), min(one.revision, other.revision))
+            both = PendingDelete(
+                min(one.start, other.start), max(one.end, other.end), min(one.revision, other.revision)
+            )
             self.swept.appendleft((both, done))
 
     def doomed(self, revision: int) -> list[Span]:
@@ -415,7 +417,7 @@ class Keyspace:
         """False if `doomed` may include joined steps, whose span also covers the live keys between them."""
         return len(self.swept) < _STEPS_NOTED or revision >= self.swept[0][1]
 
-    def lease(self, lease_id: int) -> Lease | None:
+    def lease(self, lease_id: int) -> LeaseRecord | None:
         """A lease that has not ended. `leases` also has ended ones whose keys are not all removed yet."""
         lease = self.leases.get(lease_id)
         return None if lease is None or lease.ends_ms <= self.time_ms else lease

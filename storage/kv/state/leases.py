@@ -43,7 +43,7 @@ OwnerRow = tuple[Rights, list[int]]
 
 
 @define
-class Lease:
+class LeaseRecord:
     """One lease. ends_ms: by the log's time."""
 
     id: int
@@ -73,24 +73,24 @@ class Lease:
                     self._outside[prefixes] += step
 
 
-class Leases:
+class LeaseTable:
     """All leases of a store."""
 
     def __init__(self, last_id: int = 0, rows: Iterable[LeaseRow] = (), owners: Iterable[OwnerRow] = ()) -> None:
         self.last_id = last_id
-        self.next: Lease | None = None
+        self.next: LeaseRecord | None = None
         """The lease that ends next."""
-        self.of_key: dict[bytes, Lease] = {}
+        self.of_key: dict[bytes, LeaseRecord] = {}
         """The lease of each leased key."""
         self.held: Counter[str] = Counter()
         """How many leases each client owns."""
         self._key_bytes = 0
-        self._leases: dict[int, Lease] = {}
+        self._leases: dict[int, LeaseRecord] = {}
         self._ends: list[tuple[int, int]] = []
         """A heap of (expiry time, id).  Renewals leave stale items in it."""
         for lease_id, ttl_ms, ends_ms, keys in rows:
             if lease_id not in self._leases:  # A lease with many keys has several rows.
-                self._add(Lease(lease_id, abs(ttl_ms), ends_ms, is_retired=ttl_ms < 0))
+                self._add(LeaseRecord(lease_id, abs(ttl_ms), ends_ms, is_retired=ttl_ms < 0))
             for key in keys:
                 self.attach(key, lease_id)
         for owner, ids in owners:
@@ -100,14 +100,14 @@ class Leases:
     def __len__(self) -> int:
         return len(self._leases)
 
-    def __iter__(self) -> Iterator[Lease]:
+    def __iter__(self) -> Iterator[LeaseRecord]:
         return iter(self._leases.values())
 
     def memory(self) -> int:
         """About how many bytes the leases take. They hold their keys uncompressed."""
         return LEASE_BYTES * len(self) + LEASED_KEY_BYTES * len(self.of_key) + self._key_bytes
 
-    def get(self, lease_id: int) -> Lease | None:
+    def get(self, lease_id: int) -> LeaseRecord | None:
         """A lease that has not ended."""
         return self._leases.get(lease_id)
 
@@ -123,16 +123,16 @@ class Leases:
             self.last_id += 1
         return base + self.last_id
 
-    def grant(self, ttl_ms: int, now_ms: int, lease_id: int = 0) -> Lease:
+    def grant(self, ttl_ms: int, now_ms: int, lease_id: int = 0) -> LeaseRecord:
         """A new lease, with this id, which is free, or with a new one."""
-        return self._add(Lease(lease_id or self.new_id(), ttl_ms, now_ms + ttl_ms))
+        return self._add(LeaseRecord(lease_id or self.new_id(), ttl_ms, now_ms + ttl_ms))
 
     def set_owner(self, lease_id: int, owner: Rights) -> None:
         """Note the client that a new lease was granted to."""
         self._leases[lease_id].owner = _shared(owner)
         self.held[owner.client] += 1
 
-    def renew(self, lease: Lease, now_ms: int) -> None:
+    def renew(self, lease: LeaseRecord, now_ms: int) -> None:
         """Restart the TTL of a lease."""
         lease.ends_ms = now_ms + lease.ttl_ms
         heapq.heappush(self._ends, (lease.ends_ms, lease.id))
@@ -141,7 +141,7 @@ class Leases:
             heapq.heapify(self._ends)
         self._find_next()
 
-    def retire(self, lease: Lease, now_ms: int) -> None:
+    def retire(self, lease: LeaseRecord, now_ms: int) -> None:
         """Let a lease of a lost epoch last for one more TTL, and refuse its renewal.
 
         Its holder may rely on a renewal that was lost, so it must not end sooner. The holder may also rely on keys that
@@ -152,19 +152,19 @@ class Leases:
 
     def add_retired(self, lease_id: int, ttl_ms: int, now_ms: int, keys: list[bytes]) -> None:
         """Add a lease of a backup, as `retire` leaves it. Its id is free, and its keys have no other lease."""
-        lease = self._add(Lease(lease_id, ttl_ms, now_ms + ttl_ms, dict.fromkeys(keys), is_retired=True))
+        lease = self._add(LeaseRecord(lease_id, ttl_ms, now_ms + ttl_ms, dict.fromkeys(keys), is_retired=True))
         self.of_key.update(dict.fromkeys(lease.keys, lease))
         self._key_bytes += sum(map(len, lease.keys))
 
-    def end(self, lease: Lease, now_ms: int) -> None:
+    def end(self, lease: LeaseRecord, now_ms: int) -> None:
         """End a lease now; its keys are still to be taken."""
         lease.ends_ms = now_ms
         heapq.heappush(self._ends, (now_ms, lease.id))
         self._find_next()
 
-    def ended(self, now_ms: int, most: int) -> list[Lease]:
+    def ended(self, now_ms: int, most: int) -> list[LeaseRecord]:
         """The first leases that have ended and are not removed yet, in the order of their ends."""
-        found: dict[int, Lease] = {}
+        found: dict[int, LeaseRecord] = {}
         while self._ends and self._ends[0][0] <= now_ms and len(found) < most:
             ends_ms, lease_id = heapq.heappop(self._ends)
             if (lease := self._leases.get(lease_id)) is not None and lease.ends_ms == ends_ms:
@@ -173,7 +173,7 @@ class Leases:
             heapq.heappush(self._ends, (lease.ends_ms, lease.id))
         return [*found.values()]
 
-    def take_keys(self, lease: Lease, most: int, *, locks_last: bool = False) -> list[bytes]:
+    def take_keys(self, lease: LeaseRecord, most: int, *, locks_last: bool = False) -> list[bytes]:
         """Take some keys from a lease that has ended. It is removed with its last key."""
         keys = list(islice(keys_with_locks_last(lease) if locks_last else lease.keys, most))
         for key in keys:
@@ -224,7 +224,7 @@ class Leases:
                 ids.setdefault(lease.owner, []).append(lease.id)
         return [*ids.items()]
 
-    def _add(self, lease: Lease) -> Lease:
+    def _add(self, lease: LeaseRecord) -> LeaseRecord:
         self._leases[lease.id] = lease
         heapq.heappush(self._ends, (lease.ends_ms, lease.id))
         self._find_next()
@@ -247,7 +247,7 @@ def _shared(owner: Rights) -> Rights:
     return owner
 
 
-def keys_with_locks_last(lease: Lease) -> Iterator[bytes]:
+def keys_with_locks_last(lease: LeaseRecord) -> Iterator[bytes]:
     """A lease's keys in an order in which a lock's next holder finds none of the others.
 
     The key of a lock or an election ends with its lease. A lock of another make is written before the keys that it

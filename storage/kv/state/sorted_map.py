@@ -45,7 +45,7 @@ _COUNT: Final = attrgetter("count")
 
 
 @dataclass(slots=True)
-class Budget:
+class HotBudget:
     """How many more bytes may be hot."""
 
     left: int
@@ -65,7 +65,7 @@ def hot_budget_bytes(limit: int | None) -> int:
 
 
 _BUDGET_BYTES: Final = hot_budget_bytes(memory_limit())
-HOT_BUDGET: Final = Budget(_BUDGET_BYTES, min(OVERDRAFT_BYTES_MAX, _BUDGET_BYTES // 2))
+HOT_BUDGET: Final = HotBudget(_BUDGET_BYTES, min(OVERDRAFT_BYTES_MAX, _BUDGET_BYTES // 2))
 
 
 class SortedMap:
@@ -610,4 +610,4 @@ class LargeChange:
 class HotMap(SortedMap):
     """A map that is never packed, for a cache that has its own limit."""
 
-    budget = Budget(maxsize)
+    budget = HotBudget(maxsize)

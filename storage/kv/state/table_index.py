@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from storage.kv.messages.index_entries import (
     ROW_ITEMS_MAX,
-    Definition,
+    IndexDefinition,
     tree_of,
     trees_of,
 )
@@ -45,7 +45,7 @@ class TableIndex(Struct, eq=False, gc=False):
 
     key: bytes
     table: bytes
-    definition: Definition
+    definition: IndexDefinition
     maps: IndexMaps
     """They have its entries once it is ready."""
     built: Entries | None = None

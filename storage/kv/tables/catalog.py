@@ -15,13 +15,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from storage.kv.messages.catalog_protocol import WITHIN_MAX, Browse, Catalog, Group, Kind, Row
+from storage.kv.messages.catalog_protocol import WITHIN_MAX, Browse, Catalog, CatalogGroup, CatalogRow, Kind
 from storage.kv.messages.claim_protocol import ERROR_CHARS_MAX
 from storage.kv.messages.job_keys import TAG_PATTERN, locator_key_of, tag_in
 from storage.kv.messages.keys import Span, key_bytes, key_text, prefix_span
 from storage.kv.messages.layout import QUEUES, ROOT, queue_of
 from storage.kv.messages.protocol import Failed
-from storage.kv.state.claims import Failure
+from storage.kv.state.claims import DeadLetterReason
 from storage.kv.state.keyed_jobs import blocked_prefix, read_locator
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.records import key_value, revision_of, value_of
@@ -136,7 +136,7 @@ def _add_names(answer: Catalog, view: _PermittedKeys, start: bytes) -> None:
             view.skip(prefix)
         # The counters of `Table.add` outlive their instance.
         elif prefix and not (prefix.count(b"/") == 3 and key.startswith(prefix + b".keys/")):
-            answer.groups.append(Group(key_text(prefix), "name", view.count(*prefix_span(prefix))))
+            answer.groups.append(CatalogGroup(key_text(prefix), "name", view.count(*prefix_span(prefix))))
             view.skip(prefix)
 
 
@@ -165,7 +165,7 @@ def _add_fields(answer: Catalog, view: _PermittedKeys, start: bytes, *, only_que
         parts = key.split(b"/", 4)
         if len(parts) < 5:
             if len(parts) == 4 and not (only_queues or parts[3].startswith(b"~")):
-                answer.groups.append(Group(key_text(key), "value", 1, _row(view, key, record)))
+                answer.groups.append(CatalogGroup(key_text(key), "value", 1, _row(view, key, record)))
             continue
         prefix = own = key[: len(key) - len(parts[4])]
         kind: Kind | None = None
@@ -185,11 +185,11 @@ def _add_fields(answer: Catalog, view: _PermittedKeys, start: bytes, *, only_que
             span = prefix_span(own)
             items = view.at_hand(*span) if only_queues and kind != "failed" else ()
             retried = sum(item.find(b"~failures=", len(own)) >= 0 for item, _ in items)
-            answer.groups.append(Group(key_text(prefix), kind, view.count(*span), first, retried))
+            answer.groups.append(CatalogGroup(key_text(prefix), kind, view.count(*span), first, retried))
         view.skip(own)
 
 
-def _longest_blocked(view: _PermittedKeys, queue: str) -> Row | None:
+def _longest_blocked(view: _PermittedKeys, queue: str) -> CatalogRow | None:
     """The job that has waited longest for a running job with its key. A job that hangs leaves no other backlog."""
     span = prefix_span(key_bytes(blocked_prefix(queue)))
     if not view.count(*span):
@@ -199,7 +199,7 @@ def _longest_blocked(view: _PermittedKeys, queue: str) -> Row | None:
     return min(rows, key=lambda row: row.waits_since, default=None)
 
 
-def _with_age(view: _PermittedKeys, job: Row, record: bytes) -> Row:
+def _with_age(view: _PermittedKeys, job: CatalogRow, record: bytes) -> CatalogRow:
     """A keyed job is as old as the jobs that it has replaced."""
     view.searches += 1
     created = key_value(b"", record).create_revision
@@ -219,9 +219,11 @@ def _add_rows(answer: Catalog, view: _PermittedKeys, start: bytes, *, reverse: b
 
 def _row(
     view: _PermittedKeys, key: bytes, record: bytes, most: int = PREVIEW_BYTES, failure: tuple[str, int] | None = None
-) -> Row:
+) -> CatalogRow:
     value = value_of(record)
-    return Row(key_text(key), value[:most], len(value), revision_of(record), view.keys.wall_deadline(record), failure)
+    return CatalogRow(
+        key_text(key), value[:most], len(value), revision_of(record), view.keys.wall_deadline(record), failure
+    )
 
 
 def _failure(view: _PermittedKeys, key: bytes) -> tuple[str, int] | None:
@@ -233,5 +235,5 @@ def _failure(view: _PermittedKeys, key: bytes) -> tuple[str, int] | None:
     record = view.keys.record(noted) if any(start <= noted < end for start, end in view.allowed) else None
     if record is None:
         return None
-    failure = Failure.of(value_of(record))
+    failure = DeadLetterReason.of(value_of(record))
     return failure.error[:ERROR_CHARS_MAX], failure.attempts

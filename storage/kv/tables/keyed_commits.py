@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, Commit, KeyedCommit, Write, appended_key
-from storage.kv.messages.job_keys import TAG_START, Locator, Notes, locator_key_of, without_tag
+from storage.kv.messages.job_keys import TAG_START, KeyNotes, Locator, locator_key_of, without_tag
 from storage.kv.messages.keys import key_bytes
 from storage.kv.messages.layout import is_locator, queue_of
 from storage.kv.messages.protocol import Failed
@@ -74,16 +74,16 @@ def plain_writes(keys: Keyspace, commit: KeyedCommit, stems: dict[str, str], rev
     return writes | {place: value for place, (_, value) in zip(places, commit.appends, strict=True)}
 
 
-def _notes_after(keys: Keyspace, old: Locator, new: str, delay_ms: int) -> Notes:
+def _notes_after(keys: Keyspace, old: Locator, new: str, delay_ms: int) -> KeyNotes:
     """The notes of a key whose waiting job is now the item `new`."""
     if not new:  # The commit has appended a job, and then cancelled it.
-        return Notes(is_cancelled=True)
+        return KeyNotes(is_cancelled=True)
     if not any(job and keys.records.get(key_bytes(job)) for job in (old.waiting, old.claimed)):
-        return Notes()  # A locator outlasts a job that was deleted by hand.
+        return KeyNotes()  # A locator outlasts a job that was deleted by hand.
     if delay_ms > _LONG_DELAY_MS:
         # A running job keeps its count, or a job that appends itself for tomorrow could fail for ever.
         is_running = old.claimed and keys.records.get(key_bytes(old.claimed))
-        return Notes(old.notes.failures if is_running else 0, is_cancelled=old.notes.is_cancelled)
+        return KeyNotes(old.notes.failures if is_running else 0, is_cancelled=old.notes.is_cancelled)
     if delay_ms > _SHORT_DELAY_MS:
         return old.notes._replace(due_since=0)
     leaves_place = old.waiting != new and old.waiting.startswith(queue_of(new))

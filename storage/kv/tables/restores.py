@@ -23,7 +23,7 @@ from typing import Final
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 
-from storage.kv.messages.commit_protocol import Retry
+from storage.kv.messages.commit_protocol import CommitConflict
 from storage.kv.messages.key_counters import is_ahead
 from storage.kv.messages.keys import KEY_BYTES_MAX, Span, key_bytes, key_text, prefix_span
 from storage.kv.messages.layout import BEING_RESTORED, INDEXES, RAW_RESTORES, instance_of, is_counter, is_last_id_key
@@ -53,7 +53,7 @@ _Row = tuple[bytes, int]
 # --- commands ---------------------------------------------------------------------------------------------------------
 
 
-def apply_restore(keys: Keyspace, command: RestoreInstance) -> Changed | Retry | Failed:
+def apply_restore(keys: Keyspace, command: RestoreInstance) -> Changed | CommitConflict | Failed:
     """Carry out one step that a client has sent."""
     instance = key_bytes(command.instance)
     if not instance or instance_of(instance) != instance:
@@ -70,7 +70,7 @@ def apply_restore(keys: Keyspace, command: RestoreInstance) -> Changed | Retry |
     if not is_own and command.step != "begin":
         return Failed("not_found", frozen_texts.RESTORE_GONE.format(IDLE_MS // 60_000))
     if plan and plan.is_replacing:
-        return Retry(_POLL_MS, is_blocked=True)
+        return CommitConflict(_POLL_MS, is_blocked=True)
     if plan is None or not is_own:
         plan = RestorePlan(command.upload)
     return Changed(keys.revision) if plan.phase == "done" else _go_on_with_upload(keys, instance, plan, command)
@@ -78,7 +78,7 @@ def apply_restore(keys: Keyspace, command: RestoreInstance) -> Changed | Retry |
 
 def _go_on_with_upload(
     keys: Keyspace, instance: bytes, plan: RestorePlan, command: RestoreInstance
-) -> Changed | Retry | Failed:
+) -> Changed | CommitConflict | Failed:
     revision, hold_key = keys.revision + 1, key_in(HOLDS, instance)
     match command.step:
         case "abort":
@@ -94,7 +94,7 @@ def _go_on_with_upload(
         case "hold" | "commit" if _is_being_deleted(keys, instance):
             # The delete would go on to remove the rows that need no change.
             _save(keys, revision, instance, plan)
-            return Retry(_POLL_MS, is_blocked=True)
+            return CommitConflict(_POLL_MS, is_blocked=True)
         case "hold":
             keys.put(revision, hold_key, b"", deadline=keys.wall_ms + HOLD_MS)
         case "commit":
@@ -104,7 +104,7 @@ def _go_on_with_upload(
             keys.put(revision, instance + _MARKER, b"", deadline=0)
             keys.remove(revision, hold_key)
             _save(keys, revision, instance, replace(plan, phase="rows", began=revision))
-            return Retry(_POLL_MS)
+            return CommitConflict(_POLL_MS)
     _save(keys, revision, instance, plan)
     return Changed(keys.revision)
 

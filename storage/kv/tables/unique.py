@@ -8,7 +8,7 @@
 4. The rule applies once the index is ready, because until then the servers have built different parts of it.
 5. From level 11 on, nothing is refused in an instance that a restore has paused, because its rows arrive in batches.
 
-Duplicates can be older than the mark, or come with a restore. `Search` finds those for `health`.
+Duplicates can be older than the mark, or come with a restore. `DuplicateSearch` finds those for `health`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from weakref import ref
 
 from storage.kv.messages.index_entries import has_none, tree_of
 from storage.kv.messages.keys import key_text
-from storage.kv.messages.layout import RAW_UNIQUE_MARK, RAW_UNIQUE_PAUSE, instance_of
+from storage.kv.messages.layout import RAW_UNIQUE_FLAG, RAW_UNIQUE_PAUSE, instance_of
 from storage.kv.messages.protocol import shown
 from storage.kv.state.keyspace import Keyspace
 from storage.kv.state.overdue import view_of
@@ -48,7 +48,7 @@ def why_duplicate(
     for key, value in writes.items():
         row = None
         for index in () if value is None else indexes.of_row(key):
-            if index.next_row is not None or keys.records.get(index.key + RAW_UNIQUE_MARK) is None:
+            if index.next_row is not None or keys.records.get(index.key + RAW_UNIQUE_FLAG) is None:
                 continue
             row = indexes.checked_row = row or (value, tree_of(value or b""), {})
             entries = row[2][index] = index.definition.entries_of_tree(row[1]) or ()
@@ -103,7 +103,7 @@ class Duplicates(NamedTuple):
     """Their entry. The search goes on from here when they may have been repaired."""
 
 
-class Search:
+class DuplicateSearch:
     """Looks through each unique index of one store once, in short steps. No command depends on the result.
 
     It keeps no reference to the store, because a server frees its store before it loads the leader's snapshot.
@@ -133,7 +133,7 @@ class Search:
         while room > 0 and unsearched:
             key, start = unsearched.popitem()
             index = keys.indexes.get(key)
-            if index is None or index.next_row is not None or keys.record(key + RAW_UNIQUE_MARK) is None:
+            if index is None or index.next_row is not None or keys.record(key + RAW_UNIQUE_FLAG) is None:
                 self.found.pop(key, None)
                 room -= 1
             else:

@@ -7,7 +7,7 @@ The store enforces only the marks (unique.py), and a rule has the definition and
 
 1. The store itself writes them before a command that names a row of the table, if the index would be ready at once.
    So a new instance is protected from its first row on.
-2. The leader sends them for the other tables that have rows (actors/raft/rule_spreader.py), because the memory guard
+2. The leader sends them for the other tables that have rows (actors/raft/unique_backfill.py), because the memory guard
    has to see a large index before it is built.
 
 An instance that is paused for a restore gets neither.
@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from storage.kv.messages.keys import key_text, prefix_span
-from storage.kv.messages.layout import RAW_RULES, RAW_UNIQUE_MARK, RAW_UNIQUE_PAUSE, ROOT, instance_of
+from storage.kv.messages.layout import RAW_RULES, RAW_UNIQUE_FLAG, RAW_UNIQUE_PAUSE, ROOT, instance_of
 from storage.kv.messages.protocol import KEY_BYTES_MAX, Compare, Put, Txn
 from storage.kv.state.indexes import AT_ONCE_ROWS, INDEXES_MAX, Rules, definition_at
 from storage.kv.state.keyspace import Keyspace
@@ -84,7 +84,7 @@ def follow_rules(keys: Keyspace, rules: Rules, written: list[bytes]) -> None:
         followed.add(table)
         for rule in its_rules:
             lacking = _lacking(keys, table, rule)
-            is_undefined = any(not key.endswith(RAW_UNIQUE_MARK) for key in lacking)
+            is_undefined = any(not key.endswith(RAW_UNIQUE_FLAG) for key in lacking)
             if is_undefined and keys.records.count(*prefix_span(table)) > AT_ONCE_ROWS:
                 keys.indexes.are_rules_spread = False
                 followed.discard(table)
@@ -100,7 +100,7 @@ def _lacking(keys: Keyspace, table: bytes, rule: bytes) -> dict[bytes, bytes]:
     """
     instance = table[: table.rindex(b"/", 0, -1) + 1]
     key = instance + rule.split(b"/", 3)[3]
-    mark, indexes = key + RAW_UNIQUE_MARK, keys.indexes.of_table.get(table, ())
+    mark, indexes = key + RAW_UNIQUE_FLAG, keys.indexes.of_table.get(table, ())
     has_index = key in keys.indexes
     if has_index and keys.records.get(mark) is not None:
         return {}

@@ -33,7 +33,7 @@ def _count_on(keys: Keyspace, wall_us: int, reached: int = 0) -> None:
 
 MUTANTS = {
     "lease_ids_count_from_one": Mutant(
-        "a lease id repeats", {"storage.kv.state.leases.Leases.seed_ids": lambda *_: None}
+        "a lease id repeats", {"storage.kv.state.leases.LeaseTable.seed_ids": lambda *_: None}
     ),
     "revisions_ignore_the_lost_epoch": Mutant(
         "a token does not rise|a revision falls", {"storage.kv.state.keyspace.Keyspace.begin_epoch": _count_on}

@@ -27,7 +27,7 @@ from attrs import frozen
 from actors.backups import lease
 from actors.origin import TERMS
 from actors.server.survivor import ASK_TIMEOUT_S
-from storage.backup.encrypted_target import EncryptedTarget, Keys
+from storage.backup.encrypted_target import BackupKeyring, EncryptedTarget
 from storage.backup.encryption import HEAD_BYTES, decrypt, fingerprint_in, load_backup_key
 from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.replay import replayed
@@ -270,7 +270,7 @@ class Judge:
 
     async def _why_target_differs(self, keys):
         """How a restore from the target would differ from these keys, or ""."""
-        target = EncryptedTarget(self._world.bucket.sound_target(), Keys(self._key))
+        target = EncryptedTarget(self._world.bucket.sound_target(), BackupKeyring(self._key))
         try:
             async with replayed(target, tempfile.TemporaryFile) as found:
                 if found.file is None:

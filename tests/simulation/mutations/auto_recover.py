@@ -3,7 +3,7 @@
 from unittest.mock import ANY, patch
 
 from actors.backups import auto_recovery, unshipped
-from actors.backups.auto_recovery import Plan
+from actors.backups.auto_recovery import AutoRecoveryPlan
 from actors.backups.expiry import ExpiryWatch
 from actors.backups.lease import OwnershipLease
 from actors.backups.lease_messages import RecoveryOutlook
@@ -136,7 +136,7 @@ def listed_voters_are_given_up_after_ten_minutes() -> Patch:
 
     def decide(raft, prospect, facts, wait_s):
         is_over = prospect.silent_s >= 5 * wait_s
-        return Plan(uncommitted="ship") if is_over else auto_recovery.decide(raft, prospect, facts, wait_s)
+        return AutoRecoveryPlan(uncommitted="ship") if is_over else auto_recovery.decide(raft, prospect, facts, wait_s)
 
     return patch.multiple("actors.server.survivor", decide=decide, way_out=until_then(auto_recovery.way_out))
 
@@ -210,7 +210,7 @@ def copies_pile_up() -> Patch:
 @_fails("a_write_that_only_the_former_leader_has_is_in_an_announced_copy[0]", "../simulation/test_life.py")
 def a_late_survivor_drops_its_last_entries() -> Patch:
     """a survivor takes its uncommitted writes for shipped, although a successor has restored without them"""
-    return patch.object(Plan, "uncommitted", property(lambda _: "drop", lambda *_: None))
+    return patch.object(AutoRecoveryPlan, "uncommitted", property(lambda _: "drop", lambda *_: None))
 
 
 @_fails("a_copy_with_unshipped_writes_is_named_and_kept_until_a_person_deletes_it", LOGS)

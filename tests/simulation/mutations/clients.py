@@ -11,7 +11,7 @@ from actors.raft.core.leader import Leader
 from actors.raft.core.messages import ClockQuestion, Heartbeat
 from actors.raft.core.reads import Reads
 from actors.raft.core.state import RaftState
-from actors.raft.proposals import Repeats
+from actors.raft.proposals import DuplicateProposals
 from actors.raft.wall_clock import WallClock
 from storage.sessions import SessionMachine
 from tests.simulation.mutations.table import Patch, Table, rewritten
@@ -202,4 +202,4 @@ def a_retry_is_applied_again() -> Patch:
 @MUTATIONS.row(21, seed=1)
 def a_copy_is_appended() -> Patch:
     """what is sent again while it is on its way gets an entry of its own"""
-    return patch.object(Repeats, "sift", lambda self, proposals: (proposals, []))
+    return patch.object(DuplicateProposals, "sift", lambda self, proposals: (proposals, []))

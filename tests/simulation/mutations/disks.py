@@ -14,7 +14,7 @@ from actors.raft.core.leader import Leader
 from actors.raft.core.stuck_disk import StuckDisk
 from actors.raft.turn import LogClock
 from actors.runtime.actor import Sender
-from actors.runtime.jobs import Job, Jobs
+from actors.runtime.jobs import BlockingJobs, Job
 from storage.disk.raft_messages import RaftWrite, RaftWritten
 from tests.simulation.mutations.table import Patch, Table
 
@@ -90,10 +90,10 @@ def a_write_is_answered_while_it_is_in_the_thread() -> Patch:
 def files_are_closed_under_a_commit() -> Patch:
     """the persistence actor ends without waiting for its thread (simulated actors have no stop)"""
 
-    async def finish(self: Jobs) -> None:
+    async def finish(self: BlockingJobs) -> None:
         return
 
-    return patch.object(Jobs, "finish", finish)
+    return patch.object(BlockingJobs, "finish", finish)
 
 
 @MUTATIONS.row(22, story="actors/raft/test_actor_disk_errors.py::test_a_snapshot_is_saved_before_the_next_is_staged")

@@ -8,15 +8,15 @@ from contextlib import nullcontext
 from math import inf
 from unittest.mock import patch
 
-from actors.backups.expiry import ExpiryWatch, Seen
+from actors.backups.expiry import ExpiryWatch, LeaseObservation
 from actors.backups.final import FinalActor
 from actors.backups.founding import Restorer
 from actors.backups.ownership import Ownership
 from actors.backups.ownership_actor import OwnershipActor
 from actors.gossip.bootstrap import Bootstrap
 from actors.raft.actor import RaftActor
-from actors.raft.recovery import Standing
-from actors.reconciler.stop_plan import Roll
+from actors.raft.recovery import RecoveryStatus
+from actors.reconciler.stop_plan import RollCall
 from actors.server.stopping import Stopping
 from actors.server.survivor import Survivor
 from actors.verdict import OwnershipVerdict
@@ -45,7 +45,7 @@ def a_stop_ships_no_tail() -> Patch:
 @_fails("the_last_quorum_saves_every_write[0-1]", "test_ending.py")
 def a_stop_counts_on_stopping_voters() -> Patch:
     """a stopping server takes every voter that answers for one that stays"""
-    return patch.object(Roll, "staying", property(lambda roll: set(roll.stops)))
+    return patch.object(RollCall, "staying", property(lambda roll: set(roll.stops)))
 
 
 @_fails("a_survivor_ships_what_it_has_and_still_asks_to_keep_the_disks", "test_stops_at_a_bucket.py")
@@ -69,7 +69,7 @@ def small_transfers_wait_for_minutes() -> Patch:
 @_fails("replicas_come_back_although_their_application_crashes_during_the_wait")
 def each_process_watches_anew() -> Patch:
     """a founder forgets at a restart for how long it has watched the ownership lease"""
-    return patch("actors.backups.ownership_actor.load_seen", lambda _, target: Seen(target))
+    return patch("actors.backups.ownership_actor.load_seen", lambda _, target: LeaseObservation(target))
 
 
 @_fails("a_founder_that_loses_the_others_before_the_restore_begins_anew", "test_founders.py")
@@ -105,7 +105,7 @@ def a_recovered_cluster_needs_a_common_server() -> Patch:
 @_fails("a_replacement_that_got_a_log_without_a_majority_follows_the_recovery", "test_founders.py")
 def any_log_makes_a_survivor() -> Patch:
     """a replacement that no majority has added stays behind at a recovery"""
-    return patch.object(Standing, "is_newcomer", False)
+    return patch.object(RecoveryStatus, "is_newcomer", False)
 
 
 @_fails("staging_remembers_production_across_restarts_and_says_how_to_take_over", "test_founders.py")
@@ -160,13 +160,13 @@ def empty_servers_draw_each_other_back() -> Patch:
 def replaced_founders_answer_for_ever() -> Patch:
     """a server that has founded a cluster says so to all later founders"""
     never = property(lambda self: bool, lambda self, _: None)
-    return patch("actors.gossip.context.Shared.is_replaced", never, create=True)
+    return patch("actors.gossip.context.GossipState.is_replaced", never, create=True)
 
 
 @_fails("a_replaced_cluster_does_not_hold_back[a survivor]")
 def a_replaced_cluster_prevents_a_recovery() -> Patch:
     """a survivor takes a replaced cluster with a quorum for one that serves"""
-    return patch.object(Standing, "is_replaced", False)
+    return patch.object(RecoveryStatus, "is_replaced", False)
 
 
 @_fails("a_running_cluster_does_not_yield_to_another_deployment_until_it_has_paused", "test_replaced.py")

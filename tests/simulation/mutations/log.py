@@ -6,11 +6,11 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from actors.raft.core import core
-from actors.raft.core.core import Terms
+from actors.raft.core.core import TermCheck
 from actors.raft.core.engine import Engine
 from actors.raft.core.follower import Follower
 from actors.raft.core.journal import Journal
-from actors.raft.core.leader import Leader, Progress
+from actors.raft.core.leader import Leader, PeerProgress
 from actors.raft.core.messages import Append, AppendReply, Heartbeat, HeartbeatReply
 from storage.disk.log_table import Entry
 from tests.simulation.mutations.table import Patch, Table
@@ -44,23 +44,23 @@ def heartbeat_commits_unverified_entries() -> Patch:
 @MUTATIONS.row(2, seed=11)
 def answer_of_any_term_counts() -> Patch:
     """an answer counts whatever term it is from, and a higher one is not adopted"""
-    return patch.object(Terms, "is_answer_to_leader", lambda self, _: self._state.engine.is_leader)
+    return patch.object(TermCheck, "is_answer_to_leader", lambda self, _: self._state.engine.is_leader)
 
 
 @MUTATIONS.row(2, seed=11)
 def higher_term_in_an_answer_is_ignored() -> Patch:
     """a leader that hears of a higher term leads on"""
 
-    def is_answer(self: Terms, term: int) -> bool:
+    def is_answer(self: TermCheck, term: int) -> bool:
         return term == self._state.engine.term and self._state.engine.is_leader
 
-    return patch.object(Terms, "is_answer_to_leader", is_answer)
+    return patch.object(TermCheck, "is_answer_to_leader", is_answer)
 
 
 @MUTATIONS.row(2)
 def lower_term_is_not_told() -> Patch:
     """a frame of a lower term is dropped without an answer"""
-    return patch.object(Terms, "answer_old", lambda self, sender, reply: None)
+    return patch.object(TermCheck, "answer_old", lambda self, sender, reply: None)
 
 
 @MUTATIONS.row(3)
@@ -79,11 +79,11 @@ def acknowledgement_rewinds() -> Patch:
 def every_mismatch_sends_again() -> Patch:
     """every message behind a gap asks for all of it again"""
 
-    def void(self: Progress) -> None:
+    def void(self: PeerProgress) -> None:
         self.in_flight.clear()
         self.in_flight_bytes = 0
 
-    return patch.object(Progress, "void", void)
+    return patch.object(PeerProgress, "void", void)
 
 
 @MUTATIONS.row(5, seed=21)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from actors.raft.apply import differences
 from actors.raft.core import snapshots
-from actors.raft.core.core import RaftCore, Terms
+from actors.raft.core.core import RaftCore, TermCheck
 from actors.raft.core.journal import FRESH_ANCHOR_INDEX, Journal
 from actors.raft.core.messages import SnapshotChunk
 from actors.raft.core.snapshots import SnapshotReceiver
@@ -63,7 +63,7 @@ def _terms_do_not_count_if(is_so: Callable[[int, int], bool]) -> Patch:
         if not is_so(chunk.term, self.state.engine.term):
             original(self, sender, chunk)
             return
-        with patch.object(Terms, "hear_leader", lambda self, sender, term: True):
+        with patch.object(TermCheck, "hear_leader", lambda self, sender, term: True):
             original(self, sender, chunk)
 
     return patch.object(RaftCore, "_on_snapshot_chunk", on_chunk)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from actors.config import ConfigError, NodeConfig
-from actors.exposure import Access, api_access, console_access, port_access, unprotected, warn_of_exposure
+from actors.exposure import PortAccess, api_access, console_access, port_access, unprotected, warn_of_exposure
 from actors.identity import Identity
 from actors.server.process import banner
 from commands.start import start
@@ -95,7 +95,7 @@ def test_a_kernel_that_names_no_owner_is_warned_of(monkeypatch, caplog, settings
     config = NodeConfig("data", **settings)
     warn_of_exposure(config)
 
-    assert Access.OWN_USER not in (port_access(config), api_access(config), console_access(config))
+    assert PortAccess.OWN_USER not in (port_access(config), api_access(config), console_access(config))
     assert line in caplog.text
     assert len(caplog.records) == bool(line)
 

@@ -1,23 +1,23 @@
 """The estimates of long waits, and their lines in the log."""
 
 from actors.console.views import health_view, status_view
+from actors.gateway.operations.health_verdict import with_verdict
 from actors.gateway.operations.status import ServerStatus
-from actors.gateway.operations.verdict import with_verdict
-from actors.progress import Progress, Tracker, Work
+from actors.progress import Progress, ProgressTracker, WorkDone
 from actors.raft.status import RaftStatus
 
 
 def follow(*works):
     """Measure once a second. Returns what is shown in the end, and the log."""
     lines = []
-    tracker = Tracker(lambda _, line: lines.append(line))
+    tracker = ProgressTracker(lambda _, line: lines.append(line))
     for now, work in enumerate(works):
         tracker.measure(now, work)
     return tracker.shown, lines
 
 
 def steps(*done, total=1000):
-    return [Work("work", one, total) for one in done]
+    return [WorkDone("work", one, total) for one in done]
 
 
 def test_work_that_was_done_before_the_first_look_is_no_speed():
@@ -36,8 +36,8 @@ def test_a_finished_part_still_counts_as_done():
 
 def test_more_work_or_another_task_gets_a_new_estimate():
     assert follow(*steps(0, 100), *steps(200, 300, total=2000))[0] == [Progress("work", 15, 17)]
-    assert follow(*steps(0, 100), Work("other", 1, 10))[0] == [Progress("other", 10, None)]
-    assert follow(*steps(0, 100), Work("other"))[0] == [Progress("other", None, None)]
+    assert follow(*steps(0, 100), WorkDone("other", 1, 10))[0] == [Progress("other", 10, None)]
+    assert follow(*steps(0, 100), WorkDone("other"))[0] == [Progress("other", None, None)]
 
 
 def test_only_a_long_task_is_logged_and_ever_more_rarely():

@@ -16,7 +16,7 @@ from commands.restore import batches as restore_batches
 from quorate.memory import memory_of
 from quorate.testing import MemoryClient
 from storage.backup.file_format import BackupReader, BackupWriter, Head
-from storage.backup.upload import Survey
+from storage.backup.upload import BackupSummary
 from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.protocol import encode
 from tests.support.keyed_jobs import Pages, job_keys
@@ -129,7 +129,7 @@ async def test_jobs_that_fall_due_during_a_restore_in_batches_keep_their_keys(cl
 
     monkeypatch.setattr(restore_batches, "_send", send_slowly)
     monkeypatch.setattr(restore_batches, "_raise_revision", AsyncMock())
-    remote, survey = MagicMock(cluster_client=client.async_client), Survey(BackupReader(backup, "the backup"))
+    remote, survey = MagicMock(cluster_client=client.async_client), BackupSummary(BackupReader(backup, "the backup"))
     present = backup_of([]) if mode == "replace" else None
     await restore_batches._restore(remote, backup, survey, present, force=mode == "force")
     assert sorted(pages.ready()) == ["a 2", "b"]

@@ -29,7 +29,7 @@ from transport import protocol as session_protocol
 from transport.client import requests as batches
 from transport.client.frames import decode_answer
 from transport.errors import KeyFileError
-from transport.keys import Ring, Stage, decode_ring, encode_ring, generate, parse
+from transport.keys import Ring, RotationStage, decode_ring, encode_ring, generate, parse
 from transport.util.decoding import UNDECODABLE, decoder
 from transport.wire import PROTOCOL_VERSION, Header, WireError, encode_body, pack
 
@@ -52,8 +52,8 @@ def of(kind: Any) -> Callable[[Random], Any]:
 
 def ring(rng: Random) -> Ring:
     """One at any stage of a rotation."""
-    stage = rng.choice(list(Stage))
-    return Ring(KEYS[0], None if stage is Stage.SETTLED else KEYS[1], stage, value_of(tuple[str, ...], rng))
+    stage = rng.choice(list(RotationStage))
+    return Ring(KEYS[0], None if stage is RotationStage.SETTLED else KEYS[1], stage, value_of(tuple[str, ...], rng))
 
 
 def asked(consistency: str) -> Callable[[bytes], Any]:

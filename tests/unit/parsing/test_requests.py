@@ -15,7 +15,7 @@ from multidict import CIMultiDict
 
 from actors.gateway.admission.tokens import TokenGrant, Tokens
 from actors.http.checks import ApiError, check_request
-from actors.http.preconditions import Preconditions, Tags
+from actors.http.preconditions import EntityTags, Preconditions
 from storage.kv.messages.protocol import get, list_keys
 from tests.unit.actors.http.fakes import served
 from tests.unit.parsing.anything import damaged, value_of
@@ -67,7 +67,7 @@ def with_header(name: str, text: str) -> web.Request:
     return cast("web.Request", SimpleNamespace(headers=CIMultiDict({name: text}), raw_path="/"))
 
 
-def listed_in(name: str, header: str) -> Tags | None:
+def listed_in(name: str, header: str) -> EntityTags | None:
     """The tags."""
     found = Preconditions.of(with_header(name, header))
     assert found is not None
@@ -83,7 +83,7 @@ def test_tags_are_read_as_they_are_listed(seed: int, name: str) -> None:
         tags = [f'{"W/" * is_weak}"{revision}"' for is_weak, revision in revisions]
         listed = [*tags, *rng.sample(['"a,b"', '"07"', 'W/"x"', '""', ""], rng.randint(0, 3))]
         rng.shuffle(listed)
-        wanted = Tags(
+        wanted = EntityTags(
             is_any=False,
             strong=frozenset(revision for is_weak, revision in revisions if not is_weak),
             weak=frozenset(revision for is_weak, revision in revisions if is_weak),

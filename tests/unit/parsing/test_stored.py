@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 from commands.local_cluster import LocalCluster, LocalClusterError, LocalServer, Settings
-from storage.backup.file_format import BackupError, BackupReader, BackupWriter, End, Head, Pairs
+from storage.backup.file_format import BackupError, BackupReader, BackupWriter, Head, Pairs, Trailer
 from storage.disk import data_dir as dir_lock
 from storage.disk.serf_db import KnownMember, SerfDb, SerfWrite
 from storage.disk.sqlite_file import record_checksum
@@ -134,7 +134,7 @@ def test_any_block_of_a_backup(seed: int) -> None:
         file = BytesIO(b"QUORATE BACKUP 1\n")
         file.seek(0, 2)
         crc = 0
-        for kind in (Head, UncheckedPairs, End):
+        for kind in (Head, UncheckedPairs, Trailer):
             block = damaged(encode(value_of(kind, rng)), rng) if rng.random() < 0.5 else encode(value_of(kind, rng))
             crc = crc32(block, crc)
             file.write(struct.pack(">II", len(block), crc) + block)

@@ -12,7 +12,7 @@ from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 
 from actors.config import ConfigError, NodeConfig
-from actors.events.handlers import Filter, HandlerError, listed_handlers, parse_handler
+from actors.events.handlers import EventFilter, HandlerError, listed_handlers, parse_handler
 from actors.gossip.pattern import Pattern, PatternError
 from commands.actors import incarnation
 from commands.kv import KEY
@@ -81,14 +81,14 @@ def test_a_server_knows_itself_by_any_spelling() -> None:
 
 
 FILTERS = st.one_of(
-    st.sampled_from(["*", "user", "query", "member-join", "member-failed"]).map(Filter),
-    st.builds(Filter, st.sampled_from(["user", "query"]), st.from_regex("[a-z:]{1,9}", fullmatch=True)),
+    st.sampled_from(["*", "user", "query", "member-join", "member-failed"]).map(EventFilter),
+    st.builds(EventFilter, st.sampled_from(["user", "query"]), st.from_regex("[a-z:]{1,9}", fullmatch=True)),
 )
 
 
 @QUICKLY
 @given(st.lists(FILTERS, min_size=1, max_size=4), st.lists(st.text(max_size=9), min_size=1, max_size=4))
-def test_a_handler_is_read_as_it_is_written(filters: list[Filter], words: list[str]) -> None:
+def test_a_handler_is_read_as_it_is_written(filters: list[EventFilter], words: list[str]) -> None:
     """Each event it is for, and each word of its command, whatever is in it; blanks around filters mean nothing."""
     written = " , ".join(f"{one.kind}:{one.name}" if one.name else one.kind for one in filters)
     handler = parse_handler(f"{written}={shlex.join(words)}")
@@ -98,8 +98,10 @@ def test_a_handler_is_read_as_it_is_written(filters: list[Filter], words: list[s
 
 @QUICKLY
 @given(st.lists(st.tuples(FILTERS, st.lists(st.text("ab; ='\"\\", max_size=9), min_size=1, max_size=3)), max_size=4))
-@example([(Filter("*"), ["sh", "-c", "N=0; run"]), (Filter("user"), ["a"])])
-def test_a_list_of_handlers_is_taken_apart_as_it_was_put_together(handlers: list[tuple[Filter, list[str]]]) -> None:
+@example([(EventFilter("*"), ["sh", "-c", "N=0; run"]), (EventFilter("user"), ["a"])])
+def test_a_list_of_handlers_is_taken_apart_as_it_was_put_together(
+    handlers: list[tuple[EventFilter, list[str]]],
+) -> None:
     """A server tells them in one text, with what a command may have in it, too, between them."""
     texts = [
         f"{one.kind}:{one.name}={shlex.join(words)}" if one.name else f"{one.kind}={shlex.join(words)}"

@@ -13,7 +13,7 @@ from storage.kv.snapshot import read_snapshot, write_snapshot
 from storage.kv.state.history import Retention
 from storage.kv.state.history_block import PackedRecords
 from storage.kv.state.records import value_of
-from storage.kv.state.sorted_map import Budget, SortedMap
+from storage.kv.state.sorted_map import HotBudget, SortedMap
 from storage.kv.store import KeyValueStore
 
 PUT_NEW = etcd.RequestOp(request_put=etcd.PutRequest(b"new", b"1234"))
@@ -75,7 +75,7 @@ def document(rng):
 @pytest.mark.slow_after(1)
 @pytest.mark.parametrize("value", [document, lambda rng: rng.randbytes(256), lambda rng: rng.randbytes(20_000)])
 def test_the_count_is_near_the_real_memory_and_follows_deletes(value, monkeypatch):
-    monkeypatch.setattr(SortedMap, "budget", Budget(0))
+    monkeypatch.setattr(SortedMap, "budget", HotBudget(0))
     rng = Random(1)
     snapshot = [*write_snapshot(filled(value(rng) for _ in range(1_000)).keyspace, with_history=False)]
     tracemalloc.start()

@@ -12,8 +12,8 @@ from storage import instance_sizes, sizes
 from storage.growth import memory_of
 from storage.instance_sizes import InstanceSurvey
 from storage.kv.state.pages import CompressedPage
-from storage.kv.state.sorted_map import Budget, SortedMap
-from storage.sizes import Survey
+from storage.kv.state.sorted_map import HotBudget, SortedMap
+from storage.sizes import SizeEstimate
 
 
 class Row(Struct):
@@ -65,7 +65,7 @@ class Post(Replicated, name="post"):
 
 @pytest.fixture
 def client(monkeypatch):
-    monkeypatch.setattr(SortedMap, "budget", Budget(1 << 30))
+    monkeypatch.setattr(SortedMap, "budget", HotBudget(1 << 30))
     with MemoryClient() as client:
         yield client
 
@@ -75,7 +75,7 @@ def keys_of(client):
 
 
 def estimate(client, for_quota=False):
-    survey = Survey(for_quota=for_quota)
+    survey = SizeEstimate(for_quota=for_quota)
     for _ in survey.steps(keys_of(client)):
         pass
     return {(table.field or table.prefix).decode(): table for table in survey.largest()}
@@ -227,7 +227,7 @@ def test_the_store_may_shrink_between_steps(client):
     doomed = [f"a/{n}" for n in range(3_000)]
     for key in (*doomed, *(f"b/{n}" for n in range(2_000))):
         client.kv.put(key, b"1")
-    survey = Survey(for_quota=False)
+    survey = SizeEstimate(for_quota=False)
     for step, _ in enumerate(survey.steps(keys_of(client))):
         for key in doomed[step * 150 : (step + 1) * 150]:
             client.kv.delete(key)

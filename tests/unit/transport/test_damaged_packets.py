@@ -11,10 +11,10 @@ from tests.unit.transport.links.harness import Server, port_of, until
 from transport import keys
 from transport.client.errors import Unreachable
 from transport.client.one_server import OneServerClient
-from transport.keys import Ring, Stage
+from transport.keys import Ring, RotationStage
 from transport.limits import LinkLimits
 from transport.protocol import Code, Response, encode_payload
-from transport.wire import Letter, encode_body, kind_of
+from transport.wire import OutgoingMessage, encode_body, kind_of
 
 LIMITS = LinkLimits(ack_frames=1, hold_s=0.2, heartbeat_ms=600_000, window_stall_s=600)
 """Every frame is answered, and no timeout ends a connection that is stuck."""
@@ -77,7 +77,7 @@ class Network:
 @pytest.mark.parametrize("urgent", [True, False], ids=["urgent", "bulk"])
 @pytest.mark.parametrize("is_rotating", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["one key", "two"])
 async def test_a_link_between_servers_is_replaced(direction, urgent, is_rotating):
-    ring = Ring(new_key(), new_key(), Stage.INSTALLED) if is_rotating else Ring(new_key())
+    ring = Ring(new_key(), new_key(), RotationStage.INSTALLED) if is_rotating else Ring(new_key())
     async with (
         Server("s1", ring=ring, limits=LIMITS) as one,
         Server("s2", ring=ring, limits=LIMITS) as two,
@@ -121,7 +121,7 @@ async def ask(client, server):
     if server.frames:
         header, _, _, routing_id = server.frames.pop()
         answer = Response(header.ask, Code.OK, encode_payload("here"))
-        server.links.reply(routing_id, Letter("", kind_of(answer), encode_body(answer), ask=-header.ask))
+        server.links.reply(routing_id, OutgoingMessage("", kind_of(answer), encode_body(answer), ask=-header.ask))
     return await call
 
 

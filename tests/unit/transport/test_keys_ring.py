@@ -22,7 +22,7 @@ from transport.keys import (
     RETIRED_MAX,
     Ring,
     RingConflictError,
-    Stage,
+    RotationStage,
     client_only,
     decode_ring,
     encode_ring,
@@ -65,7 +65,7 @@ def test_a_server_that_was_there_at_the_end_does_not_take_the_old_key_back() -> 
 @pytest.mark.parametrize("ring", ALL)
 def test_a_key_of_another_cluster_changes_nothing(ring: Ring) -> None:
     """Neither the ring of a foreign cluster nor of a rotation to a third key can be gone along with."""
-    for foreign in (Ring(OTHER), Ring(OTHER).at(made("fourth"), Stage.USING)):
+    for foreign in (Ring(OTHER), Ring(OTHER).at(made("fourth"), RotationStage.USING)):
         with pytest.raises(RingConflictError):
             ring.joined(foreign)
 
@@ -76,7 +76,7 @@ def test_one_rotation_at_a_time(ring: Ring) -> None:
     with pytest.raises(RingConflictError, match=f"rotating from key {OLD.fingerprint} to {NEW.fingerprint}"):
         ring.installed(OTHER)
     with pytest.raises(RingConflictError):
-        INSTALLED.joined(SETTLED_OLD.at(OTHER, Stage.INSTALLED))
+        INSTALLED.joined(SETTLED_OLD.at(OTHER, RotationStage.INSTALLED))
 
 
 def test_what_a_server_accepts_and_uses() -> None:
@@ -98,7 +98,7 @@ def test_keys_that_cannot_be_rotated_to() -> None:
         SETTLED_OLD.installed(mixed)
     for ring in (INSTALLED, USING):
         with pytest.raises(RingConflictError, match="being replaced"):
-            ring.at(OLD, Stage.SETTLED)  # S43: the key in use is not removed
+            ring.at(OLD, RotationStage.SETTLED)  # S43: the key in use is not removed
     assert SETTLED_NEW.installed(NEW) == SETTLED_NEW, "what is over is not begun again"
 
 
@@ -151,6 +151,6 @@ def test_what_is_no_ring_is_refused_without_its_secrets(damage: bytes) -> None:
 def test_retired_keys_are_remembered_up_to_a_limit() -> None:
     """The latest ones: the oldest would need a server that was off for sixteen rotations."""
     ring = Ring(OLD, retired=tuple(f"{number:016x}" for number in range(RETIRED_MAX)))
-    after = ring.at(NEW, Stage.SETTLED)
+    after = ring.at(NEW, RotationStage.SETTLED)
     assert len(after.retired) == RETIRED_MAX
     assert after.retired[-1] == OLD.fingerprint

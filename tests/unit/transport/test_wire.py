@@ -14,9 +14,9 @@ from tests.unit.transport.wire_messages import Nested, Sample, Urgent
 from transport.wire import (
     PROTOCOL_VERSION,
     ErrorReply,
+    FrameOrigin,
     Header,
     Json,
-    Origin,
     OtherVersionError,
     WireError,
     decode_body,
@@ -29,7 +29,7 @@ from transport.wire import (
     unpack,
 )
 
-ORIGIN = Origin("s1", "127.0.0.1:7946", "c1", 3, 7)
+ORIGIN = FrameOrigin("s1", "127.0.0.1:7946", "c1", 3, 7)
 HEADER = Header(PROTOCOL_VERSION, "raft", "test.sample", "raft", 42, -5, ORIGIN)
 
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from actors.backups.actor import BackupsActor
 from actors.backups.final import BACKUP_TIMEOUT_S, WANTED_S, FinalActor, FinalWanted
 from actors.backups.lease import NAME, decode
-from actors.backups.messages import ShipTail, Tail
+from actors.backups.messages import ShippingStatus, ShipTail
 from actors.backups.ownership_actor import OwnershipActor
 from actors.config import NodeConfig
 from actors.gateway.data.messages import LocalRequest
@@ -162,8 +162,8 @@ class Played(Actor):
         return Response(0, "ok", encode_payload([[], self._server.index, 0]))
 
     @handles(ShipTail)
-    def _on_ship_tail(self, msg: ShipTail, sender: Sender) -> Tail:
-        return Tail(ships=False)
+    def _on_ship_tail(self, msg: ShipTail, sender: Sender) -> ShippingStatus:
+        return ShippingStatus(ships=False)
 
     @handles(WhoStops)
     def _on_who_stops(self, msg: WhoStops, sender: Sender) -> Json:

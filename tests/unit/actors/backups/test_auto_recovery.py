@@ -7,15 +7,15 @@ from actors.app import STORE
 from actors.backups.auto_recovery import time_left, way_out, why_never, why_stay
 from actors.backups.lease import Claimant, OwnershipLease
 from actors.backups.lease_messages import RecoveryOutlook
-from actors.backups.messages import Tail
+from actors.backups.messages import ShippingStatus
 from actors.backups.unshipped import FRESH_S, UnshippedWrites
 from actors.config import NodeConfig
 from actors.raft.apply.changes import LastWrite
-from actors.raft.recovery import Evidence, Peer, Standing
+from actors.raft.recovery import Evidence, Peer, RecoveryStatus
 from actors.raft.status import RaftStatus
 
 RAFT = RaftStatus(commit_index=9, applied_index=9)
-SURVIVOR = Standing("a", "a", "a:1", "old", "", False, 2, 9, 9, unshipped_max_s=11.0)
+SURVIVOR = RecoveryStatus("a", "a", "a:1", "old", "", False, 2, 9, 9, unshipped_max_s=11.0)
 SURVIVOR = replace(SURVIVOR, bootstrap_expect=3, peer_options=("app:1",))
 RESTART_S = 100.0
 KEEPS_DATA = {"last_index": 9, "auto_recover_fault": ""}
@@ -52,7 +52,7 @@ def after(silent_s):
 def shipped():
     remainder, lease = UnshippedWrites(), OwnershipLease("old", 2, (), (), STORE, fences=True)
     remainder.observed(Claimant("old", 2, (), (), STORE, ships=True), lease, 0.0, is_free=True)
-    remainder.shipped(RAFT, Tail(ships=True), 0.0)
+    remainder.shipped(RAFT, ShippingStatus(ships=True), 0.0)
     assert not remainder.prospect(RAFT, LastWrite(2, 7), 1.0).why_needed
     return remainder
 

@@ -14,7 +14,7 @@ from actors.config import NodeConfig
 from quorate.settings.server_options import SERVER, config_of
 from storage.backup.catalog import name_of
 from storage.backup.file_format import Head
-from storage.backup.retention import DAY_S, Policy
+from storage.backup.retention import DAY_S, RetentionPolicy
 from storage.backup.segments import Frame, Segment, cover, part_name, parts_in, segments_in
 from storage.backup.target import PAGE_NAMES, TargetError
 from tests.simulation.life.bucket import Bucket
@@ -34,7 +34,7 @@ class Leader:
     """Writes segments and bases straight into a bucket, so that all requests are those of its compaction."""
 
     def __init__(self, seed=0, retain_s=DAY_S):
-        self.bucket, self.policy = Bucket(Random(seed)), Policy(1, retain_s, 300)
+        self.bucket, self.policy = Bucket(Random(seed)), RetentionPolicy(1, retain_s, 300)
         self.segments, self.bases, self.requests = [], [], Counter()
         self.owner, self.doubt, self.refused, self.warning, self.task = "ours", "", "", "", None
         self.elect()

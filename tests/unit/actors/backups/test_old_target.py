@@ -14,7 +14,7 @@ from actors.backups.lease import NAME, OwnershipLease
 from storage.backup.catalog import SERIES, name_of, number_of
 from storage.backup.file_format import BackupWriter, Head
 from storage.backup.replay import fetched
-from storage.backup.retention import DAY_S, LEVELS, Policy
+from storage.backup.retention import DAY_S, LEVELS, RetentionPolicy
 from storage.backup.segments import MAGIC, Frame, Segment, part_name
 from storage.backup.target import PAGE_NAMES, Entry, Stored
 from storage.backup.timeline import Timeline
@@ -95,7 +95,9 @@ async def changes_of_three_hours(target):
 
 async def five_rounds_of_a_new_leader(target):
     leader = Mock(is_in_doubt=AsyncMock(return_value=False), shipped_revision=count().__next__)
-    task = asyncio.create_task(Compaction(leader, target, "ours", Policy(2, 7 * DAY_S, 300), time.monotonic).run())
+    task = asyncio.create_task(
+        Compaction(leader, target, "ours", RetentionPolicy(2, 7 * DAY_S, 300), time.monotonic).run()
+    )
     await asyncio.sleep(5 * ROUND_S)
     task.cancel()
     assert [call.args[0].endswith("AccessDenied") for call in leader.warn.call_args_list] == [True] * 5

@@ -6,11 +6,11 @@ import pytest
 from attrs import evolve
 from msgspec.structs import replace
 
-from actors.backups.expiry import ExpiryWatch, Seen
+from actors.backups.expiry import ExpiryWatch, LeaseObservation
 from actors.backups.lease import Claimant, OwnershipLease, succession_of
-from actors.backups.lease_messages import LeaseStatus
+from actors.backups.lease_messages import OwnershipStatus
 from actors.backups.lease_report import LeaseReport
-from actors.backups.ownership import Ownership, Reading, State, Time
+from actors.backups.ownership import LeaseReading, Ownership, OwnershipState, Time
 from actors.raft.status import PeerStatus, RaftStatus
 from tests.unit.project.sources import ROOT
 
@@ -27,7 +27,7 @@ def at(seconds):
 
 
 def started(raft=LEADS):
-    core = Ownership("me", ExpiryWatch(30, Seen("there")), LeaseReport("me", "there", 30))
+    core = Ownership("me", ExpiryWatch(30, LeaseObservation("there")), LeaseReport("me", "there", 30))
     core.raft_answered(raft)
     return core
 
@@ -39,26 +39,26 @@ def owner():
 
 
 def finds(core, lease, seconds, me=ME):
-    return core.read_for_claim(me, Reading(lease, "1", at(seconds), at(seconds)))
+    return core.read_for_claim(me, LeaseReading(lease, "1", at(seconds), at(seconds)))
 
 
 def test_the_manual_lists_each_state_and_whether_it_serves():
     table = (ROOT / "docs/operations/recovery.md").read_text().split("| State | When | Serves |")[1].split("\n\n")[0]
     rows = re.findall(r"^\| `?([^|`]+)`? \|[^|]+\| (\w+)", table, re.MULTILINE)
-    assert rows == [(state.value, "yes" if state.serves else "no") for state in State]
+    assert rows == [(state.value, "yes" if state.serves else "no") for state in OwnershipState]
 
 
 @pytest.mark.parametrize(
     ("lease", "seconds", "state"),
     [
-        (OWN, 1, State.OWNER),
-        (OWN, 15, State.ASKING),
-        (OTHER, 1, State.STRANGER),
-        (replace(OTHER, servers=("me",)), 1, State.RECOVERED),
-        (STAGING, 1, State.RIVAL),
-        (STAGING, 15, State.REPLACED),
-        (replace(SUCCESSOR, restoring=True, served=ME.cluster_id), 1, State.YIELDING),
-        (SUCCESSOR, 1, State.REPLACED),
+        (OWN, 1, OwnershipState.OWNER),
+        (OWN, 15, OwnershipState.ASKING),
+        (OTHER, 1, OwnershipState.STRANGER),
+        (replace(OTHER, servers=("me",)), 1, OwnershipState.RECOVERED),
+        (STAGING, 1, OwnershipState.RIVAL),
+        (STAGING, 15, OwnershipState.REPLACED),
+        (replace(SUCCESSOR, restoring=True, served=ME.cluster_id), 1, OwnershipState.YIELDING),
+        (SUCCESSOR, 1, OwnershipState.REPLACED),
     ],
 )
 def test_what_the_leader_finds_decides_its_state_and_its_verdict(lease, seconds, state):
@@ -68,7 +68,11 @@ def test_what_the_leader_finds_decides_its_state_and_its_verdict(lease, seconds,
 
 def test_raft_decides_the_states_before_and_after_a_cluster_serves():
     rafts = RaftStatus(), replace(LEADS, restoring=True), replace(LEADS, sealed=True)
-    assert [started(raft).state(at(0)) for raft in rafts] == [State.WAITING, State.RESTORING, State.SEALED]
+    assert [started(raft).state(at(0)) for raft in rafts] == [
+        OwnershipState.WAITING,
+        OwnershipState.RESTORING,
+        OwnershipState.SEALED,
+    ]
 
 
 def test_a_silent_target_holds_a_start_back_for_seconds_and_a_replaced_cluster_for_good():
@@ -77,7 +81,7 @@ def test_a_silent_target_holds_a_start_back_for_seconds_and_a_replaced_cluster_f
     for second in range(60):
         fresh.tick(now := at(second))
         replaced.tick(now)
-        assert fresh.state(now) is (State.ASKING if second < 4 else State.CUT_OFF)
+        assert fresh.state(now) is (OwnershipState.ASKING if second < 4 else OwnershipState.CUT_OFF)
         assert not replaced.verdict.may_serve(second)
 
 
@@ -98,8 +102,8 @@ def test_an_outage_begins_the_wait_of_new_servers_anew():
 def test_a_follower_serves_under_a_leader_that_names_no_known_state(name):
     core = started(replace(LEADS, established=False))
     core.leader_changed("leader:1")
-    core.leader_answered("leader:1", LeaseStatus(state=name), at(0), at(0))
-    assert core.state(at(1)) is State.OWNER
+    core.leader_answered("leader:1", OwnershipStatus(state=name), at(0), at(0))
+    assert core.state(at(1)) is OwnershipState.OWNER
 
 
 TOLD = succession_of(replace(SUCCESSOR, peers=ME.peers), "there")
@@ -121,11 +125,11 @@ def after_meeting(core, told, me=ME, seconds=40):
 @pytest.mark.parametrize(
     ("told", "state"),
     [
-        (TOLD, State.REPLACED),
-        (replace(TOLD, peers=()), State.REPLACED),
-        (replace(TOLD, location="a copy of the bucket"), State.OWNER),
-        (replace(TOLD, peers=("staging",)), State.OWNER),
-        (replace(TOLD, previous_owners={"c" * 32: 7}), State.OWNER),
+        (TOLD, OwnershipState.REPLACED),
+        (replace(TOLD, peers=()), OwnershipState.REPLACED),
+        (replace(TOLD, location="a copy of the bucket"), OwnershipState.OWNER),
+        (replace(TOLD, peers=("staging",)), OwnershipState.OWNER),
+        (replace(TOLD, previous_owners={"c" * 32: 7}), OwnershipState.OWNER),
     ],
 )
 def test_a_cluster_that_is_cut_off_believes_only_a_successor_of_its_target_and_peers(told, state):
@@ -134,21 +138,21 @@ def test_a_cluster_that_is_cut_off_believes_only_a_successor_of_its_target_and_p
 
 
 def test_the_owner_believes_its_target():
-    assert after_meeting(owner(), TOLD, seconds=1) is State.OWNER
+    assert after_meeting(owner(), TOLD, seconds=1) is OwnershipState.OWNER
 
 
 def test_a_cluster_that_has_taken_the_target_back_does_not_yield_again():
     taken_back = replace(OWN, peers=ME.peers, previous_owners={ME.cluster_id: 7, OTHER.cluster_id: None})
-    assert after_meeting(cut_off(taken_back), TOLD) is State.OWNER
+    assert after_meeting(cut_off(taken_back), TOLD) is OwnershipState.OWNER
 
     given_up = evolve(ME, cluster_id=OTHER.cluster_id)
-    assert after_meeting(cut_off(SUCCESSOR), succession_of(taken_back, "there"), given_up) is State.REPLACED
+    assert after_meeting(cut_off(SUCCESSOR), succession_of(taken_back, "there"), given_up) is OwnershipState.REPLACED
 
 
 def test_founders_take_a_cluster_for_replaced_only_once_its_successor_has_served():
     lease = replace(OTHER, restoring=True, served="last", previous_owners={"earlier": 4, "last": None})
 
-    assert started().read_for_founder(ME, Reading(lease, "1", at(0), at(0))).replaced == ("earlier",)
+    assert started().read_for_founder(ME, LeaseReading(lease, "1", at(0), at(0))).replaced == ("earlier",)
 
 
 def test_founders_claim_no_succession_before_they_have_restored():

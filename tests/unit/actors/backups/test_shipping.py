@@ -1,7 +1,7 @@
 """The rules of shipping that whole servers meet only after damage or a long pause."""
 
-from actors.backups.shipping import SILENCE_S, Confirm, End, Find, Shipping
-from actors.raft.apply.changes import Cut
+from actors.backups.shipping import SILENCE_S, ConfirmOwnership, FindLogEnd, LogEnd, Shipping
+from actors.raft.apply.changes import ChangeBatch
 from storage.backup.segments import Frame
 
 BACKLOG_BYTES = 100_000
@@ -10,14 +10,14 @@ BACKLOG_BYTES = 100_000
 def write(core, now, value=b"x", **how):
     after = core.revision or 0
     frame = Frame(now, after, after + 1, {b"key": value})
-    core.cut(now, Cut(True, True, "ours", 1, leads=True, at=now, revision=after + 1, frames=[frame], **how))
+    core.cut(now, ChangeBatch(True, True, "ours", 1, leads=True, at=now, revision=after + 1, frames=[frame], **how))
 
 
 def leader():
     """It has shipped revision 1 in segment 7."""
     core = Shipping(1.0, BACKLOG_BYTES)
     write(core, 0)
-    core.found(0, End(7, "ours", 1, 1))
+    core.found(0, LogEnd(7, "ours", 1, 1))
     return core
 
 
@@ -28,7 +28,7 @@ def test_a_copy_in_doubt_ships_nothing_and_a_base_follows_its_repair():
     assert core.step(1) is None
     assert "in doubt" in core.tail(1, 2).why_not
     write(core, 2, differences=1)
-    assert isinstance(core.step(2), Confirm)
+    assert isinstance(core.step(2), ConfirmOwnership)
     core.confirmed()
     segment = core.step(2)
     assert [frame.kind for frame in segment.frames] == ["break"]
@@ -43,10 +43,10 @@ def test_a_put_after_a_long_silence_does_not_count_if_a_successor_is_further():
     core, now = leader(), SILENCE_S + 1
     write(core, now)
     core.stored(now, core.step(now))
-    assert core.step(now) == Find(7)
-    core.found(now, End(900, "theirs", 1, 50))
+    assert core.step(now) == FindLogEnd(7)
+    core.found(now, LogEnd(900, "theirs", 1, 50))
     assert not core.has_shipped(2)
-    assert isinstance(core.step(now), Confirm)
+    assert isinstance(core.step(now), ConfirmOwnership)
 
 
 def test_a_failed_put_is_repeated_unchanged():
@@ -78,17 +78,17 @@ def test_a_log_that_was_ahead_is_not_continued_once_the_store_has_caught_up_by_o
     core = Shipping(1.0, BACKLOG_BYTES)
     for now in range(3):
         write(core, now)
-    core.found(2, End(7, "ours", 1, 2))
-    assert isinstance(core.step(2), Confirm)
+    core.found(2, LogEnd(7, "ours", 1, 2))
+    assert isinstance(core.step(2), ConfirmOwnership)
 
 
 def test_a_follower_that_has_shipped_ahead_of_its_leader_causes_no_gap():
-    core, ahead = leader(), End(8, "ours", 1, 2)
+    core, ahead = leader(), LogEnd(8, "ours", 1, 2)
     core.found(1, ahead)
-    assert isinstance(core.step(1), Confirm)
+    assert isinstance(core.step(1), ConfirmOwnership)
     write(core, 1)  # confirming makes the leader catch up
     assert not core.confirmed()
-    assert core.step(1) == Find(8)
+    assert core.step(1) == FindLogEnd(8)
     core.found(1, ahead)
     write(core, 2)
     assert [(frame.kind, frame.after) for frame in core.step(2).frames] == [("changes", 2)]

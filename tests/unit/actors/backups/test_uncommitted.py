@@ -3,23 +3,23 @@
 import pytest
 from msgspec.structs import replace
 
-from actors.backups.shipping import End
+from actors.backups.shipping import LogEnd
 from actors.backups.uncommitted import DOES_NOT_FIT, is_restored, next_segment
 from actors.raft.apply.changes import LastWrite, Preview
 from storage.backup.segments import Frame, Uncommitted
 
 PREVIEW = Preview("old", 3, 50, LastWrite(3, 14), [Frame(0.0, 10, 12), Frame(0.0, 12, 14)])
-END = End(7, "old", 3, 10)
+END = LogEnd(7, "old", 3, 10)
 
 
 @pytest.mark.parametrize("end", [END, END._replace(revision=11), END._replace(term=4)])
 def test_each_frame_is_shipped_once_and_names_the_last_committed_revision(end):
     first = next_segment(end, PREVIEW)
-    second = next_segment(End.of(first), PREVIEW)
+    second = next_segment(LogEnd.of(first), PREVIEW)
 
     assert (first.number, second.number) == (8, 9)
-    assert End.of(second).uncommitted == Uncommitted(end.revision, 14, 3)
-    assert next_segment(End.of(second), PREVIEW) == ""
+    assert LogEnd.of(second).uncommitted == Uncommitted(end.revision, 14, 3)
+    assert next_segment(LogEnd.of(second), PREVIEW) == ""
 
 
 @pytest.mark.parametrize(

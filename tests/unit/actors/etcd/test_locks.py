@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from actors.etcd import messages as m
-from actors.etcd.locks import Locks
+from actors.etcd.locks import LockService
 from storage.kv.messages import etcd_protocol as kv
 from tests.unit.actors.etcd.fakes import Server
 
@@ -23,7 +23,7 @@ async def test_a_failed_call_leaves_the_key_with_which_its_retry_has_won(known_l
     async def lock_at(level):
         caller = Mock(last_grant_at=inf, lease_rights=lambda: None)
         backend = Mock(store=server, level=level, spawn=asyncio.create_task)
-        return caller, await Locks(backend, Mock()).lock(request, caller)
+        return caller, await LockService(backend, Mock()).lock(request, caller)
 
     first, _ = await lock_at(4)
     _, won = await lock_at(known_level)

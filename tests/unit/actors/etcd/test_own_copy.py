@@ -8,7 +8,7 @@ import pytest
 from actors.etcd.auth import EtcdCaller
 from actors.etcd.backend import Backend
 from actors.etcd.errors import EtcdError
-from actors.etcd.keys import Keys
+from actors.etcd.keys import KvService
 from actors.etcd.store_client import EtcdStore
 from actors.gateway.admission.admission import Admission
 from storage.kv.messages import etcd_protocol as etcd
@@ -32,7 +32,7 @@ def test_a_follower_that_has_acknowledged_a_write_waits_for_it_or_fails(has_lead
         backend = Backend(Mock(), Mock(id="1"))
         backend.store, backend.has_leader = EtcdStore(None, read, None), has_leader
         backend.revision = acknowledged = store.revision + 1
-        keys, caller = Keys(backend), EtcdCaller(Admission(), "")
+        keys, caller = KvService(backend), EtcdCaller(Admission(), "")
 
         def ask():
             if how == "txn":

@@ -11,7 +11,7 @@ from actors.etcd import messages as m
 from actors.etcd.auth import EtcdCaller
 from actors.etcd.encoded_events import Fanout
 from actors.etcd.json_codec import dumps, plain
-from actors.etcd.watch import Watches
+from actors.etcd.watch import WatchService
 from actors.gateway.admission.admission import Admission
 from actors.runtime.actor import Sender
 from storage.kv.messages import etcd_protocol as etcd
@@ -32,7 +32,7 @@ class WatchedStore(AsyncExitStack):
         super().__init__()
         self.desk, self.admission = Desk(), Admission()
         self.desk.store.at_cluster_level(3)
-        self.service = Watches(self, self.admission.etcd_watchers)
+        self.service = WatchService(self, self.admission.etcd_watchers)
         self.store = SimpleNamespace(call=self._read)
         self.ahead = 0
         self.is_stuck = False

@@ -15,7 +15,7 @@ import pytest
 
 from actors.events.handlers import (
     HandlerError,
-    Job,
+    HandlerInvocation,
     answers,
     member_job,
     parse_handler,
@@ -24,9 +24,9 @@ from actors.events.handlers import (
     user_job,
 )
 from actors.events.member_events import MemberEvent
-from actors.events.runner import Outcome, Runner, RunnerLimits
+from actors.events.runner import HandlerOutcome, HandlerRunner, RunnerLimits
 from actors.gossip.member import GossipMember
-from actors.gossip.messages import Query, UserEvent
+from actors.gossip.messages import UserEvent, UserQuery
 
 LIMIT_S = 20.0
 """For a busy machine; no run here needs more than a moment."""
@@ -81,7 +81,7 @@ def test_what_a_handler_is_told() -> None:
     one = GossipMember("id-a", "a", "10.0.0.1:7946", "failed", {"role": "db", "zone": "b"}, 1, 1)
     failed = member_job(MemberEvent.FAILED, [one, GossipMember("id-b", "b", "b:1", "failed", {}, 1, 1)])
     deploy = user_job(UserEvent(7, "deploy", b"v2"))
-    load = query_job(Query(8, 99, "id-x", "load", b"1m", 1.0))
+    load = query_job(UserQuery(8, 99, "id-x", "load", b"1m", 1.0))
 
     assert failed.given == b"a\t10.0.0.1:7946\tdb\trole=db,zone=b\tid-a\nb\tb:1\t\t\tid-b\n"
     assert failed.environment == {"QUORATE_EVENT": "member-failed"}
@@ -114,23 +114,23 @@ def test_who_answers_queries() -> None:
 # --- running ----------------------------------------------------------------------------------------------------------
 
 
-def shell(script: str, given: bytes = b"", **environment: str) -> Job:
+def shell(script: str, given: bytes = b"", **environment: str) -> HandlerInvocation:
     """A job for a shell."""
-    return Job(environment, given, command=("sh", "-c", script))
+    return HandlerInvocation(environment, given, command=("sh", "-c", script))
 
 
 class Stage:
     """A runner, and what became of its jobs."""
 
     def __init__(self, **limits: Any) -> None:
-        self.outcomes: dict[str, Outcome] = {}
+        self.outcomes: dict[str, HandlerOutcome] = {}
         self.tasks: set[asyncio.Task[None]] = set()
-        self.runner = Runner(self._spawn, self._ended, RunnerLimits(**limits))
+        self.runner = HandlerRunner(self._spawn, self._ended, RunnerLimits(**limits))
 
     def _spawn(self, coro: Coroutine[Any, Any, None]) -> None:
         self.tasks.add(asyncio.get_running_loop().create_task(coro))
 
-    def _ended(self, job: Job, outcome: Outcome) -> None:
+    def _ended(self, job: HandlerInvocation, outcome: HandlerOutcome) -> None:
         self.outcomes[job.command[-1]] = outcome
 
     async def until_done(self) -> None:
@@ -156,7 +156,7 @@ def has_ended(pid: Path) -> bool:
         return True
 
 
-async def outcome_of(job: Job, **limits: Any) -> Outcome:
+async def outcome_of(job: HandlerInvocation, **limits: Any) -> HandlerOutcome:
     """Run one job."""
     stage = Stage(**limits)
     stage.runner.submit(job)
@@ -169,7 +169,7 @@ async def test_a_handler_gets_its_input_and_its_environment() -> None:
     """And what the server's own environment has; its output is kept."""
     done = await outcome_of(shell('cat; echo " $QUORATE_EVENT $HOME"', b"given", QUORATE_EVENT="user"))
 
-    assert done == Outcome(f"given user {os.environ['HOME']}\n".encode(), "")
+    assert done == HandlerOutcome(f"given user {os.environ['HOME']}\n".encode(), "")
 
 
 @pytest.mark.asyncio
@@ -178,11 +178,11 @@ async def test_a_handler_gets_its_input_and_its_environment() -> None:
     [
         (shell("echo broken >&2; exit 3"), "exited with code 3: broken"),
         (shell("kill -9 $$"), "killed by signal 9"),
-        (Job({}, b"", command=("/no/such/command",)), "cannot be run"),
+        (HandlerInvocation({}, b"", command=("/no/such/command",)), "cannot be run"),
         (shell("exit 0", b"x" * 1_000_000), ""),
     ],
 )
-async def test_how_a_handler_may_end(job: Job, why: str) -> None:
+async def test_how_a_handler_may_end(job: HandlerInvocation, why: str) -> None:
     """Whatever it does, the server is told; one that does not read its input has done nothing wrong."""
     done = await outcome_of(job)
 

@@ -30,9 +30,9 @@ from actors.leaving import LeaveError
 from actors.raft.core.messages import (
     LeaderChanged,
     Propose,
+    RaftResults,
     RaftStatusRequest,
     Read,
-    Results,
     TakeSnapshot,
     TransferLeadership,
     WhoLeads,
@@ -114,7 +114,7 @@ class Raft(Actor):
             return
         leads = self.server.leader == self.server.address
         done = [(key, "ok", RAW + command.upper()) if leads else (key, "not_leader", b"") for key, command in batch]
-        self.context.ref("gateway").tell(Results(done, 12, 0))
+        self.context.ref("gateway").tell(RaftResults(done, 12, 0))
 
     @handles(Read)
     def on_read(self, msg: Read, sender: Sender) -> None:
@@ -122,14 +122,14 @@ class Raft(Actor):
         store = self.server.store
         queries = [(key, query.removeprefix(RAW)) for key, query, _ in msg.batch]
         answers = [(key, "ok", store.read(query) if store is not None else query) for key, query in queries]
-        results = Results(answers, 12, 0)
+        results = RaftResults(answers, 12, 0)
         if self.server.reads_take_s:
             self.context.after(self.server.reads_take_s, results)
         else:
             self.on_results(results, sender)
 
-    @handles(Results)
-    def on_results(self, msg: Results, sender: Sender) -> None:
+    @handles(RaftResults)
+    def on_results(self, msg: RaftResults, sender: Sender) -> None:
         """Its own answers are on their way."""
         gateway = self.context.ref("gateway")
         while self.server.is_crowded and gateway.tell(Forwarded(0, [], 0, 0)):

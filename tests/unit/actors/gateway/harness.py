@@ -14,7 +14,7 @@ from actors.gateway.admission.calls import PROPOSE, READ
 from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gateway.data.messages import Forward, Forwarded
 from actors.gateway.data.requests import AnswerClient, Effect, GatewayCore, ToGateway, ToRaft
-from actors.raft.core.messages import Expect, LeaderChanged, Propose, Read, Results
+from actors.raft.core.messages import ExpectForwarded, LeaderChanged, Propose, RaftResults, Read
 from actors.runtime.actor import Sender
 from storage.envelope import EXPIRED, MALFORMED, OPEN, RAW, SESSION
 from transport.protocol import LINEARIZABLE, Request, Response, decode_payload, encode_payload
@@ -65,7 +65,7 @@ class Bench:
 
     def results(self, *batch: tuple[int, str, bytes], applied: int = 9, age_ms: int = 0) -> None:
         """This server's Raft answers, to proposals as the state machine does: in an envelope."""
-        self.core.results(self.now, Results(self._wrapped(batch), applied, age_ms))
+        self.core.results(self.now, RaftResults(self._wrapped(batch), applied, age_ms))
 
     def forwarded(self, *batch: tuple[int, str, bytes], epoch: int = EPOCH) -> None:
         """The leader's gateway answers."""
@@ -88,7 +88,7 @@ class Bench:
                 assert effect.response.id not in self.answers, "a request is answered once"
                 self.answers[effect.response.id] = effect.response
                 continue
-            if isinstance(effect.message, Expect):
+            if isinstance(effect.message, ExpectForwarded):
                 self.expected += effect.message.batch
                 continue
             rest.append(effect)

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any, Self
 
 from actors.events.actor import EventsActor
-from actors.events.handlers import Handler
-from actors.gossip.actor import GossipActor, Process
+from actors.events.handlers import EventHandler
+from actors.gossip.actor import GossipActor, ProcessHooks
 from actors.gossip.config import LOCAL
 from actors.gossip.context import Wanted
 from actors.gossip.messages import MemberChanged, MembersRequest, MembersView, SuspectDead
@@ -23,7 +23,7 @@ from storage.disk.serf_db import SerfState
 from tests.unit.actors.runtime.harness import Stage
 from tests.unit.storage.disk.fakes import HeldThread
 from transport.errors import QuorateError
-from transport.wire import PROTOCOL_VERSION, Header, Letter, Origin
+from transport.wire import PROTOCOL_VERSION, FrameOrigin, Header, OutgoingMessage
 
 POLL_S = 0.01
 SEES_LIMIT_S = 10.0
@@ -52,7 +52,7 @@ class Server:
         self.tags = tags or {}
         self.news: list[tuple[str, str, str]] = []
         self.lag_s = 0.0
-        self.handlers: tuple[Handler, ...] = ()
+        self.handlers: tuple[EventHandler, ...] = ()
         self.errors: list[QuorateError] = []
         """Why its process should have ended."""
         self.identity: Identity
@@ -78,7 +78,7 @@ class Server:
                     context,
                     identity=self.identity,
                     config=LOCAL,
-                    process=Process(lambda: self.lag_s, self.errors.append),
+                    process=ProcessHooks(lambda: self.lag_s, self.errors.append),
                     wanted=Wanted(tuple(self.peers)),
                 ),
             ),
@@ -132,18 +132,18 @@ class Cable(RemoteSender):
     def __init__(self, server: Server) -> None:
         self._server = server
 
-    def send(self, address: str, letter: Letter, *, urgent: bool) -> bool:
+    def send(self, address: str, letter: OutgoingMessage, *, urgent: bool) -> bool:
         """Deliver to the server at that address."""
         stage = self._server.house.stages.get(address)
         if stage is None:
             return False
         me = self._server.identity
         header = Header(PROTOCOL_VERSION, letter.to, letter.kind, letter.actor, 1, letter.ask, None)
-        origin = Origin(me.id, me.address, me.cluster_id, me.boot, 1)
+        origin = FrameOrigin(me.id, me.address, me.cluster_id, me.boot, 1)
         stage.system.deliver(header, origin, letter.body, None)
         return True
 
-    def reply(self, routing_id: bytes, letter: Letter) -> bool:
+    def reply(self, routing_id: bytes, letter: OutgoingMessage) -> bool:
         """There are no clients here."""
         return False
 

@@ -19,7 +19,7 @@ from actors.gossip.messages import Gossip, GossipStatusRequest, LeaveRequest
 from tests.unit.actors.gossip.actor_harness import House, Server
 from tests.unit.actors.gossip.core_harness import record
 from tests.unit.actors.runtime.virtual_time import VirtualLoop
-from transport.wire import PROTOCOL_VERSION, Header, Origin, encode_body
+from transport.wire import PROTOCOL_VERSION, FrameOrigin, Header, encode_body
 
 NAME = "busy"
 ITERATIONS_PER_LINE = 3
@@ -65,7 +65,7 @@ def tell(server: Server, records: list[MemberRecord]) -> None:
     """Gossip arrives."""
     message = Gossip(records)
     header = Header(PROTOCOL_VERSION, "gossip", "gossip.gossip", "gossip", 1, 0, None)
-    server.stage.system.deliver(header, Origin("id-teller", "teller:7946"), encode_body(message), None)
+    server.stage.system.deliver(header, FrameOrigin("id-teller", "teller:7946"), encode_body(message), None)
 
 
 if __name__ == "__main__":

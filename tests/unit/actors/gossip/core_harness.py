@@ -8,7 +8,7 @@ from typing import TypeVar
 from hypothesis import strategies as st
 
 from actors.gossip.config import LAN, GossipConfig
-from actors.gossip.context import Beginning, Source, Wanted
+from actors.gossip.context import InitialState, Source, Wanted
 from actors.gossip.core import Swim
 from actors.gossip.member import Accusation, Intent, Liveness, MemberRecord
 from actors.gossip.messages import Ack, Effect, Gossip, Join, MemberChanged, Note, Ping, Send
@@ -86,7 +86,7 @@ class Lone:
         self.silent: set[str] = set()
         """Names of members that do not answer probes; all others do, at once."""
         own = record(name, incarnation=10, lamport=0, tags=tags)
-        beginning = Beginning(own, cluster_id, clock=0, reserved=10 + RESERVE, wanted=Wanted(peers))
+        beginning = InitialState(own, cluster_id, clock=0, reserved=10 + RESERVE, wanted=Wanted(peers))
         self.core = Swim(beginning, config=config, rng=random.Random(seed))
         self.do(self.core.start(self.now))
         for name in members:

@@ -15,7 +15,7 @@ from math import inf
 from attrs import evolve
 
 from actors.gossip.config import LOCAL, GossipConfig
-from actors.gossip.context import Beginning, Source, Wanted
+from actors.gossip.context import InitialState, Source, Wanted
 from actors.gossip.core import Swim
 from actors.gossip.member import MemberRecord
 from actors.gossip.messages import (
@@ -115,7 +115,7 @@ class Host:
 
     def make_core(self, own: MemberRecord, clock: int, remembered: tuple[MemberRecord, ...]) -> Swim:
         """The core of a run."""
-        beginning = Beginning(
+        beginning = InitialState(
             own,
             cluster_id=self.disk.cluster_id,
             clock=clock,

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from actors.gossip.context import KEPT_MAX, TurnedAway
+from actors.gossip.context import KEPT_MAX, RefusedJoins
 
 
 def test_the_last_few_are_kept() -> None:
     """Each once, with its last reason; one that is let in is no longer among them."""
-    away = TurnedAway()
+    away = RefusedJoins()
     for number in range(KEPT_MAX + 5):
         away.add(float(number), f"h{number}:1", f"n{number}", "no")
     away.add(30.0, "h10:1", "n10", "still no")

@@ -19,14 +19,13 @@ from actors.gossip.messages import (
     Join,
     Joined,
     JoinRefused,
+    LeaveNotice,
+    LeaveNoticeAck,
     Nack,
     NameAnswer,
     NameAsk,
-    Notice,
-    NoticeAck,
     Ping,
     PingRequest,
-    Query,
     QueryRelay,
     QueryReply,
     SameId,
@@ -34,6 +33,7 @@ from actors.gossip.messages import (
     Stranger,
     Sync,
     UserEvent,
+    UserQuery,
 )
 from actors.gossip.state import MEMBERS_MAX
 from tests.unit.actors.gossip.core_harness import INTEGERS, MANY, ME, RECORDS, TEXTS, Lone, notes, record
@@ -43,7 +43,7 @@ FLOATS = st.floats()
 EVENTS = st.lists(st.builds(UserEvent, INTEGERS, TEXTS, st.binary(max_size=600), st.booleans()), max_size=4)
 QUERIES = st.lists(
     st.builds(
-        Query,
+        UserQuery,
         INTEGERS,
         INTEGERS,
         TEXTS,
@@ -71,8 +71,8 @@ MESSAGES = st.one_of(
     st.builds(QueryRelay, TEXTS, REPLIES),
     st.builds(Sync, MANY, st.booleans()),
     st.builds(CompareMembers, INTEGERS),
-    st.builds(Notice, INTEGERS, RECORDS),
-    st.builds(NoticeAck, INTEGERS),
+    st.builds(LeaveNotice, INTEGERS, RECORDS),
+    st.builds(LeaveNoticeAck, INTEGERS),
     st.builds(Join, INTEGERS, TEXTS, RECORDS),
     st.builds(Joined, INTEGERS, TEXTS, MANY, INTEGERS, INTEGERS),
     st.builds(JoinRefused, INTEGERS, TEXTS, TEXTS, TEXTS),

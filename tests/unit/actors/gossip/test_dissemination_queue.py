@@ -6,13 +6,13 @@ import random
 
 from actors.gossip.config import LAN, GossipConfig
 from actors.gossip.dissemination import Broadcasts
-from actors.gossip.members import Roster
+from actors.gossip.members import MemberTable
 from tests.unit.actors.gossip.core_harness import DEAD, record
 
 
 def queue(*names: str, config: GossipConfig = LAN) -> Broadcasts:
     """A queue over a roster of these members; all of them are still to be told, in this order."""
-    roster = Roster(record("me"), random.Random(1))
+    roster = MemberTable(record("me"), random.Random(1))
     broadcasts = Broadcasts(roster, config)
     for name in names:
         roster.put(record(name), 0.0)
@@ -87,7 +87,7 @@ def test_what_is_asked_for_comes_first_and_does_not_count() -> None:
 
 def test_the_dead_are_told_with_their_age() -> None:
     """A duration, as no two clocks are compared."""
-    roster = Roster(record("me"), random.Random(1))
+    roster = MemberTable(record("me"), random.Random(1))
     broadcasts = Broadcasts(roster, LAN)
     roster.put(record("a", liveness=DEAD, accusers=("x", "y")), 100.0)
     broadcasts.add("id-a")

@@ -19,13 +19,13 @@ from actors.gossip.messages import (
     PING,
     QUERY_BYTES_MAX,
     Gossip,
-    Query,
     QueryDone,
     QueryHeard,
     QueryRelay,
     QueryReplied,
     QueryReply,
     SendQuery,
+    UserQuery,
 )
 from tests.unit.actors.gossip.core_harness import ME, Lone, record, sent
 from tests.unit.actors.gossip.simnet import Host, Net
@@ -103,7 +103,7 @@ def test_an_internal_query_passes_by_the_handlers() -> None:
     ask(hosts[0], wanted(PING))
     assert net.until(lambda: bool(done(hosts[0])), 2)
     me = Lone("peer")
-    effects = me.get(Gossip([], queries=[Query(5, 9, "id-peer", "_quorate_unknown", b"", 1.0)]))
+    effects = me.get(Gossip([], queries=[UserQuery(5, 9, "id-peer", "_quorate_unknown", b"", 1.0)]))
 
     assert done(hosts[0])[0].missing == []
     assert net.now - began < LOCAL.query_s(4)
@@ -146,7 +146,7 @@ def test_filters(query: SendQuery, meant: list[str]) -> None:
     asked = []
     for name in ("n1", "n2", "n3"):
         me = Lone("peer", name=name, tags=tags[name])
-        effects = me.get(Gossip([], queries=[Query(5, 9, "id-peer", *astuple(evolve(query, timeout_s=1.0)))]))
+        effects = me.get(Gossip([], queries=[UserQuery(5, 9, "id-peer", *astuple(evolve(query, timeout_s=1.0)))]))
         heard = any(isinstance(effect, QueryHeard) for effect in effects)
         assert heard is bool(sent(effects, QueryReply))
         asked += [name] if heard else []
@@ -169,7 +169,7 @@ def test_the_asker_knows_whom_its_filters_mean() -> None:
 def test_a_query_is_asked_once() -> None:
     """S38: Deduplicate: however often it comes, also after its time; two of one time and other ids are two."""
     me = Lone("peer")
-    query = Query(5, 9, "id-peer", "q", b"", 1.0)
+    query = UserQuery(5, 9, "id-peer", "q", b"", 1.0)
     effects = [*me.get(Gossip([], queries=[query, query])), *me.wait(30), *me.get(Gossip([], queries=[query]))]
     effects += me.get(Gossip([], queries=[evolve(query, id=10)]))
 

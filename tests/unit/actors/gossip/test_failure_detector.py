@@ -9,7 +9,7 @@ from math import nan
 import pytest
 
 from actors.gossip.config import LAN
-from actors.gossip.members import Roster
+from actors.gossip.members import MemberTable
 from actors.gossip.messages import Ack, Nack, Ping, PingRequest, Stranger
 from tests.unit.actors.gossip.core_harness import DEAD, ME, SUSPECT, Lone, changes, record, sent
 
@@ -268,7 +268,7 @@ def test_k_random_nodes(members: int, wanted: int, found: int) -> None:
 
     S23.
     """
-    roster = Roster(record("me"), random.Random(members))
+    roster = MemberTable(record("me"), random.Random(members))
     for number in range(members):
         roster.put(record(f"m{number}"), 0.0)
         roster.put(record(f"dead{number}", liveness=DEAD), 0.0)

@@ -15,7 +15,7 @@ from actors.gossip.member import (
     Intent,
     Liveness,
     MemberRecord,
-    Status,
+    MemberStatus,
     add_accusers,
     merge,
     record_error,
@@ -91,18 +91,18 @@ def test_liveness_and_intent_determine_the_status() -> None:
     }
 
     assert shown == {
-        (Liveness.ALIVE, Intent.JOIN): Status.ALIVE,
-        (SUSPECT, Intent.JOIN): Status.SUSPECT,
-        (DEAD, Intent.JOIN): Status.FAILED,
-        (Liveness.ALIVE, LEAVING): Status.LEAVING,
-        (SUSPECT, LEAVING): Status.LEAVING,
-        (DEAD, LEAVING): Status.LEFT,
-        (Liveness.ALIVE, LEFT): Status.LEFT,
-        (SUSPECT, LEFT): Status.LEFT,
-        (DEAD, LEFT): Status.LEFT,
-        (Liveness.ALIVE, Intent.PRUNED): Status.LEFT,
-        (SUSPECT, Intent.PRUNED): Status.LEFT,
-        (DEAD, Intent.PRUNED): Status.LEFT,
+        (Liveness.ALIVE, Intent.JOIN): MemberStatus.ALIVE,
+        (SUSPECT, Intent.JOIN): MemberStatus.SUSPECT,
+        (DEAD, Intent.JOIN): MemberStatus.FAILED,
+        (Liveness.ALIVE, LEAVING): MemberStatus.LEAVING,
+        (SUSPECT, LEAVING): MemberStatus.LEAVING,
+        (DEAD, LEAVING): MemberStatus.LEFT,
+        (Liveness.ALIVE, LEFT): MemberStatus.LEFT,
+        (SUSPECT, LEFT): MemberStatus.LEFT,
+        (DEAD, LEFT): MemberStatus.LEFT,
+        (Liveness.ALIVE, Intent.PRUNED): MemberStatus.LEFT,
+        (SUSPECT, Intent.PRUNED): MemberStatus.LEFT,
+        (DEAD, Intent.PRUNED): MemberStatus.LEFT,
     }
 
 

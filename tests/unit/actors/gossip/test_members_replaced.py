@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from actors.gossip.join import RECENT_MAX
-from actors.gossip.members import Roster
+from actors.gossip.members import MemberTable
 from actors.gossip.messages import Join
 from tests.unit.actors.gossip.core_harness import DEAD, Lone, record, sent
 from transport.limits import LinkLimits
@@ -52,7 +52,7 @@ def test_none_is_given_up() -> None:
 
 def test_the_living_are_found_among_them() -> None:
     """Otherwise a leave is told to nobody, and a probe has no relay."""
-    roster = Roster(record("me"), random.Random(1))
+    roster = MemberTable(record("me"), random.Random(1))
     for member in (record("a"), record("b"), *(record(f"gone{n}", liveness=DEAD) for n in range(300))):
         roster.put(member, 0.0)
     assert all(len(roster.choose(3, lambda one: one.is_live)) == 2 for _ in range(20))

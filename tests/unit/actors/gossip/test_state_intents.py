@@ -15,9 +15,9 @@ from actors.gossip.messages import (
     Joined,
     JoinRefused,
     LeaveDone,
+    LeaveNotice,
+    LeaveNoticeAck,
     MemberChanged,
-    Notice,
-    NoticeAck,
     Ping,
     StoreMember,
 )
@@ -315,13 +315,13 @@ def test_a_leave_is_told_to_all_and_ends_when_all_have_heard() -> None:
     lone = Lone("a", "b")
 
     effects = lone.do(lone.core.leave(lone.now, "leaving"))
-    notices = sent(effects, Notice)
+    notices = sent(effects, LeaveNotice)
     assert sorted(address for address, _ in notices) == ["a:1", "b:1"]
     assert {notice.record.status for _, notice in notices} == {"leaving"}
 
     sequence = notices[0][1].sequence
-    assert [effect for effect in lone.get(NoticeAck(sequence), "a") if isinstance(effect, LeaveDone)] == []
-    assert lone.get(NoticeAck(sequence), "b")[-1:] == [LeaveDone("leaving", ["a", "b"], [])]
+    assert [effect for effect in lone.get(LeaveNoticeAck(sequence), "a") if isinstance(effect, LeaveDone)] == []
+    assert lone.get(LeaveNoticeAck(sequence), "b")[-1:] == [LeaveDone("leaving", ["a", "b"], [])]
 
 
 def test_a_leave_is_told_again_and_gives_up_in_time() -> None:
@@ -331,7 +331,7 @@ def test_a_leave_is_told_again_and_gives_up_in_time() -> None:
 
     effects = lone.wait(LAN.leave_timeout_s)
 
-    assert len(sent(effects, Notice)) > 4
+    assert len(sent(effects, LeaveNotice)) > 4
     assert LeaveDone("left", [], ["a", "b"]) in effects
 
 

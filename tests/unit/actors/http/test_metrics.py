@@ -6,7 +6,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from actors.gateway.operations.metrics import PREFIX
 from actors.http.metrics import UNMATCHED, exposition
-from actors.persistence import LIMITS_S, CommitTimes
+from actors.persistence import LIMITS_S, CommitStats
 from tests.unit.actors.http.fakes import Http
 
 
@@ -40,7 +40,7 @@ async def test_http_counts_by_route_and_not_by_path(http: Http) -> None:
 
 def test_commit_times_are_a_histogram() -> None:
     """Each bucket counts what is within its limit, as Prometheus has it; what is beyond them all is in +Inf."""
-    times = CommitTimes()
+    times = CommitStats()
     for elapsed_s in (0.0, LIMITS_S[0], 0.003, 60.0):
         times.add(elapsed_s)
     values = parsed(exposition({"storage_commit_seconds": [(["raft.db"], times.report())]}).decode())

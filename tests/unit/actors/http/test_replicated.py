@@ -24,7 +24,7 @@ from actors.http import backlog
 from actors.http.app import make_app
 from actors.http.replicated import readable_keys, stored_key
 from quorate.replicated.encoding.layout import KeyCodec, instance_prefix
-from storage.kv.messages.catalog_protocol import Browse, Catalog, Row
+from storage.kv.messages.catalog_protocol import Browse, Catalog, CatalogRow
 from storage.kv.messages.commit_protocol import appended_key
 from storage.kv.messages.layout import ROOT
 from storage.kv.messages.protocol import encode
@@ -252,7 +252,7 @@ def test_ages_stay_close_over_days_of_scrapes() -> None:
         ages.note(now, now)
     ages.note(299_990, 300_000)  # a late answer
     for age in (900, 9_000, 290_000):
-        assert 0.95 * age <= ages.of(Row("", b"", 0, 300_000 - age), 300_000) <= age
+        assert 0.95 * age <= ages.of(CatalogRow("", b"", 0, 300_000 - age), 300_000) <= age
 
 
 def test_an_answer_visits_few_keys_however_many_there_are(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -275,5 +275,5 @@ def test_a_wait_has_an_upper_bound_only_if_the_store_was_seen_without_the_item()
     ages = backlog.Ages()
     for revision, now in ((5, 0), (5, 1000), (6, 1005)):
         ages.note(revision, now)
-    old, new = (Row("item", b"", 0, revision, 0, None) for revision in (5, 6))
+    old, new = (CatalogRow("item", b"", 0, revision, 0, None) for revision in (5, 6))
     assert [ages.at_most(row, 1010) for row in (old, new, None)] == [None, 10, 0]

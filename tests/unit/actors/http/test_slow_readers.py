@@ -7,12 +7,12 @@ from types import SimpleNamespace
 import pytest
 
 from actors.etcd.grpc.connection import GrpcCall
-from actors.http.sending import Output
+from actors.http.sending import ResponseWriter
 from tests.unit.transport.links.harness import until
 
 
 def http(transport):
-    return Output(SimpleNamespace(transport=transport), None, None).taken
+    return ResponseWriter(SimpleNamespace(transport=transport), None, None).taken
 
 
 def grpc(transport):

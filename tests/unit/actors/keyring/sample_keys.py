@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import cache
 
-from transport.keys import ClusterKey, Ring, Stage, generate, parse
+from transport.keys import ClusterKey, Ring, RotationStage, generate, parse
 
 
 @cache
@@ -15,6 +15,8 @@ def made(name: str) -> ClusterKey:
 
 OLD, NEW, OTHER = (made(name) for name in ("old", "new", "other"))
 SETTLED_OLD = Ring(OLD)
-INSTALLED, USING, SETTLED_NEW = (SETTLED_OLD.at(NEW, stage) for stage in (Stage.INSTALLED, Stage.USING, Stage.SETTLED))
+INSTALLED, USING, SETTLED_NEW = (
+    SETTLED_OLD.at(NEW, stage) for stage in (RotationStage.INSTALLED, RotationStage.USING, RotationStage.SETTLED)
+)
 CAME_WITH_NEW = Ring(NEW)
 """A server that was off all the time and is started with the new file."""

@@ -17,10 +17,10 @@ from actors.keyring.messages import KeysList, KeysOffer, KeysReport, KeysRequest
 from actors.runtime.actor import Actor, Context, RemoteError, Sender, handles
 from storage.disk.keyring_file import KeyringWrite, KeyringWritten
 from tests.unit.actors.keyring.sample_keys import INSTALLED, NEW, OLD, OTHER, SETTLED_NEW, SETTLED_OLD, USING
-from tests.unit.actors.runtime.harness import Stage, linked
+from tests.unit.actors.runtime.harness import RotationStage, linked
 from tests.unit.actors.runtime.virtual_time import story
 from transport.keys import ClusterKey, Ring, client_only, decode_ring, encode_ring, to_text
-from transport.keys import Stage as RingStage
+from transport.keys import RotationStage as RingStage
 
 NAMES = ("a", "b", "c")
 
@@ -59,7 +59,7 @@ class Server:
         self.keyring = Keyring(ring, ring)
         self.disk = ring
         self.disk_error = ""
-        self.stage = Stage(address=f"{name}:1", server=name)
+        self.stage = RotationStage(address=f"{name}:1", server=name)
 
     def member(self, name: str) -> GossipMember:
         """A server as gossip has it."""

@@ -11,7 +11,7 @@ from actors.keyring.messages import report_of
 from actors.keyring.rotation import PATIENCE_S, Done, ListKeys, Rotation, Tell
 from tests.unit.actors.keyring.sample_keys import INSTALLED, NEW, OLD, OTHER, SETTLED_NEW, SETTLED_OLD, USING
 from transport.errors import KeyFileError
-from transport.keys import ClusterKey, Ring, Stage, starting_ring
+from transport.keys import ClusterKey, Ring, RotationStage, starting_ring
 
 SEEDS = range(60)
 
@@ -48,7 +48,9 @@ class World:
             "error": "" if speaks else "it does not answer",
         }
 
-    def run(self, goal: Stage = Stage.USING, *, force: bool = False, interrupted_after: int = 10_000) -> Done | None:
+    def run(
+        self, goal: RotationStage = RotationStage.USING, *, force: bool = False, interrupted_after: int = 10_000
+    ) -> Done | None:
         """Drive one rotation to its end, or until it is interrupted."""
         rotation = Rotation(NEW.fingerprint, goal, self.now, force=force)
         for _ in range(interrupted_after):
@@ -104,7 +106,7 @@ class World:
             return  # the new file comes too early or the old one too late: it waits outside
         self.rings[name] = ring
         for other in live:
-            if other.stage is not Stage.SETTLED or other.retired:
+            if other.stage is not RotationStage.SETTLED or other.retired:
                 self.rings[name] = self.rings[name].joined(other)
         self.off.discard(name)
 
@@ -130,13 +132,17 @@ def test_all_accept_before_one_uses() -> None:
     assert world.told == [(name, stage) for stage in ("installed", "using") for name in "abc"]
     assert set(world.rings.values()) == {USING}
 
-    assert world.run(Stage.SETTLED) == Done("")
+    assert world.run(RotationStage.SETTLED) == Done("")
     assert set(world.rings.values()) == {SETTLED_NEW}
 
 
 def test_a_rotation_that_is_over_tells_nobody() -> None:
     """The same command again changes nothing."""
-    for ring, goal in ((USING, Stage.USING), (SETTLED_NEW, Stage.USING), (SETTLED_NEW, Stage.SETTLED)):
+    for ring, goal in (
+        (USING, RotationStage.USING),
+        (SETTLED_NEW, RotationStage.USING),
+        (SETTLED_NEW, RotationStage.SETTLED),
+    ):
         world = three(ring)
         assert world.run(goal) == Done("")
         assert world.told == []
@@ -163,7 +169,7 @@ def test_a_member_that_was_off_all_the_time(file: ClusterKey) -> None:
     world.back("b", file)
     world.check()
     assert world.rings["b"] == USING
-    assert world.run(Stage.SETTLED) == Done("")
+    assert world.run(RotationStage.SETTLED) == Done("")
 
 
 def test_the_old_key_is_not_forgotten_while_a_member_may_need_it() -> None:
@@ -171,12 +177,12 @@ def test_the_old_key_is_not_forgotten_while_a_member_may_need_it() -> None:
     world = three(USING)
     world.rings["c"] = SETTLED_OLD
     world.off.add("c")
-    done = world.run(Stage.SETTLED)
+    done = world.run(RotationStage.SETTLED)
     assert done is not None
     assert "c may only have the old key" in done.error
     assert world.rings["a"] == USING
 
-    assert world.run(Stage.SETTLED, force=True) == Done("", ("c",))
+    assert world.run(RotationStage.SETTLED, force=True) == Done("", ("c",))
     world.back("c", NEW)
     world.check()
     assert set(world.rings.values()) == {SETTLED_NEW}
@@ -190,7 +196,7 @@ def test_a_silent_member_stops_the_rotation_after_its_patience() -> None:
     assert done is not None
     assert "no answer from b (it does not answer)" in done.error
     assert PATIENCE_S <= world.now < PATIENCE_S + 2
-    assert {ring.stage for ring in world.rings.values()} <= {Stage.SETTLED, Stage.INSTALLED}
+    assert {ring.stage for ring in world.rings.values()} <= {RotationStage.SETTLED, RotationStage.INSTALLED}
 
     world.silent.clear()
     assert world.run() == Done("")
@@ -211,7 +217,7 @@ def test_a_refusal_ends_the_rotation_at_once() -> None:
 def test_a_rotation_to_a_third_key_is_not_begun_beside_another() -> None:
     """The entry knows of the one under way."""
     with pytest.raises(KeyFileError, match="finish one rotation before"):
-        INSTALLED.at(OTHER, Stage.INSTALLED)
+        INSTALLED.at(OTHER, RotationStage.INSTALLED)
 
 
 @pytest.mark.slow_after(10)
@@ -220,12 +226,12 @@ def test_any_weather(seed: int) -> None:
     """Lost answers, deaths, returns with either file and interruptions: always a key in common, and an end."""
     world = World(dict.fromkeys("abcde", SETTLED_OLD), seed)
     world.loss, world.may_die = 0.2, True
-    for goal in (Stage.USING, Stage.SETTLED):
+    for goal in (RotationStage.USING, RotationStage.SETTLED):
         for _ in range(world.rng.randrange(4)):
             world.run(goal, interrupted_after=world.rng.randrange(40))
         world.loss, world.may_die = 0.0, False
         for name in sorted(world.off):
-            world.back(name, world.rng.choice((OLD, NEW)) if goal is Stage.USING else NEW)
+            world.back(name, world.rng.choice((OLD, NEW)) if goal is RotationStage.USING else NEW)
         assert world.run(goal) == Done(""), f"seed {seed}"
         world.loss, world.may_die = 0.2, True
     assert set(world.rings.values()) == {SETTLED_NEW}, f"seed {seed}"

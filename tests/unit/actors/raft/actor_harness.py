@@ -17,7 +17,7 @@ from actors.gateway.data.local_reads import SocketReads
 from actors.identity import Identity
 from actors.persistence import PersistenceActor
 from actors.raft.actor import RaftActor
-from actors.raft.core.messages import Heartbeat, LeaderChanged, Propose, RaftStatusRequest, Results, SnapshotChunk
+from actors.raft.core.messages import Heartbeat, LeaderChanged, Propose, RaftResults, RaftStatusRequest, SnapshotChunk
 from actors.raft.status import RaftStatus
 from actors.runtime.actor import Actor, Context, Sender, handles
 from actors.runtime.supervisor import Strategy
@@ -27,7 +27,7 @@ from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 from tests.unit.actors.runtime.harness import Stage
 from tests.unit.storage.disk.fakes import HeldThread, RefusingDisk
-from transport.wire import PROTOCOL_VERSION, Header, Origin, encode_body, kind_of
+from transport.wire import PROTOCOL_VERSION, FrameOrigin, Header, encode_body, kind_of
 
 ELECTION_S = 2.0
 
@@ -35,12 +35,12 @@ ELECTION_S = 2.0
 class Hearer(Actor):
     """Stands for gateway and reconciler."""
 
-    def __init__(self, context: Context, heard: list[Results]) -> None:
+    def __init__(self, context: Context, heard: list[RaftResults]) -> None:
         super().__init__(context)
         self._heard = heard
 
-    @handles(Results)
-    def hear(self, msg: Results, sender: Sender) -> None:
+    @handles(RaftResults)
+    def hear(self, msg: RaftResults, sender: Sender) -> None:
         """Remember it."""
         self._heard.append(msg)
 
@@ -55,7 +55,7 @@ class House:
     def __init__(self, stage: Stage, data_dir: DataDir) -> None:
         self.stage = stage
         self.data_dir = data_dir
-        self.heard: list[Results] = []
+        self.heard: list[RaftResults] = []
         self._machines: list[KeyValueStore] = []
 
     def machine(self) -> KeyValueStore:
@@ -96,7 +96,7 @@ class House:
     def hear(self, leader: str, said: Heartbeat | SnapshotChunk) -> None:
         """Another server leads, and sends this."""
         header = Header(PROTOCOL_VERSION, "raft", kind_of(said), "raft", 1, 0, None)
-        origin = Origin(leader, "127.0.0.1:2", "c1", 1, 1)
+        origin = FrameOrigin(leader, "127.0.0.1:2", "c1", 1, 1)
         self.stage.system.deliver(header, origin, encode_body(said), None)
 
     async def pass_time(self, seconds: float) -> None:

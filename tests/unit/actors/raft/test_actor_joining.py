@@ -33,7 +33,7 @@ from storage.levels import LEVEL
 from tests.unit.actors.gossip.actor_harness import House, Server
 from tests.unit.actors.raft.actor_harness import house
 from tests.unit.actors.runtime.virtual_time import story
-from transport.wire import PROTOCOL_VERSION, Header, Origin, encode_body, kind_of
+from transport.wire import PROTOCOL_VERSION, FrameOrigin, Header, encode_body, kind_of
 
 ENTRY = (NO_OP, 2, 1)
 APPEND = Append(1, 1, 1, 0, 0, [ENTRY])
@@ -51,7 +51,7 @@ async def start_raft(server: Server, path: Path, **options) -> None:
 def hear(server: Server, message: object) -> None:
     """The leader's first message arrives."""
     header = Header(PROTOCOL_VERSION, "raft", kind_of(message), "raft", 1, 0, None)
-    assert server.stage.system.deliver(header, Origin("n0", "n0:7946", "c0", 1, 1), encode_body(message), None)
+    assert server.stage.system.deliver(header, FrameOrigin("n0", "n0:7946", "c0", 1, 1), encode_body(message), None)
 
 
 def on_disk(path: Path) -> RaftLoaded:

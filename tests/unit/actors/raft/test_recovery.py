@@ -15,7 +15,7 @@ from actors.raft.recovery import (
     Peer,
     Recovery,
     RecoveryError,
-    Standing,
+    RecoveryStatus,
     plan_recovery,
     why_not_recover,
 )
@@ -151,9 +151,9 @@ def test_a_log_without_a_configuration_cannot_be_recovered() -> None:
         plan_recovery(RaftLoaded(HardState(0, None), "", 1, 0, [], 1, None), "id0", {})
 
 
-def standing(name: str, **fields: Any) -> Standing:
+def standing(name: str, **fields: Any) -> RecoveryStatus:
     """The status of a leaderless server whose log ends at entry 9 of term 2."""
-    return replace(Standing(name, name, f"{name}:1", "old", "", False, 3, 8, 9, last_term=2), **fields)
+    return replace(RecoveryStatus(name, name, f"{name}:1", "old", "", False, 3, 8, 9, last_term=2), **fields)
 
 
 @pytest.mark.parametrize(
@@ -177,7 +177,7 @@ def standing(name: str, **fields: Any) -> Standing:
         ([standing("new", cluster_id="other", quorum=True), standing("b", quorum=True)], "repair the network"),
     ],
 )
-def test_a_running_survivor_weighs_what_the_others_answer(others: list[Standing], words: str) -> None:
+def test_a_running_survivor_weighs_what_the_others_answer(others: list[RecoveryStatus], words: str) -> None:
     """It is one of five voters.  The term of the last entry counts before its index."""
     peers = [Peer(name, name, f"{name}:1", "voter", voter=True, status="failed") for name in "abcde"]
     why = why_not_recover(Evidence(standing("a"), peers, {one.address: one for one in others}, set()))

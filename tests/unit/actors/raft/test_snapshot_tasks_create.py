@@ -13,7 +13,7 @@ from actors.raft.apply.applier import Applier
 from actors.raft.snapshot_tasks import DAY_S, LOOK_PERIOD_S, PAUSE_AFTER_FAILURE_S, SnapshotMaker, _next_chunk
 from actors.runtime.actor import Context
 from storage.backup.restorable_store import LARGE_BYTES, RestorableStore
-from storage.backup.staging import Begin, Commit, StorePlan, UploadPart
+from storage.backup.staging import BeginUpload, CommitUpload, StorePlan, UploadPart
 from storage.backup.store_draft import Records
 from storage.disk.raft_messages import SnapshotSave
 from storage.envelope import RESTORE
@@ -81,7 +81,7 @@ def upload(applier: Applier, size: int) -> RestorableStore:
     """A store that has all of a restore but its commit."""
     applier.replace(machine := RestorableStore(KeyValueStore()), 2, 6)
     part = encode_payload(Records([b"a"], [bytes(size)]))
-    for step in Begin(1, "KeyValueStore", 1, 0, StorePlan("replace", 0, 1, 1)), UploadPart(1, 0, part):
+    for step in BeginUpload(1, "KeyValueStore", 1, 0, StorePlan("replace", 0, 1, 1)), UploadPart(1, 0, part):
         machine.apply(RESTORE + encode_payload(step))
     applier.bytes_since_snapshot = size
     return machine
@@ -133,7 +133,7 @@ def test_a_large_restore_is_saved_and_its_draft_freed_however_short_the_log_is()
     maker.tick()
     assert context.spawned == 0
 
-    assert machine.apply(RESTORE + encode_payload(Commit(1, replace=True))) == RESTORE + b"0"
+    assert machine.apply(RESTORE + encode_payload(CommitUpload(1, replace=True))) == RESTORE + b"0"
     maker.tick()
 
     assert (context.spawned, machine.leftovers) == (2, [])

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from actors.raft.apply.applier import Applier
-from actors.raft.apply.changes import CutRequest, Tap
+from actors.raft.apply.changes import ChangeBatchRequest, ChangeCapture
 from actors.raft.snapshot_tasks import SnapshotRestorer
 from actors.runtime.actor import Context
 from storage.backup.restorable_store import RestorableStore
@@ -133,7 +133,9 @@ async def test_the_old_store_is_freed_in_steps_before_the_new_one_is_read(monkey
     house, applier = House({7: [b"new"]}), Applier(RestorableStore(KeyValueStore()))
     for number in range(2_000):
         applier.store.apply(put(f"k{number}", b"v"))
-    Tap(float, list).cut(applier.store.keyspace, CutRequest(None, frame_bytes=1 << 20, bytes_max=1 << 20))
+    ChangeCapture(float, list).cut(
+        applier.store.keyspace, ChangeBatchRequest(None, frame_bytes=1 << 20, bytes_max=1 << 20)
+    )
     view = applier.store.keyspace.records.freeze()
     parts = weakref.ref(applier.store.keyspace.records), weakref.ref(applier.store.keyspace.history)
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from actors.gossip.member import GossipMember
 from actors.raft.core.configuration import ChangeRefusedError, Configuration, Server
 from actors.raft.core.messages import Configure, RaftView, ServerView
-from actors.reconciler.plan import Decision, Planner, Policy
+from actors.reconciler.plan import Decision, MembershipPolicy, Planner
 
 NOW = 100.0
 LEADER = "a"
@@ -23,9 +23,9 @@ LATER_S = 30.0
 """Longer than anybody has to be stable, and than a failed voter is waited for."""
 
 
-def policy(**settings: float) -> Policy:
+def policy(**settings: float) -> MembershipPolicy:
     """Five voters at most, ten seconds of patience, and no clean-up unless it is asked for."""
-    return Policy(**{"voters_max": 5, "stable_s": 10.0, "lost_s": 10.0, "dead_s": inf, **settings})  # type: ignore[arg-type]
+    return MembershipPolicy(**{"voters_max": 5, "stable_s": 10.0, "lost_s": 10.0, "dead_s": inf, **settings})  # type: ignore[arg-type]
 
 
 def member(
@@ -56,7 +56,7 @@ class Stage:
 
     voters: str
     standbys: str = ""
-    policy: Policy = field(factory=policy)
+    policy: MembershipPolicy = field(factory=policy)
     members: dict[str, GossipMember] = field(init=False)
     silent: set[str] = field(factory=set)
     """Servers that do not answer the leader."""
@@ -171,7 +171,7 @@ class Stage:
         return "".join(s.id for s in self.configuration.servers if not s.voter)
 
 
-def change_of(members: list[GossipMember], raft: RaftView, *, using: Policy | None = None) -> str:
+def change_of(members: list[GossipMember], raft: RaftView, *, using: MembershipPolicy | None = None) -> str:
     """The one change of a first pass as text, "" for none."""
     change = Planner(using or policy()).plan(NOW, members, raft).change
     return f"{change.kind} {change.id}" if change else ""

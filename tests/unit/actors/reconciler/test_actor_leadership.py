@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from attrs import define, field
 
-from actors.events.messages import Decided
+from actors.events.messages import ConfigurationDecision
 from actors.gossip.messages import MemberChanged, MembersRequest, MembersView
 from actors.raft.core.configuration import SERVERS_MAX, ChangeRefusedError
 from actors.raft.core.messages import Configure, LeaderChanged, RaftView, ViewRequest, WhoLeads
@@ -60,8 +60,8 @@ class Neighbour(Actor):
         view = self.world.cluster.view()
         return view if self.world.leads else RaftView(LEADER, False, False, 7, 0, view.servers)
 
-    @handles(Decided)
-    def _on_decided(self, msg: Decided, sender: Sender) -> None:
+    @handles(ConfigurationDecision)
+    def _on_decided(self, msg: ConfigurationDecision, sender: Sender) -> None:
         self.world.told.append(f"{msg.what} {msg.name}: {msg.reason}")
 
     @handles(Configure)

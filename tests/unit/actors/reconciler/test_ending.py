@@ -4,20 +4,20 @@ import pytest
 from msgspec.structs import replace
 
 from actors.raft.core.configuration import Seal
-from actors.reconciler.stop_plan import DOUBT_S, LINGER_S, Ending, Roll
+from actors.reconciler.stop_plan import DOUBT_S, LINGER_S, FinalBackupPlan, RollCall
 from tests.unit.actors.reconciler.harness import NOW, member, server, view
 
 
-def roll(stays: str, stops: str, *, seal: Seal = "", index: int = 7, has_leader: bool = True) -> Roll:
+def roll(stays: str, stops: str, *, seal: Seal = "", index: int = 7, has_leader: bool = True) -> RollCall:
     """The answers of voters a, b and c, beside a standby d.  Those that are not named are silent."""
     raft = view(server("a"), server("b"), server("c"), server("d", voter=False), index=index)
-    return Roll(replace(raft, seal=seal, is_leader=has_leader), {one: one in stops for one in stays + stops})
+    return RollCall(replace(raft, seal=seal, is_leader=has_leader), {one: one in stops for one in stays + stops})
 
 
-def verdict(who: str, answers: Roll, *, after_s: float = 0.0, noticed: str = "", failed: str = "") -> str:
+def verdict(who: str, answers: RollCall, *, after_s: float = 0.0, noticed: str = "", failed: str = "") -> str:
     """The first verdict of a server."""
     members = [member(one, "failed" if one in failed else "alive") for one in "abcd"]
-    return Ending(who, NOW - after_s).next(NOW, members, noticed, answers)
+    return FinalBackupPlan(who, NOW - after_s).next(NOW, members, noticed, answers)
 
 
 def test_a_voter_goes_only_if_a_majority_stays() -> None:
@@ -50,7 +50,7 @@ def test_a_server_that_is_left_alone_says_how_the_cluster_has_ended(seal: Seal, 
 def test_a_seal_from_before_the_stop_needs_the_word_of_a_leader() -> None:
     """That leader may be lifting it.  One that was saved during this stop needs no word."""
     members = [*map(member, "abcd")]
-    ending = Ending("c", NOW)
+    ending = FinalBackupPlan("c", NOW)
     assert ending.next(NOW, members, "", roll("a", "bc", seal="saved")) == "ask"
     assert ending.next(NOW, members, "", roll("a", "bc", index=8)) == "ask"
     assert ending.next(NOW, members, "", roll("a", "bc", seal="saved", has_leader=False)) == "wait"
@@ -60,7 +60,7 @@ def test_a_seal_from_before_the_stop_needs_the_word_of_a_leader() -> None:
 def test_the_last_quorum_stays_a_moment_for_a_server_that_is_leaving() -> None:
     """Its removal needs them."""
     members = [member("a"), member("b", "leaving"), member("c")]
-    ending = Ending("c", NOW)
+    ending = FinalBackupPlan("c", NOW)
     ending.hear_saved(NOW)
     assert ending.next(NOW, members, "", roll("", "abc", seal="saved")) == "wait"
     assert ending.next(NOW + LINGER_S, members, "", roll("", "abc", seal="saved")) == "saved"

@@ -13,7 +13,7 @@ from actors.runtime.supervisor import ChildSpec, RestartLimits, Strategy, Superv
 from actors.runtime.system import RemoteSender, System, SystemLimits
 from tests.unit.actors.runtime.virtual_time import VirtualLoop
 from transport.errors import QuorateError
-from transport.wire import PROTOCOL_VERSION, Header, Letter, Origin, message
+from transport.wire import PROTOCOL_VERSION, FrameOrigin, Header, OutgoingMessage, message
 
 
 class MishapError(QuorateError):
@@ -201,21 +201,21 @@ class Wires(RemoteSender):
 
     def __init__(self, address: str, stages: dict[str, Stage]) -> None:
 
-        self.replies: list[tuple[bytes, Letter]] = []
+        self.replies: list[tuple[bytes, OutgoingMessage]] = []
         self._address = address
         self._stages = stages
 
-    def send(self, address: str, letter: Letter, *, urgent: bool) -> bool:
+    def send(self, address: str, letter: OutgoingMessage, *, urgent: bool) -> bool:
         """Deliver to the stage at that address."""
         stage = self._stages.get(address)
         if stage is None:
             return False
         header = Header(PROTOCOL_VERSION, letter.to, letter.kind, letter.actor, 1, letter.ask, None)
-        origin = Origin(f"id of {self._address}", self._address)
+        origin = FrameOrigin(f"id of {self._address}", self._address)
         stage.system.deliver(header, origin, letter.body, None)
         return True
 
-    def reply(self, routing_id: bytes, letter: Letter) -> bool:
+    def reply(self, routing_id: bytes, letter: OutgoingMessage) -> bool:
         """Remember what a client would get."""
         self.replies.append((routing_id, letter))
         return True

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from actors.runtime.supervisor import Escalate, Restart, RestartLimits, RestartPolicy, Strategy
+from actors.runtime.supervisor import Escalate, RestartChildren, RestartLimits, RestartPolicy, Strategy
 
 CHILDREN = ("persistence", "links", "gossip", "raft")
 
@@ -49,7 +49,7 @@ def test_who_goes_down_with_whom(strategy: Strategy, crashed: str, restarted: tu
     """OTP's two strategies."""
     decision = policy(strategy).crashed(crashed, 0.0, "x")
 
-    assert isinstance(decision, Restart)
+    assert isinstance(decision, RestartChildren)
     assert decision.children == restarted
     assert policy(strategy).killed(crashed).children == restarted
 
@@ -72,7 +72,7 @@ def test_intensity(times: list[float], escalates: bool) -> None:
 
     decisions = [restarts.crashed("raft", time, "x") for time in times]
 
-    assert [type(decision) for decision in decisions[:-1]] == [Restart] * (len(times) - 1)
+    assert [type(decision) for decision in decisions[:-1]] == [RestartChildren] * (len(times) - 1)
     assert isinstance(decisions[-1], Escalate) is escalates
 
 
@@ -93,13 +93,13 @@ def test_delays_grow_to_a_cap_and_start_anew_after_a_calm() -> None:
     delays = []
     for crash in range(6):
         decision = restarts.crashed("raft", float(crash), "x")
-        assert isinstance(decision, Restart)
+        assert isinstance(decision, RestartChildren)
         delays.append(decision.delay_s)
 
     assert delays == pytest.approx([0.04, 0.16, 0.64, 2.56, 5.0, 5.0])
 
     after_calm = restarts.crashed("raft", 5 + 60.1, "x")
-    assert isinstance(after_calm, Restart)
+    assert isinstance(after_calm, RestartChildren)
     assert after_calm.delay_s == pytest.approx(0.04)
 
 
@@ -107,7 +107,7 @@ def test_jitter_takes_at_most_half() -> None:
     """Servers that crash together do not come back together."""
     decision = RestartPolicy(Strategy.ONE_FOR_ONE, CHILDREN, RestartLimits(), Lowest()).crashed("raft", 0.0, "x")
 
-    assert isinstance(decision, Restart)
+    assert isinstance(decision, RestartChildren)
     assert decision.delay_s == pytest.approx(0.02)
 
 
@@ -119,7 +119,7 @@ def test_one_childs_crashes_do_not_delay_another() -> None:
 
     decision = restarts.crashed("gossip", 0.0, "x")
 
-    assert isinstance(decision, Restart)
+    assert isinstance(decision, RestartChildren)
     assert decision.delay_s == pytest.approx(0.04)
 
 
@@ -131,7 +131,7 @@ def test_kills_do_not_count() -> None:
 
     decisions = [restarts.crashed("raft", 0.0, "x") for _ in range(4)]
 
-    assert [type(decision) for decision in decisions] == [Restart, Restart, Restart, Escalate]
+    assert [type(decision) for decision in decisions] == [RestartChildren, RestartChildren, RestartChildren, Escalate]
 
 
 crash_gaps = st.lists(st.floats(0, 40, allow_nan=False), max_size=40)
@@ -164,8 +164,8 @@ def test_delays_are_bounded_and_grow_in_a_row(gaps: list[float], rng_seed: int) 
     for gap in gaps:
         now += gap
         drawn, bound = jittered.crashed("raft", now, "x"), longest.crashed("raft", now, "x")
-        assert isinstance(drawn, Restart)
-        assert isinstance(bound, Restart)
+        assert isinstance(drawn, RestartChildren)
+        assert isinstance(bound, RestartChildren)
         assert bound.delay_s / 2 <= drawn.delay_s <= bound.delay_s <= limits.delay_max_s
         bounds.append(bound.delay_s)
     assert all(earlier <= later for earlier, later in pairwise(bounds))

@@ -22,10 +22,10 @@ from tests.unit.actors.runtime.harness import (
     linked,
 )
 from tests.unit.actors.runtime.virtual_time import story
-from transport.wire import CLIENT, PROTOCOL_VERSION, Header, Origin, decode_body, encode_body
+from transport.wire import CLIENT, PROTOCOL_VERSION, FrameOrigin, Header, decode_body, encode_body
 
 HERE, THERE = "127.0.0.1:1", "127.0.0.1:2"
-OTHER = Origin("s2", THERE)
+OTHER = FrameOrigin("s2", THERE)
 
 
 class Meeting(Player):
@@ -226,7 +226,7 @@ async def test_frames_that_claim_what_they_are_not() -> None:
         answer, tick = encode_body(Answer("forged")), encode_body(TimerDue(1))
 
         here.system.deliver(frame("play.answer", ask=-number), CLIENT, answer, b"client")
-        here.system.deliver(frame("play.note"), Origin("s2"), encode_body(Note("no way back")), None)
+        here.system.deliver(frame("play.note"), FrameOrigin("s2"), encode_body(Note("no way back")), None)
         here.system.deliver(frame(TIMER_DUE), OTHER, tick, None)
         here.system.deliver(frame("play.answer", ask=-number - 1), OTHER, answer, None)
 

@@ -6,7 +6,7 @@ import random
 import pytest
 
 from storage.backup.chain import moment_text
-from storage.kv.state.keyspace import Sweep
+from storage.kv.state.keyspace import PendingDelete
 from storage.kv.state.records import first_head, next_record, with_deadline
 from tests.support.command import typed
 from tests.support.shipped import START, Shipped
@@ -78,7 +78,7 @@ def test_a_large_delete_counts_whole_at_its_start(log):
     rows = {f"{SHOP}users/{n}": "1" for n in range(3)}
     first, second, third = map(str.encode, rows)
     write(log, **rows)
-    log.frame({first: None}, sweeps=[Sweep(second, b"s", log.revision)])
+    log.frame({first: None}, sweeps=[PendingDelete(second, b"s", log.revision)])
     assert deleted(log) == rows
     log.frame({second: None, third: first_head(log.revision + 1) + b"2"})
     assert (deleted(log), deleted(log, START + 2)) == (rows, {})

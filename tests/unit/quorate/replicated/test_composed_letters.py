@@ -8,7 +8,7 @@ import pytest
 
 from quorate import Duplicate
 from quorate.replicated.transactions.store_source import finish_builds
-from storage.kv.messages.index_entries import Definition, IndexPart
+from storage.kv.messages.index_entries import IndexDefinition, IndexPart
 from storage.kv.messages.protocol import Put, encode
 from tests.unit.quorate.replicated.sites import Local, OldSite, User, fill, found, put, ranged, site_of
 
@@ -59,7 +59,7 @@ async def test_rows_that_collide_after_the_rise_stay_usable() -> None:
 
 
 async def test_a_reader_of_a_small_table_does_not_stay_with_the_index_of_level_6() -> None:
-    client, earlier = Local(), Definition([IndexPart("email", "folded")])
+    client, earlier = Local(), IndexDefinition([IndexPart("email", "folded")])
     await OldSite.on(client).change.aio(put, 1, User(DECOMPOSED))
     client.store.apply(encode(Put(earlier.key("replicated/site/default/users/"), earlier.value)))
     client.may_write = False

@@ -10,7 +10,7 @@ import pydantic
 import pytest
 
 from quorate import Duplicate, Table, TooLarge, change_rows
-from storage.kv.messages.index_entries import Definition, IndexPart
+from storage.kv.messages.index_entries import IndexDefinition, IndexPart
 from storage.kv.messages.protocol import Put, encode
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
@@ -173,7 +173,7 @@ async def test_batches_builds_and_expiry_go_by_items() -> None:
     store, site = client.store, site_of(Post, index=["tags"]).on(client)
     store.advance_wall(1_000)
     await site.change.aio(fill, wide(8))
-    definition = Definition([IndexPart("tags", "each:plain", b"[]")])
+    definition = IndexDefinition([IndexPart("tags", "each:plain", b"[]")])
     store.apply(encode(Put(definition.key("replicated/site/default/users/"), definition.value)))
     store.advance(store.time_ms + 1_000)
     assert store.keyspace.indexes.building

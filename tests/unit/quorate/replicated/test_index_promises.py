@@ -18,7 +18,7 @@ from quorate import Duplicate, Queue, Refused, StoreFull, TooLarge
 from quorate.testing import MemoryClient
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, ROWS_WRITTEN_MAX
-from storage.kv.messages.index_entries import Definition, IndexPart
+from storage.kv.messages.index_entries import IndexDefinition, IndexPart
 from tests.unit.quorate.replicated.sites import Local, Plan, Site, fill, found, people, put, site_of
 
 NOON = datetime(2030, 1, 2, 12, tzinfo=UTC)
@@ -313,8 +313,8 @@ def test_an_old_row_whose_value_no_index_can_hold_is_still_read():
 @pytest.mark.parametrize("left_behind", [0, 30])
 async def test_a_default_that_changes_at_each_start_never_crowds_out_an_index(left_behind, caplog):
     store, table, name = Local().store, "replicated/site/default/users/", f"started_{left_behind}"
-    other = Definition([IndexPart("id")])
-    for one in (other, *(Definition([IndexPart(name, "plain", b"%d" % start)]) for start in range(left_behind))):
+    other = IndexDefinition([IndexPart("id")])
+    for one in (other, *(IndexDefinition([IndexPart(name, "plain", b"%d" % start)]) for start in range(left_behind))):
         store.apply(kv.encode(kv.Put(one.key(table), one.value)))
 
     for start in range(29, 49):
@@ -322,7 +322,7 @@ async def test_a_default_that_changes_at_each_start_never_crowds_out_an_index(le
         site, twin = (site_of(row, unique=[name]).on(Local(store)) for _ in range(2))
         await asyncio.gather(*(one.change.aio(put, start, row()) for one in (site, twin)))
         assert await site.ask.aio(found, name, start) == [start]
-        for one in (other, Definition([IndexPart(name, "plain", b"%d" % start)])):
+        for one in (other, IndexDefinition([IndexPart(name, "plain", b"%d" % start)])):
             assert store.keyspace.indexes.get(one.key(table).encode())
     assert f"the default of {name} keeps changing" in caplog.text
 

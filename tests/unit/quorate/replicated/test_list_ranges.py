@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from quorate.testing import count_requests
-from storage.kv.messages.index_entries import Definition
+from storage.kv.messages.index_entries import IndexDefinition
 from tests.unit.quorate.replicated.sites import Local, fill, put, ranged, site_of
 
 
@@ -129,8 +129,8 @@ def test_a_count_of_one_item_still_fetches_no_rows() -> None:
 
 
 def test_a_long_list_is_decoded_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    shop, decoded, entries = shop_with([f"{item}" for item in range(500)]), list[bytes](), Definition.entries
+    shop, decoded, entries = shop_with([f"{item}" for item in range(500)]), list[bytes](), IndexDefinition.entries
     shop.ask(ranged, "tags", {})
-    monkeypatch.setattr(Definition, "entries", lambda self, row: decoded.append(row) or entries(self, row))
+    monkeypatch.setattr(IndexDefinition, "entries", lambda self, row: decoded.append(row) or entries(self, row))
     assert shop.ask(ranged, "tags", {}) == [0]
     assert len(decoded) == 2  # Each call in memory runs twice.

@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from storage.backup.encrypted_target import EncryptedTarget, Keys
+from storage.backup.encrypted_target import BackupKeyring, EncryptedTarget
 from storage.backup.encryption import MESSAGE_BYTES, BackupKey, load_backup_key
 from storage.backup.file_format import FORGED, BackupKeyError
 from storage.backup.folder_target import FolderTarget
@@ -19,7 +19,7 @@ FIRST, SECOND, THIRD = (BackupKey(digit * 16, digit.encode() * 32) for digit in 
 
 
 async def begun(inner, key, old=None):
-    target = EncryptedTarget(inner, Keys(key, old))
+    target = EncryptedTarget(inner, BackupKeyring(key, old))
     await target.begin(key)
     return target
 
@@ -61,7 +61,7 @@ async def test_no_changed_shortened_or_moved_segment_is_trusted():
 
 async def test_a_record_whose_answer_was_lost_is_not_written_again():
     inner = MemoryTarget()
-    target, put = EncryptedTarget(inner, Keys(FIRST)), inner.put
+    target, put = EncryptedTarget(inner, BackupKeyring(FIRST)), inner.put
 
     async def lose_the_answer(*arguments, **options):
         await put(*arguments, **options)
@@ -77,9 +77,9 @@ async def test_a_key_reads_the_files_of_all_earlier_keys_and_of_no_later_one():
     inner = MemoryTarget()
     for key, old in ((FIRST, None), (SECOND, FIRST), (THIRD, SECOND)):
         await (await begun(inner, key, old)).upload(key.fingerprint, BytesIO(b"a row"))
-    assert await content(EncryptedTarget(inner, Keys(THIRD)), FIRST.fingerprint) == b"a row"
+    assert await content(EncryptedTarget(inner, BackupKeyring(THIRD)), FIRST.fingerprint) == b"a row"
 
-    replaced = EncryptedTarget(inner, Keys(SECOND))
+    replaced = EncryptedTarget(inner, BackupKeyring(SECOND))
     for refused in (content(replaced, THIRD.fingerprint), replaced.delete("x"), replaced.put("x", b"", replaces=None)):
         with pytest.raises(BackupKeyError, match=THIRD.fingerprint):
             await refused
@@ -104,10 +104,10 @@ def test_a_key_is_the_same_however_it_was_saved(tmp_path, monkeypatch):
 async def test_a_key_is_not_used_before_its_record_exists():
     inner = MemoryTarget()
     await (await begun(inner, FIRST)).upload("file", BytesIO(b"rows"))
-    target = EncryptedTarget(inner, Keys(SECOND, FIRST))
+    target = EncryptedTarget(inner, BackupKeyring(SECOND, FIRST))
     with mock.patch.object(inner, "put", side_effect=LostRaceError("conflict")), pytest.raises(TargetError):
         await target.begin(SECOND)
     assert target.keys.in_use == FIRST.fingerprint
 
     await target.begin(SECOND)
-    assert await content(EncryptedTarget(inner, Keys(SECOND, None)), "file") == b"rows"
+    assert await content(EncryptedTarget(inner, BackupKeyring(SECOND, None)), "file") == b"rows"

@@ -15,7 +15,7 @@ from storage.backup.replay import BrokenLogError, DamagedBaseError
 from storage.backup.segments import LogError, Segment, merge, part_name, segments_in
 from storage.backup.target import Target, TargetError
 from storage.kv.state.deadlines import LOG_TIME_BASE
-from storage.kv.state.keyspace import Sweep
+from storage.kv.state.keyspace import PendingDelete
 from storage.kv.state.records import next_record, with_deadline
 from tests.support.shipped import START, Shipped
 
@@ -97,7 +97,7 @@ def test_a_clock_in_the_future_hides_no_moment_after_the_next_base(log):
 
 def test_a_large_delete_is_whole_also_for_a_successor(log):
     log.write(b1="x", b2="x", b3="x")
-    log.frame({b"b1": None}, sweeps=[sweep := Sweep(b"b2", b"c", log.revision)])
+    log.frame({b"b1": None}, sweeps=[sweep := PendingDelete(b"b2", b"c", log.revision)])
     log.frame({b"b3": next_record(None, log.revision + 1, b"new")}, sweeps=[sweep])
     assert log.restored() == {"a": "5", "b3": "new"}
     log.take_over("heir")

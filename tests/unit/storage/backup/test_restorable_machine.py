@@ -3,7 +3,7 @@
 import pytest
 
 from actors.raft.apply.own_machine import OwnMachines
-from storage.backup.staging import IDLE_MS, Abort, Begin, Commit, UploadPart
+from storage.backup.staging import IDLE_MS, AbortUpload, BeginUpload, CommitUpload, UploadPart
 from storage.envelope import MALFORMED, RAW, RESTORE
 from tests.support.guests import Guests
 from transport.protocol import encode_payload
@@ -20,7 +20,7 @@ def made(factory=Guests, level=3):
 def steps(*names, upload=1, replace=True):
     """A whole restore, with one part for each name."""
     parts = [UploadPart(upload, number, encode_payload([name])) for number, name in enumerate(names)]
-    return [Begin(upload, "Guests", len(parts), 0), *parts, Commit(upload, replace)]
+    return [BeginUpload(upload, "Guests", len(parts), 0), *parts, CommitUpload(upload, replace)]
 
 
 def send(machine, *some):
@@ -47,11 +47,11 @@ def test_each_step_may_be_repeated_after_a_snapshot():
     ("some", "words"),
     [
         (steps(b"ann", b"unwelcome"), b"Guests.restore rejects the backup with ValueError"),
-        ([Begin(1, "Shop", 0, 0)], b"another app"),
-        ([*steps(b"a", b"b")[:2], Commit(1, True)], b"only 1 of 2"),
+        ([BeginUpload(1, "Shop", 0, 0)], b"another app"),
+        ([*steps(b"a", b"b")[:2], CommitUpload(1, True)], b"only 1 of 2"),
         (steps(b"a", b"b")[::2], b"out of order"),
-        ([*steps(b"a")[:2], Abort(1), Commit(1, True)], b"given up"),
-        ([*steps(b"a")[:2], Begin(2, "Guests", 1, 0), Commit(1, True)], b"another restore"),
+        ([*steps(b"a")[:2], AbortUpload(1), CommitUpload(1, True)], b"given up"),
+        ([*steps(b"a")[:2], BeginUpload(2, "Guests", 1, 0), CommitUpload(1, True)], b"another restore"),
         (["nonsense"], b"does not decode"),
     ],
 )

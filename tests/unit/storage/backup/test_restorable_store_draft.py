@@ -8,11 +8,11 @@ from msgspec.structs import replace
 
 from storage.backup import restorable_store
 from storage.backup.restorable_store import RestorableStore
-from storage.backup.staging import IDLE_MS, Begin, Build, Commit, StorePlan, UploadPart
+from storage.backup.staging import IDLE_MS, BeginUpload, BuildUpload, CommitUpload, StorePlan, UploadPart
 from storage.backup.store_draft import Records, encode_part
 from storage.envelope import MALFORMED, RAW, RESTORE
 from storage.kv.messages.commit_protocol import TimedCommit
-from storage.kv.messages.index_entries import Definition
+from storage.kv.messages.index_entries import IndexDefinition
 from storage.kv.messages.index_entries import IndexPart as Attribute
 from storage.kv.messages.keys import ALL_KEYS, prefix_span
 from storage.kv.messages.protocol import Delete, Grant, Put, Revoke, decode_result, encode
@@ -28,7 +28,7 @@ PLAN = StorePlan("overwrite", NOW, NOW, NOW)
 RECORD = first_head(1) + b"saved"
 LEASED = next_record(None, 1, b"saved", 77)
 TABLE = "replicated/shop/main/orders/"
-SAVED, LIVE, LATE = (Definition([Attribute(name)]) for name in "abc")
+SAVED, LIVE, LATE = (IndexDefinition([Attribute(name)]) for name in "abc")
 
 
 def made(level=3):
@@ -50,11 +50,11 @@ def send(machine, *some):
 
 def steps(*parts, **plan):
     """A whole restore."""
-    begin = Begin(1, "KeyValueStore", len(parts), 0, replace(PLAN, **plan))
+    begin = BeginUpload(1, "KeyValueStore", len(parts), 0, replace(PLAN, **plan))
     return [
         begin,
         *(UploadPart(1, number, encode_payload(part)) for number, part in enumerate(parts)),
-        Commit(1, False),
+        CommitUpload(1, False),
     ]
 
 
@@ -87,7 +87,7 @@ def test_the_result_follows_from_the_backup_and_the_store_at_the_commit(mode, se
         answer = send(machine, step)
         assert send(other, step, step) == answer
         assert [*other.compared_state()] == [*machine.compared_state()]
-        assert isinstance(step, Commit) or content(machine) == before
+        assert isinstance(step, CommitUpload) or content(machine) == before
 
     staying = {key: one for key, one in before.items() if one[1] or mode != "replace"}
     expected = saved | staying | {key: one for key, one in saved.items() if not one[1]}
@@ -115,7 +115,7 @@ def test_the_result_follows_from_the_backup_and_the_store_at_the_commit(mode, se
         (steps(first_revision=1), b"used a revision"),
         (steps(Records([b"a"], [RECORD]), quota=20), b"is full"),
         (steps(Records([b"old"], [RECORD]), mode="add"), b"exists already"),
-        ([Begin(1, "Guests", 0, 0)], b"another app"),
+        ([BeginUpload(1, "Guests", 0, 0)], b"another app"),
     ],
 )
 def test_a_refused_restore_changes_nothing(some, words):
@@ -153,7 +153,7 @@ def test_no_counter_of_new_keys_goes_back_from_level_7_on(mode, level_7_from, mo
         run(machine, Put(counter(table), value))
     part = Records([counter(table).encode() for table in saved], [first_head(1) + value for value in saved.values()])
     *upload, _ = steps(part, Records(), Records(), Records(), mode=mode)
-    for number, step in enumerate([*upload, Commit(1, True)]):
+    for number, step in enumerate([*upload, CommitUpload(1, True)]):
         if number == level_7_from:
             machine.at_cluster_level(level := 7)
         if number == 4:
@@ -203,7 +203,7 @@ def test_indexes_are_ready_at_the_commit_whatever_is_written_and_whenever_a_serv
         run(machine, Put(f"{TABLE}{number}", order(rng)))
     run(machine, Put(LIVE.key(TABLE), LIVE.value))
     *upload, commit = steps(orders(rng), mode=mode)
-    count, servers = send(machine, *upload, Build(1)), [machine]
+    count, servers = send(machine, *upload, BuildUpload(1)), [machine]
     run(machine, Put(LATE.key(TABLE), LATE.value, lease))
     for _ in range(int(count)):
         servers.append(made(level))
@@ -213,7 +213,7 @@ def test_indexes_are_ready_at_the_commit_whatever_is_written_and_whenever_a_serv
         for server in servers:
             for write in writes:
                 run(server, write)
-            assert send(server, Build(1)) == count
+            assert send(server, BuildUpload(1)) == count
 
     assert len({send(server, commit) for server in servers}) == 1 < int(count)
     rows = {key: record for key, (record, _) in content(machine).items() if key.startswith(TABLE.encode())}
@@ -237,7 +237,7 @@ def test_pages_and_restarts_change_nothing_while_rows_expire_amid_a_build_and_a_
     def story(restarts):
         rng, machine = Random(seed), made(6)
         *upload, commit = steps(orders(rng), mode=("overwrite", "replace")[seed % 2])
-        plan = [None] * 4 + upload + [Build(1)] * rng.randrange(1, 15) + [commit] + [None] * 15
+        plan = [None] * 4 + upload + [BuildUpload(1)] * rng.randrange(1, 15) + [commit] + [None] * 15
         defined_at = {rng.randrange(len(plan) - 12): definition for definition in (LIVE, LATE)}
         for now, step in enumerate(plan):
             machine.advance(now)
@@ -268,8 +268,8 @@ def test_pages_and_restarts_change_nothing_while_rows_expire_amid_a_build_and_a_
 def test_the_announced_steps_leave_the_commit_nothing_to_build_and_no_part_is_kept(monkeypatch):
     monkeypatch.setattr(indexes, "STEP_ROWS_MAX", 20)
     machine, (*upload, commit) = made(6), steps(orders(Random(1)))
-    count = int(send(machine, *upload, Build(1)))
-    send(machine, *[Build(1)] * (count - 1))
+    count = int(send(machine, *upload, BuildUpload(1)))
+    send(machine, *[BuildUpload(1)] * (count - 1))
     assert not any(machine._staging.upload.parts)
 
     monkeypatch.delattr(indexes.TableIndex, "merge")
@@ -284,10 +284,10 @@ def test_compressed_parts_and_builds_wait_for_level_6():
     assert send(made(6), begin, UploadPart(1, 0, packed), commit) == b"0"
     for level, data in (5, packed), (6, packed[:-9]), (6, packed[:4]), (6, huge):
         assert b"impossible" in send(made(level), begin, UploadPart(1, 0, data))
-    assert send(made(6), begin, Build(1)) == send(made(6), begin, commit) != b"0"
+    assert send(made(6), begin, BuildUpload(1)) == send(made(6), begin, commit) != b"0"
 
     old = made(5)
-    assert send(old, begin, plain, Build(1)).startswith(MALFORMED)
+    assert send(old, begin, plain, BuildUpload(1)).startswith(MALFORMED)
     snapshot = b"".join(old.snapshot())
     assert snapshot[8:].startswith(encode_payload([{}, [begin, IDLE_MS, False, []], 1]))
     assert plain.data in snapshot
@@ -316,7 +316,7 @@ def test_no_step_of_a_restore_looks_at_all_indexes(monkeypatch):
 
     while sent < needed:
         made_indexes.reset_mock()
-        sent, needed = sent + 1, int(send(machine, Build(1)))
+        sent, needed = sent + 1, int(send(machine, BuildUpload(1)))
         most = max(most, made_indexes.call_count)
     made_indexes.reset_mock()
     send(machine, commit)
@@ -328,9 +328,9 @@ def test_no_step_of_a_restore_looks_at_all_indexes(monkeypatch):
 def test_a_commit_after_too_few_builds_leaves_the_indexes_for_later():
     """The command of 0.6.0 goes by the first answer alone."""
     machine, (*upload, commit) = made(7), steps(part_of(instances(200, Random(1))))
-    count = int(send(machine, *upload, Build(1)))
+    count = int(send(machine, *upload, BuildUpload(1)))
 
-    assert send(machine, *[Build(1)] * (count - 1), commit) == b"0"
+    assert send(machine, *[BuildUpload(1)] * (count - 1), commit) == b"0"
     assert len(machine.inner.keyspace.indexes.building) == 400
 
 
@@ -344,7 +344,7 @@ def test_servers_agree_on_the_indexes_however_definitions_change_amid_a_restore(
     servers = [made(level)]
     lease = run(servers[0], Grant(60_000)).lease
     *upload, commit = steps(part_of(instances(8, rng)), mode=("overwrite", "replace")[seed % 2])
-    sent, needed = 1, int(send(servers[0], *upload, Build(1)))
+    sent, needed = 1, int(send(servers[0], *upload, BuildUpload(1)))
     while sent < max(needed, 5):
         servers.append(made(7))
         servers[-1].restore(servers[0].snapshot())
@@ -357,7 +357,7 @@ def test_servers_agree_on_the_indexes_however_definitions_change_amid_a_restore(
             server.at_cluster_level(7)
             for write in writes:
                 run(server, write)
-        (answer,) = {send(server, Build(1)) for server in servers}
+        (answer,) = {send(server, BuildUpload(1)) for server in servers}
         sent, needed = sent + 1, int(answer)
 
     assert len({send(server, commit) for server in servers}) == 1
@@ -374,13 +374,13 @@ def test_servers_agree_on_the_indexes_however_definitions_change_amid_a_restore(
 def test_a_restore_builds_the_indexes_of_the_level_at_its_first_build(first_level, last_level, monkeypatch):
     """At level 6 it takes as many steps as a server that does not know the index. The level may rise meanwhile."""
     monkeypatch.setattr(indexes, "STEP_ROWS_MAX", 50)
-    caseless = Definition([Attribute("a", "caseless")])
+    caseless = IndexDefinition([Attribute("a", "caseless")])
 
     def begun(definition):
         pairs = {f"{TABLE}{number}": b'{"a":"x"}' for number in range(100, 400)} | {caseless.key(TABLE): definition}
         part = Records([key.encode() for key in pairs], [first_head(1) + value for value in pairs.values()])
         machine, (*upload, commit) = made(first_level), steps(part)
-        return machine, int(send(machine, *upload, Build(1))), commit
+        return machine, int(send(machine, *upload, BuildUpload(1))), commit
 
     machine, count, commit = begun(caseless.value)
     assert (count == begun(b"unknown")[1]) == (first_level == 6)
@@ -388,7 +388,7 @@ def test_a_restore_builds_the_indexes_of_the_level_at_its_first_build(first_leve
     other = made(last_level)
     other.restore(machine.snapshot())
     for server in (machine, other):
-        send(server, *[Build(1)] * count, commit)
+        send(server, *[BuildUpload(1)] * count, commit)
         index = server.inner.keyspace.indexes.get(caseless.key(TABLE).encode())
         assert (index is not None, bool(index and index.next_row is None)) == (last_level == 7, first_level == 7)
     assert [*other.compared_state()] == [*machine.compared_state()]

@@ -5,7 +5,17 @@ from random import Random
 import pytest
 
 from storage.backup.catalog import Backup, surplus
-from storage.backup.retention import DAY_S, LEVELS, SMALL_BYTES, Clocks, Content, Log, Policy, merges, prune
+from storage.backup.retention import (
+    DAY_S,
+    LEVELS,
+    SMALL_BYTES,
+    Content,
+    Log,
+    RetentionClocks,
+    RetentionPolicy,
+    merges,
+    prune,
+)
 from storage.backup.segments import Part, cover, part_name
 from storage.backup.target import Entry
 
@@ -17,7 +27,7 @@ class Shelf:
     """The names at a target, and what its clusters have really written."""
 
     def __init__(self, keep=2, retain_s=WEEK_S):
-        self.policy = Policy(keep, retain_s, 300)
+        self.policy = RetentionPolicy(keep, retain_s, 300)
         self.now, self.cluster = 50 * YEAR_S, "a"
         self.leader_off_s = self.target_off_s = 0
         self.bases, self.parts, self.made = [], set(), 0
@@ -59,7 +69,7 @@ class Shelf:
                 assert numbers(run) == set(range(first, last + 1))
                 self.parts.add(Part(Entry(part_name(first, last), sum(one.entry.size for one in run), 0), first, last))
         log = Log(list(self.parts), contents)
-        clocks = Clocks(self.now + self.leader_off_s, self.now + self.target_off_s)
+        clocks = RetentionClocks(self.now + self.leader_off_s, self.now + self.target_off_s)
         while (plan := prune(self.bases, log, self.cluster, self.policy, clocks)).to_read:
             read(plan.to_read)
         assert set(plan.bases) <= set(surplus(self.bases, self.policy.keep, self.cluster))

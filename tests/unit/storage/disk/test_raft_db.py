@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from storage.disk.raft_db import RaftDb
 from storage.disk.raft_messages import HardState, RaftWrite, SnapshotSave
-from storage.disk.snapshot_table import SnapshotSource, Staging
+from storage.disk.snapshot_table import SnapshotSource, StagedChunks
 from storage.disk.sqlite_file import FORMAT
 from storage.errors import InvalidWriteError, StorageError, WriteError
 from storage.levels import LEVEL
@@ -161,7 +161,7 @@ class TestSnapshots:
             assert (arriving.chunks, arriving.size, arriving.source) == (2, 9001, source)
             whole = snapshot(20, 2, 20, 2, chunks=[], staged=3, received=True, discard_log=True)
             db.write(turn(stage=[(2, b"c")], snapshot=whole))
-            assert db.load().arriving == Staging()
+            assert db.load().arriving == StagedChunks()
 
         assert stored(tmp_path).snapshot == snapshot(20, 2, 20, 2, chunks=[b"a" * 9000, b"b", b"c"])
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from storage.disk.raft_db import RaftDb
 from storage.disk.raft_messages import HardState, RaftLoaded, SnapshotSave
-from storage.disk.snapshot_table import SnapshotSource, Staging
+from storage.disk.snapshot_table import SnapshotSource, StagedChunks
 from tests.unit.storage.disk.journals import content_of, entries, new_journal, turn
 
 SOURCE = SnapshotSource("leader", 1000, 7, 100)
@@ -161,8 +161,10 @@ class JournalLife(RuleBasedStateMachine):
             return None
         return replace(self.snapshot, keep_from=self.anchor[0], keep_from_term=self.anchor[1], discard_log=False)
 
-    def expected_staging(self) -> Staging:
-        return Staging(0, len(self.arrived), sum(map(len, self.arrived)), SOURCE) if self.arrived else Staging()
+    def expected_staging(self) -> StagedChunks:
+        return (
+            StagedChunks(0, len(self.arrived), sum(map(len, self.arrived)), SOURCE) if self.arrived else StagedChunks()
+        )
 
     def teardown(self) -> None:
         if hasattr(self, "db"):

@@ -10,10 +10,10 @@ from storage.envelope import OPEN, RAW, SESSION
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import TimedCommit
-from storage.kv.messages.index_entries import Definition, IndexPart
+from storage.kv.messages.index_entries import IndexDefinition, IndexPart
 from storage.kv.messages.keys import prefix_span
 from storage.kv.messages.protocol import etcd_result
-from storage.kv.store import KeyValueStore, Work
+from storage.kv.store import BackgroundWork, KeyValueStore
 from storage.levels import LEVEL
 from storage.sessions import SessionMachine
 from transport import protocol
@@ -64,7 +64,7 @@ class Log:
         self.run(commit(prefix, count, ttl_ms, value))
 
     def expire_ads(self, count, value):
-        index = Definition([IndexPart("words", "each:plain")])
+        index = IndexDefinition([IndexPart("words", "each:plain")])
         self.run(kv.Put(index.key(ADS), index.value))
         self.write(ADS, count, ttl_ms=1, value=value)
         self.apply()
@@ -174,14 +174,14 @@ def test_a_stream_of_jobs_does_not_stop_a_delete_during_a_mass_expiry():
     log.run(etcd.DeleteRangeRequest(b"a", b"b"))
     log.write("rows/", 100, ttl_ms=1)
     log.write("replicated/c/i/~queue/q/delayed/", 2, ttl_ms=1)
-    log.apply(work=Work.DELETE)
+    log.apply(work=BackgroundWork.DELETE)
     assert not log.store.keyspace.sweeps
 
 
 def test_a_lock_ends_before_a_large_lease_that_has_ended_earlier():
     log = Log()
     large, lock = log.lease(100), log.lease(1, ttl_ms=2_000)
-    for work in (None, Work.LEASES):
+    for work in (None, BackgroundWork.LEASES):
         log.time_ms += 1_000
         log.apply(work=work)
     assert [bool(log.store.keyspace.leases.get(one)) for one in (large, lock)] == [True, False]
@@ -192,7 +192,7 @@ def test_a_revoke_waits_only_for_its_own_lease():
     for lease in (log.lease(100), log.lease(15)):
         assert log.run(kv.Revoke(lease)) is None
     smaller = log.applier.applied
-    assert [*log.apply(work=Work.LEASES)] == [smaller]
+    assert [*log.apply(work=BackgroundWork.LEASES)] == [smaller]
 
 
 def test_a_repeated_command_does_not_wait_for_the_end_of_a_large_lease():
@@ -215,7 +215,7 @@ def test_loading_keys_does_not_cancel_a_large_delete():
     with pytest.raises(etcd.EtcdError, match="a large delete is in progress"):
         etcd_result(log.run(etcd.LoadRequest(after=revision, revision=revision + 1, kvs=[key])))
     etcd_result(log.run(etcd.LoadRequest(after=revision, revision=revision + 1, kvs=[])))
-    log.apply(work=Work.DELETE)
+    log.apply(work=BackgroundWork.DELETE)
     assert len(log.store) == 0
 
 

@@ -8,10 +8,10 @@ from actors.raft.apply.own_machine import OwnMachines
 from storage.envelope import OPEN, RAW, SESSION
 from storage.growth import memory_of
 from storage.kv.messages import protocol as kv
-from storage.kv.messages.index_entries import Definition, IndexPart
+from storage.kv.messages.index_entries import IndexDefinition, IndexPart
 from storage.kv.state.history import History
-from storage.kv.state.keyspace import Sweep
-from storage.kv.state.sorted_map import Budget, SortedMap
+from storage.kv.state.keyspace import PendingDelete
+from storage.kv.state.sorted_map import HotBudget, SortedMap
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 from transport.protocol import SessionCommands, encode_commands
@@ -40,11 +40,11 @@ def owned_leases(machine):
 
 
 def long_deletes(machine):
-    machine.inner.keyspace.sweeps.extend(Sweep(bytes(20_000), b"%20000d" % number, 0) for number in range(150))
+    machine.inner.keyspace.sweeps.extend(PendingDelete(bytes(20_000), b"%20000d" % number, 0) for number in range(150))
 
 
 def long_index_names(machine):
-    definition = Definition([IndexPart("a")])
+    definition = IndexDefinition([IndexPart("a")])
     for number in range(1_500):
         machine.inner.apply(kv.put(definition.key(f"replicated/c/{number:01900}/t/"), definition.value))
 
@@ -79,7 +79,7 @@ def traced(work):
     "fill", [long_leased_keys, owned_leases, long_deletes, long_index_names, many_sessions, large_results]
 )
 def test_what_clients_can_grow_is_counted_and_never_copied_as_a_whole(fill, monkeypatch):
-    monkeypatch.setattr(SortedMap, "budget", Budget(200_000))
+    monkeypatch.setattr(SortedMap, "budget", HotBudget(200_000))
     monkeypatch.setattr("storage.kv.state.index_maps.OPEN_MAX", 8)
     monkeypatch.setattr("storage.sessions._UNPACKED_MAX", 8)
     machine, loaded = made(), made()
@@ -120,7 +120,7 @@ def test_no_chunk_has_to_visit_all_indexes(level, method, monkeypatch):
     """A server makes each chunk in one turn, so a list that takes one byte for each index would stall it."""
     monkeypatch.setattr("storage.chunk_stream.SNAPSHOT_CHUNK_BYTES_MAX", 1_024)
     monkeypatch.setattr("storage.kv.list_snapshot._FRAME_BYTES", 256)
-    store, definition = made(level).inner, Definition([IndexPart("a")])
+    store, definition = made(level).inner, IndexDefinition([IndexPart("a")])
     for number in range(1_000):
         store.apply(kv.put(definition.key(f"replicated/c/{number}/t/"), definition.value))
     visits, freeze = [0], SortedMap.freeze
@@ -140,7 +140,7 @@ def test_no_chunk_has_to_visit_all_indexes(level, method, monkeypatch):
 
 def test_a_loaded_store_does_not_search_its_keys_for_definitions(monkeypatch):
     """A server sets the level in its event loop, where a search through many instances would stall it."""
-    machine, loaded, definition = made(), SessionMachine(KeyValueStore()), Definition([IndexPart("a")])
+    machine, loaded, definition = made(), SessionMachine(KeyValueStore()), IndexDefinition([IndexPart("a")])
     machine.inner.apply(kv.put(definition.key("replicated/c/i/t/"), definition.value))
     loaded.restore([*machine.snapshot()])
 

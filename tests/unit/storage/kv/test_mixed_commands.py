@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from storage.backup.staging import StorePlan
-from storage.backup.store_draft import Draft, Records
+from storage.backup.store_draft import Records, StoreDraft
 from storage.kv import store as store_module
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
-from storage.kv.messages.claim_protocol import Claim, Claimed, Ending
+from storage.kv.messages.claim_protocol import Claim, Claimed, ClaimOutcome
 from storage.kv.messages.commit_protocol import Commit, Fetch, Fetched, IndexFetch, Ticket, TimedCommit, WideTicket
-from storage.kv.messages.index_entries import Definition, IndexPart, row_key
+from storage.kv.messages.index_entries import IndexDefinition, IndexPart, row_key
 from storage.kv.messages.keys import ALL_KEYS, prefix_span
 from storage.kv.state import indexes, keyspace
 from storage.kv.state.claims import state_prefix
@@ -26,9 +26,9 @@ from tests.unit.storage.kv.harness import read
 
 INSTANCES = "replicated/site/a/", "replicated/site/b/"
 DEFINITIONS = (
-    Definition([IndexPart("plan")]),
-    Definition([IndexPart("age", default=b"0")]),
-    Definition([IndexPart("plan"), IndexPart("age")]),
+    IndexDefinition([IndexPart("plan")]),
+    IndexDefinition([IndexPart("age", default=b"0")]),
+    IndexDefinition([IndexPart("plan"), IndexPart("age")]),
 )
 ITEM = b'"item '
 
@@ -55,7 +55,7 @@ class Replicas:
         self.claims: dict[str, dict[str, bytes]] = {instance: {} for instance in INSTANCES}
         self.leases = [0]
         self.upload: tuple[StorePlan, bytes, dict[str, Counter[bytes]]] | None = None
-        self.drafts: list[Draft] = []
+        self.drafts: list[StoreDraft] = []
         self.seen: Counter[str] = Counter()
 
     @property
@@ -147,7 +147,7 @@ class Replicas:
         rng, held = self.rng, self.claims[instance]
         names = rng.sample([*held][-8:], min(len(held), rng.randrange(5)))
         ways: Any = "done", "done", "give_back", "retry", "set_aside"
-        endings = [Ending(name, rng.choice(ways), rng.choice((0, 10))) for name in names[:3]]
+        endings = [ClaimOutcome(name, rng.choice(ways), rng.choice((0, 10))) for name in names[:3]]
         tokens = [str(rng.getrandbits(48)) for _ in range(rng.randrange(5))]
         claim = Claim(instance + "jobs/", rng.choice((5, 50, 500)), tokens, endings, names[3:])
         result = kv.decode_result(self.apply(rng.choice((claim, TimedCommit(claims=[claim])))))
@@ -198,9 +198,9 @@ class Replicas:
                 self.seen["restore"] += 1
             self.upload = None
 
-    def _draft(self, store: KeyValueStore) -> Draft:
+    def _draft(self, store: KeyValueStore) -> StoreDraft:
         assert self.upload is not None
-        draft = Draft(store.keyspace, self.upload[0])
+        draft = StoreDraft(store.keyspace, self.upload[0])
         assert draft.add(self.upload[1], self.level) == ""
         return draft
 

@@ -7,14 +7,14 @@ from collections.abc import Callable
 from typing import Any
 
 from transport.client.frames import decode_answer
-from transport.client.requests import SESSION_COMMANDS, Call, CallLimits, Calls, ClientSession
+from transport.client.requests import SESSION_COMMANDS, Call, CallLimits, ClientSession, PendingCalls
 from transport.protocol import Request, Response, decode_payload, encode_payload
 from transport.wire import (
     NO_ACTOR,
     PROTOCOL_VERSION,
     ErrorReply,
+    FrameOrigin,
     Header,
-    Origin,
     decode_body,
     encode_body,
     pack,
@@ -53,7 +53,7 @@ class Bench:
     def __init__(self, **limits: float) -> None:
         self.sent: list[tuple[str, Request]] = []
         self.connected = True
-        self.calls = Calls(CallLimits(**limits), self._send, lambda refusals: 0.02 * refusals)  # type: ignore[arg-type]
+        self.calls = PendingCalls(CallLimits(**limits), self._send, lambda refusals: 0.02 * refusals)  # type: ignore[arg-type]
 
     def _send(self, address: str, frame: bytes) -> bool:
         if self.connected:
@@ -89,7 +89,7 @@ class Bench:
 
     def stopping(self, back: int = 1, now: float = 0.0, *, taken: bool = True) -> str:
         """What a server that stops says to a request that it has taken and not answered, or that came too late."""
-        header = Header(PROTOCOL_VERSION, "", "reply.error", "gateway", 0, -self.sent[-back][1].id, Origin())
+        header = Header(PROTOCOL_VERSION, "", "reply.error", "gateway", 0, -self.sent[-back][1].id, FrameOrigin())
         reply = ErrorReply("ActorDied", "the server is stopping") if taken else ErrorReply(NO_ACTOR, "no gateway")
         frame = pack(header, encode_body(reply))
         return self.calls.answered(now, decode_answer(frame))

@@ -7,12 +7,12 @@ import pytest
 
 from tests.unit.actors.runtime.virtual_time import story
 from transport.client.method_reports import LAST_REPORT_S, MethodReports
-from transport.client.requests import CallLimits, Calls
+from transport.client.requests import CallLimits, PendingCalls
 from transport.protocol import Code, Response
 
 
 def after_a_call(*links):
-    reports = MethodReports(Calls(CallLimits(), Mock(), Mock()), lambda: [*links])
+    reports = MethodReports(PendingCalls(CallLimits(), Mock(), Mock()), lambda: [*links])
     reports.counts.count(("desk", "Desk.book"), 0.1, 1, 1, 1)
     return reports
 

@@ -12,7 +12,7 @@ from transport.client.client import Client
 from transport.client.frames import of_cluster
 from transport.client.own_reads import OWN, OwnReads
 from transport.client.own_server import PATIENCE_S, PROBE_S
-from transport.client.requests import Call, CallLimits, Calls, checked_body
+from transport.client.requests import Call, CallLimits, PendingCalls, checked_body
 from transport.protocol import LINEARIZABLE, LOCAL, Code, Response, encode_payload
 
 
@@ -20,7 +20,7 @@ class Host:
     """A client's reads, with the time and the server in the hands of the test."""
 
     def __init__(self) -> None:
-        self.calls = Calls(CallLimits(), lambda *_: True, lambda _: 1.0)
+        self.calls = PendingCalls(CallLimits(), lambda *_: True, lambda _: 1.0)
         self.reads = OwnReads(self.calls)
         self.reads.address = "own"
 

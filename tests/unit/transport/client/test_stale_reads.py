@@ -7,7 +7,7 @@ from concurrent.futures import Future
 import pytest
 
 from transport.client.own_server import PATIENCE_S, PROBE_S
-from transport.client.requests import Call, CallLimits, Calls
+from transport.client.requests import Call, CallLimits, PendingCalls
 from transport.client.stale_reads import StaleReads
 from transport.protocol import AGE_UNKNOWN_MS, STALE, Code, Response, Stale, encode_payload
 
@@ -16,7 +16,7 @@ class Host:
     """A client's stale reads, with the time and the server in the hands of the test."""
 
     def __init__(self):
-        self.calls = Calls(CallLimits(), lambda *_: True, lambda _: 1.0)
+        self.calls = PendingCalls(CallLimits(), lambda *_: True, lambda _: 1.0)
         self.reads = StaleReads(self.calls)
 
     def ask(self, now, query=b"query"):

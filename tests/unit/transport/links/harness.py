@@ -17,7 +17,7 @@ from transport.limits import LinkLimits
 from transport.links.links import LinkConfig, Links
 from transport.links.listener import Arrival
 from transport.protocol import GATEWAY, REQUEST
-from transport.wire import PROTOCOL_VERSION, Header, Letter, Origin, pack, unpack
+from transport.wire import PROTOCOL_VERSION, FrameOrigin, Header, OutgoingMessage, pack, unpack
 
 PATIENCE_S = 60.0
 """How long a test waits for what must happen; only a failing test waits that long."""
@@ -84,7 +84,7 @@ class Server:
     def tell(self, other: Server | str, body: bytes = b"", *, kind: str = "test.note", urgent: bool = False) -> bool:
         """Send a note to the actor `gossip` of another server."""
         address = other if isinstance(other, str) else other.address
-        return self.links.send(address, Letter("gossip", kind, body, "gossip"), urgent=urgent)
+        return self.links.send(address, OutgoingMessage("gossip", kind, body, "gossip"), urgent=urgent)
 
     @property
     def bodies(self) -> list[bytes]:
@@ -166,7 +166,7 @@ def header(**changes: Any) -> Header:
         "actor": "raft",
         "sequence": 1,
         "ask": 0,
-        "origin": Origin(**{name: changes.pop(name, value) for name, value in said.items()}),
+        "origin": FrameOrigin(**{name: changes.pop(name, value) for name, value in said.items()}),
     }
     return Header(**fields | changes)
 

@@ -13,7 +13,7 @@ from tests.ports import free_ports
 from tests.unit.transport.client.fakes import OtherProgram
 from tests.unit.transport.links.harness import Server, port_of, until
 from transport import keys
-from transport.keys import ClusterKey, Ring, Stage
+from transport.keys import ClusterKey, Ring, RotationStage
 from transport.limits import LinkLimits
 
 QUICK = LinkLimits(hold_s=0.1)
@@ -62,7 +62,7 @@ async def test_a_server_that_knows_neither_key_is_not_dialled_in_a_storm(key: Cl
     address = f"127.0.0.1:{free_ports(1)}"
     new = keys.parse(keys.generate().encode(), "generated")
     with OtherProgram(port_of(address), says=b"") as program:
-        async with Server(ring=Ring(key, new, Stage.INSTALLED)) as one:
+        async with Server(ring=Ring(key, new, RotationStage.INSTALLED)) as one:
             one.tell(address)
             await until(lambda: program.visits >= 2, "both keys are tried")
             await asyncio.sleep(1)

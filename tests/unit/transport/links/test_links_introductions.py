@@ -11,13 +11,13 @@ import zmq
 from tests.unit.transport.links.harness import PATIENCE_S, RawPeer, Server, header, until
 from transport import keys
 from transport.limits import LinkLimits
-from transport.links.link import WHO_KIND, Link
+from transport.links.link import WHO_KIND, PeerLink
 from transport.links.listener import Listener
 from transport.protocol import GATEWAY, REQUEST
 from transport.wire import pack
 
 
-def stand_still_until(link: Link, listener: Listener, *, connected: bool) -> None:
+def stand_still_until(link: PeerLink, listener: Listener, *, connected: bool) -> None:
     """Block the event loop, so that the link notices nothing; what ZeroMQ does, it does on any call of it."""
     deadline = time.monotonic() + PATIENCE_S
     while bool(int(link._socket.get(zmq.EVENTS)) & zmq.POLLOUT) is not connected:

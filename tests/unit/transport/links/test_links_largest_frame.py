@@ -8,7 +8,7 @@ from tests.unit.transport.links.harness import RawPeer, Server, request, until
 from transport import keys
 from transport.keys import ClusterKey
 from transport.limits import LinkLimits
-from transport.wire import Letter
+from transport.wire import OutgoingMessage
 
 FRAME_BYTES_MAX = 10_000
 LIMITS = LinkLimits(frame_bytes_max=FRAME_BYTES_MAX)
@@ -51,6 +51,8 @@ async def test_to_a_client(key: ClusterKey | None) -> None:
             routing_id = server.frames[0][3]
             assert routing_id is not None
 
-            taken = [size for size in AROUND if server.links.reply(routing_id, Letter("", "answer", bytes(size)))]
+            taken = [
+                size for size in AROUND if server.links.reply(routing_id, OutgoingMessage("", "answer", bytes(size)))
+            ]
             assert [len((await client.receive())[1]) for _ in taken] == taken
             assert server.dropped("too large to send") == len(AROUND) - len(taken) > 0

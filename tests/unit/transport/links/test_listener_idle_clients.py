@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.slow_way import PART_BYTES, slow_way
 from tests.unit.transport.links.harness import RawPeer, Server, port_of, request, until
-from transport.keys import ClusterKey, Ring, Stage, generate, parse
+from transport.keys import ClusterKey, Ring, RotationStage, generate, parse
 from transport.limits import FRAME_BYTES_MAX, SLOW_BYTES_PER_S, LinkLimits
 
 CLIENT = """
@@ -33,7 +33,7 @@ SHORT = LinkLimits(caller_heartbeat_ms=100, caller_timeout_ms=2_000)
 OLD, NEW = (parse(generate().encode(), "the test") for _ in range(2))
 
 RINGS = pytest.mark.parametrize(
-    "ring", [None, Ring(OLD), Ring(OLD, NEW, Stage.USING)], ids=["no key", "a key", "two keys"]
+    "ring", [None, Ring(OLD), Ring(OLD, NEW, RotationStage.USING)], ids=["no key", "a key", "two keys"]
 )
 
 

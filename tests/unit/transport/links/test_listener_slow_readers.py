@@ -11,7 +11,7 @@ import pytest
 from tests.unit.transport.links.harness import RawPeer, Server, request, until
 from transport.limits import LinkLimits
 from transport.links.unread import Connection, UnreadAnswers, inode_of
-from transport.wire import Letter
+from transport.wire import OutgoingMessage
 
 MIB = 1 << 20
 SOCKETS_HOLD = 64
@@ -33,7 +33,7 @@ async def fill(server: Server, routing_id: bytes, size: int, limit: int, key_fil
     for count in range((limit + SOCKETS_HOLD * MIB) // size):
         if server.links.is_full(routing_id, key_file):
             return count
-        assert server.links.reply(routing_id, Letter("", "client.response", bytes(size)))
+        assert server.links.reply(routing_id, OutgoingMessage("", "client.response", bytes(size)))
         await asyncio.sleep(0.001)
     raise AssertionError("more waits for it than one may have")
 
@@ -81,7 +81,7 @@ async def test_the_connections_of_one_key_file_leave_room_for_another() -> None:
                 routing_id = await introduced(server, slow)
                 answers.append(not server.links.is_full(routing_id, "greedy"))
                 for _ in range(12 * answers[-1]):
-                    server.links.reply(routing_id, Letter("", "client.response", bytes(MIB)))
+                    server.links.reply(routing_id, OutgoingMessage("", "client.response", bytes(MIB)))
 
             assert answers[0]
             assert not all(answers)
@@ -99,11 +99,13 @@ async def test_a_client_that_reads_nothing_is_dropped_and_named(monkeypatch, cap
         with RawPeer(server.address, takes_frames=1) as slow:
             routing_id = await introduced(server, slow)
             for _ in range(SOCKETS_HOLD):
-                server.links.reply(routing_id, Letter("", "client.response", bytes(MIB)))
+                server.links.reply(routing_id, OutgoingMessage("", "client.response", bytes(MIB)))
 
             await until(lambda: why in caplog.text, "the log says why")
             assert "dropped the client 127.0.0.1:" in caplog.text
-            await until(lambda: not server.links.reply(routing_id, Letter("", "client.response", b"")), "it is gone")
+            await until(
+                lambda: not server.links.reply(routing_id, OutgoingMessage("", "client.response", b"")), "it is gone"
+            )
             assert not server.links.stats()["unread_bytes"]
 
 

@@ -22,7 +22,7 @@ from transport.limits import LinkLimits
 from transport.links.sockets import make_dealer, make_router
 from transport.system import filters
 from transport.system.tcp import bytes_moved, bytes_queued
-from transport.wire import Letter
+from transport.wire import OutgoingMessage
 
 MIB = 1 << 20
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(20, b"\0") + bytes(32)
@@ -46,7 +46,7 @@ CLOSING = """
 import asyncio, os, sys
 from tests.unit.transport.links.harness import Server, until
 from transport.limits import LinkLimits
-from transport.wire import Letter
+from transport.wire import OutgoingMessage
 
 async def main():
     async with Server(limits=LinkLimits(caller_heartbeat_ms=20, heartbeat_ms=20)) as server:
@@ -58,7 +58,7 @@ async def main():
         for _ in range(8):
             for peer in sys.argv[1:]:
                 assert server.tell(peer, bytes(2 << 20))
-            assert server.links.reply(server.frames[0][3], Letter("", "test.note", bytes(2 << 20), ""))
+            assert server.links.reply(server.frames[0][3], OutgoingMessage("", "test.note", bytes(2 << 20), ""))
         server.links.close(linger_ms=2_000)
         print("closing", flush=True)
         sys.stdin.readline()
@@ -199,7 +199,7 @@ async def test_a_client_that_reads_gets_its_last_answer_if_the_kernel_refuses_a_
         with RawPeer(server.address) as client:
             client.send(request())
             await until(lambda: server.frames, "the request has arrived")
-            assert server.links.reply(server.frames[0][3], Letter("", "test.note", bytes(8 * MIB), ""))
+            assert server.links.reply(server.frames[0][3], OutgoingMessage("", "test.note", bytes(8 * MIB), ""))
             server.links.close(linger_ms=int(1_000 * PATIENCE_S))
             assert "dropped the client" not in caplog.text
             assert len((await client.receive())[1]) == 8 * MIB

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from tests.support.waiting import DEADLINE_S
 from transport.address import Address
-from transport.client.local_route import CommitTimes, LocalRoute, NotSentError, Pool, _receive
-from transport.client.requests import CallLimits, Calls
+from transport.client.local_route import CommitTimes, ConnectionPool, LocalRoute, NotSentError, _receive
+from transport.client.requests import CallLimits, PendingCalls
 from transport.limits import LinkLimits
 from transport.links.context import Drops
 from transport.links.local_listener import LocalListener
@@ -22,7 +22,7 @@ from transport.local_socket import LENGTH, LOCAL_BYTES_MAX, SocketTicket, framed
 from transport.protocol import LIMITED_REQUEST, RESPONSE, Code, Response, encode_payload
 from transport.system import unix_sockets
 from transport.system.descriptors import is_socket
-from transport.wire import Letter, encode_body
+from transport.wire import OutgoingMessage, encode_body
 
 
 @contextmanager
@@ -32,7 +32,7 @@ def listening(cluster_id=str, handshake_ms=1_000 * DEADLINE_S, **limits):
     def answer(arrived):
         for header, _, body, routing_id in arrived:
             response = Response(0, Code.OK, bytes(int(body)), f"{header.kind} {routing_id.decode()}")
-            listener.reply(Letter("", RESPONSE, encode_body(response), ask=-header.ask))
+            listener.reply(OutgoingMessage("", RESPONSE, encode_body(response), ask=-header.ask))
 
     loop, limits = asyncio.get_running_loop(), LinkLimits(handshake_ms=handshake_ms, **limits)
     listener = LocalListener(loop, limits, drops=Drops(monotonic), cluster_id=cluster_id, on_frames=answer)
@@ -55,7 +55,7 @@ async def ends(socket):
 async def test_a_request_counts_as_one_of_the_tickets_holder(monkeypatch, is_abstract):
     monkeypatch.setattr(unix_sockets, "IS_LINUX", is_abstract)
     with listening() as (listener, ticket):
-        answer = await ask(Pool(ticket), 1 << 20)
+        answer = await ask(ConnectionPool(ticket), 1 << 20)
         assert (answer.message, len(answer.payload), listener.unsent_bytes) == (f"{LIMITED_REQUEST} ann", 1 << 20, 0)
     assert not os.path.lexists(ticket.name)  # noqa: ASYNC240
 
@@ -73,7 +73,7 @@ async def test_a_ticket_that_is_changed_or_of_another_server_sends_no_request():
         widened = replace(ticket, holder=listener.ticket(b"ann", 1, is_limited=False).holder)
         for wrong in (widened, replace(other, name=ticket.name), replace(ticket, user=ticket.user + 1)):
             with pytest.raises(NotSentError):
-                await ask(Pool(wrong))
+                await ask(ConnectionPool(wrong))
         assert not listener.requests
 
 
@@ -89,14 +89,14 @@ async def test_a_process_that_takes_the_name_of_an_ended_server_gets_no_request(
 
     async with await asyncio.start_unix_server(echo_the_proof, ticket.name):
         with pytest.raises(NotSentError):
-            await ask(Pool(ticket))
+            await ask(ConnectionPool(ticket))
         assert await rest == b""
 
 
 async def test_a_ticket_is_for_one_cluster():
     ids = ["first"]
     with listening(lambda: ids[-1]) as (listener, ticket):
-        await ask(pool := Pool(ticket))
+        await ask(pool := ConnectionPool(ticket))
         ids.append("recovered")
         assert ((await ask(pool)).code, listener.requests) == (Code.OUTCOME_UNKNOWN, 1)
 
@@ -104,20 +104,20 @@ async def test_a_ticket_is_for_one_cluster():
 @pytest.mark.parametrize("sent", [LENGTH.pack(LOCAL_BYTES_MAX + 1), framed(b"0") * 2, framed(b"9000000")])
 async def test_a_connection_over_a_limit_ends_and_makes_room(sent):
     with listening(local_connections_max=1, unread_bytes_max=1_000) as (listener, ticket):
-        await ask(pool := Pool(ticket))
+        await ask(pool := ConnectionPool(ticket))
         with pytest.raises(NotSentError):
-            await ask(Pool(ticket))
+            await ask(ConnectionPool(ticket))
 
         pool._idle[0].send(sent)
 
         await ends(pool._idle[0])
-        assert ((await ask(Pool(ticket))).code, listener.unsent_bytes) == (Code.OK, 0)
+        assert ((await ask(ConnectionPool(ticket))).code, listener.unsent_bytes) == (Code.OK, 0)
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 async def test_a_servers_forked_child_keeps_no_connection_open():
     with listening() as (listener, ticket):
-        await ask(pool := Pool(ticket))
+        await ask(pool := ConnectionPool(ticket))
         held = [listener._socket, *(one.socket for one in listener._connections.values())]
         if not (child := os.fork()):
             os._exit(sum(is_socket(one.fileno()) for one in held))
@@ -134,7 +134,7 @@ async def test_a_silent_stranger_is_dropped():
 
 @pytest.mark.parametrize(("port", "is_used"), [(1, True), (2, False)])
 def test_a_client_does_not_go_past_a_proxy(port, is_used):
-    route = LocalRoute(Calls(CallLimits(), lambda *_: True, float))
+    route = LocalRoute(PendingCalls(CallLimits(), lambda *_: True, float))
     route.choose(SimpleNamespace(where=Address("127.0.0.1", port)))
     route.answered(Response(1, Code.OK, encode_payload(SocketTicket(b"", 0, 1, b"", b""))))
     assert route.is_ready(pytest.fail) == is_used

@@ -13,7 +13,7 @@ from transport.limits import LinkLimits
 from transport.links.context import Cuts, Drops
 from transport.links.listener import Sessions, refusal
 from transport.protocol import GATEWAY, LIMITED_REQUEST, REQUEST
-from transport.wire import Header, Origin, kind_of
+from transport.wire import FrameOrigin, Header, kind_of
 
 CLIENT = {"sender": "", "address": "", "to": GATEWAY, "kind": REQUEST, "cluster_id": ""}
 LOCAL_REQUEST = kind_of(LocalRequest(0, "status", b"", 1))
@@ -74,7 +74,7 @@ def test_without_a_cluster_clients_are_heard() -> None:
 def test_acknowledgements_are_due_by_frames_or_bytes() -> None:
     """A receiver acknowledges rarely for small frames and promptly for large ones."""
     sessions = Sessions(LinkLimits(ack_frames=3, ack_bytes=100))
-    sessions.introduce(b"1", Origin("s9"))
+    sessions.introduce(b"1", FrameOrigin("s9"))
     sizes = [1, 1, 1, 1, 99, 1, 100]
 
     due = [sessions.received(b"1", number, size) for number, size in enumerate(sizes, start=1)]
@@ -87,7 +87,7 @@ def test_each_session_has_its_own_sequence() -> None:
     """Each connection counts for itself; what is missing in one is a gap."""
     sessions = Sessions(LinkLimits())
     for connection in (b"1", b"2"):
-        sessions.introduce(connection, Origin("s9"))
+        sessions.introduce(connection, FrameOrigin("s9"))
         for sequence in (1, 2):
             sessions.received(connection, sequence, 1)
     assert sessions.gaps == 0
@@ -105,7 +105,7 @@ def test_a_new_session_of_a_connection_begins_anew(new: dict[str, Any]) -> None:
     """Lanes, servers and runs of one server each have their own."""
     sessions = Sessions(LinkLimits())
     for said in ({}, new):
-        sessions.introduce(b"1", Origin(**BEFORE | said))
+        sessions.introduce(b"1", FrameOrigin(**BEFORE | said))
         for sequence in (1, 2, 3):
             sessions.received(b"1", sequence, 1)
     assert sessions.gaps == 0
@@ -114,9 +114,9 @@ def test_a_new_session_of_a_connection_begins_anew(new: dict[str, Any]) -> None:
 def test_a_session_goes_on_in_the_cluster_that_its_server_has_found() -> None:
     """It says who it is once more, and no frame is taken for missing."""
     sessions = Sessions(LinkLimits())
-    sessions.introduce(b"1", Origin("s9", session=1))
+    sessions.introduce(b"1", FrameOrigin("s9", session=1))
     sessions.received(b"1", 1, 1)
-    found = Origin("s9", cluster_id="c1", session=1)
+    found = FrameOrigin("s9", cluster_id="c1", session=1)
     sessions.introduce(b"1", found)
     sessions.received(b"1", 2, 1)
 
@@ -129,7 +129,7 @@ def test_the_number_of_sessions_is_bounded() -> None:
     """A peer that starts session after session costs no memory; whose was forgotten is asked again."""
     sessions = Sessions(LinkLimits(sessions_max=10))
     for number in range(1_000):
-        sessions.introduce(b"%d" % number, Origin("s9", session=number))
+        sessions.introduce(b"%d" % number, FrameOrigin("s9", session=number))
     assert len(sessions.known) == 10
     assert b"989" not in sessions.known
     assert b"990" in sessions.known

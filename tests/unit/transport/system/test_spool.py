@@ -13,14 +13,14 @@ import pytest
 
 from tests.support.full_pipe import FullPipe
 from tests.support.waiting import DEADLINE_S, pass_time, wait_until
-from transport.system.spool import BACKLOG_BYTES_MAX, Spool
+from transport.system.spool import BACKLOG_BYTES_MAX, OutputSpool
 
 IMPORTS = """
 import asyncio, io, logging, os, sys
 from actors.gateway.operations.log_tap import LogTap
 from quorate.settings.log_setup import configure_logs
 from transport.system import spool
-from transport.telemetry.audit import Change
+from transport.telemetry.audit import AuditedChange
 log = logging.getLogger("quorate.test")
 """
 
@@ -49,7 +49,7 @@ configure_logs("debug", "json")
 for number in range(3000):
     log.debug("%1000d", number)
     if number == 100:
-        Change("leave", "ops", "port").log("ok")
+        AuditedChange("leave", "ops", "port").log("ok")
 """
     with FullPipe() as pipe:
         os.set_blocking(pipe.writer.fileno(), blocks)
@@ -116,7 +116,7 @@ asyncio.run(main())
 
 def test_lines_for_a_reader_that_has_gone_are_counted() -> None:
     with FullPipe() as pipe:
-        spool = Spool(pipe.writer.fileno())
+        spool = OutputSpool(pipe.writer.fileno())
         spool.write(b"one\ntwo\n")
         spool.write(b"three\n")
         pipe.reader.close()

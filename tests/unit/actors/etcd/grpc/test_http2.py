@@ -13,7 +13,7 @@ from hpack import Encoder
 
 from actors.etcd.grpc import frames as f
 from actors.etcd.grpc import limits
-from actors.etcd.grpc.frames import PREFACE, ProtocolError, Reason, frame
+from actors.etcd.grpc.frames import PREFACE, Http2ErrorCode, ProtocolError, frame
 from actors.etcd.grpc.headers import header_block
 from actors.etcd.grpc.http2 import Http2
 from tests.fuzz.http2 import EXAMPLES, check
@@ -257,7 +257,7 @@ def test_a_malformed_request_loses_its_stream_and_no_other(table_bytes):
             else:
                 server.receive(frame(f.HEADERS, f.END_HEADERS | end, number, encoder.encode(part)))
 
-        refusal = frame(f.RST_STREAM, 0, number, Reason.PROTOCOL_ERROR.to_bytes(4))
+        refusal = frame(f.RST_STREAM, 0, number, Http2ErrorCode.PROTOCOL_ERROR.to_bytes(4))
         assert server.take_output() == (refusal if name in MALFORMED else b""), name
     assert [stream.is_whole for stream in server.streams.values()] == [True] * len(TOLERATED)
 
@@ -326,7 +326,7 @@ def test_streams_outlive_a_goaway_of_either_side():
 
     assert server.receive(opened(3) + frame(f.DATA, 0, 3, b"late") + frame(f.DATA, 0, 1, b"more")) == [stream]
     assert server.read(stream, 4) == b"more"
-    assert server.take_output() == frame(f.RST_STREAM, 0, 3, Reason.REFUSED_STREAM.to_bytes(4))
+    assert server.take_output() == frame(f.RST_STREAM, 0, 3, Http2ErrorCode.REFUSED_STREAM.to_bytes(4))
 
 
 def test_the_fuzz_target_holds_near_its_examples():

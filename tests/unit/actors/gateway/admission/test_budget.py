@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from actors.gateway.admission.budget import SMALL_BYTES, Pool, Slots
+from actors.gateway.admission.budget import SMALL_BYTES, MemoryPool, Slots
 from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gateway.data.requests import GatewayCore
 from actors.runtime.actor import Sender
@@ -19,7 +19,7 @@ MIB = 1 << 20
 
 def test_a_client_with_a_full_share_holds_up_only_its_own_large_calls():
     """A later one does not overtake, although it would fit."""
-    pool = Pool(16 * MIB, 4 * MIB, MIB)
+    pool = MemoryPool(16 * MIB, 4 * MIB, MIB)
     assert pool.take("first", "greedy", 3 * MIB)
     assert not pool.take("second", "greedy", 3 * MIB)
     pool.enqueue("second", "greedy", 3 * MIB)
@@ -34,7 +34,7 @@ def test_a_client_with_a_full_share_holds_up_only_its_own_large_calls():
 
 def test_a_full_pool_serves_its_clients_round_robin():
     """Small reservations go on meanwhile."""
-    pool = Pool(4 * MIB, 3 * MIB, MIB)
+    pool = MemoryPool(4 * MIB, 3 * MIB, MIB)
     assert pool.take("all", "c", 3 * MIB)
     for holder in ("a1", "a2", "a3", "b1"):
         pool.enqueue(holder, holder[0], MIB)
@@ -47,7 +47,7 @@ def test_a_full_pool_serves_its_clients_round_robin():
 @pytest.mark.parametrize("seed", range(10))
 def test_no_order_of_calls_overdraws_the_pool_or_leaves_a_waiter(seed):
     """Holders grow, shrink and give up at random, and some want more than a share."""
-    rng, pool = random.Random(seed), Pool(16 * MIB, 4 * MIB, MIB)
+    rng, pool = random.Random(seed), MemoryPool(16 * MIB, 4 * MIB, MIB)
     held, waiting = {}, {}
     for _ in range(500):
         holder, size = rng.randrange(60), rng.choice([0, 9_000, SMALL_BYTES, MIB, 3 * MIB, 5 * MIB])

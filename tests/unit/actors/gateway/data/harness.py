@@ -7,7 +7,7 @@ from collections import deque
 from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gateway.data.requests import AnswerClient
 from actors.gateway.data.watches import WATCH, Watches
-from actors.raft.core.messages import Follow, Read
+from actors.raft.core.messages import AwaitApplied, Read
 from actors.runtime.actor import Sender
 from storage.kv.messages.protocol import KvResult, decode_result, watch
 from storage.kv.store import KeyValueStore
@@ -25,7 +25,7 @@ class Desk:
         self.store = KeyValueStore()
         self.log: list[bytes] = []
         self.applied = 0
-        self.mail: deque[Read | Follow] = deque()
+        self.mail: deque[Read | AwaitApplied] = deque()
         self.followed: int | None = None
         self.answers: dict[int, Response] = {}
         self.reads: list[int] = []
@@ -70,7 +70,7 @@ class Desk:
     def take(self) -> None:
         """Raft's actor handles one message."""
         message = self.mail.popleft()
-        if isinstance(message, Follow):
+        if isinstance(message, AwaitApplied):
             self.followed = message.applied
             self._tell_applied()
             return

@@ -8,7 +8,7 @@ import pytest
 
 from actors.gateway.admission.calls import READ
 from actors.gateway.data.messages import Forward
-from actors.raft.core.messages import Results
+from actors.raft.core.messages import RaftResults
 from storage.envelope import SESSION
 from tests.unit.actors.gateway.harness import CLIENT, FIRST_KEY, OTHER, Bench
 from transport.limits import PAYLOAD_BYTES_MAX
@@ -448,7 +448,7 @@ def test_a_lone_request_is_sent_and_answered_without_a_tick(op: str) -> None:
     bench.core.request(bench.now, CLIENT, Request(1, op, payload, 1_000))
     (to_raft,) = bench.core.flush(bench.now)
     key = to_raft.message.batch[0][0]  # type: ignore[union-attr]
-    bench.core.results(bench.now, Results([(key, "ok", SESSION + encode_payload([b"A"]))], 9, 0))
+    bench.core.results(bench.now, RaftResults([(key, "ok", SESSION + encode_payload([b"A"]))], 9, 0))
     (answer,) = bench.core.flush(bench.now)
 
     assert answer.response.code == "ok"  # type: ignore[union-attr]

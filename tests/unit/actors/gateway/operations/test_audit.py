@@ -17,9 +17,9 @@ from tests.unit.actors.gateway.fakes import ONE, TWO, Server
 from tests.unit.actors.runtime.virtual_time import story
 from transport.operations import OPERATIONS
 from transport.protocol import Request, encode_payload
-from transport.telemetry.audit import DENIED, OK, Change, counts
+from transport.telemetry.audit import DENIED, OK, AuditedChange, counts
 from transport.telemetry.logs import BURST
-from transport.wire import PROTOCOL_VERSION, Header, Origin, encode_body, kind_of
+from transport.wire import PROTOCOL_VERSION, FrameOrigin, Header, encode_body, kind_of
 
 
 def lines(caplog):
@@ -55,7 +55,7 @@ async def test_only_an_actor_of_this_server_may_write_the_line_itself(caplog):
         await system.ref("gateway", owner="etcd").ask(plain, timeout_s=2)
         for kind, routing_id in [(kind_of(plain), b"client"), (kind_of(audited), b"client"), (kind_of(audited), None)]:
             header = Header(PROTOCOL_VERSION, "gateway", kind, "peer", 1, 0, None)
-            system.deliver(header, Origin("two", TWO, "c1", 1, 1), encode_body(audited), routing_id)
+            system.deliver(header, FrameOrigin("two", TWO, "c1", 1, 1), encode_body(audited), routing_id)
             await server.stage.settle(1)
     assert [line["via"] for line in lines(caplog)] == ["etcd", "port", "port", "peer"]
 
@@ -83,11 +83,11 @@ def test_no_level_and_no_flood_hides_a_change(caplog):
     level_override("quorate").add("monitor", logging.DEBUG)
     try:
         for _ in range(3 * BURST):
-            Change("tags", "key:all", "port").log(OK)
-            Change("tags", "anonymous", "etcd").log(DENIED)
+            AuditedChange("tags", "key:all", "port").log(OK)
+            AuditedChange("tags", "anonymous", "etcd").log(DENIED)
     finally:
         level_override("quorate").remove("monitor")
-    Change("tags", "token:shop", "etcd").log(DENIED)
+    AuditedChange("tags", "token:shop", "etcd").log(DENIED)
     callers = [line["who"] for line in lines(caplog)]
     assert (callers.count("key:all"), callers[-1]) == (3 * BURST, "token:shop")
     assert BURST <= callers.count("anonymous") < 2 * BURST
@@ -96,5 +96,5 @@ def test_no_level_and_no_flood_hides_a_change(caplog):
 
 def test_an_argument_cannot_forge_another_field(caplog):
     """Nor for another line."""
-    Change("tags", "anonymous", "port", details={"name": 'a" who=root\n'}).log(OK)
+    AuditedChange("tags", "anonymous", "port", details={"name": 'a" who=root\n'}).log(OK)
     assert caplog.messages == [r'action=tags outcome=ok who=anonymous via=port name="a\" who=root\n"']

@@ -6,7 +6,7 @@ import pytest
 
 from actors.raft.apply.applier import Applier
 from actors.raft.core import entries
-from actors.raft.core.messages import APPLIED_HERE, Expect
+from actors.raft.core.messages import APPLIED_HERE, ExpectForwarded
 from storage.envelope import OPEN, SESSION
 from storage.kv.messages.protocol import put
 from storage.kv.store import KeyValueStore
@@ -21,7 +21,7 @@ def test_only_a_result_that_the_session_remembers_is_answered(sequence, is_expir
     machine = SessionMachine(KeyValueStore())
     applier, session = Applier(machine), bytes(16) if is_expired else machine.apply(OPEN + bytes(8))[1:]
     other, own = (SESSION + encode_commands(SessionCommands(session, 1, n, [put("a", b"")[:]])) for n in (1, sequence))
-    applier.expect_forwarded(Expect([(7, session, sequence, 1)]))
+    applier.expect_forwarded(ExpectForwarded([(7, session, sequence, 1)]))
 
     applier.apply([(entries.encode_commands([other, own, own], 0, 0), 1, 1)])
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from actors.raft.apply_loop import APPLY_TURN_S
-from actors.raft.core.messages import Continue
+from actors.raft.core.messages import RaftContinue
 from storage.kv.store import KeyValueStore
 from tests.unit.actors.raft.actor_harness import House, house
 from tests.unit.actors.runtime.virtual_time import story
@@ -56,7 +56,7 @@ async def test_the_event_loop_comes_round_between_slow_entries(tmp_path: Path, m
 
         def socket_is_ready() -> None:
             system.scheduler.is_awake = True
-            built.stage.tell("raft", Continue())
+            built.stage.tell("raft", RaftContinue())
             system.scheduler.run()
 
         def apply_slowly(store: KeyValueStore, command: bytes) -> bytes:

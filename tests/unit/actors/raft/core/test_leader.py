@@ -7,14 +7,14 @@ from copy import deepcopy
 import pytest
 
 from actors.raft.core import leader as leader_module
-from actors.raft.core.leader import Progress
+from actors.raft.core.leader import PeerProgress
 from actors.raft.core.messages import Append, AppendReply, Heartbeat, HeartbeatReply
 from tests.unit.actors.raft.core_harness import Letter, Stage
 
 
 def test_window_fills_and_empties() -> None:
     """An answer says that nothing sent before is on its way any more."""
-    progress = Progress(last_ack=0.0)
+    progress = PeerProgress(last_ack=0.0)
     sequences = [progress.sent([(b"x" * 100, index, 1)]) for index in range(5)]
     assert sequences == [1, 2, 3, 4, 5]
     assert progress.in_flight_bytes == 500
@@ -28,7 +28,7 @@ def test_window_fills_and_empties() -> None:
 
 def test_probes_take_no_room() -> None:
     """A dead peer is probed for days: nothing is noted of it."""
-    progress = Progress(last_ack=0.0)
+    progress = PeerProgress(last_ack=0.0)
 
     for _ in range(1000):
         progress.sent([])

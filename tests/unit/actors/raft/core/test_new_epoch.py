@@ -7,13 +7,13 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from actors.raft.core.configuration import Beginning, Configuration, decode_beginning
+from actors.raft.core.configuration import Configuration, ConfigurationEntry, decode_beginning
 from actors.raft.core.entries import configuration_of, is_configuration
 from storage.levels import EPOCHS_FROM_LEVEL, LEVEL, SERVED_LEVEL
 from tests.unit.actors.raft.core_harness import Stage
 
 
-def beginnings(stage: Stage) -> list[Beginning]:
+def beginnings(stage: Stage) -> list[ConfigurationEntry]:
     """The configuration entries in a follower's log."""
     journal = stage.state("s1").journal
     entries = journal.entries(journal.anchor_index + 1, stage.last_index("s1"))

@@ -8,14 +8,14 @@ from actors.raft.memory.index_room import IndexRoom, Room
 from storage.index_growth import new_indexes, unbuilt_index_bytes
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import Commit
-from storage.kv.messages.index_entries import Definition, IndexPart
+from storage.kv.messages.index_entries import IndexDefinition, IndexPart
 from storage.kv.store import KeyValueStore
 
 TABLE = "replicated/site/default/users/"
 
 
 def needed(kind="plain"):
-    definition = Definition([IndexPart("email", kind)])
+    definition = IndexDefinition([IndexPart("email", kind)])
     return kv.Put(definition.key(TABLE), definition.value)
 
 

@@ -2,7 +2,7 @@
 
 from actors.raft.core.messages import Append
 from actors.raft.core.stalled_peers import CHUNK_S
-from actors.raft.memory.intake import must_pause
+from actors.raft.memory.flow_control import must_pause
 from tests.unit.actors.raft.core_harness import Stage
 
 ALLOWANCE = 10_000

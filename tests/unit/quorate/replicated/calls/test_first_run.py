@@ -31,7 +31,7 @@ from quorate.replicated.calls import captured, read_cache
 from quorate.replicated.calls.fetcher import Fetcher
 from quorate.replicated.calls.single_fetch import SingleFetchQuery
 from quorate.testing import MemoryClient, count_requests
-from storage.kv.messages.layout import UNIQUE_MARK
+from storage.kv.messages.layout import UNIQUE_FLAG
 from tests.support.waiting import wait_until
 from tests.unit.quorate.replicated.sharing import WAYS, Tally
 
@@ -267,7 +267,7 @@ def test_a_duplicate_that_only_the_store_sees_names_no_row():
         with count_requests():  # This defines the index, as a client would.
             Shop.on(client).fill(2)
         definition = client.kv.list("replicated/shop/default/~index/users/").items[0]
-        client.kv.put(definition.key + UNIQUE_MARK, b"")
+        client.kv.put(definition.key + UNIQUE_FLAG, b"")
         for way in nullcontext, count_requests:
             with way(), pytest.raises(Duplicate, match=r"so a row of shop\.users was not written") as caught:
                 run_command(Unaware.on(client), lambda shop: shop.users.set(4711, User("1")))

@@ -13,7 +13,7 @@ from quorate.replicated.calls import mixed_batches
 from quorate.replicated.calls.mixed_batches import MixedBatch
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.keys import prefix_span
-from storage.kv.state.keyspace import Sweep
+from storage.kv.state.keyspace import PendingDelete
 from tests.unit.actors.runtime.virtual_time import story
 from tests.unit.quorate.replicated.rivals import HOP_S, Bank, Process, World, bump, now, pause_in_reservation
 
@@ -134,7 +134,7 @@ async def test_the_trouble_of_one_instance_fails_and_delays_no_other(monkeypatch
         if trouble == "deletion":
             argument = None
             monkeypatch.setattr(world.store, "advance", lambda _: None)  # The deletion gets no further.
-            world.store.keyspace.sweeps.append(Sweep(*prefix_span(rows.encode()), world.store.revision))
+            world.store.keyspace.sweeps.append(PendingDelete(*prefix_span(rows.encode()), world.store.revision))
     waiting = asyncio.ensure_future(for_all(process, call, lambda _: last(argument)))
     await asyncio.sleep(4 * CALL_S)
     assert len(process.took_s) >= len(TENANTS)

@@ -23,7 +23,7 @@ from storage.kv.messages.commit_protocol import CacheFetch, Fetch
 from storage.kv.messages.keys import prefix_span
 from storage.kv.messages.protocol import Failed, Put, decode_result, encode
 from storage.kv.state import keyspace
-from storage.kv.store import KeyValueStore, Work
+from storage.kv.store import BackgroundWork, KeyValueStore
 from storage.kv.tables import cache_invalidation
 
 KEYS = 12
@@ -126,7 +126,7 @@ class Story:
         rng, world, store = self.rng, self.world, self.world.store
         kind = rng.choices(["put", "remove", "fill", "time", "delete", "restore", "restart"], [9, 5, 3, 5, 1, 1, 1])[0]
         if store.keyspace.sweeps or (store.has_overdue and rng.random() < 0.3):
-            store.take_background_step(Work.EXPIRY if store.has_overdue else Work.DELETE)
+            store.take_background_step(BackgroundWork.EXPIRY if store.has_overdue else BackgroundWork.DELETE)
         elif kind == "put":
             world.run(STALL.put, [rng.randrange(KEYS)], rng.randrange(3))
         elif kind == "remove":

@@ -15,7 +15,7 @@ from quorate.replicated.calls.read_snapshot import ReadSnapshot
 from quorate.replicated.calls.runner import runner_of
 from quorate.testing import Servers
 from storage.kv.messages import protocol as kv
-from storage.kv.messages.commit_protocol import Retry
+from storage.kv.messages.commit_protocol import CommitConflict
 from tests.unit.actors.runtime.virtual_time import story
 from tests.unit.quorate.replicated.rivals import (
     HOP_S,
@@ -49,7 +49,7 @@ async def start_sleeping(process, row):
     async def turn_back(*_, **__):
         del process.propose
         process.read = read_slowly
-        return kv.encode(Retry(wait_ms=500, is_blocked=True))
+        return kv.encode(CommitConflict(wait_ms=500, is_blocked=True))
 
     process.propose = turn_back
     task = asyncio.create_task(process.call(bump(row)))
@@ -137,7 +137,7 @@ def check_blocking_calls(address):
 
     async def turn_back(*_):
         patch.setattr(BlockingLink, "propose", propose)
-        return kv.encode(Retry(wait_ms=1, is_blocked=True))
+        return kv.encode(CommitConflict(wait_ms=1, is_blocked=True))
 
     async def sleep(*_):
         is_asleep.set()

@@ -11,7 +11,7 @@ from quorate import Client, Replicated, Table, command
 from quorate.replicated.calls.runner import runner_of
 from quorate.replicated.transactions.transaction import Transaction
 from storage.kv.messages import protocol as kv
-from storage.kv.messages.commit_protocol import Retry
+from storage.kv.messages.commit_protocol import CommitConflict
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 
@@ -67,7 +67,7 @@ class Overtaken(InMemory):
         if self.has_waited:
             return self.store.apply(command)
         self.is_waiting = self.has_waited = True
-        return kv.encode(Retry(2_000))
+        return kv.encode(CommitConflict(2_000))
 
 
 def new_store() -> KeyValueStore:

@@ -31,7 +31,7 @@ from storage.kv.messages.keys import prefix_span
 from storage.kv.messages.layout import BEING_RESTORED
 from storage.kv.messages.protocol import encode
 from storage.kv.messages.restore_protocol import InstancePart, RestoreInstance, encode_instance_part
-from storage.kv.state.keyspace import Sweep
+from storage.kv.state.keyspace import PendingDelete
 from storage.kv.store import KeyValueStore
 from tests.support.waiting import wait_until
 
@@ -182,7 +182,7 @@ def test_an_instance_that_is_being_deleted_holds_up_no_other(desk_class, monkeyp
         monkeypatch.setattr(KeyValueStore, "advance", lambda *_: None)
         with memory_of(client).access() as store:
             prefix = vars(doomed)["_quorate_backend"].prefix
-            store.keyspace.sweeps.append(Sweep(*prefix_span(prefix.encode()), store.revision))
+            store.keyspace.sweeps.append(PendingDelete(*prefix_span(prefix.encode()), store.revision))
         may_end.set()
         other.add([1, 2, 3])
         wait_until("the other instance is served", lambda: len(other.state()[0]) == 3)

@@ -24,7 +24,7 @@ def memory():
 
 @pytest.fixture
 def announce(monkeypatch):
-    notice = grace.Notice()
+    notice = grace.GraceNotice()
     monkeypatch.setenv(grace.VARIABLE, notice.path)
     monkeypatch.setattr(draining, "OFFER_S", 0.01)
 

@@ -5,7 +5,7 @@ import pytest
 from quorate import Queue, Replicated, Retry, SyncClient, Table, command, consume, run_command, schedule
 from quorate.memory import memory_of
 from quorate.testing import MemoryClient, count_requests
-from storage.kv.state.claims import Name
+from storage.kv.state.claims import ItemName
 from tests.support.claims import end, take
 from tests.support.keyed_jobs import Pages, job_keys
 from tests.support.waiting import DEADLINE_S
@@ -82,7 +82,7 @@ def test_a_job_that_gives_way_passes_on_its_failures_until_a_job_ends(client, pa
     failures = []
     for ending in ("retry", "retry", "give_back", how, "done"):
         claim, _ = take(client)
-        failures.append(Name.of_claim(claim).failures)
+        failures.append(ItemName.of_claim(claim).failures)
         pages.add("a")
         assert take(client) == ("", "")
         end(client, claim, ending)
@@ -98,7 +98,7 @@ def test_attempts_start_again_after_a_long_delay_or_a_delete_by_hand(client, pag
     pages.add("a 2", delay_s=delay_s)
     client.advance(delay_s)
     claim, job = take(client)
-    assert (job, Name.of_claim(claim).failures) == ("a 2", failures)
+    assert (job, ItemName.of_claim(claim).failures) == ("a 2", failures)
 
 
 def test_a_failing_job_that_first_appends_itself_for_tomorrow_is_dead_lettered(client, pages):

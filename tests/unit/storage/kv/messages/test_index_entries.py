@@ -18,19 +18,19 @@ from storage.kv.messages.case_folding import fold
 from storage.kv.messages.index_entries import (
     ROW_DEPTH_MAX,
     TEXT_CHARS_MAX,
-    Definition,
+    IndexDefinition,
     IndexPart,
     definition_in,
     row_key,
 )
 from storage.kv.messages.normal_form import fold_and_compose
 
-ONE = Definition([IndexPart("a")])
+ONE = IndexDefinition([IndexPart("a")])
 
 
 def test_entries_sort_as_tuples_of_their_values() -> None:
     rng = Random(1)
-    definition = Definition([IndexPart(0), IndexPart(1), IndexPart(2, "datetime"), IndexPart(3, "uuid")])
+    definition = IndexDefinition([IndexPart(0), IndexPart(1), IndexPart(2, "datetime"), IndexPart(3, "uuid")])
 
     def row() -> tuple[Any, ...]:
         text = "".join(rng.choices("\0 !#$%&a/\ufffdx8\U0001f512", k=rng.randrange(3)))
@@ -50,7 +50,7 @@ def test_entries_sort_as_tuples_of_their_values() -> None:
 @pytest.mark.parametrize("kind", ["plain", "datetime", "json", "each:plain"])
 @pytest.mark.parametrize("default", [None, b"null"])
 def test_rows_have_the_same_entries_together_as_alone(kind: str, default: bytes | None) -> None:
-    definition = Definition([IndexPart("a", kind, default), IndexPart("b")])
+    definition = IndexDefinition([IndexPart("a", kind, default), IndexPart("b")])
     values: list[Any] = [None, True, 1.5, [], [1, 2], -1, 0, 10**9, 10**40 - 1, 10**40]
     values += ["", "a&", "%", "\0", "\ufffd", "\ud800", "x" * TEXT_CHARS_MAX, "x" * (TEXT_CHARS_MAX + 1)]
     values += [f"2026-01-01T10:00:00{end}" for end in ("Z", ".1234567z", "", "+05:30", "ZZ")]
@@ -63,7 +63,7 @@ def test_rows_have_the_same_entries_together_as_alone(kind: str, default: bytes 
 
 
 def test_floats_and_lists_sort_as_their_values() -> None:
-    rng, definition = Random(1), Definition([IndexPart(0, "json"), IndexPart(1, "json")])
+    rng, definition = Random(1), IndexDefinition([IndexPart(0, "json"), IndexPart(1, "json")])
     numbers = [0, 0.0, 1, 1.0, 0.1, 0.5, 0.0625, 5e-324, 9.75, 10, 2**60 + 1, float(2**60)]
 
     def texts() -> tuple[str, ...]:
@@ -82,9 +82,9 @@ def test_floats_and_lists_sort_as_their_values() -> None:
 
 
 def test_a_formatted_time_has_the_entry_of_its_instant() -> None:
-    rng, usual = Random(1), Definition([IndexPart(0, "datetime")])
+    rng, usual = Random(1), IndexDefinition([IndexPart(0, "datetime")])
     for form in ("%Y%m%d%H%M%S%f%z", "%a, %d %b %y (%I:%M:%S %p) %z"):
-        definition = Definition([IndexPart(0, "time:" + form)])
+        definition = IndexDefinition([IndexPart(0, "time:" + form)])
         for _ in range(200):
             zone = rng.choice((None, UTC, timezone(timedelta(minutes=-210))))
             at = datetime(1970, 1, 1, tzinfo=zone) + timedelta(seconds=rng.randrange(2**31))
@@ -101,7 +101,7 @@ def test_none_and_bools_sort_before_numbers_and_strings() -> None:
 
 
 def test_a_row_without_the_attribute_has_the_entry_of_its_default() -> None:
-    assert Definition([IndexPart("a", default=b'"free"')]).entries(b"{}") == [ONE.text(["free"])]
+    assert IndexDefinition([IndexPart("a", default=b'"free"')]).entries(b"{}") == [ONE.text(["free"])]
     assert ONE.entries(b"{}") is None
 
 
@@ -165,7 +165,7 @@ def test_msgspec_changes_no_entry(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_stored_forms_never_change() -> None:
-    definition = Definition(
+    definition = IndexDefinition(
         [IndexPart("é"), IndexPart("n", default=b"-12"), IndexPart("at", "datetime"), IndexPart("id", "uuid")]
     )
     row = json.dumps({"é": "a#b", "at": "0001-01-01T01:00:01.5+01:00", "id": str(UUID(int=10)).upper()})
@@ -201,7 +201,7 @@ def test_the_entries_of_level_6_never_change() -> None:
     """The digest is that of `str.casefold` in Python 3.14, which has Unicode 16.0."""
     folded = fold("".join(map(chr, range(0x20000)))).encode(errors="surrogatepass")
     assert sha256(folded).hexdigest().startswith("7d018ba52c49fd2f")
-    definition = Definition([IndexPart(0, "float"), IndexPart(1, "each:decimal"), IndexPart(2, "folded")])
+    definition = IndexDefinition([IndexPart(0, "float"), IndexPart(1, "each:decimal"), IndexPart(2, "folded")])
     assert definition.entries(b'[1, ["12.50", 12.5, "-0.03"], "Ab"]') == [
         "fbff0000000000000#ei0116z#sab#",
         "fbff0000000000000#gi012125#sab#",
@@ -215,9 +215,9 @@ def test_the_entries_of_level_7_never_change() -> None:
     """Python 3.11 and 3.14 give this digest, although only 3.14 knows some of the letters and marks."""
     text = "".join(f"{chr(code)}\u0301\u0323" for code in range(0x20000)) + "".join(map(chr, range(0x30000)))
     assert sha256(fold_and_compose(text).encode(errors="surrogatepass")).hexdigest().startswith("79900092897185b8")
-    definition = Definition([IndexPart(0, "caseless"), IndexPart(1, "each:caseless")])
+    definition = IndexDefinition([IndexPart(0, "caseless"), IndexPart(1, "each:caseless")])
     assert definition.entries('["E\u0301", ["\u00c5", "a\u030a", "\u212b"]]'.encode()) == ["s\u00e9#s\u00e5#"]
-    assert definition.level == Definition(definition.parts[1:]).level == 7
+    assert definition.level == IndexDefinition(definition.parts[1:]).level == 7
 
 
 def test_a_long_run_of_marks_is_not_sorted() -> None:

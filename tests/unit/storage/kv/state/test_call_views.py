@@ -8,7 +8,15 @@ import pytest
 
 from actors.gateway.admission.permissions import keys_in
 from storage.kv.messages import protocol as kv
-from storage.kv.messages.commit_protocol import CloseView, Commit, Fetch, Fetched, Retry, TimedCommit, ViewFetch
+from storage.kv.messages.commit_protocol import (
+    CloseView,
+    Commit,
+    CommitConflict,
+    Fetch,
+    Fetched,
+    TimedCommit,
+    ViewFetch,
+)
 from storage.kv.messages.etcd_protocol import DeadlinesRequest
 from storage.kv.messages.protocol import etcd_result
 from storage.kv.state import history, keyspace
@@ -125,7 +133,7 @@ def test_a_new_epoch_ends_views_and_validates_no_read_from_before(store: KeyValu
     store.keyspace.begin_epoch(0, store.revision)
 
     assert ask(store, whole(1)) == "compacted"
-    assert kv.decode_result(store.apply(kv.encode(Commit(1, present=["t/a"], writes={"t/b": b""})))) == Retry()
+    assert kv.decode_result(store.apply(kv.encode(Commit(1, present=["t/a"], writes={"t/b": b""})))) == CommitConflict()
 
 
 def test_a_revision_that_is_not_reached_gets_no_view(store: KeyValueStore) -> None:

@@ -14,8 +14,8 @@ from actors.raft.core.configuration import Configuration
 from actors.raft.core.entries import encode_configuration
 from storage.envelope import RAW
 from storage.kv.messages import etcd_protocol as etcd
-from storage.kv.messages.claim_protocol import CLAIMS_MAX, Claim, Ending
-from storage.kv.messages.commit_protocol import Commit, Retry, TimedCommit
+from storage.kv.messages.claim_protocol import CLAIMS_MAX, Claim, ClaimOutcome
+from storage.kv.messages.commit_protocol import Commit, CommitConflict, TimedCommit
 from storage.kv.messages.keys import KEY_BYTES_MAX, key_bytes, prefix_span
 from storage.kv.messages.protocol import OVER_QUOTA, Put, decode_result, encode, etcd_result
 from storage.kv.state.claims import state_prefix
@@ -53,7 +53,7 @@ def test_a_claim_that_runs_out_returns_to_its_place_and_cannot_be_ended() -> Non
     store.advance_wall(1_198)
     assert values(store) == [b"2"]
     store.advance_wall(1_199)
-    late = apply(store, Claim(QUEUE, 100, ["b"], [Ending(claim, "done")]))
+    late = apply(store, Claim(QUEUE, 100, ["b"], [ClaimOutcome(claim, "done")]))
     assert (late.lost, late.items) == ([claim], {"b": (f"b{claim[1:]}~lost", b"1")})
 
 
@@ -78,7 +78,9 @@ def test_no_item_is_lost_or_doubled_whatever_its_key(seed: int) -> None:
             apply(store, Put(key, item))
             waiting[item] += 1
         how: Any = rng.choice(["done", "give_back", "retry", "set_aside"])
-        endings = [Ending(claim, how, rng.choice([0, 30])) for claim in rng.sample([*claims][-5:], min(1, len(claims)))]
+        endings = [
+            ClaimOutcome(claim, how, rng.choice([0, 30])) for claim in rng.sample([*claims][-5:], min(1, len(claims)))
+        ]
         result = apply(store, Claim(QUEUE, 50, [f"t{step}"] * rng.randrange(3), endings))
         waiting -= Counter(claims[one.claim] for one in endings if how == "done" and one.claim not in result.lost)
         claims.update(result.items.values())
@@ -106,8 +108,8 @@ def test_an_answer_stays_small_and_says_that_items_are_left() -> None:
         Claim(QUEUE, 1 << 62, ["a"]),
         Claim(QUEUE, 1, ["a/b"]),
         Claim(QUEUE, 1, ["a"] * (CLAIMS_MAX + 1)),
-        Claim(QUEUE, 1, ["a"], [Ending("x/", "retry", -1)]),
-        Claim(QUEUE, 1, ["a"], [Ending("x/", "set_aside", 0, "e" * 1_001)]),
+        Claim(QUEUE, 1, ["a"], [ClaimOutcome("x/", "retry", -1)]),
+        Claim(QUEUE, 1, ["a"], [ClaimOutcome("x/", "set_aside", 0, "e" * 1_001)]),
     ],
 )
 def test_a_bad_claim_changes_nothing_alone_or_in_a_commit(claim: Claim) -> None:
@@ -135,9 +137,9 @@ def test_a_commit_cannot_carry_a_claim_out_of_an_instance_that_is_being_deleted(
     claim, _ = apply(store, Claim(QUEUE, 100, ["a", "b", "c"])).items["c"]
     monkeypatch.setattr(etcd, "VISITS_MAX", 1)
     delete_prefix(store, "replicated/c/i/")
-    result = apply(store, TimedCommit(claims=[Claim(QUEUE, 100, endings=[Ending(claim, "give_back")])]))
+    result = apply(store, TimedCommit(claims=[Claim(QUEUE, 100, endings=[ClaimOutcome(claim, "give_back")])]))
     finish_steps(store)
-    assert (type(result), len(store)) == (Retry, 0)
+    assert (type(result), len(store)) == (CommitConflict, 0)
 
 
 def test_a_delete_that_waits_for_due_items_spares_the_next_write() -> None:
@@ -188,7 +190,7 @@ def test_an_item_that_will_become_ready_needs_the_right_to_its_queue(state: Any)
 
 
 def test_a_full_store_lets_consumers_finish() -> None:
-    claim = Claim(QUEUE, 100, ["b"], [Ending("a/", "set_aside", 0, "why")], ["c"])
+    claim = Claim(QUEUE, 100, ["b"], [ClaimOutcome("a/", "set_aside", 0, "why")], ["c"])
     for command in (claim, TimedCommit(writes={state_prefix(QUEUE, "claimed") + "a/": None}, claims=[claim])):
         assert without_additions(RAW + encode(command)) == RAW + encode(command)
     assert without_additions(RAW + encode(TimedCommit(writes={"k": b""}, expiries={"k": 1}))) == RAW + OVER_QUOTA

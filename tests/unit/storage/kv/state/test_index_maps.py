@@ -10,13 +10,13 @@ from storage.errors import DamagedPageError
 from storage.kv import snapshot
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import IndexFetch, TimedCommit
-from storage.kv.messages.index_entries import Definition, IndexPart
+from storage.kv.messages.index_entries import IndexDefinition, IndexPart
 from storage.kv.state import index_maps
 from storage.kv.state.sorted_map import SortedMap
 from storage.kv.store import KeyValueStore
 from tests.unit.storage.kv.harness import read
 
-PLAN = Definition([IndexPart("plan")])
+PLAN = IndexDefinition([IndexPart("plan")])
 OPEN = 10
 WALL_MS = 1_800_000_000_000
 

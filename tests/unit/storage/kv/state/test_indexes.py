@@ -11,20 +11,20 @@ import pytest
 
 from actors.gateway.admission.permissions import keys_in, missing_right
 from storage.backup.staging import StorePlan
-from storage.backup.store_draft import Draft, Records
+from storage.backup.store_draft import Records, StoreDraft
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import (
     BEING_DELETED,
+    CommitConflict,
     Fetch,
     Fetched,
     IndexFetch,
-    Retry,
     Ticket,
     TimedCommit,
     Unindexed,
 )
-from storage.kv.messages.index_entries import Definition, IndexPart, row_key
+from storage.kv.messages.index_entries import IndexDefinition, IndexPart, row_key
 from storage.kv.messages.protocol import Changed, KvResult, encode
 from storage.kv.state import index_maps, indexes, keyspace, sorter
 from storage.kv.state.indexes import INDEXES_MAX, STEP_ROWS_MAX
@@ -36,14 +36,14 @@ from tests.support.tiny_pages import use_tiny_pages
 from tests.unit.storage.kv.harness import apply, code, read
 
 TABLE = "replicated/site/main/users/"
-PLAN = Definition([IndexPart("plan")])
-BOTH = Definition([IndexPart("plan"), IndexPart("age", default=b"0")])
-ANY = Definition([IndexPart("plan", "json")])
-EACH = Definition([IndexPart("plan", "each:folded"), IndexPart("age", "decimal", b"0")])
+PLAN = IndexDefinition([IndexPart("plan")])
+BOTH = IndexDefinition([IndexPart("plan"), IndexPart("age", default=b"0")])
+ANY = IndexDefinition([IndexPart("plan", "json")])
+EACH = IndexDefinition([IndexPart("plan", "each:folded"), IndexPart("age", "decimal", b"0")])
 WALL_MS = 1_800_000_000_000
 
 
-def store_with(rows: int = 0, *definitions: Definition, level: int = 4) -> KeyValueStore:
+def store_with(rows: int = 0, *definitions: IndexDefinition, level: int = 4) -> KeyValueStore:
     store = KeyValueStore()
     store.at_cluster_level(level)
     for number in range(rows):
@@ -57,7 +57,7 @@ def row(plan: object, **more: object) -> bytes:
     return json.dumps({"plan": plan, **more}).encode()
 
 
-def span(definition: Definition, *values: object) -> tuple[str, str]:
+def span(definition: IndexDefinition, *values: object) -> tuple[str, str]:
     start = f"{definition.key(TABLE)}/{definition.text(values)}"
     return start, start[:-1] + chr(ord(start[-1]) + 1)
 
@@ -66,13 +66,13 @@ def look_up(store: KeyValueStore, where: tuple[str, str], revision: int | None =
     return read(store, encode(IndexFetch([], [(*where, False, 5_000)], [], revision, reader)))
 
 
-def found(store: KeyValueStore, definition: Definition, *values: object, **at: Any) -> list[str]:
+def found(store: KeyValueStore, definition: IndexDefinition, *values: object, **at: Any) -> list[str]:
     answer = look_up(store, span(definition, *values), **at)
     assert isinstance(answer, Fetched), answer
     return [row_key(definition, key).removeprefix(TABLE) for key, _ in answer.pages[0][0]]
 
 
-def state(store: KeyValueStore, definition: Definition = PLAN) -> str:
+def state(store: KeyValueStore, definition: IndexDefinition = PLAN) -> str:
     answer = look_up(store, span(definition))
     return answer.state if isinstance(answer, Unindexed) else "ready"
 
@@ -99,7 +99,7 @@ def insert(store: KeyValueStore, name: str, plan: str, ticket: Ticket | None = N
 class Story:
     """Random writes of every kind, to a server that runs on and to one that keeps loading its own snapshot."""
 
-    def __init__(self, seed: int, definitions: tuple[Definition, ...] = (PLAN, BOTH)) -> None:
+    def __init__(self, seed: int, definitions: tuple[IndexDefinition, ...] = (PLAN, BOTH)) -> None:
         self.rng, self.definitions = Random(seed), definitions
         self.level = 3
         self.steady, self.restarting = store_with(level=3), store_with(level=3)
@@ -131,7 +131,7 @@ class Story:
             if state(self.steady, definition) == "ready":
                 self._check(self.rng.choice((self.steady, self.restarting)), definition)
 
-    def _check(self, store: KeyValueStore, definition: Definition) -> None:
+    def _check(self, store: KeyValueStore, definition: IndexDefinition) -> None:
         rng = self.rng
         revision = max(store.revision - rng.choice((0, 0, 1, 5, 20)), store.keyspace.history.floor, 1)
         scan = read(store, encode(Fetch([], [(TABLE, TABLE[:-1] + "0", False, 999)], [], revision)))
@@ -198,7 +198,7 @@ class Story:
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 60))])
 @pytest.mark.parametrize("second", [BOTH, EACH], ids=["values", "lists"])
 def test_lookups_agree_with_a_scan_on_every_server(
-    seed: int, second: Definition, monkeypatch: pytest.MonkeyPatch
+    seed: int, second: IndexDefinition, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if seed % 2:
         use_tiny_pages(monkeypatch)
@@ -220,7 +220,7 @@ def test_a_large_table_is_indexed_in_steps_and_no_commit_relies_on_it_before() -
     progress = []
 
     while isinstance(answer := look_up(store, span(PLAN, "p7")), Unindexed):
-        assert insert(store, "new", "free") == Retry()
+        assert insert(store, "new", "free") == CommitConflict()
         progress.append((answer.state, answer.done, answer.rows))
         store.advance(store.time_ms + 60_000)
 
@@ -290,7 +290,7 @@ def test_a_definition_that_was_stored_at_level_3_works_from_the_rise_on() -> Non
 
 @pytest.mark.parametrize("others", [0, 1, INDEXES_MAX - 1, INDEXES_MAX])
 def test_an_index_of_stored_forms_begins_at_level_5_on_every_server(others: int) -> None:
-    plain = [Definition([IndexPart(f"a{number}")]) for number in range(others)]
+    plain = [IndexDefinition([IndexPart(f"a{number}")]) for number in range(others)]
     steady = store_with(200, ANY, *plain)
     stores = [steady, restarted(steady)]
     for store in stores:
@@ -315,7 +315,7 @@ def test_an_index_of_stored_forms_begins_at_level_5_on_every_server(others: int)
 @pytest.mark.parametrize(("level", "expected"), [(4, "unavailable"), (5, "ready")])
 def test_a_restored_index_of_stored_forms_waits_for_level_5(level: int, expected: str) -> None:
     by_keys = store_with(3, PLAN, level=level)
-    draft = Draft(by_keys.keyspace, StorePlan("overwrite", 0, 100, 100))
+    draft = StoreDraft(by_keys.keyspace, StorePlan("overwrite", 0, 100, 100))
     draft.add(encode(Records([ANY.key(TABLE).encode()], [first_head(100) + ANY.value])))
     assert draft.install() == 0
 
@@ -327,7 +327,7 @@ def test_a_restored_index_of_stored_forms_waits_for_level_5(level: int, expected
 def test_a_restored_table_is_indexed_anew() -> None:
     store = store_with(3, PLAN)
     pairs = {TABLE + "restored": row("p1"), BOTH.key(TABLE): BOTH.value}
-    draft = Draft(store.keyspace, StorePlan("overwrite", 0, 100, 100))
+    draft = StoreDraft(store.keyspace, StorePlan("overwrite", 0, 100, 100))
     draft.add(encode(Records([key.encode() for key in pairs], [first_head(100) + value for value in pairs.values()])))
 
     assert draft.install() == 0
@@ -343,19 +343,19 @@ def test_a_lookup_loses_to_a_row_that_enters_leaves_or_changes_and_to_no_other()
         commit = TimedCommit(store.revision, writes={"out": b""}, lookups=[(*span(PLAN, "p1"), 1)])
         store.apply(kv.put(TABLE + key, value))
 
-        assert isinstance(apply(store, encode(commit)), Retry) == (name in writes), name
+        assert isinstance(apply(store, encode(commit)), CommitConflict) == (name in writes), name
 
 
 def test_a_lost_lookup_reserves_its_entries_against_other_calls() -> None:
     store = store_with(3, PLAN)
     loser, rival = (Ticket("replicated/site/main/~turns", owner, 1_000 * (owner == 1)) for owner in (1, 2))
-    assert isinstance(insert(store, "mine", "p1", loser), Retry)
+    assert isinstance(insert(store, "mine", "p1", loser), CommitConflict)
 
     def write(name: str, value: bytes | None) -> KvResult:
         return apply(store, encode(TimedCommit(writes={TABLE + name: value}, ticket=rival)))
 
     for blocked in (write("new", row("p1")), write("00001", None), write("00001", row("x"))):
-        assert isinstance(blocked, Retry)
+        assert isinstance(blocked, CommitConflict)
         assert blocked.is_blocked
     assert isinstance(write("00002", row("x")), Changed)
 
@@ -381,7 +381,7 @@ def test_a_frozen_view_keeps_its_index_however_much_is_written(monkeypatch: pyte
 
 
 def test_a_definition_beyond_the_limit_waits_until_another_is_deleted() -> None:
-    others = [Definition([IndexPart(f"a{number}")]) for number in range(INDEXES_MAX)]
+    others = [IndexDefinition([IndexPart(f"a{number}")]) for number in range(INDEXES_MAX)]
     store = restarted(store_with(3, *others, PLAN))
     assert state(store) == "unavailable"
 
@@ -432,7 +432,7 @@ def test_entries_count_towards_the_quota_until_their_index_is_dropped() -> None:
 
 
 def test_a_waiting_definition_begins_on_every_server_whatever_keys_lie_before_it() -> None:
-    others = [Definition([IndexPart(f"a{number}")]) for number in range(INDEXES_MAX)]
+    others = [IndexDefinition([IndexPart(f"a{number}")]) for number in range(INDEXES_MAX)]
     store = store_with(3, *others, PLAN)
     for number in range(100):
         store.apply(kv.put(f"{PLAN.key(TABLE)[:-16]}{number:016}", b"no definition"))
@@ -506,7 +506,7 @@ def test_a_step_at_the_end_of_a_lease_counts_index_entries_from_level_7_on(level
 def test_a_step_of_expiry_counts_index_entries_from_level_7_on(level, removed):
     store = table_with_three_indexes(300, level, expiry_ms=50)
     for number in range(INDEXES_MAX - 3):
-        definition = Definition([IndexPart(f"a{number}")])
+        definition = IndexDefinition([IndexPart(f"a{number}")])
         store.apply(kv.put(definition.key(TABLE), definition.value))
     before = len(store)
 
@@ -581,7 +581,7 @@ def test_a_change_with_too_many_entries_updates_its_indexes_in_its_own_entry(mon
 @pytest.mark.parametrize("rows", [3, 300])
 def test_an_index_of_level_7_begins_at_the_rise_and_outlasts_a_restart(rows):
     """A snapshot names no level, and has the same format at levels 6 and 7."""
-    caseless = Definition([IndexPart("plan", "caseless")])
+    caseless = IndexDefinition([IndexPart("plan", "caseless")])
     steady = store_with(rows, PLAN, caseless, level=6)
     steady.apply(kv.put(TABLE + "new", row("E\u0301")))
     build(steady)

@@ -7,7 +7,7 @@ import pytest
 from storage.chunk_stream import chunks_of
 from storage.errors import BadSnapshotError, DamagedPageError
 from storage.kv.messages.commit_protocol import Fetched, IndexFetch, TimedCommit
-from storage.kv.messages.index_entries import Definition, IndexPart, row_key
+from storage.kv.messages.index_entries import IndexDefinition, IndexPart, row_key
 from storage.kv.messages.protocol import encode, put
 from storage.kv.state.index_maps import Entries
 from storage.kv.state.indexes import Indexes
@@ -18,7 +18,7 @@ from tests.support.tiny_pages import damage, use_tiny_pages
 from tests.unit.storage.kv.harness import read
 
 TABLE = "replicated/site/main/users/"
-PLAN = Definition([IndexPart("plan")])
+PLAN = IndexDefinition([IndexPart("plan")])
 WALL_MS = 1_800_000_000_000
 
 
@@ -61,7 +61,7 @@ def test_a_start_rebuilds_nothing(monkeypatch):
     store = filled()
     store.keyspace.indexes.catch_up()
     with (
-        mock.patch.object(Definition, "entries_of_trees", side_effect=AssertionError),
+        mock.patch.object(IndexDefinition, "entries_of_trees", side_effect=AssertionError),
         mock.patch.object(CompressedPage, "read", autospec=True, side_effect=CompressedPage.read) as reads,
     ):
         loaded = restarted(store, 6)

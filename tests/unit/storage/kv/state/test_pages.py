@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from storage.kv.state.pages import NOTED_PART, CompressedPage, weight_of
-from storage.kv.state.sorted_map import Budget, LargeChange, SortedMap
+from storage.kv.state.sorted_map import HotBudget, LargeChange, SortedMap
 from tests.support.tiny_pages import use_tiny_pages
 
 
@@ -21,7 +21,7 @@ def hot_bytes(*maps):
 
 @pytest.fixture
 def budget(monkeypatch):
-    monkeypatch.setattr(SortedMap, "budget", Budget(200_000))
+    monkeypatch.setattr(SortedMap, "budget", HotBudget(200_000))
     return SortedMap.budget
 
 

@@ -12,10 +12,10 @@ import msgspec
 import pytest
 
 from storage.backup.staging import StorePlan
-from storage.backup.store_draft import Draft, Records
+from storage.backup.store_draft import Records, StoreDraft
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
-from storage.kv.messages.commit_protocol import Commit, Fetch, Fetched, Retry, TimedCommit, ViewFetch
+from storage.kv.messages.commit_protocol import Commit, CommitConflict, Fetch, Fetched, TimedCommit, ViewFetch
 from storage.kv.state import keyspace
 from storage.kv.state.deadlines import EXPIRY_MAX_MS
 from storage.kv.state.records import deadline_of, first_head, with_deadline
@@ -171,7 +171,7 @@ def test_a_commit_loses_if_a_row_that_it_read_has_expired(store: KeyValueStore, 
     store.advance_wall(START_MS + 9)
     assert [apply(store, kv.encode(commit)) for commit in reads] == [kv.Changed(1)] * 3
     store.advance_wall(START_MS + 10)
-    assert [apply(store, kv.encode(commit)) for commit in reads] == [Retry()] * 3
+    assert [apply(store, kv.encode(commit)) for commit in reads] == [CommitConflict()] * 3
     assert apply(store, kv.encode(Commit(2, absent=[key], scans=[("a", "z", 0)]))) == kv.Changed(2)
 
 
@@ -279,7 +279,7 @@ def test_a_restore_into_a_live_store_counts_the_backups_age(store: KeyValueStore
     apply(store, expiring(500, "live"))
     deadlines = {"b": START_MS + 20, "d": 0, "old": START_MS - 1, "older": 1}
     records = [with_deadline(first_head(1) + b"restored", deadline) for deadline in deadlines.values()]
-    draft = Draft(store.keyspace, StorePlan(mode, 0, 100, 100))
+    draft = StoreDraft(store.keyspace, StorePlan(mode, 0, 100, 100))
     assert draft.add(kv.encode(Records([key.encode() for key in deadlines], records))) == ""
     store.advance_wall(START_MS + 10)
     assert isinstance(draft.install(), int)

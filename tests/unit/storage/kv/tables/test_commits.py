@@ -9,7 +9,7 @@ from actors.gateway.admission.permissions import keys_in, missing_right
 from storage.envelope import RAW
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
-from storage.kv.messages.commit_protocol import BEING_DELETED, Commit, Fetch, Fetched, Retry, Ticket, ViewFetch
+from storage.kv.messages.commit_protocol import BEING_DELETED, Commit, CommitConflict, Fetch, Fetched, Ticket, ViewFetch
 from storage.kv.messages.keys import KEY_BYTES_MAX
 from storage.kv.state.history import History
 from storage.kv.store import KeyValueStore
@@ -44,14 +44,17 @@ def apply(store: KeyValueStore, commit: Commit) -> kv.KvResult:
 def test_a_commit_loses_once_what_it_read_has_changed(store: KeyValueStore, read: Commit, change: Commit) -> None:
     """Changes of other keys do not matter."""
     commit = replace(read, writes={"out": 1})
-    assert [apply(store, one) for one in (commit, commit, change, commit)] == [*map(kv.Changed, (2, 3, 4)), Retry()]
+    assert [apply(store, one) for one in (commit, commit, change, commit)] == [
+        *map(kv.Changed, (2, 3, 4)),
+        CommitConflict(),
+    ]
     assert store.revision == 4
 
 
 def test_reads_from_before_a_restore_do_not_hold(store: KeyValueStore) -> None:
     """A restored record's old revision says nothing about the lost epoch."""
     store.keyspace.begin_epoch(0)
-    assert apply(store, Commit(7, present=["t/a"], writes={"out": 1})) == Retry()
+    assert apply(store, Commit(7, present=["t/a"], writes={"out": 1})) == CommitConflict()
 
 
 @pytest.mark.parametrize("key", ["t/a", "t/b", ""])
@@ -72,9 +75,9 @@ def test_a_fetch_shows_an_earlier_revision(store: KeyValueStore) -> None:
 
 def test_a_dead_clients_reservation_holds_up_only_its_keys_and_runs_out(store: KeyValueStore) -> None:
     """The next commit removes what is left of it."""
-    assert apply(store, Commit(1, absent=["t/a"], ticket=Ticket("reservations", 1, 100))) == Retry()
+    assert apply(store, Commit(1, absent=["t/a"], ticket=Ticket("reservations", 1, 100))) == CommitConflict()
     rival = Commit(writes={"t/a": 1}, ticket=Ticket("reservations", 2, 100))
-    assert apply(store, rival) == Retry(5, is_blocked=True)
+    assert apply(store, rival) == CommitConflict(5, is_blocked=True)
     assert isinstance(apply(store, replace(rival, writes={"t/b": b""})), kv.Changed)
     store.advance(100)
     assert isinstance(apply(store, rival), kv.Changed)
@@ -84,7 +87,7 @@ def test_a_dead_clients_reservation_holds_up_only_its_keys_and_runs_out(store: K
 def blocked(store: KeyValueStore, *keys: str) -> list[str]:
     """Those of the keys that another client may not write now."""
     rival = Ticket("reservations", 2, 0)
-    return [key for key in keys if isinstance(apply(store, Commit(writes={key: b""}, ticket=rival)), Retry)]
+    return [key for key in keys if isinstance(apply(store, Commit(writes={key: b""}, ticket=rival)), CommitConflict)]
 
 
 LOSER = Ticket("reservations", 1, 100)
@@ -104,7 +107,7 @@ def test_a_compaction_contests_no_row(store: KeyValueStore, level: int, reserved
     store.at_cluster_level(level)
     store.apply(kv.put("t/a", b"2"))
     store.keyspace.compacted = 2
-    assert apply(store, Commit(1, present=["t/a", "t/b"], ticket=LOSER)) == Retry()
+    assert apply(store, Commit(1, present=["t/a", "t/b"], ticket=LOSER)) == CommitConflict()
     assert blocked(store, "t/a", "t/b") == reserved
 
 

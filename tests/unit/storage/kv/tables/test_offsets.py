@@ -5,14 +5,14 @@ from random import Random
 import pytest
 
 from storage.kv.messages.commit_protocol import BEING_DELETED, IndexFetch, OffsetFetch, OffsetPage, TimedCommit
-from storage.kv.messages.index_entries import Definition, IndexPart
+from storage.kv.messages.index_entries import IndexDefinition, IndexPart
 from storage.kv.messages.protocol import Put, decode_result, encode
 from storage.kv.state import keyspace
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from tests.support.tiny_pages import use_tiny_pages
 
-TABLE, INDEX = "replicated/site/a/rows/", Definition([IndexPart("n")])
+TABLE, INDEX = "replicated/site/a/rows/", IndexDefinition([IndexPart("n")])
 ENTRIES = INDEX.key(TABLE) + "/"
 
 
@@ -57,7 +57,7 @@ def test_a_page_is_a_slice(store, expires, steps):
 
 @pytest.mark.parametrize("prefix", [TABLE, ENTRIES, "replicated/site/"])
 def test_rows_that_are_being_deleted_are_not_counted(store, prefix):
-    store.keyspace.sweeps.append(keyspace.Sweep(TABLE.encode(), TABLE.encode() + b"5", store.revision))
+    store.keyspace.sweeps.append(keyspace.PendingDelete(TABLE.encode(), TABLE.encode() + b"5", store.revision))
     answer = ask(store, OffsetFetch([], [OffsetPage(prefix, prefix[:-1] + "0", False, 1, 7)], []))
     assert (answer.code, answer.revision) == ("compacted", BEING_DELETED)
 

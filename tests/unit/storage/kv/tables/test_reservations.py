@@ -3,8 +3,8 @@
 import pytest
 
 from storage.kv.messages import protocol as kv
-from storage.kv.messages.claim_protocol import Claim, Ending
-from storage.kv.messages.commit_protocol import Commit, Retry, Ticket, TimedCommit
+from storage.kv.messages.claim_protocol import Claim, ClaimOutcome
+from storage.kv.messages.commit_protocol import Commit, CommitConflict, Ticket, TimedCommit
 from storage.kv.state import claims
 from storage.kv.state.records import value_of
 from storage.kv.store import KeyValueStore
@@ -59,7 +59,7 @@ def test_renewals_endings_and_repeated_takes_never_wait(store):
     submit(store, 11)
     assert take(store, "a", renewals=["held"]).lost == []
     [(claim, _)] = take(store, "held", "a").items.values()
-    assert take(store, "a", endings=[Ending(claim, "done")]).lost == []
+    assert take(store, "a", endings=[ClaimOutcome(claim, "done")]).lost == []
     assert take(store, renewals=["held"]).lost == ["held"]
 
 
@@ -80,7 +80,7 @@ def test_consumers_get_a_turn_as_long_as_their_wait_before_later_calls(store):
     store.advance(100)
     submit(store, 10)
     assert take(store, "a").items
-    assert submit(store, 11, owner=2) == Retry(100)
+    assert submit(store, 11, owner=2) == CommitConflict(100)
     store.advance(199)
     assert take(store, "b").items
     store.advance(200)
@@ -92,7 +92,7 @@ def test_a_call_that_keeps_losing_lets_the_consumers_through(store):
     submit(store, 11)
     assert take(store, "a") == REFUSED
     store.advance(250)
-    assert submit(store, 11) == Retry(250)
+    assert submit(store, 11) == CommitConflict(250)
     assert take(store, "a").items
 
 
@@ -114,10 +114,10 @@ def test_an_item_that_comes_back_waits_for_a_call_from_level_5_on_and_keeps_its_
     claim, _ = apply(store, Claim(QUEUE, 5, ["a"])).items["a"]
     submit(store, 11)
     if how != "lapse":
-        take(store, endings=[Ending(claim, how)])
+        take(store, endings=[ClaimOutcome(claim, how)])
     store.advance(5)
     store.advance_wall(5)
-    assert isinstance(submit(store, 9), kv.Changed if level == 5 else Retry)
+    assert isinstance(submit(store, 9), kv.Changed if level == 5 else CommitConflict)
     assert take(store, "a").items["a"][0] == claim + {"give_back": "", "retry": "~failures=1", "lapse": "~lost"}[how]
 
 

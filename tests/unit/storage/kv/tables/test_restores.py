@@ -11,18 +11,18 @@ from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.catalog_protocol import Browse
 from storage.kv.messages.claim_protocol import Claim
-from storage.kv.messages.commit_protocol import BEING_DELETED, Commit, Fetch, Fetched, Retry, TimedCommit
-from storage.kv.messages.index_entries import Definition, IndexPart
+from storage.kv.messages.commit_protocol import BEING_DELETED, Commit, CommitConflict, Fetch, Fetched, TimedCommit
+from storage.kv.messages.index_entries import IndexDefinition, IndexPart
 from storage.kv.messages.keys import prefix_span
 from storage.kv.messages.layout import RESTORES
 from storage.kv.messages.restore_protocol import RestoreInstance
 from storage.kv.state.records import deadline_of, value_of
-from storage.kv.store import KeyValueStore, Work
+from storage.kv.store import BackgroundWork, KeyValueStore
 from storage.kv.tables.restores import HOLD_MS, IDLE_MS
 from storage.levels import INSTANCE_RESTORE_LEVEL, LEVEL
 
 ACME, OTHER = "replicated/desk/acme/", "replicated/desk/other/"
-INDEX = Definition([IndexPart("n", "plain")])
+INDEX = IndexDefinition([IndexPart("n", "plain")])
 START_MS = 1_800_000_000_000
 
 
@@ -63,7 +63,7 @@ class Replicas:
         assert first == second
         return kv.etcd_result(first) if isinstance(command, etcd.DeleteRangeRequest) else kv.decode_result(first)
 
-    def step(self, work=Work.RESTORE):
+    def step(self, work=BackgroundWork.RESTORE):
         for store in self.stores:
             store.take_background_step(work)
 
@@ -122,13 +122,13 @@ def test_an_instance_ends_as_its_backup_whatever_expires_and_restarts_meanwhile(
         replicas.write(writes, expiries={prefix + key: in_ms for key, (_, in_ms) in present.items()})
     commit = replicas.upload({key: (value, in_ms and START_MS + in_ms) for key, (value, in_ms) in old.items()})
     before, mixed = replicas.keys.revision, []
-    while isinstance(replicas.run(commit), Retry):
+    while isinstance(replicas.run(commit), CommitConflict):
         mixed.append(replicas.keys.revision)
         assert (replicas.waits(ACME), replicas.waits(OTHER)) == ([True] * 2, [False] * 2)
-        assert isinstance(replicas.write({ACME + "t/01": b"lost"}), Retry)
+        assert isinstance(replicas.write({ACME + "t/01": b"lost"}), CommitConflict)
         assert isinstance(replicas.write({OTHER + "count": 1}), kv.Changed)
         replicas.wait(rng.randrange(4))
-        replicas.step(rng.choice((Work.RESTORE, Work.RESTORE, Work.EXPIRY)))
+        replicas.step(rng.choice((BackgroundWork.RESTORE, BackgroundWork.RESTORE, BackgroundWork.EXPIRY)))
         if rng.random() < 0.1:
             replicas.restart()
     assert all(replicas.waits(ACME, revision) == [True] * 2 for revision in mixed)
@@ -169,7 +169,7 @@ def test_a_call_that_has_read_the_state_before_loses_only_if_its_rows_differ():
     revision = replicas.write({ACME + "same": b"1", ACME + "changed": b"2"}).revision
     replicas.run(replicas.upload({"same": (b"1", 0), "changed": (b"1", 0)}))
     replicas.finish()
-    assert isinstance(replicas.run(Commit(revision, [ACME + "changed"], writes={ACME + "a": b""})), Retry)
+    assert isinstance(replicas.run(Commit(revision, [ACME + "changed"], writes={ACME + "a": b""})), CommitConflict)
     assert isinstance(replicas.run(Commit(revision, [ACME + "same"], writes={ACME + "a": b""})), kv.Changed)
 
 
@@ -178,7 +178,7 @@ def test_a_killed_command_changes_nothing_and_leaves_nothing():
     replicas.write({ACME + "a": b"1"})
     commit = replicas.upload({"a": (b"0", 0)})
     replicas.run(RestoreInstance(ACME, 1, "hold"))
-    assert isinstance(replicas.write({ACME + "a": b"2"}), Retry)
+    assert isinstance(replicas.write({ACME + "a": b"2"}), CommitConflict)
     assert replicas.run(Claim(ACME + "q/", 60_000, ["token"])).drained
     replicas.wait(HOLD_MS)
     replicas.write({ACME + "a": b"2"})
@@ -193,8 +193,8 @@ def test_a_new_upload_replaces_an_unfinished_one_but_waits_for_a_committed_one()
     first, second = replicas.upload({"a": (b"1", 0)}, 1), replicas.upload({"b": (b"2", 0)}, 2)
     assert replicas.run(first).code == "not_found"
     replicas.run(second)
-    assert isinstance(replicas.run(RestoreInstance(ACME, 3, "begin")), Retry)
-    assert isinstance(replicas.run(RestoreInstance(ACME, 2, "abort")), Retry)
+    assert isinstance(replicas.run(RestoreInstance(ACME, 3, "begin")), CommitConflict)
+    assert isinstance(replicas.run(RestoreInstance(ACME, 2, "abort")), CommitConflict)
     replicas.finish()
     replicas.write({ACME + "later": b"3"})
     assert isinstance(replicas.run(second), kv.Changed)
@@ -208,8 +208,8 @@ def test_a_restore_and_a_large_delete_wait_for_each_other(monkeypatch):
     replicas.write({ACME + key: value for key, (value, _) in rows.items()})
     delete, commit = etcd.DeleteRangeRequest(*prefix_span(ACME.encode())), replicas.upload(rows)
     replicas.run(delete)
-    assert isinstance(replicas.run(commit), Retry)
-    assert Work.RESTORE not in replicas.stores[0].background_work()
+    assert isinstance(replicas.run(commit), CommitConflict)
+    assert BackgroundWork.RESTORE not in replicas.stores[0].background_work()
     replicas.finish()
     replicas.run(commit)
     replicas.step()

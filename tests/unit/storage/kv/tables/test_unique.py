@@ -6,13 +6,13 @@ import pytest
 
 from quorate.replicated.transactions.store_source import finish_builds
 from storage.kv.messages.commit_protocol import TimedCommit
-from storage.kv.messages.index_entries import Definition, IndexPart
-from storage.kv.messages.layout import UNIQUE_MARK
+from storage.kv.messages.index_entries import IndexDefinition, IndexPart
+from storage.kv.messages.layout import UNIQUE_FLAG
 from storage.kv.messages.protocol import Delete, Put, encode, put
 from storage.kv.state.records import value_of
 from storage.kv.store import KeyValueStore
 from storage.kv.tables import unique
-from storage.kv.tables.unique import Search
+from storage.kv.tables.unique import DuplicateSearch
 from storage.levels import LEVEL, UNIQUE_LEVEL
 from tests.unit.storage.kv.tables.unique_writes import commands_for, found_in, is_refused, row
 
@@ -21,13 +21,13 @@ TABLE = "replicated/site/default/users/"
 
 def store_with(rows, kind="plain", level=LEVEL):
     """The rows are older than the index."""
-    store, definition = KeyValueStore(), Definition([IndexPart("email", kind)])
+    store, definition = KeyValueStore(), IndexDefinition([IndexPart("email", kind)])
     store.at_cluster_level(level)
     store.advance_wall(1_000)
     for key, value in rows.items():
         store.apply(put(f"{TABLE}{key}", row(value)))
     store.apply(put(definition.key(TABLE), definition.value))
-    store.apply(put(definition.key(TABLE) + UNIQUE_MARK, b""))
+    store.apply(put(definition.key(TABLE) + UNIQUE_FLAG, b""))
     finish_builds(store)
     return store
 
@@ -96,14 +96,14 @@ def test_a_mark_takes_effect_when_the_level_rises_and_outlasts_a_snapshot():
 
     for one in (store, copy):
         assert is_refused(one, Put(f"{TABLE}3", row("a")))
-        assert found_in(Search(one.keyspace), one) == [(f"{TABLE}1", f"{TABLE}2")]
+        assert found_in(DuplicateSearch(one.keyspace), one) == [(f"{TABLE}1", f"{TABLE}2")]
 
 
 @pytest.mark.parametrize("shared", range(10))
 def test_a_search_finds_duplicates_across_its_steps_until_they_are_repaired(monkeypatch, shared):
     monkeypatch.setattr(unique, "SEARCHED_ENTRIES", 3)
     store = store_with({key: key for key in range(10)} | {"n": None, "o": None, "x": shared, "y": 9})
-    search = Search(store.keyspace)
+    search = DuplicateSearch(store.keyspace)
     assert found_in(search, store) == [(f"{TABLE}{shared}", f"{TABLE}x")]
 
     for repaired, left in (("x", [(f"{TABLE}9", f"{TABLE}y")]), ("y", [])):

@@ -6,17 +6,17 @@ import pytest
 
 from quorate.replicated.transactions.store_source import finish_builds
 from storage.kv.messages.commit_protocol import TimedCommit
-from storage.kv.messages.index_entries import Definition, IndexPart
-from storage.kv.messages.layout import UNIQUE_MARK, UNIQUE_PAUSE, rule_key
+from storage.kv.messages.index_entries import IndexDefinition, IndexPart
+from storage.kv.messages.layout import UNIQUE_FLAG, UNIQUE_PAUSE, rule_key
 from storage.kv.messages.protocol import Delete, Put, Txn, encode, put, put_many
 from storage.kv.state.indexes import AT_ONCE_ROWS, INDEXES_MAX
 from storage.kv.store import KeyValueStore
-from storage.kv.tables.unique import Search
+from storage.kv.tables.unique import DuplicateSearch
 from storage.kv.tables.unique_rules import spreading_step
 from storage.levels import LEVEL, UNIQUE_RULES_LEVEL
 from tests.unit.storage.kv.tables.unique_writes import commands_for, found_in, is_refused, row
 
-EMAIL = Definition([IndexPart("email", "plain")])
+EMAIL = IndexDefinition([IndexPart("email", "plain")])
 RULE = rule_key(EMAIL.key("replicated/site/any/users/"))
 
 
@@ -54,7 +54,7 @@ def test_a_new_instance_is_protected_from_the_first_command_of_any_kind():
         assert is_refused(new_store(), command), command
     for command in commands_for(new_store(), {table + "1": row("a")}):
         assert not is_refused(store := new_store(), command)
-        assert store.keyspace.record((EMAIL.key(table) + UNIQUE_MARK).encode()), command
+        assert store.keyspace.record((EMAIL.key(table) + UNIQUE_FLAG).encode()), command
     assert new_store().apply_puts([put(table + key, row("a")) for key in "12"]) is None
 
 
@@ -70,7 +70,7 @@ def test_values_are_compared_within_one_table_of_one_instance_of_the_class():
 def test_the_mark_of_one_instance_binds_no_other(instance):
     store, key = new_store(), EMAIL.key(users(instance))
     store.apply(encode(Delete(RULE)))
-    store.apply(put_many({key: EMAIL.value, key + UNIQUE_MARK: b""}))
+    store.apply(put_many({key: EMAIL.value, key + UNIQUE_FLAG: b""}))
 
     assert (is_protected(store, users(instance)), is_protected(store, users("b"))) == (True, False)
 
@@ -93,13 +93,13 @@ def test_a_rule_takes_effect_when_the_level_rises_and_ends_when_it_is_deleted():
 
 def test_a_rule_that_is_no_definition_of_its_name_does_nothing():
     store = new_store()
-    store.apply(put(RULE, Definition([IndexPart("name", "plain")]).value))
+    store.apply(put(RULE, IndexDefinition([IndexPart("name", "plain")]).value))
 
     assert (is_protected(store, users("a")), spread(store), store.keyspace.indexes.of_table) == (False, 0, {})
 
 
 def test_a_table_without_room_for_another_index_gets_none():
-    others = [Definition([IndexPart(f"field{number}", "plain")]) for number in range(INDEXES_MAX)]
+    others = [IndexDefinition([IndexPart(f"field{number}", "plain")]) for number in range(INDEXES_MAX)]
     store = new_store(rows={one.key(users("a")): one.value for one in others})
 
     assert (is_protected(store, users("a")), spread(store)) == (False, 0)
@@ -116,7 +116,7 @@ def test_the_leader_reaches_large_and_idle_instances_and_their_duplicates_are_fo
     assert (spread(store), spread(store)) == (11, 0)
 
     assert is_protected(store, users("large"))
-    assert len(found_in(Search(store.keyspace), store)) == 10
+    assert len(found_in(DuplicateSearch(store.keyspace), store)) == 10
 
 
 def test_the_leaders_command_does_nothing_after_the_rule_is_dropped():
@@ -131,7 +131,7 @@ def test_the_leaders_command_does_nothing_after_the_rule_is_dropped():
 @pytest.mark.parametrize("has_mark", [False, True])
 def test_a_paused_instance_takes_duplicates_which_are_found_when_the_pause_ends(has_mark):
     store, pause = new_store(), "replicated/site/a/" + UNIQUE_PAUSE
-    search = Search(store.keyspace)
+    search = DuplicateSearch(store.keyspace)
     if has_mark:
         store.apply(put(users("a") + "0", row("b")))
     store.apply(encode(TimedCommit(writes={pause: b""}, expiries={pause: 500})))
@@ -156,7 +156,7 @@ def test_a_server_that_has_just_loaded_its_snapshot_does_what_the_others_do():
             [
                 (RULE, EMAIL.value),
                 (EMAIL.key(table), EMAIL.value),
-                (EMAIL.key(table) + UNIQUE_MARK, b""),
+                (EMAIL.key(table) + UNIQUE_FLAG, b""),
                 (table.removesuffix("users/") + UNIQUE_PAUSE, b""),
                 *((table + name, row(rng.choice("xy"))) for name in "123"),
             ]

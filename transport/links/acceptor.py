@@ -26,7 +26,7 @@ from transport.links.listener import Listener, OnFrames
 from transport.links.port import bound_address, peer_host, take_port
 from transport.links.sockets import ZapHandler
 from transport.local_socket import SocketTicket
-from transport.wire import Letter, Stamp
+from transport.wire import OutgoingMessage, Stamp
 
 _GREETING_BYTES: Final = 64
 """RFC 23: signature, version, mechanism, role, filler. The answer to a HELLO follows it."""
@@ -226,7 +226,7 @@ class _Callee(asyncio.Protocol):
 _NO_KEY = ""
 
 
-class Entrance:
+class Acceptor:
     """Receives frames of servers and clients, and answers clients."""
 
     def __init__(
@@ -296,7 +296,7 @@ class Entrance:
             self._demux.close()
         self._close_listeners(self._listeners.keys() - {key.fingerprint for key in keys})
 
-    def reply(self, routing_id: bytes, letter: Letter) -> bool:
+    def reply(self, routing_id: bytes, letter: OutgoingMessage) -> bool:
         """Answer a client. False when it is gone or does not read its answers; never waits."""
         listener = self._by_suffix.get(routing_id[-1:])
         if listener is None:

@@ -17,7 +17,7 @@ from transport.keys import ClusterKey, load
 from transport.util.paths import expand_home
 
 
-class HeldKey:
+class RotatingKey:
     """The key that a client shares with its copies on other loops and in forked children.  Raises KeyFileError."""
 
     def __init__(self, given: ClusterKey | str | Path | None) -> None:
@@ -40,6 +40,6 @@ class HeldKey:
         return cast("ClusterKey", self)
 
 
-def held(key: HeldKey | ClusterKey | str | Path | None) -> HeldKey:
-    """A client's argument `key` as a HeldKey.  Only Quorate's own code passes one."""
-    return key if isinstance(key, HeldKey) else HeldKey(key)
+def held(key: RotatingKey | ClusterKey | str | Path | None) -> RotatingKey:
+    """A client's argument `key` as a RotatingKey.  Only Quorate's own code passes one."""
+    return key if isinstance(key, RotatingKey) else RotatingKey(key)

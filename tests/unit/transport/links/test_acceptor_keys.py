@@ -15,7 +15,7 @@ from transport.keys import ClusterKey, KeyPair
 from transport.limits import LinkLimits
 from transport.links.context import Drops
 from transport.links.sockets import ZapHandler, make_dealer
-from transport.wire import Letter, pack
+from transport.wire import OutgoingMessage, pack
 
 
 @pytest.fixture
@@ -46,7 +46,7 @@ async def test_a_client_may_ask_and_is_answered(key: ClusterKey) -> None:
             await until(lambda: server.frames, "the request arrives")
             routing_id = server.frames[0][3]
             assert routing_id is not None
-            assert server.links.reply(routing_id, Letter("", "client.response", b"answer"))
+            assert server.links.reply(routing_id, OutgoingMessage("", "client.response", b"answer"))
             assert (await client.receive())[1] == b"answer"
 
 
@@ -81,7 +81,9 @@ async def test_a_client_cannot_inherit_a_servers_routing_id(key: ClusterKey) -> 
             )
             ctx.destroy(linger=0)
             # The connection is gone for the server too once its routing id is free.
-            await until(lambda: not server.links.reply(b"server's", Letter("", "k", b"")), "the server sees it leave")
+            await until(
+                lambda: not server.links.reply(b"server's", OutgoingMessage("", "k", b"")), "the server sees it leave"
+            )
         assert server.bodies == [b"server"]
 
 

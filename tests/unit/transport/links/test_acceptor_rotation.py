@@ -14,9 +14,9 @@ from attrs import evolve
 
 from tests.unit.transport.links.harness import RawPeer, Server, port_of, request, until
 from transport import keys
-from transport.keys import ClusterKey, Ring, Stage
+from transport.keys import ClusterKey, Ring, RotationStage
 from transport.limits import LinkLimits
-from transport.wire import Letter
+from transport.wire import OutgoingMessage
 
 ONE_WAY_S = 0.25
 
@@ -44,7 +44,7 @@ async def asks(server: Server, peer: RawPeer, body: bytes) -> None:
     await until(lambda: any(frame[2] == body for frame in server.frames), "the request arrives")
     routing_id = next(frame[3] for frame in server.frames if frame[2] == body)
     assert routing_id is not None
-    assert server.links.reply(routing_id, Letter("", "client.response", body))
+    assert server.links.reply(routing_id, OutgoingMessage("", "client.response", body))
     assert (await peer.receive())[1] == body
 
 
@@ -60,7 +60,7 @@ async def talks(one: Server, two: Server, body: bytes) -> None:
 
 async def test_both_keys_on_one_port(old: ClusterKey, new: ClusterKey) -> None:
     """While both are accepted, clients of either are served, each by the answers to its own requests."""
-    async with Server(ring=Ring(old, new, Stage.INSTALLED)) as server:
+    async with Server(ring=Ring(old, new, RotationStage.INSTALLED)) as server:
         with client(server, old) as first, client(server, new) as second:
             for number in range(3):
                 await asks(server, first, b"old %d" % number)
@@ -70,7 +70,7 @@ async def test_both_keys_on_one_port(old: ClusterKey, new: ClusterKey) -> None:
 async def test_a_key_of_neither_is_refused(old: ClusterKey, new: ClusterKey) -> None:
     """A third key, a plain connection and garbage are turned away, counted, and disturb nobody."""
     third = keys.parse(keys.generate().encode(), "generated")
-    async with Server(ring=Ring(old, new, Stage.USING)) as server:
+    async with Server(ring=Ring(old, new, RotationStage.USING)) as server:
         with client(server, third) as stranger, RawPeer(server.address) as plain, client(server, new) as friend:
             stranger.offer(request(b"let me in"))
             plain.offer(request(b"let me in"))
@@ -83,7 +83,7 @@ async def test_a_key_of_neither_is_refused(old: ClusterKey, new: ClusterKey) -> 
 
 async def test_a_client_pair_is_good_with_its_own_key_only(old: ClusterKey, new: ClusterKey) -> None:
     """Knowing the new key's public part does not make an old client's pair a new one."""
-    async with Server(ring=Ring(old, new, Stage.USING)) as server:
+    async with Server(ring=Ring(old, new, RotationStage.USING)) as server:
         with RawPeer(server.address, key=(new.server_public, old.client.public, old.client.secret)) as peer:
             peer.offer(request(b"let me in"))
             await until(lambda: server.dropped("unknown key"), "the pair is refused")
@@ -95,7 +95,7 @@ async def test_the_stages_of_a_rotation(old: ClusterKey, new: ClusterKey) -> Non
     ring = Ring(old)
     async with Server("s1", ring=ring) as one, Server("s2", ring=ring) as two:
         await talks(one, two, b"before")
-        steps = [ring.at(new, stage) for stage in (Stage.INSTALLED, Stage.USING, Stage.SETTLED)]
+        steps = [ring.at(new, stage) for stage in (RotationStage.INSTALLED, RotationStage.USING, RotationStage.SETTLED)]
         for number, step in enumerate(steps):
             for server in (one, two):
                 server.links.use_ring(step)
@@ -130,7 +130,9 @@ async def test_the_port_is_never_closed(old: ClusterKey, new: ClusterKey) -> Non
                 await asyncio.sleep(0)
 
         knocking = asyncio.create_task(knock())
-        for step in (ring.at(new, stage) for stage in (Stage.INSTALLED, Stage.USING, Stage.SETTLED)):
+        for step in (
+            ring.at(new, stage) for stage in (RotationStage.INSTALLED, RotationStage.USING, RotationStage.SETTLED)
+        ):
             server.links.use_ring(step)
             seen = knocks
             await until(lambda seen=seen: knocks > seen + 50, "fifty knocks")  # type: ignore[misc]
@@ -141,7 +143,7 @@ async def test_the_port_is_never_closed(old: ClusterKey, new: ClusterKey) -> Non
 @pytest.mark.parametrize("back_with", ["old", "new"])
 async def test_a_server_that_was_off_knows_one_key(old: ClusterKey, new: ClusterKey, back_with: str) -> None:
     """It dials in with either file, and is dialled with the key it knows."""
-    ring = Ring(old, new, Stage.USING)
+    ring = Ring(old, new, RotationStage.USING)
     async with Server("s1", ring=ring) as one, Server("s2", key=old if back_with == "old" else new) as two:
         await talks(one, two, b"there")
         await talks(two, one, b"back")
@@ -150,7 +152,7 @@ async def test_a_server_that_was_off_knows_one_key(old: ClusterKey, new: Cluster
 @pytest.mark.slow
 async def test_a_slow_handshake_is_no_refusal(old: ClusterKey, new: ClusterKey) -> None:
     """Across a wide-area network a handshake takes longer than any look at the port: the key is not given up for it."""
-    ring = Ring(old, new, Stage.USING)
+    ring = Ring(old, new, RotationStage.USING)
     async with Server("s1", ring=ring) as one, Server("s2", key=new) as two, far_away(two.address) as far:
 
         def sent() -> bool:
@@ -195,7 +197,7 @@ async def far_away(address: str) -> AsyncIterator[str]:
 
 async def test_a_second_server_cannot_have_the_port_meanwhile(old: ClusterKey, new: ClusterKey) -> None:
     """The port belongs to one server in a rotation too, and is free when it closes."""
-    async with Server(ring=Ring(old, new, Stage.USING)) as server:
+    async with Server(ring=Ring(old, new, RotationStage.USING)) as server:
         address = server.address
         with pytest.raises(Exception, match="in use by another program"):
             async with Server(bind=address, key=new):
@@ -208,7 +210,7 @@ async def test_a_second_server_cannot_have_the_port_meanwhile(old: ClusterKey, n
 async def test_connections_have_a_limit(old: ClusterKey, new: ClusterKey) -> None:
     """More connections at once than a rotation's limit are not accepted; one that ends makes room."""
     limits = evolve(LinkLimits(), rotation_connections_max=2)
-    async with Server(ring=Ring(old, new, Stage.USING), limits=limits) as server:
+    async with Server(ring=Ring(old, new, RotationStage.USING), limits=limits) as server:
         with client(server, old) as first, client(server, new) as second:
             await asks(server, first, b"1")
             await asks(server, second, b"2")
@@ -221,7 +223,7 @@ async def test_connections_have_a_limit(old: ClusterKey, new: ClusterKey) -> Non
 
 async def test_large_frames_pass_a_slow_reader(old: ClusterKey, new: ClusterKey) -> None:
     """What is carried is held back by a slow reader, and arrives whole."""
-    async with Server(ring=Ring(old, new, Stage.USING)) as server:
+    async with Server(ring=Ring(old, new, RotationStage.USING)) as server:
         with client(server, old) as peer:
             body = b"x" * (4 << 20)
             for _ in range(4):
@@ -231,7 +233,7 @@ async def test_large_frames_pass_a_slow_reader(old: ClusterKey, new: ClusterKey)
             routing_id = server.frames[0][3]
             assert routing_id is not None
             for _ in range(4):
-                assert server.links.reply(routing_id, Letter("", "client.response", body))
+                assert server.links.reply(routing_id, OutgoingMessage("", "client.response", body))
             await asyncio.sleep(0.1)
             for _ in range(4):
                 assert (await peer.receive())[1] == body
@@ -240,7 +242,7 @@ async def test_large_frames_pass_a_slow_reader(old: ClusterKey, new: ClusterKey)
 @pytest.mark.parametrize("iterations", [0, 1, 2, 50])
 async def test_links_are_made_anew_in_a_rotation(old: ClusterKey, new: ClusterKey, iterations: int) -> None:
     """The actor that owns them was restarted, however far the ones before had come: the port is free at once."""
-    ring = Ring(old, new, Stage.USING)
+    ring = Ring(old, new, RotationStage.USING)
     async with Server(ring=ring) as server:
         for _ in range(iterations):
             await asyncio.sleep(0)
@@ -254,7 +256,7 @@ async def test_links_are_made_anew_in_a_rotation(old: ClusterKey, new: ClusterKe
 
 async def test_too_few_file_descriptors_to_watch_a_handshake(old: ClusterKey, new: ClusterKey) -> None:
     """The sender is told that the frame is not sent, as with any link that cannot be made."""
-    ring = Ring(old, new, Stage.INSTALLED)
+    ring = Ring(old, new, RotationStage.INSTALLED)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     held: list[int] = []
     async with Server("s1", ring=ring) as one, Server("s2", ring=ring) as two:

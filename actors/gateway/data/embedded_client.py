@@ -19,7 +19,7 @@ REQUEST_TIMEOUT_S: Final = 10.0
 GATEWAY_GRACE_S: Final = 1.0
 
 
-class Requests:
+class EmbeddedClient:
     """The requests of one node.  `gateway()` gives its gateway, and raises Unreachable when the node does not run."""
 
     def __init__(self, gateway: Callable[[], Ref]) -> None:

@@ -28,7 +28,7 @@ _KEY: Final = -1 << 62
 """Of all its proposals. It is below the keys of the gateway and of a restore."""
 
 
-class RuleSpreader:
+class UniqueBackfill:
     """keyspace: gives the store, or None while the store is loading."""
 
     def __init__(self, keyspace: Callable[[], Keyspace | None]) -> None:

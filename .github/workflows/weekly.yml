@@ -1,4 +1,4 @@
-# The long suites that nightly.yml leaves out. CONTRIBUTING.md names the few that need a machine of their own.
+# The long suites that nightly.yml leaves out. docs/internals/releasing.md names those that need their own machine.
 name: Weekly suites
 
 on:

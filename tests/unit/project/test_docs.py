@@ -55,6 +55,7 @@ OPTIONS_OF_OTHERS |= {"--graceful-timeout", "--max-requests"}  # gunicorn
 OPTIONS_OF_OTHERS |= {"--timeout-graceful-shutdown", "--limit-max-requests"}  # uvicorn
 OPTIONS_OF_OTHERS |= {"--delete-emptydir-data"}  # kubectl
 OPTIONS_OF_OTHERS |= {"--sample"}  # pytest, by tests/conftest.py
+OPTIONS_OF_OTHERS |= {"--atomic"}  # git push
 
 
 @pytest.mark.parametrize(("page", "line"), LINES)

@@ -191,9 +191,8 @@ class ShapeReader:
         self.unchecked.add(f"{name} ({what})")
 
     def _matches(self, place: str, pattern: str, text: str) -> bool | None:
-        # Rust's engine is the usual one, so its verdict is enough for a warning, and for an export to give a row as
-        # text. The import of 0.7.0 would refuse that row in any other form. Only our own refusal needs proof.
-        needs_proof = self._takes is Strictness.CONVERTIBLE
+        # Rust's engine is the usual one, so its verdict is enough for a warning. Only a refusal needs proof.
+        needs_proof = self._is_lenient
         trusts_rust = not self._is(PYTHON_ENGINE, ROW) and (self._is(RUST_ENGINE, ROW) or not needs_proof)
         if trusts_rust and (found := rust_matches(pattern, text)) is not None:
             return found

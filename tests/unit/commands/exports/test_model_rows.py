@@ -166,11 +166,11 @@ def test_a_validator_of_another_release_excuses_a_value():
     assert check_of(converting, model_of(HttpUrl)).misfit("a", row_with("a.example")).doubt
 
 
-def test_an_export_gives_a_row_as_text_if_the_import_of_0_7_would_refuse_it_for_its_pattern():
+def test_an_export_gives_a_row_as_text_for_its_pattern_only_if_the_shape_names_the_engine():
     model = model_of(Annotated[str, Field(pattern=r"^[A-Za-z]+\b$")])
-    check = whole_check_of(model, leeway=leeway_of_0_7)
     rows = [ExportRow("replicated/shop/default/rows/a", row_with(text)) for text in ("Ann", "Ann!")]
-    assert [*map(check.is_unreadable, rows)] == [False, True]
+    assert [*map(whole_check_of(model).is_unreadable, rows)] == [False, True]
+    assert [*map(whole_check_of(model, leeway=leeway_of_0_7).is_unreadable, rows)] == [False, False]
 
 
 def test_the_notes_of_a_deeply_nested_field_take_little_memory():

@@ -48,8 +48,13 @@ If the server uses [tokens](../operations/security.md), send your token in the `
 | `GET /metrics` | any token | [Quorate's metrics](metrics.md) |"""
 
 _SERVICES: Final = {
-    kind.__name__.lower(): kind
-    for kind in (Auth, ClusterService, KvService, LeaseService, LockService, SnapshotService, WatchService)
+    "auth": Auth,
+    "cluster": ClusterService,
+    "keys": KvService,
+    "leases": LeaseService,
+    "locks": LockService,
+    "snapshots": SnapshotService,
+    "watches": WatchService,
 }
 
 

@@ -17,10 +17,9 @@ from actors.keyring.messages import KeysList, KeysOffer, KeysReport, KeysRequest
 from actors.runtime.actor import Actor, Context, RemoteError, Sender, handles
 from storage.disk.keyring_file import KeyringWrite, KeyringWritten
 from tests.unit.actors.keyring.sample_keys import INSTALLED, NEW, OLD, OTHER, SETTLED_NEW, SETTLED_OLD, USING
-from tests.unit.actors.runtime.harness import RotationStage, linked
+from tests.unit.actors.runtime.harness import Stage, linked
 from tests.unit.actors.runtime.virtual_time import story
-from transport.keys import ClusterKey, Ring, client_only, decode_ring, encode_ring, to_text
-from transport.keys import RotationStage as RingStage
+from transport.keys import ClusterKey, Ring, RotationStage, client_only, decode_ring, encode_ring, to_text
 
 NAMES = ("a", "b", "c")
 
@@ -59,7 +58,7 @@ class Server:
         self.keyring = Keyring(ring, ring)
         self.disk = ring
         self.disk_error = ""
-        self.stage = RotationStage(address=f"{name}:1", server=name)
+        self.stage = Stage(address=f"{name}:1", server=name)
 
     def member(self, name: str) -> GossipMember:
         """A server as gossip has it."""
@@ -173,7 +172,7 @@ async def test_what_is_no_step() -> None:
 async def test_an_offer_that_does_not_fit_is_refused() -> None:
     """Another rotation, garbage, and a server without keys: an error for the asker, no crash, no secret in it."""
     async with Play(a=INSTALLED, c=None) as play:
-        third = encode_ring(SETTLED_OLD.at(OTHER, RingStage.INSTALLED))
+        third = encode_ring(SETTLED_OLD.at(OTHER, RotationStage.INSTALLED))
         for name, ring, why in (
             ("a", third, "finish one rotation before"),
             ("b", b"\xff", "is not a keyring"),

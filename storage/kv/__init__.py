@@ -1,7 +1,9 @@
 """The key-value store: a state machine in memory, with Quorate's commands and etcd's.
 
 - store.py: the state machine, which hands each command and query to its rules
-- snapshot.py, history_snapshot.py, list_snapshot.py: the snapshot format
+- snapshot.py: writes and reads a snapshot, whose parts are in snapshot_format.py, history_snapshot.py and
+  list_snapshot.py
+- legacy_snapshots.py: the snapshots of levels 1 to 7
 - lease_rights.py: what a client with limited rights may do with leases
 
 These files import the folders. Each folder imports only those below it:

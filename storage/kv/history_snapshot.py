@@ -1,8 +1,14 @@
-"""The history in a snapshot of level 3 (snapshot.py).
+"""Writes and reads the history in a snapshot, from level 3 on (snapshot.py).
 
-Each block is the length of its head, the head in MessagePack, and the records before its changes. The records after
-them are left out: each is the one before the key's next change, or is in the store. So a value is written once, and is
-in memory once after loading. From level 6 on the head names the removals, so loading unpacks no page.
+The history is written in blocks. Each block has the length of its head, the head in MessagePack, and then the record
+that each of its changes has replaced.
+
+The record *after* a change is not written, because it is either the record before that key's next change, or the key's
+present record. For example, if a key had the values 1, 2 and 3, the history holds 1 and 2, and the store holds 3. So
+each value is written once, and is in memory once after loading.
+
+The loader still has to know which changes were removals. From level 6 on the head lists them. For an older head, the
+loader works them out by looking up the keys in the store.
 """
 
 from __future__ import annotations
@@ -30,24 +36,27 @@ _Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 
 class _HistoryHead(msgspec.Struct, array_like=True):
-    """sizes: of the records before the changes, 0 for none. grown: relative to the store in the snapshot.
-
-    removals: their places; None below level 6.
-    """
+    """The head of one block. Its first three lists have an item for each change."""
 
     revisions: list[_Natural]
     keys: list[bytes]
     sizes: list[_Natural]
+    """The size of the record before each change, or 0 if the change has created its key."""
     time_ms: int
     grown: int
+    """`HistoryBlock.grown`, counted from the size of the store in the snapshot."""
     removals: list[_Natural] | None = None
+    """The positions of the changes that removed their key. It is None below level 6."""
 
 
 _decode_head: Decode[_HistoryHead] = decoder(_HistoryHead)
 
 
 class FrozenHistory:
-    """A history as of now, to be written once, while the store goes on."""
+    """A history as it is now, which can be written once while the store goes on changing.
+
+    The snapshot leaves out the oldest blocks (`History.frozen`), and keeps only tombstones for their removals.
+    """
 
     def __init__(self, past: History, store_bytes: int, *, names_removals: bool = False) -> None:
         self._names_removals = names_removals
@@ -76,44 +85,63 @@ class FrozenHistory:
             sizes = [len(record) if record else 0 for record in block.before]
             head = [[*block.revisions], block.keys, sizes, block.time_ms, block.grown - self._grown]
             if self._names_removals:
-                head.append([] if all(block.after) else [at for at, record in enumerate(block.after) if not record])
+                head.append(_removal_positions(block))
             encoded = msgspec.msgpack.encode(head)
             yield _LENGTH.pack(len(encoded)) + encoded
             records = filter(None, block.before)
-            yield from [b"".join(records)] if block.size <= _JOINED_BYTES_MAX else records
+            if block.size <= _JOINED_BYTES_MAX:
+                yield b"".join(records)
+            else:
+                yield from records  # Joining them would copy too much at once.
+
+
+def _removal_positions(block: HistoryBlock) -> list[int]:
+    if all(block.after):  # Most blocks have no removal, and this test is much quicker than the loop.
+        return []
+    return [position for position, record in enumerate(block.after) if not record]
 
 
 def read_blocks(stream: ChunkStream, count: int, records: SortedMap) -> list[HistoryBlock]:
     """The blocks of a snapshot whose store has these records. Raises BadSnapshotError."""
     heads = []
     for _ in range(count):
-        if encoded := stream.take(*_LENGTH.unpack(stream.take(_LENGTH.size))):
-            head = _head(encoded)
-            before = tuple(stream.take(size) if size else None for size in head.sizes)
-            if not all(map(is_whole, filter(None, before))):
-                raise BadSnapshotError("a past record of the snapshot is too short")
-            heads.append((head, before))
+        (head_bytes,) = _LENGTH.unpack(stream.take(_LENGTH.size))
+        if not head_bytes:
+            continue  # The writer has left this block out.
+        head = _head(stream.take(head_bytes))
+        before = tuple(stream.take(size) if size else None for size in head.sizes)
+        if not all(map(is_whole, filter(None, before))):
+            raise BadSnapshotError("a past record of the snapshot is too short")
+        heads.append((head, before))
     blocks: list[HistoryBlock] = []
     later: dict[bytes, bytes | None] = {}
+    # The blocks are built from the newest to the oldest, because `_infer_removals` goes back in time.
     while heads:
         head, before = heads.pop()
         after: list[bytes | None] = [ELSEWHERE] * len(before)
-        for place in _removals(head.keys, before, later, records) if head.removals is None else head.removals:
-            after[place] = None
-        blocks.append(block := block_of(head.revisions, head.keys, before, after))
+        removals = _infer_removals(head.keys, before, later, records) if head.removals is None else head.removals
+        for position in removals:
+            after[position] = None
+        block = block_of(head.revisions, head.keys, before, after)
         block.time_ms, block.grown = head.time_ms, head.grown
+        blocks.append(block)
     return blocks[::-1]
 
 
-def _removals(
+def _infer_removals(
     keys: list[bytes], before: tuple[bytes | None, ...], later: dict[bytes, bytes | None], records: SortedMap
 ) -> Iterator[int]:
-    """The places that an old head lacks. later: the record before each key's next change, which this takes back."""
-    for place in reversed(range(len(keys))):
-        key = keys[place]
-        if not (later[key] if key in later else records.get(key)):
-            yield place
-        later[key] = before[place]
+    """The positions of a block's removals, for a head that does not list them.
+
+    `later` has the record of each key as it was right after this block, unless that is the key's present record. This
+    function rewinds it to the start of the block.
+    """
+    for position in reversed(range(len(keys))):
+        key = keys[position]
+        record_after = later[key] if key in later else records.get(key)
+        if not record_after:
+            yield position
+        later[key] = before[position]
 
 
 def _head(encoded: bytes) -> _HistoryHead:

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from storage.errors import DamagedPageError
-from storage.kv import snapshot
+from storage.kv import legacy_snapshots
 from storage.kv.messages import protocol as kv
 from storage.kv.messages.commit_protocol import IndexFetch, TimedCommit
 from storage.kv.messages.index_entries import IndexDefinition, IndexPart
@@ -109,8 +109,10 @@ def test_a_damaged_closed_index_is_neither_read_nor_saved():
 @pytest.mark.parametrize("count", [0, 15, 16, 65_535, 65_536])
 def test_frames_that_come_in_pieces_begin_as_messagepack_has_it(count):
     """Servers of 0.6.0 encode them whole, and replicas compare the bytes."""
-    assert msgspec.msgpack.encode([None] * count).startswith(snapshot._collection_head(count, is_map=False))
-    assert msgspec.msgpack.encode(dict.fromkeys(range(count))).startswith(snapshot._collection_head(count, is_map=True))
+    assert msgspec.msgpack.encode([None] * count).startswith(legacy_snapshots._collection_head(count, is_map=False))
+    assert msgspec.msgpack.encode(dict.fromkeys(range(count))).startswith(
+        legacy_snapshots._collection_head(count, is_map=True)
+    )
 
 
 @pytest.mark.parametrize(("level", "removed"), [(6, 256), (7, 172)])

@@ -1,0 +1,278 @@
+"""The snapshots of the key-value store at levels 1 to 7. snapshot.py has today's format, and calls this module.
+
+No cluster serves at these levels any more, but their formats are still written as well as read. A server that replays
+an old log is at that log's level until the entry that raises it. And a backup of a program's own state machine holds
+its store as at level 4 (storage/backup/restorable_machine.py). None of these bytes may ever change.
+
+Every format ends with a CRC-32 of all its bytes. Before that, it has:
+
+- QKV3 (level 1): the header, the records, the latest changes one by one, and a `_Qkv3Footer`. Each key is written as
+  its text (messages/keys.py), and the records are in the order of those texts.
+- QKV4 (level 2): the same with keys as bytes, and with a `BaseFooter`.
+- QKV5, QKV6 and QKV7 (levels 3 to 7): the parts that snapshot.py describes, but with all lists in the footer. Only
+  their writer is here, because `read_snapshot` reads them as it reads today's format.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from struct import Struct
+from typing import Final, NamedTuple
+
+from msgspec.msgpack import encode
+from msgspec.structs import astuple
+
+from storage.chunk_stream import ChunkStream, chunks_of
+from storage.errors import BadSnapshotError
+from storage.kv.history_snapshot import FrozenHistory
+from storage.kv.messages.keys import all_key_bytes, key_bytes, key_text
+from storage.kv.snapshot_format import (
+    FRAME_LENGTH,
+    HEADER,
+    QKV3,
+    QKV4,
+    QKV5,
+    QKV7,
+    BaseFooter,
+    Footer,
+    TimedFooter,
+    choose_magic,
+    history_of,
+    read_footer,
+    read_records,
+    record_pieces,
+    wide_integer,
+)
+from storage.kv.state.history import History, KeyChange, block_of
+from storage.kv.state.index_maps import FrozenMaps
+from storage.kv.state.indexes import IndexRow
+from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.leases import LeaseTable
+from storage.kv.state.map_snapshot import frame_of, map_pieces
+from storage.kv.state.record_map import RecordMap
+from storage.kv.state.records import is_whole
+from transport.util.decoding import Decode, decoder
+
+_CHANGE_HEAD: Final = Struct(">QIII")
+"""A change's revision, the length of its key, and the `_stored_length` of its records before and after."""
+_NEVER_COMPACTED: Final = -1
+
+
+class _Qkv3Footer(NamedTuple):
+    time_ms: int
+    last_lease_id: int
+    leases: list[tuple[int, int, int, list[str]]]
+    """Each is a `LeaseRow` whose keys are texts."""
+
+
+_decode_qkv3_footer: Decode[_Qkv3Footer] = decoder(_Qkv3Footer)
+_decode_qkv4_footer: Decode[BaseFooter] = decoder(BaseFooter)
+
+
+def write_legacy_snapshot(keys: Keyspace, *, with_history: bool) -> Iterator[bytes]:
+    """Like `write_snapshot`, for a store below level 8.
+
+    The store's flags choose the format instead of its level, because a store that has just loaded a snapshot of a later
+    level has that level's flags before it is told the level.
+    """
+    if keys.finishes_steps:
+        return _write_qkv5_to_qkv7(keys, with_history=with_history)
+    changes = keys.history.tail() if with_history else []
+    if keys.has_versions:
+        return _write_qkv4(keys, changes)
+    return _write_qkv3(keys, changes)
+
+
+# --- level 1 ----------------------------------------------------------------------------------------------------------
+
+
+def _write_qkv3(keys: Keyspace, changes: list[KeyChange]) -> Iterator[bytes]:
+    header = QKV3 + HEADER.pack(keys.revision, len(keys.records), len(changes))
+    records: Iterable[tuple[bytes, bytes]] = keys.records.freeze()
+    if keys.has_spelled_keys:
+        records = sorted((key_text(key).encode(), record) for key, record in records)
+    text_changes = [
+        KeyChange(change.revision, key_text(change.key).encode(), change.before, change.after) for change in changes
+    ]
+    base = _base_footer(keys)
+
+    def footer_pieces() -> Iterator[bytes]:
+        leases = [(lease, ttl_ms, ends_ms, [*map(key_text, raw)]) for lease, ttl_ms, ends_ms, raw in base.leases]
+        yield frame_of(_Qkv3Footer(base.time_ms, base.last_lease_id, leases))
+
+    return chunks_of(chain([header], record_pieces(records), map(_change_bytes, text_changes), footer_pieces()))
+
+
+def read_qkv3(stream: ChunkStream) -> Keyspace:
+    """Read a snapshot of level 1, whose magic has been read. Raises BadSnapshotError."""
+    revision, key_count, change_count = HEADER.unpack(stream.take(HEADER.size))
+    try:
+        records, has_spelled_keys = _records_by_key(read_records(stream, key_count))
+        changes = [_read_change(stream, has_text_key=True) for _ in range(change_count)]
+    except UnicodeDecodeError as error:
+        raise BadSnapshotError(f"a key of the snapshot is not text: {error}") from error
+    footer = read_footer(stream, _decode_qkv3_footer)
+    leases = [(lease, ttl_ms, ends_ms, all_key_bytes(texts)) for lease, ttl_ms, ends_ms, texts in footer.leases]
+    base = BaseFooter(footer.time_ms, footer.last_lease_id, leases, _NEVER_COMPACTED)
+    keys = _keyspace_of(revision, records, changes, base)
+    keys.has_spelled_keys = has_spelled_keys
+    return keys
+
+
+def _records_by_key(records_by_text: Iterator[tuple[bytes, bytes]]) -> tuple[RecordMap, bool]:
+    """The map of QKV3's records, and whether any of their keys differs from its text.
+
+    Such a key may sort elsewhere than its text does, so it is inserted after the others have been loaded in order.
+    """
+    spelled = []
+
+    def unspelled() -> Iterator[tuple[bytes, bytes]]:
+        for text, record in records_by_text:
+            key = text if text.isascii() else key_bytes(text.decode())
+            if key == text:
+                yield key, record
+            else:
+                spelled.append((key, record))
+
+    records = RecordMap.of_sorted(unspelled())
+    for key, record in spelled:
+        records.put(key, record)
+    return records, bool(spelled)
+
+
+# --- level 2 ----------------------------------------------------------------------------------------------------------
+
+
+def _write_qkv4(keys: Keyspace, changes: list[KeyChange]) -> Iterator[bytes]:
+    header = QKV4 + HEADER.pack(keys.revision, len(keys.records), len(changes))
+    records = record_pieces(keys.records.freeze())
+    # `map` encodes the footer only when it is taken, which matters with a million keys on leases.
+    footer = map(frame_of, [_base_footer(keys)])
+    return chunks_of(chain([header], records, map(_change_bytes, changes), footer))
+
+
+def read_qkv4(stream: ChunkStream) -> Keyspace:
+    """Read a snapshot of level 2, whose magic has been read. Raises BadSnapshotError."""
+    revision, key_count, change_count = HEADER.unpack(stream.take(HEADER.size))
+    records = RecordMap.of_sorted(read_records(stream, key_count))
+    changes = [_read_change(stream, has_text_key=False) for _ in range(change_count)]
+    keys = _keyspace_of(revision, records, changes, read_footer(stream, _decode_qkv4_footer))
+    keys.has_versions = True
+    return keys
+
+
+# --- what levels 1 and 2 share ----------------------------------------------------------------------------------------
+
+
+def _base_footer(keys: Keyspace) -> BaseFooter:
+    return BaseFooter(keys.time_ms, keys.leases.last_id, keys.leases.rows(), keys.compacted)
+
+
+def _keyspace_of(revision: int, records: RecordMap, changes: list[KeyChange], footer: BaseFooter) -> Keyspace:
+    blocks = []
+    if changes:
+        columns = zip(*map(astuple, changes), strict=True)
+        blocks.append(block_of(*columns))
+    return Keyspace(
+        revision,
+        records=records,
+        history=history_of(blocks, revision),
+        leases=LeaseTable(footer.last_lease_id, footer.leases),
+        compacted=footer.compacted,
+        time_ms=footer.time_ms,
+        restored_at=revision,
+        loaded_bytes=records.size(),
+    )
+
+
+def _change_bytes(change: KeyChange) -> bytes:
+    before, after = change.before, change.after
+    head = _CHANGE_HEAD.pack(change.revision, len(change.key), _stored_length(before), _stored_length(after))
+    return head + change.key + (before or b"") + (after or b"")
+
+
+def _stored_length(record: bytes | None) -> int:
+    """One more than the record's length, so that 0 can stand for no record."""
+    return 0 if record is None else len(record) + 1
+
+
+def _read_change(stream: ChunkStream, *, has_text_key: bool) -> KeyChange:
+    revision, key_length, before_length, after_length = _CHANGE_HEAD.unpack(stream.take(_CHANGE_HEAD.size))
+    key = stream.take(key_length)
+    if has_text_key:
+        key = key_bytes(key.decode())
+    return KeyChange(revision, key, _read_past_record(stream, before_length), _read_past_record(stream, after_length))
+
+
+def _read_past_record(stream: ChunkStream, stored_length: int) -> bytes | None:
+    if not stored_length:
+        return None
+    record = stream.take(stored_length - 1)
+    if not is_whole(record):
+        raise BadSnapshotError("a past record of the snapshot is too short")
+    return record
+
+
+# --- levels 3 to 7 ----------------------------------------------------------------------------------------------------
+
+
+def _write_qkv5_to_qkv7(keys: Keyspace, *, with_history: bool) -> Iterator[bytes]:
+    records = keys.records.freeze()
+    history = FrozenHistory(keys.history if with_history else History(), keys.size, names_removals=keys.saves_pages)
+    ready, building = keys.indexes.frozen()
+    cutoffs = keys.cutoffs.after(history.floor) if with_history else []
+
+    magic = choose_magic(keys, ready, building, cutoffs, with_history=with_history)
+    header = magic + HEADER.pack(keys.revision, len(keys.records), len(history))
+    if magic == QKV7:
+        body: Iterator[bytes] = chain(map_pieces(keys.records), _index_size_pieces(ready), ready.pieces())
+    else:
+        body = record_pieces(records)
+    base, deletes, owners = _base_footer(keys), [*keys.sweeps], keys.leases.owner_rows()
+    timed_footer = TimedFooter(keys.wall_ms, keys.overdue_ms, cutoffs, indexes=[])
+
+    def footer_pieces() -> Iterator[bytes]:
+        # The footer is made last, because the tombstones are complete only once the history has been written.
+        footer = Footer(base, deletes, (history.floor, history.tombstones), owners)
+        if magic == QKV5:
+            yield frame_of(footer)
+        else:
+            yield from _timed_footer_pieces(footer, timed_footer, ready, building)
+
+    return chunks_of(chain([header], body, history.pieces(), footer_pieces()))
+
+
+def _timed_footer_pieces(
+    footer: Footer, timed_footer: TimedFooter, ready: FrozenMaps, building: list[IndexRow]
+) -> Iterator[bytes]:
+    """The frame of both footers, with a row for each index in place of the empty `timed_footer.indexes`.
+
+    There may be too many indexes to encode in one turn. So this function works out the frame's length in advance, and
+    then yields the rows one by one.
+    """
+    # The empty list of indexes is the last byte of the encoding.
+    start = encode((footer, timed_footer))[:-1] + _collection_head(len(ready) + len(building), is_map=False)
+    ready_bytes = ready.key_bytes + len(encode((None,))) * len(ready)
+    building_rows = b"".join(map(encode, building))
+    yield FRAME_LENGTH.pack(len(start) + ready_bytes + len(building_rows)) + start
+    for key in ready.keys():  # noqa: SIM118 - it is no dict
+        yield encode((key, None))
+    yield building_rows
+
+
+def _index_size_pieces(ready: FrozenMaps) -> Iterator[bytes]:
+    """The frame with the size of each ready index by its key. Sizes have a fixed width, so its length is known."""
+    start = _collection_head(len(ready), is_map=True)
+    yield FRAME_LENGTH.pack(len(start) + ready.key_bytes + len(wide_integer(0)) * len(ready)) + start
+    for key, size in ready.sizes():
+        yield encode(key) + wide_integer(size)
+
+
+def _collection_head(count: int, *, is_map: bool) -> bytes:
+    """How a map or an array with so many items begins in MessagePack."""
+    if count < 16:
+        return bytes([(0x80 if is_map else 0x90) + count])
+    if count < 1 << 16:
+        return (b"\xde" if is_map else b"\xdc") + count.to_bytes(2)
+    return (b"\xdf" if is_map else b"\xdd") + count.to_bytes(4)

@@ -1,0 +1,128 @@
+"""What all formats of the store's snapshot have in common: their names, the header, the records and the footer.
+
+snapshot.py writes and reads today's snapshots with these parts, and legacy_snapshots.py those of levels 1 to 7.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from struct import Struct
+from typing import Final, NamedTuple, TypeVar
+
+from storage.chunk_stream import ChunkStream
+from storage.errors import BadSnapshotError
+from storage.kv.state.history import History
+from storage.kv.state.history_block import HistoryBlock
+from storage.kv.state.index_maps import FrozenMaps
+from storage.kv.state.indexes import IndexRow
+from storage.kv.state.keyspace import Keyspace, PendingDelete
+from storage.kv.state.leases import LeaseRow, OwnerRow
+from storage.kv.state.records import is_whole
+from storage.kv.state.tombstones import Tombstones
+from transport.util.decoding import Decode
+
+T = TypeVar("T")
+
+# A snapshot begins with a *magic* of four bytes, which names its format.
+QKV3: Final = b"QKV3"
+"""Level 1: keys as text, and the history as single changes."""
+QKV4: Final = b"QKV4"
+"""Level 2: keys as bytes."""
+QKV5: Final = b"QKV5"
+"""From level 3 on: the history in blocks."""
+QKV6: Final = b"QKV6"
+"""From level 4 on: QKV5 with a `TimedFooter` too."""
+QKV7: Final = b"QKV7"
+"""From level 6 on: QKV6 with compressed pages and the entries of indexes."""
+QKV8: Final = b"QKV8"
+"""From level 8 on: long lists, followed by QKV5, QKV6 or QKV7."""
+
+MAGIC_BYTES: Final = 4
+HEADER: Final = Struct(">QQI")
+"""Follows the magic: the store's revision, the number of keys, and the number of items in the history."""
+FRAME_LENGTH: Final = Struct(">I")
+"""A *frame* is a length, followed by so many bytes of MessagePack."""
+_PAIR_LENGTHS: Final = Struct(">II")
+
+
+class BaseFooter(NamedTuple):
+    """The whole footer of QKV4, and the first part of every later one."""
+
+    time_ms: int
+    last_lease_id: int
+    leases: list[LeaseRow]
+    compacted: int
+
+
+class Footer(NamedTuple):
+    """The footer of QKV5. That of QKV6 and QKV7 is the pair of a `Footer` and a `TimedFooter`."""
+
+    base: BaseFooter
+    deletes: list[PendingDelete]
+    history_start: tuple[int, Tombstones] | None
+    """The history's floor, and its tombstones for the removals up to there."""
+    owners: list[OwnerRow]
+
+
+class TimedFooter(NamedTuple):
+    """What level 4 has added to the footer: the state of expiry (state/overdue.py), and the indexes."""
+
+    wall_ms: int
+    overdue_ms: int
+    cutoffs: list[tuple[int, int]]
+    indexes: list[IndexRow]
+
+
+def choose_magic(
+    keys: Keyspace, ready: FrozenMaps, building: list[IndexRow], cutoffs: list[tuple[int, int]], *, with_history: bool
+) -> bytes:
+    """The simplest of QKV5, QKV6 and QKV7 that can hold a store with these indexes and cutoffs."""
+    # A snapshot without the history is made for comparing replicas. It must have no pages, because every server
+    # packs its own.
+    may_have_pages = keys.saves_pages and with_history
+    if may_have_pages and (ready or keys.records.has_pages()):
+        return QKV7
+    if keys.records.timed_count or cutoffs or ready or building:
+        return QKV6
+    return QKV5
+
+
+def wide_integer(number: int) -> bytes:
+    """A number in MessagePack's widest form, which always has nine bytes."""
+    return b"\xcf" + number.to_bytes(8)
+
+
+def history_of(blocks: list[HistoryBlock], revision: int) -> History:
+    """The history of a loaded store that is at this revision. It reaches back to just before the first block."""
+    floor = blocks[0].revisions[0] - 1 if blocks else revision
+    return History(floor, blocks)
+
+
+def record_pieces(records: Iterable[tuple[bytes, bytes]]) -> Iterator[bytes]:
+    """For each key: the lengths of the key and of its record, the key, and the record (state/records.py)."""
+    return (_PAIR_LENGTHS.pack(len(key), len(record)) + key + record for key, record in records)
+
+
+def read_records(stream: ChunkStream, count: int) -> Iterator[tuple[bytes, bytes]]:
+    """Read what `record_pieces` wrote. Raises BadSnapshotError."""
+    previous = b""
+    for key, record in stream.take_pairs(_PAIR_LENGTHS, count):
+        if key <= previous:
+            raise BadSnapshotError("the keys of the snapshot are not in order")
+        if not is_whole(record):
+            raise BadSnapshotError("a record of the snapshot is too short")
+        previous = key
+        yield key, record
+
+
+def read_footer(stream: ChunkStream, decode: Decode[T]) -> T:
+    """Read the last frame, and check the checksum of the whole snapshot. Raises BadSnapshotError."""
+    (length,) = FRAME_LENGTH.unpack(stream.take(FRAME_LENGTH.size))
+    encoded = stream.take(length)
+    stream.check("the snapshot")
+    if not stream.is_at_end():
+        raise BadSnapshotError("there is more data after the end of the snapshot")
+    try:
+        return decode(encoded)
+    except ValueError as error:
+        raise BadSnapshotError(f"the leases of the snapshot do not decode: {error}") from error

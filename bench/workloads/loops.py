@@ -79,7 +79,7 @@ def fill(ledger: Any, children: int) -> None:
 
 def _scattered(keys: list[int]) -> list[str]:
     """Numbers as a form would send them. They follow no series."""
-    return [str(key * key % 1_009) for key in keys]
+    return [str(key**3 * 7_919 % 33_331) for key in keys]
 
 
 def _find_converted(ledger: Any, texts: list[str]) -> int:
@@ -201,7 +201,7 @@ LOOPS: Final = {
         "`find(int(text))` in a loop",
         _find_converted,
         200,
-        "SELECT * FROM children WHERE parent = %(key)s::bigint * %(key)s %% 1009",
+        "SELECT * FROM children WHERE parent = %(key)s::bigint * %(key)s * %(key)s * 7919 %% 33331",
         is_query=True,
         each=CHILDREN_EACH,
         argument=_scattered,

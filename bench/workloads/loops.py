@@ -7,7 +7,7 @@ keys of the filled tables.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final, NamedTuple
 
@@ -64,7 +64,8 @@ def _entry(ledger: Any, key: int, parent: int = 0) -> Any:
     return ledger.record(name=f"entry {key}", parent=parent)
 
 
-def _add_families(ledger: Any, children: range) -> None:
+def add_families(ledger: Any, children: Iterable[int]) -> None:
+    """Add the children with these keys, and their parents."""
     for key in children:
         ledger.children[key] = _entry(ledger, key, key // CHILDREN_EACH)
         if key % CHILDREN_EACH == 0:
@@ -74,7 +75,7 @@ def _add_families(ledger: Any, children: range) -> None:
 def fill(ledger: Any, children: int) -> None:
     """Add so many children, with their parents."""
     for start in range(0, children, _FILL_STEP):
-        run_command(ledger, _add_families, range(start, min(start + _FILL_STEP, children)))
+        run_command(ledger, add_families, range(start, min(start + _FILL_STEP, children)))
 
 
 def _scattered(keys: list[int]) -> list[str]:

@@ -16,7 +16,7 @@ from quorate.replicated.encoding.layout import KeyCodec
 from quorate.replicated.encoding.values import ValueCodec
 from quorate.replicated.tables.containers import DURATION_MAX_S, Container, only_through_self, results
 from quorate.replicated.tables.rows import Rows
-from quorate.replicated.transactions.prefetch import RowOrigin
+from quorate.replicated.transactions.columns import RowOrigin
 from quorate.replicated.transactions.transaction import prefix_end
 from storage.kv.messages.job_keys import TAG_START, locator_key, locator_key_of, tag_for, tag_in
 from storage.kv.state.claims import DeadLetterReason, state_prefix

@@ -20,9 +20,10 @@ from quorate.replicated.classes import Replicated, backend_of, unprepared
 from quorate.replicated.functions import FunctionMethod
 from quorate.replicated.instances import check_listing, names_in
 from quorate.replicated.methods import BoundMethod, unchecked_run
+from quorate.replicated.transactions.read_requests import is_long_scan
 from quorate.replicated.transactions.speculation import Speculation
 from quorate.replicated.transactions.transaction import Restart, Transaction
-from quorate.replicated.transactions.working_set import WorkingSet, is_long_scan
+from quorate.replicated.transactions.working_set import WorkingSet
 from quorate.sync_client import AnyClient
 from storage.kv.messages.commit_protocol import RANGES_MAX
 from transport.util.text import shortened

@@ -28,7 +28,7 @@ from quorate.replicated.functions import MAY_HOLD_KEYS
 from quorate.replicated.methods import RUNNING, is_inside, join
 from quorate.replicated.savepoints import savepoint
 from quorate.replicated.tables.rows import Rows
-from quorate.replicated.transactions.prefetch import MethodProfile
+from quorate.replicated.transactions.method_profile import MethodProfile
 from quorate.replicated.transactions.transaction import Transaction
 
 S = TypeVar("S", bound=Replicated)

@@ -14,8 +14,8 @@ from quorate.internals import granted_prefixes
 from quorate.replicated.calls.call import Invocation
 from quorate.replicated.calls.read_cache import PendingFetch, ReadCache
 from quorate.replicated.calls.single_fetch import Reader, SingleFetchQuery
+from quorate.replicated.transactions.read_requests import ReadRequest, fetch_of, is_long_scan
 from quorate.replicated.transactions.transaction import Restart
-from quorate.replicated.transactions.working_set import ReadRequest, fetch_of, is_long_scan
 from transport.protocol import LOCAL
 from transport.system.clock import real_monotonic
 

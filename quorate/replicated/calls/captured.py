@@ -34,7 +34,7 @@ from uuid import UUID
 from quorate.errors import Conflict
 from quorate.replicated.encoding.layout import rows_named
 from quorate.replicated.encoding.values import SCALARS
-from quorate.replicated.transactions.prefetch import SharingHistory
+from quorate.replicated.transactions.method_profile import SharingHistory
 from transport.util.interrupts import is_from_signal
 
 R = TypeVar("R")

@@ -24,8 +24,9 @@ from quorate.replicated.calls.links import BatchLink
 from quorate.replicated.calls.single_fetch import SingleFetchQuery
 from quorate.replicated.calls.statistics import rows_read
 from quorate.replicated.transactions.index_reads import StoredIndex
+from quorate.replicated.transactions.read_requests import ReadRequest
 from quorate.replicated.transactions.transaction import Restart, Transaction
-from quorate.replicated.transactions.working_set import ReadRequest, WorkingSet
+from quorate.replicated.transactions.working_set import WorkingSet
 from storage.kv.messages.commit_protocol import OffsetPage, PageRequest, Range, Rows
 from transport.util.interrupts import is_from_signal, is_thrown_in
 

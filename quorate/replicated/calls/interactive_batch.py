@@ -23,8 +23,9 @@ from quorate.replicated.calls.contention import Contender, Contention
 from quorate.replicated.calls.costs import traced_for
 from quorate.replicated.calls.fetcher import InstanceCache
 from quorate.replicated.calls.links import BatchLink
+from quorate.replicated.transactions.read_requests import ReadRequest, asks_index, is_long_scan
 from quorate.replicated.transactions.transaction import PendingWrites, Transaction
-from quorate.replicated.transactions.working_set import ReadRequest, RetryLookup, WorkingSet, asks_index, is_long_scan
+from quorate.replicated.transactions.working_set import RetryLookup, WorkingSet
 from quorate.sync_client import run_at_once
 from storage.kv.messages.commit_protocol import BEING_DELETED, OffsetPage
 from transport.client.errors import ClientError

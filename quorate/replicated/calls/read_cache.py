@@ -23,7 +23,7 @@ from typing import Any, Final, TypeAlias
 
 from msgspec import Struct, msgpack
 
-from quorate.replicated.transactions.working_set import ReadRequest
+from quorate.replicated.transactions.read_requests import ReadRequest
 from storage.kv.messages.commit_protocol import CacheFetch, CacheFetched, Fetch, Fetched, OffsetPage, Rows, guarded
 from storage.kv.messages.keys import Span, key_bytes, key_text
 from storage.kv.messages.protocol import decode_result, encode

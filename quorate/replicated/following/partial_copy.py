@@ -14,8 +14,8 @@ from itertools import chain, islice
 from typing import Any, Final
 
 from quorate.replicated.transactions.index_reads import StoredIndex
+from quorate.replicated.transactions.read_requests import ReadRequest
 from quorate.replicated.transactions.transaction import prefix_end
-from quorate.replicated.transactions.working_set import ReadRequest
 from storage.kv.messages.commit_protocol import Fetch, Fetched, OffsetPage, PageRequest, Range, Rows
 from storage.kv.messages.keys import ALL_KEYS, Span, key_bytes, key_text
 from storage.kv.state.history import LEFT_OUT, KeyChange

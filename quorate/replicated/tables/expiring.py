@@ -17,7 +17,7 @@ from quorate.replicated.tables.containers import DURATION_MAX_S, Table
 from quorate.replicated.tables.indexes import IndexedTable
 from quorate.replicated.tables.new_keys import NewKeys
 from quorate.replicated.tables.rows import Rows
-from quorate.replicated.transactions.prefetch import RowOrigin
+from quorate.replicated.transactions.columns import RowOrigin
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -1,11 +1,23 @@
 """What one run of a method reads and writes, as keys and bytes.
 
+A *run* is one execution of a method. A call may need several, because a run is stopped when it lacks a row, and is
+repeated when its commit loses. Each run has a `Transaction`, which reads from a *source* and keeps its writes to
+itself. On a cluster the source is the client's `WorkingSet`, and in memory it is a `StoreSource`.
+
 - transaction.py: the reads and writes of one run
 - index_reads.py: its lookups in an index
 - offsets.py: skips the first rows of a range without fetching them
-- working_set.py: cached rows of one revision
-- prefetch.py: predicts the keys and ranges that a run reads next
-- loops.py: predicts the arguments of a lookup, a range or a count in a loop
-- speculation.py: takes made-up keys to be absent, and confirms that
+- commit_encoding.py: turns finished runs into one command for the servers
 - store_source.py: transactions on a store in this process
+- working_set.py: the rows that a client has fetched, all of one revision
+- read_requests.py: the kinds of reads, and the fetch that asks for them
+
+The other files only save requests, so a wrong prediction costs time and never changes a result:
+
+- prefetch.py: predicts the keys and ranges that a run reads next
+- columns.py: finds the lists from which a method takes its keys
+- loops.py: predicts the arguments of a lookup, a range or a count in a loop
+- prefetch_queue.py: the predictions that wait for the next fetch
+- method_profile.py: what earlier calls have shown about a method
+- speculation.py: assumes that generated keys are absent, and confirms that
 """

@@ -3,6 +3,9 @@
 The source answers with the page at the offset. That page's first key splits the range in two: a part whose number of
 rows is now known, and a rest whose first page is now known. The run counts the first part and scans the rest in the
 usual ways, so its own writes, the commit's validation and watches need no rules for offsets.
+
+For example, with the keys "a" to "z" and `offset=3`, the source's page begins at "d". The run then counts the range
+before "d", which `SplitSource` knows to have three rows, and scans from "d" on.
 """
 
 from __future__ import annotations
@@ -27,11 +30,15 @@ def skip_rows(
     if page[0] >= page[1]:
         return page[:2], 0
     margin = 0
-    while margin < offset and (parts := run.split(index, OffsetPage(*page, offset - margin))):
+    while margin < offset:
+        parts = run.split(index, OffsetPage(*page, offset - margin))
+        if parts is None:
+            break
         passed, rest = parts
-        if (skipped := count(passed)) <= offset:
+        skipped = count(passed)
+        if skipped <= offset:
             return rest, offset - skipped
-        # The run has inserted rows, so the source has gone too far.
+        # The run has inserted rows, so the source has gone too far. The margin doubles, so that few tries are needed.
         margin = 2 * margin + skipped - offset
     return page[:2], offset
 
@@ -44,20 +51,27 @@ class SplitSource:
         self.counts: dict[Range, int] = {}
         """The number of stored rows in each range that was skipped."""
         self._latest: dict[PageRequest, Rows] = {}
+        """The latest page at an offset, under the request with which a scan of the rest begins."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._source, name)
 
     def split(self, index: StoredIndex | None, page: OffsetPage) -> tuple[Range, Range] | None:
         """The range that the offset covers, and the rest; None if the source cannot skip rows."""
-        if (rows := self._source.page_at(index, page)) is None:
+        answer = self._source.page_at(index, page)
+        if answer is None:
             return None
         start, end, reverse, limit, offset = page
-        if not rows[0]:
+        rows, _ = answer
+        if not rows:  # The offset lies beyond the last row.
             return (start, end), (end, end)
-        first = rows[0][0][0]
-        passed, rest = ((first + "\0", end), (start, first + "\0")) if reverse else ((start, first), (first, end))
-        self.counts[passed], self._latest = offset, {(*rest, reverse, limit): rows}
+        first, _ = rows[0]
+        if reverse:
+            passed, rest = (first + "\0", end), (start, first + "\0")
+        else:
+            passed, rest = (start, first), (first, end)
+        self.counts[passed] = offset
+        self._latest = {(*rest, reverse, limit): answer}
         return passed, rest
 
     def page(self, start: str, end: str, reverse: bool, limit: int, /) -> Rows:
@@ -79,4 +93,4 @@ class SplitSource:
     def require(self, requests: Sequence[str | Range]) -> None:
         """Have a remote source fetch these keys and counts together."""
         if require := getattr(self._source, "require", None):
-            require([one for one in requests if one not in self.counts])
+            require([request for request in requests if request not in self.counts])

@@ -1,11 +1,15 @@
-"""Takes keys that a method makes up, such as a `uuid4()`, to be absent, and confirms that before the call ends.
+"""Assumes that a key which a method generates is absent, and confirms that before the call ends.
 
-No fetch helps with such a key: the next run makes up another. A place in a method is *trusted* to make up keys once two
-runs of one call have read the same, and have then asked there for different keys, of which the first was absent.
+Take `while (code := uuid4()) in self.coupons`. To fetch that key does not help, because the method then runs again and
+generates another. So the run is told that the key is absent, without asking anybody. Such an assumption is a *guess*.
 
-A value of a unique index is taken to be free, too, unless such a guess has lately been wrong.
+The client has to learn which keys are generated. A place in a method earns its `Confidence` when two runs of one call
+have read the same, and have then asked there for different keys, of which the first was absent.
 
-A commit validates the guesses of the runs in it. A run that writes nothing is held until a fetch has confirmed them.
+A new value of a unique index is guessed to be free, too, unless such a guess has lately been wrong.
+
+No caller ever sees the result of a wrong guess. A commit validates the guesses of the runs in it, and a run that writes
+nothing is held back until a fetch has confirmed them (`RunHistory.confirm`).
 """
 
 from __future__ import annotations
@@ -18,13 +22,13 @@ from msgspec import Struct
 
 from quorate.key_value import check_key
 from quorate.replicated.transactions.index_reads import StoredIndex
-from quorate.replicated.transactions.loops import Misses
+from quorate.replicated.transactions.loops import PrefetchBudget
 from quorate.replicated.transactions.transaction import PendingWrites, Restart, Transaction
 from quorate.replicated.transactions.working_set import WorkingSet
 from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, PageRequest, Range
 
 if TYPE_CHECKING:
-    from quorate.replicated.transactions.prefetch import Prefetched
+    from quorate.replicated.transactions.columns import Prefetched
 
 _USES_MAX: Final = 4 * ROWS_WRITTEN_MAX
 _PROOFS_AFTER_ERROR: Final = 32
@@ -39,6 +43,7 @@ class Confidence:
 
     def __init__(self, proofs_needed: int = 1) -> None:
         self.proofs_needed = proofs_needed
+        """How many more of its keys must turn out to be absent before the place may guess."""
 
     def lose(self) -> None:
         """Stop guessing at this place for a while, because one of its keys existed."""
@@ -52,7 +57,7 @@ def _confidence_of(_index_key: str) -> Confidence:
 
 
 class Speculation:
-    """The guesses of one run. earlier: those of the call's last run."""
+    """The guesses of one run, and what prefetching keeps from run to run. earlier: those of the call's last run."""
 
     past: _Past | None = None
     """What the run had read when it was stopped."""
@@ -60,11 +65,13 @@ class Speculation:
     """The last keys about which it did not guess."""
     _earlier_past: _Past | None = None
     _earlier_declined: tuple[Confidence, Sequence[str]] | None = None
-    ahead: tuple[Prefetched, ...] = ()
-    """What the runs of this call have lately had fetched ahead."""
+    prefetched: tuple[Prefetched, ...] = ()
+    """What the runs of this call have lately had prefetched."""
+    _budgets: dict[Hashable, PrefetchBudget] | None = None
     _uses = 0
+    """How often the method has looked at a guessed key."""
     _doubts_free = False
-    _misses: dict[Hashable, Misses] | None = None
+    """Whether a unique value was guessed without confidence, so that the end of the run must fetch it."""
 
     def __init__(self, working_set: WorkingSet, earlier: Speculation | None, *, is_allowed: bool) -> None:
         self.working_set = working_set
@@ -73,14 +80,14 @@ class Speculation:
         self.shown: dict[str | PageRequest, Confidence | None] = {}
         """The keys that the method was told are absent, and the lookups that it was told are empty."""
         if earlier:
-            self.ahead, self._misses = earlier.ahead, earlier._misses
+            self.prefetched, self._budgets = earlier.prefetched, earlier._budgets
             self._earlier_past, self._earlier_declined = earlier.past, earlier._declined
 
-    def misses_by_place(self) -> dict[Hashable, Misses]:
-        """How the forecasts have fared for each loop of this call."""
-        if self._misses is None:
-            self._misses = {}
-        return self._misses
+    def budgets_by_place(self) -> dict[Hashable, PrefetchBudget]:
+        """How the predictions have fared for each loop of this call."""
+        if self._budgets is None:
+            self._budgets = {}
+        return self._budgets
 
     def retraces(self, run: Transaction) -> bool:
         """Whether the run has read just what the call's last run had read when that was stopped."""
@@ -92,11 +99,15 @@ class Speculation:
         ranges = [*run.read_spans, *run.counted]
         if run.indexes:
             ranges += [span[:2] for reads in run.indexes.values() for span in reads.spans + reads.counts]
-        return None if run.saw_pending else ([*run.read.values()], ranges, self.revision if ranges else None)
+        if run.saw_pending:
+            return None
+        return [*run.read.values()], ranges, self.revision if ranges else None
 
     def is_confident(self, run: Transaction, confidence: Confidence, keys: Sequence[str]) -> bool:
-        """Whether to guess about these keys, which the run lacks at the place that has this trust."""
+        """Whether to guess about these keys, which the run lacks at the place that has this confidence."""
         working_set = self.working_set
+        # The last run was stopped at this place, and its keys were fetched. This run has read the same up to here, and
+        # yet asks for other keys. So they are generated, and the fetched ones show whether such keys are absent.
         if confidence.proofs_needed and self._earlier_declined and self._earlier_declined[0] is confidence:
             fetched = self._earlier_declined[1]
             if all(map(working_set.knows, fetched)) and self.retraces(run):
@@ -107,7 +118,7 @@ class Speculation:
         self._declined = confidence, keys
         return not confidence.proofs_needed and self._is_allowed
 
-    def make(self, run: Transaction, confidence: Confidence, keys: Sequence[str]) -> None:
+    def assume_absent(self, run: Transaction, confidence: Confidence, keys: Sequence[str]) -> None:
         """Have the run read these keys as absent."""
         for key in keys:
             check_key(key)
@@ -123,7 +134,7 @@ class Speculation:
             return True
         if index.key in working_set.unready or working_set.runs_once:
             return False
-        if working_set.knows(lookup):
+        if working_set.knows(lookup):  # No guess is needed, but the answer shows whether one would have been right.
             if confidence.proofs_needed and working_set.exists(lookup):
                 confidence.lose()
             elif confidence.proofs_needed:
@@ -157,11 +168,12 @@ class Speculation:
 
     def share(self, keys: set[str]) -> set[str]:
         """Take on guesses of an earlier call in the batch; returns the keys."""
-        self.shown = dict.fromkeys(keys) | self.shown if keys else self.shown
+        if keys:
+            self.shown = dict.fromkeys(keys) | self.shown
         return keys
 
     def is_refuted(self) -> bool:
-        """Whether a guess is known to be wrong. Its place is then not trusted any more."""
+        """Whether a guess is known to be wrong. Its place then loses its confidence."""
         wrong = [confidence for key, confidence in self.shown.items() if self.working_set.exists(key)]
         for confidence in filter(None, wrong):
             confidence.lose()
@@ -176,19 +188,20 @@ class RunHistory(Struct):
     _may_guess: bool = True
     _last: Speculation | None = None
     _held: tuple[Transaction, Any, BaseException | None] | None = None
+    """A finished run with its value and its error, which waits for a fetch to confirm its guesses."""
 
     def resume(self, working_set: WorkingSet) -> tuple[Transaction, Any, BaseException | None] | None:
         """The held run with its value and its error, unless the method has to run again."""
         held, last, self._held = self._held, self._last, None
-        if last is None or not last.shown or last.is_refuted() or held is None or last.working_set is not working_set:
+        if last is None or not last.shown:
+            return None
+        if last.is_refuted() or held is None or last.working_set is not working_set:
             return None
         run = held[0]
         has_only_guessed = len(run.read) == len(last.shown) and not (run.read_spans or run.counted or run.indexes)
-        return (
-            held
-            if has_only_guessed or (last.revision, last.attempt) == (working_set.revision, working_set.attempt)
-            else None
-        )
+        # Whatever else it has read may be outdated if the working set has moved on.
+        is_same_state = (last.revision, last.attempt) == (working_set.revision, working_set.attempt)
+        return held if has_only_guessed or is_same_state else None
 
     def begin(self, working_set: WorkingSet, pending: PendingWrites) -> Transaction:
         """The transaction of the next run."""
@@ -211,10 +224,13 @@ class RunHistory(Struct):
     def confirm(self, run: Transaction, value: Any, error: BaseException | None) -> bool:
         """Whether a finished run may go on to its commit or its caller. If not, its guesses count as missed."""
         speculation = run.speculation
-        if speculation is None or not speculation.shown or run.writes or run.saw_pending:
+        if speculation is None or not speculation.shown:
+            return True
+        if run.writes or run.saw_pending:  # It goes into the commit, which validates its guesses.
             return True
         working_set = speculation.working_set
-        if doubtful := [key for key in speculation.shown if not working_set.knows(key) or working_set.exists(key)]:
+        doubtful = [key for key in speculation.shown if not working_set.knows(key) or working_set.exists(key)]
+        if doubtful:
             working_set.missed += doubtful
             self._held, self.made_no_progress = (run, value, error), False
             return False

@@ -1,12 +1,16 @@
-"""`StoreSource`: transactions on a key-value store in this process, with the servers' rules and limits."""
+"""`StoreSource`: transactions on a key-value store in this process, with the servers' rules and limits.
+
+`in_memory()` and local copies read through it. Nothing is ever missed, so a run is never stopped for a fetch.
+"""
 
 from __future__ import annotations
 
 from itertools import islice
 
 from quorate.replicated.encoding.index_layout import ScannedDefinition
+from quorate.replicated.transactions.commit_encoding import encode_commit
 from quorate.replicated.transactions.index_reads import StoredIndex, definition_put
-from quorate.replicated.transactions.transaction import Transaction, encode_commit, prefix_end
+from quorate.replicated.transactions.transaction import Transaction, prefix_end
 from quorate.results import result_of
 from storage.kv.messages.claim_protocol import Claimed
 from storage.kv.messages.commit_protocol import (
@@ -63,12 +67,12 @@ class StoreSource:
         return self.store.keyspace.count((key_bytes(start), key_bytes(end)))
 
     def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows | None:
-        """A page of an index's places; None if the store cannot have this index."""
+        """A page of an index's sort keys; None if the store cannot have this index."""
         answer = self._ask(index, encode(IndexFetch([], [page], [])))
         return answer.pages[0] if answer else None
 
     def count_sort_keys(self, index: StoredIndex, span: Range, /) -> int | None:
-        """How many places a range of an index has; None if the store cannot have this index."""
+        """How many sort keys a range of an index has; None if the store cannot have this index."""
         answer = self._ask(index, encode(CountFetch([], [], [span])))
         return answer.counts[0] if answer else None
 
@@ -85,6 +89,7 @@ class StoreSource:
             self._ask(index, encode(index.probe()))
 
     def _ask(self, index: StoredIndex, query: bytes) -> Fetched | None:
+        """Answer a query of an index, which is first defined and built if that is needed and possible."""
         answer = decode_result(self.store.read(query))
         if isinstance(answer, Unindexed) and answer.state != "unavailable":
             if answer.state == "missing":

@@ -71,7 +71,7 @@ _INT_END: Final[int] = 10**INT_DIGITS_MAX
 _INT_HEADS: Final = tuple(f"i{digits:02}" for digits in range(INT_DIGITS_MAX + 1))
 _ESCAPES: Final = {code: f"%{code:02X}" for code in range(ord("&"))} | {0xFFFD: "\ufffd!"}
 """Every character that remains sorts after "#". keys.py gives U+FFFD a meaning of its own."""
-_NEEDS_ESCAPE: Final = re.compile("[\0-%\ufffd]").search
+_NEEDS_OTHER_ESCAPE: Final = re.compile("[\0-\x1f!-%\ufffd]").search
 _UUID: Final = re.compile("[0-9a-fA-F]{32}").fullmatch
 _DATETIME: Final = re.compile(
     r"(\d\d\d\d-\d\d-\d\d[Tt ](?!24)\d\d:\d\d:\d\d(?:\.\d{1,32}|))(?:([Zz])|([+-])(\d\d):?(\d\d)|)", re.ASCII
@@ -319,7 +319,11 @@ def _str_text(value: str) -> str | None:
             return None
         if len(value) > TEXT_CHARS_MAX:
             value = value[:TEXT_CHARS_MAX] + sha256(raw).hexdigest()
-    return f"s{value.translate(_ESCAPES) if not value.isalnum() and _NEEDS_ESCAPE(value) else value}#"
+    if value.isalnum():
+        return f"s{value}#"
+    # A space is by far the most common character to escape, and `replace` is several times as quick as `translate`.
+    escaped = value.translate(_ESCAPES) if _NEEDS_OTHER_ESCAPE(value) else value.replace(" ", "%20")
+    return f"s{escaped}#"
 
 
 def _int_text(value: int) -> str:

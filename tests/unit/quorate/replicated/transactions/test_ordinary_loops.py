@@ -5,7 +5,7 @@ from itertools import count
 
 import pytest
 
-from bench.workloads.loops import FORMS, LOOPS, Ledger, fill
+from bench.workloads.loops import CHILDREN_EACH, LOOPS, Ledger, add_families, fill
 from quorate import SyncClient, query, run_command, run_query
 from quorate.replicated.tables import indexes
 from quorate.replicated.transactions.transaction import LONG_SCAN_ROWS
@@ -14,7 +14,7 @@ from quorate.testing import MemoryClient, Servers, count_requests
 
 ROWS = 3_300
 SIZES = 30, 300
-ANSWERS_EACH = dict.fromkeys(LOOPS, 3) | {"children": 12, "find": 70}
+ANSWERS_EACH = dict.fromkeys(LOOPS, 3) | {"children": 8, "find": 7}
 """How many rows, ranges and counts a pass may fetch. A `find` of three rows counts as four."""
 first_keys = count(0, 1_000)
 
@@ -22,8 +22,11 @@ first_keys = count(0, 1_000)
 @pytest.fixture(scope="module")
 def ledger():
     with Servers(1) as servers, SyncClient(*servers.addresses, timeout_s=60) as client:
-        fill(Ledger.on(client), ROWS)
-        yield Ledger.on(client)
+        ledger = Ledger.on(client)
+        fill(ledger, ROWS)
+        sought = map(int, LOOPS["find"].argument(range(SIZES[-1])))
+        run_command(ledger, add_families, [CHILDREN_EACH * key + nth for key in sought for nth in range(CHILDREN_EACH)])
+        yield ledger
 
 
 @pytest.fixture
@@ -38,8 +41,9 @@ def fetched(monkeypatch):
     return sizes
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize(
+    "form", ["blocking", *(pytest.param(form, marks=pytest.mark.slow) for form in ("aio", "block"))]
+)
 @pytest.mark.parametrize("name", [name for name in LOOPS if name != "sum"])
 def test_requests_and_fetched_rows_grow_no_faster_than_the_work(ledger, fetched, name, form):
     loop = LOOPS[name]

@@ -1,0 +1,260 @@
+"""`Columns`: finds the lists from which a method takes its keys, so that prefetch.py can fetch the next ones.
+
+A method mostly takes its keys from a list: in its arguments, in a row that it has read, or from a loop over a table.
+So the values at hand are sorted into *columns*, one for each list, and one for each field of the records in a list. The
+argument `[Line(item="tea", count=2), Line(item="jam", count=1)]` gives the columns `["tea", "jam"]` and `[2, 1]`. If
+the method then misses the key "tea", it is likely to read "jam" next.
+
+To collect values takes time, so the cheap sources come first: the arguments, then the rows, and only for a loop over
+ranges the method's local variables.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import date
+from enum import Enum
+from itertools import islice
+from typing import Any, Final, NamedTuple, TypeAlias
+from uuid import UUID
+
+from quorate.replicated.encoding.layout import KeyCodec
+from quorate.replicated.encoding.values import ValueCodec, field_names
+from quorate.replicated.transactions.index_reads import StoredIndex
+from quorate.replicated.transactions.loops import Places, in_step
+from quorate.replicated.transactions.read_requests import ReadRequest, next_page
+from quorate.replicated.transactions.transaction import Transaction
+from quorate.replicated.transactions.working_set import WorkingSet
+from transport.util.interrupts import is_from_signal
+
+COLUMN_MAX: Final = 20_000
+"""Of a longer list, only so many values are looked at."""
+PLAIN_PARTS: Final = frozenset({str, int, UUID})
+
+_DEPTH_MAX: Final = 6
+_RECORD_PARTS_MAX: Final = 4
+"""A tuple with no more parts counts as a record, such as an item and its amount, and a longer one as a list."""
+_LONG_WALK: Final = 64
+"""A loop that follows a list with so many values left needs no search for other lists."""
+_KEY_PARTS: Final = (str, int, UUID, date, Enum)
+_COLLECTIONS: Final = (list, tuple, set, frozenset, dict, deque)
+
+Variables: TypeAlias = Callable[[], Iterable[tuple[Hashable, Any]]]
+"""Returns the local variables of the method, each after a name."""
+_Groups: TypeAlias = defaultdict[Hashable, list[Any]]
+"""Values by a name that says where they come from."""
+
+
+class RowOrigin(NamedTuple):
+    """A table, and the index through which it is read, if any."""
+
+    prefix: str
+    keys: KeyCodec
+    codec: ValueCodec
+    by: StoredIndex | None = None
+
+
+@dataclass(frozen=True, eq=False)
+class Prefetched:
+    """Keys or pages that were fetched ahead. Their rows may hold what the later passes of an inner loop ask for."""
+
+    origin: RowOrigin
+    requests: list[ReadRequest]
+
+    def rows(self, working_set: WorkingSet) -> Iterator[tuple[str, bytes]]:
+        """The keys and stored values of the rows that have arrived."""
+        index = self.origin.by
+        for request in self.requests:
+            if isinstance(request, str):
+                row = working_set.peek(request)
+                if row and row[0] is not None:
+                    yield request, row[0]
+                continue
+            page: Any = request
+            while answer := working_set.peek(page):
+                rows, has_more = answer
+                for key, value in rows:
+                    yield index.row_key(key) if index else key, value
+                if not has_more:
+                    break
+                page = next_page(page, rows[-1][0])
+
+
+class Columns:
+    """The columns of one run.
+
+    rows: the run's decoded rows by their keys (quorate/replicated/tables/rows.py). scanned: how to decode the rows of
+    each table that the run has looped over, by its prefix. Both grow while the run goes on.
+    """
+
+    def __init__(
+        self,
+        run: Transaction,
+        arguments: tuple[Any, ...],
+        rows: dict[str, Any],
+        scanned: Mapping[str, tuple[KeyCodec | None, ValueCodec]],
+    ) -> None:
+        assert run.prefetch_hints, "only a run that fetches lacks rows"
+        self._run, self._hints = run, run.prefetch_hints
+        self._arguments, self._rows, self._scanned = arguments, rows, scanned
+        self.by_name: dict[Hashable, list[Any]] = {}
+        """The columns, each under a name that says where its values come from."""
+        self._rows_added = 0
+        """How many of the first `_rows` are in the columns."""
+        self._paged: dict[str, bytes] = {}
+        """The rows of the run's `PageCache`, which begins a new dict when it is full."""
+        self._paged_added = 0
+        self._added: set[Hashable] = set()
+        """Each `Prefetched` and each local variable that is in the columns."""
+
+    def rewind(self, kept: int) -> None:
+        """Note that a savepoint has removed or reordered the run's rows, except for the first `kept`."""
+        self._rows_added = min(self._rows_added, kept)
+
+    def find(self, value: Any) -> list[tuple[Hashable, int]]:
+        """The name of each column that has a value, with its index there. Rows count only if no argument has it."""
+        if self._arguments:
+            self._add(self._arguments, "arguments", depth=0)
+            self._arguments = ()
+        found = self._search(value)
+        if not found and self._add_rows():
+            return self._search(value)
+        return found
+
+    def places_in_loop(self, variables: Variables, reach: int, value: Any, previous: Any) -> Places:
+        """The columns along which a loop may be going, if its last two passes had `previous` and `value`.
+
+        reach: how many further values the caller will take.
+        """
+        places = self._places(value)
+        if any(len(column) - index > _LONG_WALK for column, index in in_step(places, previous)):
+            return places
+        self._add_rows()
+        is_in_a_list = any(len(self.by_name[name]) > 1 for name, _ in self.find(value))
+        if not is_in_a_list:
+            self._add_variables(variables)
+        places = self._places(value)
+        is_all_taken = all(len(column) <= reach for column, _ in places)
+        if previous == value or is_all_taken or in_step(places, previous):
+            return places
+        # The loop jumps about in a long list. It may be going through a selection that the method has made.
+        self._add_variables(variables)
+        return in_step(self._places(value), previous) or places
+
+    def _places(self, value: Any) -> Places:
+        return [(self.by_name[name], index) for name, index in self._search(value)]
+
+    def _search(self, value: Any) -> list[tuple[Hashable, int]]:
+        return [(name, column.index(value)) for name, column in self.by_name.items() if value in column]
+
+    def _add_variables(self, variables: Variables) -> None:
+        """Add the collections that the method has made, such as `emails = [email.lower() for email in given]`."""
+        for name, value in variables():
+            if not isinstance(value, _COLLECTIONS):
+                continue
+            version = id(value), len(value)
+            if version not in self._added:
+                self._added.add(version)
+                with suppress(RuntimeError):  # Another thread may change it.
+                    self._add([value], name, depth=0)
+
+    def _add_rows(self) -> bool:
+        """Add the rows that have come since the last time; returns whether there were any."""
+        groups: _Groups = defaultdict(list)
+        self._group_paged_rows(groups)
+        for key in _keys_since(self._rows, self._rows_added):
+            if key not in self._paged:
+                row = self._rows[key]
+                groups[row.codec].append(row.value)
+        self._rows_added = len(self._rows)
+        self._group_prefetched_rows(groups)
+        for name, values in groups.items():
+            self._add(values, name, depth=1)
+        return bool(groups)
+
+    def _group_paged_rows(self, groups: _Groups) -> None:
+        """The pages of a scan also have the rows that its loop has not reached yet."""
+        if self._run.pages and self._run.pages.rows is not self._paged:
+            self._paged, self._paged_added = self._run.pages.rows, 0
+        for key in _keys_since(self._paged, self._paged_added):
+            for prefix, (keys, codec) in self._scanned.items():
+                if key.startswith(prefix):
+                    with ignore_errors:  # The method may never get to a row that cannot be read.
+                        groups[prefix, "key"].append(keys and keys.decode(key, len(prefix)))
+                        groups[prefix, "value"].append(codec.decode(self._paged[key], key))
+        self._paged_added = len(self._paged)
+
+    def _group_prefetched_rows(self, groups: _Groups) -> None:
+        working_set = self._hints.working_set
+        for prefetched in self._hints.prefetched:
+            if prefetched in self._added or not working_set.knows(prefetched.requests[0]):
+                continue
+            self._added.add(prefetched)
+            prefix, keys, codec, _ = prefetched.origin
+            for key, raw in prefetched.rows(working_set):
+                with ignore_errors:
+                    groups[prefix, "prefetched"].append((keys.decode(key, len(prefix)), codec.decode(raw, key)))
+
+    def _add(self, values: Sequence[Any], name: Hashable, depth: int) -> None:
+        """Add values of the same origin to their column, and their parts to further columns.
+
+        At depth 0 the values are arguments or variables, so each of them is an origin of its own.
+        """
+        column: list[Any] = []
+        parts: _Groups = defaultdict(list)
+        if PLAIN_PARTS.issuperset(map(type, values)):
+            column += values
+        else:
+            for position, value in enumerate(values):
+                if isinstance(value, _KEY_PARTS):
+                    column.append(value)
+                elif depth < _DEPTH_MAX:
+                    if isinstance(value, tuple) and all(isinstance(part, _KEY_PARTS) for part in value):
+                        column.append(value)
+                    _take_apart(value, parts, argument=None if depth else position)
+        if column:
+            self.by_name[name] = self.by_name.get(name, [])[-COLUMN_MAX:] + column
+        for part_name, part_values in parts.items():
+            self._add(part_values[:COLUMN_MAX], (name, part_name), depth + 1)
+
+
+class _IgnoreErrors:
+    """`suppress(Exception)`, except for what a signal's handler raises, such as a time limit."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
+        return isinstance(error, Exception) and not is_from_signal(error)
+
+
+ignore_errors: Final = _IgnoreErrors()
+"""A prediction runs the program's own code, such as validators, on values that the method may never use."""
+
+
+def _take_apart(value: Any, parts: _Groups, argument: int | None) -> None:
+    """Add the items or fields of a value to `parts`. argument: the value's position, if it is an argument."""
+    kind: Any = type(value)
+    if isinstance(value, dict):
+        parts[argument, "key"] += islice(value, COLUMN_MAX)
+        parts[argument, "value"] += islice(value.values(), COLUMN_MAX)
+    elif isinstance(value, tuple) and argument is None and len(value) <= _RECORD_PARTS_MAX:
+        for position, part in enumerate(value):
+            parts[argument, position].append(part)
+    elif isinstance(value, (list, tuple, set, frozenset, deque, range)):
+        items = parts[argument, "item"]
+        if len(items) < COLUMN_MAX:
+            items += islice(value, COLUMN_MAX)
+    else:
+        for name in field_names(kind) or ():
+            with ignore_errors:
+                parts[argument, name].append(getattr(value, name))
+
+
+def _keys_since(rows: dict[str, Any], earlier: int) -> list[str]:
+    """The keys that a dict has gained since it had `earlier` items, at most the last COLUMN_MAX."""
+    count = min(len(rows) - earlier, COLUMN_MAX)
+    return [*islice(reversed(rows), count)][::-1]

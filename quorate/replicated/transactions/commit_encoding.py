@@ -1,0 +1,191 @@
+"""Turns the finished runs of a batch into one `Commit`, which the servers validate and apply.
+
+A commit names the revision at which the runs have read, and all that they have read: the keys that existed, those that
+did not, and the number of rows in each range. The servers make its writes only if none of that has changed since
+(storage/kv/tables/commits.py).
+
+There are several kinds of commit, and each has the fields of the one before and some more: `Commit`, `TimedCommit`,
+`CountedCommit`, `KeyedCommit` and `TopicCommit`. A batch sends the first kind that has all that it needs.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+from operator import itemgetter
+from typing import Final
+
+from msgspec.structs import asdict
+
+from quorate.key_value import refuse
+from quorate.replicated.transactions.index_reads import CountedRange
+from quorate.replicated.transactions.transaction import PendingWrites, RowSource, Transaction
+from storage.kv.messages.claim_protocol import Claim
+from storage.kv.messages.commit_protocol import (
+    RANGES_MAX,
+    ROWS_WRITTEN_MAX,
+    Commit,
+    CountedCommit,
+    KeyedCommit,
+    Range,
+    Ticket,
+    TimedCommit,
+    TopicCommit,
+    WideTicket,
+)
+from storage.kv.messages.protocol import encode
+from storage.kv.tables.commits import commit_error
+from storage.kv.tables.reservations import joined
+from transport.client.errors import TooLarge
+from transport.limits import COMMAND_BYTES_MAX
+
+_IN_BATCHES: Final = "To change many rows of a table, use quorate.change_rows"
+
+
+def encode_commit(runs: Sequence[Transaction], source: RowSource, revision: int, ticket: Ticket | None = None) -> bytes:
+    """The command that validates the reads of these runs and makes the writes that they kept. Raises TooLarge."""
+    commit, pending = Commit(revision, ticket=ticket), runs[0].pending
+    scanned, present, absent = set[str](), set[str](), set[str]()
+    spans: list[Range] = []
+    counters: dict[Range, Transaction] = {}
+    lookups: set[CountedRange] = set()
+    index_counts: list[CountedRange] = []
+    for run in runs:
+        # After a wrong guess a key is both present and absent, and the commit loses.
+        for key, stored in run.read.items():
+            (absent if stored is None else present).add(key)
+        absent |= run.guessed
+        if run.read_spans or run.counted or run.indexes:
+            scanned |= run.scanned
+            spans += run.read_spans
+            counters.update(dict.fromkeys(run.counted, run))
+            for reads in run.indexes.values():
+                reads.check_scan()
+                lookups.update(reads.validated())
+                index_counts += reads.counts
+    commit.present.extend(present - scanned)  # The check of a range covers its rows.
+    commit.absent.extend(absent)
+    if spans:
+        ordered = sorted(scanned)
+        for start, end in joined(spans):
+            commit.scans.append((start, end, bisect_left(ordered, end) - bisect_left(ordered, start)))
+    for (start, end), run in counters.items():
+        commit.counts.append((start, end, run.skipped.get((start, end)) or source.count(start, end)))
+    # A count of one key holds as long as the key exists, so renewing a claim causes no conflict.
+    commit.counts.extend((run.held, run.held + "\0", 1) for run in runs if run.held)
+
+    return _encode_within_limits(_with_writes(commit, pending, absent, lookups, index_counts))
+
+
+def _with_writes(
+    commit: Commit,
+    pending: PendingWrites,
+    absent: set[str],
+    lookups: set[CountedRange],
+    index_counts: list[CountedRange],
+) -> Commit:
+    """Add the writes and the reads of indexes, and turn the commit into the kind that these need."""
+    commit.writes.update(pending.writes)
+    messages = _take_appended(commit, pending) if pending.appended else None
+    expiries = _needed_expiries(commit, pending, absent) if pending.expiries else {}
+    if expiries or lookups:
+        commit = TimedCommit(**asdict(commit), expiries=expiries, lookups=[*lookups])
+    if pending.claims or type(commit.ticket) is WideTicket:
+        commit = _with_claims(commit, pending.claims)
+    if index_counts:
+        commit = _with_index_counts(commit, index_counts)
+    if pending.locators and pending.has_keyed_writes():
+        commit = _with_jobs(commit, pending)
+    if messages:
+        commit = _with_messages(commit, messages, pending)
+    return commit
+
+
+def _take_appended(commit: Commit, pending: PendingWrites) -> list[tuple[str, int, bytes]]:
+    """Take the provisional keys out of a commit's writes. Items go to its `appends`, and messages are returned."""
+    messages = []
+    for key, prefix in pending.appended.items():
+        value = commit.writes.pop(key, None)
+        if not isinstance(value, bytes):  # The row was deleted again, or its run was undone.
+            continue
+        if prefix in pending.topics:
+            messages.append((prefix, pending.topics[prefix], value))
+        else:
+            commit.appends.append((prefix, value))
+    return messages
+
+
+def _needed_expiries(commit: Commit, pending: PendingWrites, absent: set[str]) -> dict[str, int]:
+    """The TTLs that change anything. A deleted row needs none, and a new row has no deadline that 0 could remove."""
+    writes = commit.writes
+    return {
+        key: ttl_ms
+        for key, ttl_ms in pending.expiries.items()
+        if writes.get(key) is not None and (ttl_ms or key not in absent)
+    }
+
+
+def _with_claims(commit: Commit, claims: Sequence[Claim]) -> TimedCommit:
+    timed = TimedCommit(**asdict(commit))
+    timed.claims.extend(claims)
+    return timed
+
+
+def _with_index_counts(commit: Commit, counts: list[CountedRange]) -> CountedCommit:
+    """If the counts are too many, the smallest go as lookups. That check is stricter, and has a higher limit."""
+    counted = CountedCommit(**asdict(commit))
+    largest_first = sorted({*counts}, key=itemgetter(2), reverse=True)
+    room = max(0, RANGES_MAX - len(commit.scans) - len(commit.counts))
+    counted.counts.extend(largest_first[:room])
+    counted.lookups.extend(largest_first[room:])
+    return counted
+
+
+def _with_jobs(commit: Commit, pending: PendingWrites) -> KeyedCommit:
+    """Move the writes of locators into `jobs`, which says for each of them which job it now points to."""
+    keyed = KeyedCommit(**asdict(commit))
+    # An appended job has no key until the store names it, so the commit refers to its position among the appends.
+    items = (key for key, prefix in pending.appended.items() if prefix not in pending.topics)
+    kept_items = (key for key in items if pending.writes.get(key) is not None)
+    positions = {key: position for position, key in enumerate(kept_items)}
+    for locator in sorted(pending.locators):
+        write = keyed.writes.pop(locator, None)
+        if not isinstance(write, bytes):
+            continue
+        job = write.decode()
+        if pending.writes.get(job) is None:  # The job was deleted again.
+            keyed.jobs[locator] = None
+        else:
+            keyed.jobs[locator] = positions.get(job, job)
+    return keyed
+
+
+def _with_messages(commit: Commit, messages: list[tuple[str, int, bytes]], pending: PendingWrites) -> TopicCommit:
+    topics = {topic for topic, _, _ in messages}
+    rows = len(commit.writes) + len(commit.appends) + len(messages) + len(topics)
+    if rows > ROWS_WRITTEN_MAX:
+        raise TooLarge(
+            f"a command may write at most {ROWS_WRITTEN_MAX} rows, and each message and each of their topics counts as "
+            f"a row. This command has {rows}, so nothing was written or published. Split the work into several calls"
+        )
+    return TopicCommit(**asdict(commit), messages=messages, stamp=pending.stamp)
+
+
+def _encode_within_limits(commit: Commit) -> bytes:
+    """Raise what the servers would answer, but with advice, because their own texts can never change."""
+    error = commit_error(commit)
+    if error and error.code == "too_large":
+        raise TooLarge(f"{error.message}. {_IN_BATCHES}")
+    refuse(error)
+    command = encode(commit)
+    if len(command) <= COMMAND_BYTES_MAX:
+        return command
+    if isinstance(commit, TopicCommit):
+        raise TooLarge(
+            f"the command's messages, keys and new rows take {len(command)} bytes, but the limit is "
+            f"{COMMAND_BYTES_MAX}, so nothing was written or published. Split the work into several calls"
+        )
+    raise TooLarge(
+        f"the command's keys and new rows take {len(command)} bytes, but the limit is {COMMAND_BYTES_MAX}, so "
+        f"nothing was written. Split the work into several calls. {_IN_BATCHES}"
+    )

@@ -1,7 +1,10 @@
 """Takes the fields that a class has dropped out of a row's JSON.
 
-The shape leads the way through the JSON.  So a key of a dict, or a field of another record, stays even if it has the
-name of a dropped field.
+A field that a record no longer declares normally stays in the store (unknown_fields.py). With
+`dropped=["users.phone"]`, the row `{"name":"Ann","phone":"1"}` is instead written back as `{"name":"Ann"}`.
+
+The class's shape leads the way through the JSON. So a key of a dict, or a field of another record, stays even if it is
+called "phone" too.
 """
 
 from __future__ import annotations
@@ -19,14 +22,17 @@ def check_dropped(shape: Shape, label: str) -> None:
     """Raise TypeError if a dropped path leads nowhere, or to a field that exists.  label: the class."""
     for path in shape.dropped:
         outer, _, name = path.rpartition(".")
-        records = [shape.records[one] for one in shape.holders(path)]
-        if path in shape.fields or (records and all(one.place_of(name) in one.fields for one in records)):
+        records = [shape.records[holder] for holder in shape.holders(path)]
+        # In a union, some records may keep a field that the others have dropped.
+        is_in_all_records = bool(records) and all(record.place_of(name) in record.fields for record in records)
+        if path in shape.fields or is_in_all_records:
             raise TypeError(
                 f"{label} drops {path!r}, but still has that field. Remove the field, or take it out of dropped"
             )
-        if outer and not records and not any(path.startswith(other + ".") for other in shape.dropped):
+        is_inside_dropped_field = any(path.startswith(other + ".") for other in shape.dropped)
+        if outer and not records and not is_inside_dropped_field:
             raise TypeError(f"{label} drops {path!r}, but has no record at {outer!r}. Check the spelling")
-        if records and not name.isdigit() and all(one.positions is not None for one in records):
+        if records and not name.isdigit() and all(record.positions is not None for record in records):
             position = f"{outer}.{len(records[0].fields)}"
             raise TypeError(
                 f"{label} drops {path!r}, but that record is stored as an array, without field names. Name the field "
@@ -38,32 +44,36 @@ class Dropper:
     """Removes the dropped fields from the rows of one field of a class."""
 
     def __init__(self, shape: Shape, field: str) -> None:
-        self._records, self._row, self._dropped = shape.records, shape.fields[field].of[-1], shape.dropped_in(field)
+        self._records = shape.records
+        self._row_type = shape.fields[field].of[-1]
+        self._dropped = shape.dropped_in(field)
 
     def __call__(self, raw: bytes) -> bytes:
-        """A row without them."""
+        """Return a row without its dropped fields. A row that has none keeps its exact bytes."""
         try:
             tree = parse(raw)
         except (DecodeError, ValueError):
             return raw  # A failed item need not be JSON.
-        return to_json(tree) if self._remove(tree, [self._row]) else raw
+        return to_json(tree) if self._remove(tree, [self._row_type]) else raw
 
     def _remove(self, tree: Any, types: list[Type]) -> bool:
         """Change a tree that has one of these types; returns whether it had a dropped field."""
         if not isinstance(tree, dict | list):
             return False
         is_array = isinstance(tree, list)
-        items = {str(at): item for at, item in enumerate(tree)} if is_array else dict(tree)
-        options = [option for one in types for option in one.options()]
+        items = {str(index): item for index, item in enumerate(tree)} if is_array else dict(tree)
+        options = [option for kind in types for option in kind.options()]
         records = self._records_for(items, options, is_array=is_array)
-        others = [one for one in options if one.kind in (("list", "set", "tuple") if is_array else ("dict",))]
+        collection_kinds = ("list", "set", "tuple") if is_array else ("dict",)
+        collections = [option for option in options if option.kind in collection_kinds]
         has_changed = False
+        # The loop goes backwards, so that an array can lose several items at its end.
         for name, item in reversed(items.items()):
-            inner = [record.fields[name] for record in records.values() if name in record.fields]
-            for one in others:
-                inner += one.of[int(name) : int(name) + 1] if one.kind == "tuple" else one.of[-1:]
-            if inner:
-                has_changed |= self._remove(item, inner)
+            item_types = [record.fields[name] for record in records.values() if name in record.fields]
+            for collection in collections:
+                item_types += collection.item_types(name)
+            if item_types:  # Some type still has a place for this item, so it stays.
+                has_changed |= self._remove(item, item_types)
             elif any((record, name) in self._dropped for record in records):
                 has_changed = True
                 if isinstance(tree, dict):
@@ -76,8 +86,8 @@ class Dropper:
 
     def _records_for(self, items: dict[str, Any], options: list[Type], *, is_array: bool) -> dict[str, RecordShape]:
         """The records of a union that these stored fields may belong to."""
-        records = {one.name: self._records[one.name] for one in options if one.kind == "record"}
-        records = {name: one for name, one in records.items() if (one.positions is not None) == is_array}
+        records = {option.name: self._records[option.name] for option in options if option.kind == "record"}
+        records = {name: record for name, record in records.items() if (record.positions is not None) == is_array}
         if len(records) < 2:
             return records
         fitting = {

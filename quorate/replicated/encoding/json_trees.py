@@ -1,6 +1,14 @@
-"""Lays a value beside its JSON: which object was written to, or read from, which place.
+"""Matches the objects in a value with the parts of its JSON.
 
-A *tree* is parsed JSON.  A *place* is a name in a JSON object or an index in an array.
+A *tree* is parsed JSON, and a *place* is a name in a JSON object or an index in an array. For a record
+`User(name="Ann", home=Address(city="Rome"))` and its tree, `children` returns `{"name": "Ann", "home": <the Address>}`.
+unknown_fields.py needs that to tell which object an unknown field belongs to.
+
+The match is not always one to one, because a serializer may rename, wrap or sort what it writes, and a validator may
+filter what it reads. The functions here return None where they cannot be sure.
+
+Two trees of one row are often compared: `stored` is what the store has, and `known` is what this release writes for the
+value that it has read from that.
 """
 
 from __future__ import annotations
@@ -24,18 +32,20 @@ parse = msgspec.json.Decoder(float_hook=lambda text: msgspec.Raw(text.encode()))
 
 
 class Envelope(dict[str, Any]):
-    """The fields of a record, which its serializer writes one level down."""
+    """The fields of a record that its serializer writes one level down, as in `{"data": {"name": "Ann"}}`."""
 
 
 def canonical(tree: Any) -> bytes:
-    """A form of a tree that does not depend on any order."""
+    """Bytes that are equal for trees which differ only in the order of their names or items."""
     if isinstance(tree, dict):
         return b"{%b}" % b",".join(sorted(to_json(name) + canonical(item) for name, item in tree.items()))
-    return b"[%b]" % b",".join(sorted(map(canonical, tree))) if isinstance(tree, list) else to_json(tree)
+    if isinstance(tree, list):
+        return b"[%b]" % b",".join(sorted(map(canonical, tree)))
+    return to_json(tree)
 
 
 def content_of(value: Any, tree: Any) -> bytes:
-    """A form of a value's tree that does not depend on the order of its sets.  The order of a list counts."""
+    """Bytes that are equal for values which differ only in the order of their sets. The order of a list counts."""
     value = unwrapped(value)
     if isinstance(value, set | frozenset):
         return canonical(tree)
@@ -46,7 +56,7 @@ def content_of(value: Any, tree: Any) -> bytes:
 
 
 def has_surplus(stored: Any, known: Any) -> bool:
-    """Whether one tree has a name, at any depth, that the other lacks."""
+    """Whether the stored tree has a name, at any depth, that this release does not write."""
     return not set(_paths(stored, ())) <= set(_paths(known, ()))
 
 
@@ -56,6 +66,7 @@ def lacks_fields(stored: Any, known: Any) -> bool:
 
 
 def _paths(tree: Any, path: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
+    """The names that lead to each value in a tree. All items of an array have the path of the array."""
     yield path
     if isinstance(tree, dict):
         for name, item in tree.items():
@@ -87,21 +98,23 @@ def members(record: Any) -> dict[Any, Any]:
 def parts_of(value: Any) -> list[Any]:
     """A value, and every record and collection in it.  Commands call this for each row, so it skips what it can."""
     found = [value]
-    leaves: list[Any] = []
-    for part in found:
+    flat_records: list[Any] = []
+    for part in found:  # The list grows during the loop, which makes this a breadth-first search.
         kind: Any = type(part)
-        if (names := _deep_fields(kind)) is not None:
+        names = _deep_fields(kind)
+        if names is not None:
             for name in names:
-                if _has_parts(type(item := getattr(part, name, None))):
+                item = getattr(part, name, None)
+                if _has_parts(type(item)):
                     found.append(item)
         elif isinstance(part, COLLECTIONS):
             items = part.values() if isinstance(part, dict) else part
             kinds: set[Any] = set(map(type, items))
             if len(kinds) == 1 and _deep_fields(*kinds) == ():
-                leaves += items
+                flat_records += items  # They hold only scalars, so the loop need not visit them.
             elif not kinds <= SCALARS:
                 found += [item for item in items if _has_parts(type(item))]
-    return found + leaves
+    return found + flat_records
 
 
 @lru_cache(maxsize=1024)
@@ -165,7 +178,7 @@ def children(value: Any, tree: Any) -> dict[Any, Any] | None:
     """
     kind: Any = type(value)
     if isinstance(tree, list):
-        if isinstance(value, msgspec.Struct):
+        if isinstance(value, msgspec.Struct):  # With `array_like`, it is written as its tag and then its fields.
             tag = () if value.__struct_config__.tag is None else (None,)
             return dict(zip(range(len(tree)), (*tag, *msgspec.structs.astuple(value)), strict=False))
         return _written_items(list(value), tree) if isinstance(value, _SEQUENCES) else None
@@ -174,10 +187,11 @@ def children(value: Any, tree: Any) -> dict[Any, Any] | None:
         return {name: named.get(name) for name in tree}
     if not is_record(value):
         return None
-    names, held = wire_names(kind), members(value)
-    found = {name: held.get(names.get(name, name)) for name in tree}
+    python_names, held = wire_names(kind), members(value)
+    found = {name: held.get(python_names.get(name, name)) for name in tree}
     for name, item in tree.items():
-        if isinstance(item, dict) and names.get(name, name) not in held and item and item.keys() <= held.keys():
+        is_made_up = isinstance(item, dict) and python_names.get(name, name) not in held
+        if is_made_up and item and item.keys() <= held.keys():
             found[name] = Envelope({field: held[field] for field in item})
     return found
 
@@ -204,6 +218,7 @@ def unwrapped(value: Any) -> Any:
 
 
 def _written_key(key: Any) -> str | None:
+    """The name that a dict's key has in JSON, such as "7" for 7. None if it has none."""
     try:
         name: str = next(iter(parse(to_json({key: None}))))
     except (TypeError, msgspec.MsgspecError):
@@ -215,47 +230,59 @@ def _written_items(items: list[Any], tree: list[Any]) -> dict[Any, Any] | None:
     """The item at each index of a JSON array, even if a serializer sorted them; None if the lengths differ."""
     if len(items) != len(tree):
         return None
+    if not any(isinstance(item, dict | list) for item in tree):
+        return dict(enumerate(items))  # Scalars have no fields, so it does not matter which is where.
     try:
-        own = [to_json(item) for item in items] if any(isinstance(item, dict | list) for item in tree) else []
+        in_own_order = [to_json(item) for item in items]
     except (TypeError, ValueError, msgspec.MsgspecError):
-        own = []  # Only the model around them can write them.
-    written = [to_json(item) for item in tree] if own else []
-    if own != written and sorted(own) == sorted(written):
-        waiting: dict[bytes, deque[Any]] = defaultdict(deque)
-        for raw, item in zip(own, items, strict=True):
-            waiting[raw].append(item)
-        items = [waiting[raw].popleft() for raw in written]
+        return dict(enumerate(items))  # Only the model around them can write them.
+    in_written_order = [to_json(item) for item in tree]
+    if in_own_order != in_written_order and sorted(in_own_order) == sorted(in_written_order):
+        by_json: dict[bytes, deque[Any]] = defaultdict(deque)
+        for raw, item in zip(in_own_order, items, strict=True):
+            by_json[raw].append(item)
+        items = [by_json[raw].popleft() for raw in in_written_order]
     return dict(enumerate(items))
 
 
 def stored_items(value: Any, items: dict[Any, Any], known: list[Any], stored: list[Any]) -> list[Any] | None:
     """The stored tree that each item of a collection was read from; None if that cannot be known.
 
-    A set has its own order, and a validator may sort or filter a list.
+    The positions need not agree, because a set has its own order, and a validator may sort or filter a list. So each
+    stored tree is read again on its own, and matched with the item that has the same class and content.
+
+    items: the `children` of the collection.
     """
     if known == stored or not any(isinstance(item, dict | list) for item in known):
-        return known
+        return known  # No item has unknown fields.
     is_set = isinstance(value, set | frozenset)
-    in_order = len(known) == len(stored) and (not is_set or len(known) == 1)
-    if in_order and len(known) == 1:
+    may_be_in_order = len(known) == len(stored) and (not is_set or len(known) == 1)
+    if may_be_in_order and len(known) == 1:
         return stored
-    own = [(type(item), to_json(tree)) for item, tree in zip(items.values(), known, strict=True)]
-    kinds, contents = {kind for kind, _ in own}, set(own)
+    contents = [(type(item), to_json(tree)) for item, tree in zip(items.values(), known, strict=True)]
+    kinds, distinct_contents = {kind for kind, _ in contents}, set(contents)
     # A tree may give no item when it is read alone: it is generic, has a random default, or a validator changes it.
-    readings = [{(kind, read_as(kind, tree)) for kind in kinds} & contents for tree in stored]
-    if in_order and all(
-        own[at] in reading if reading else _agree(stored[at], known[at]) or is_dump_of(items[at], stored[at], known[at])
-        for at, reading in enumerate(readings)
-    ):
+    readings = [{(kind, read_as(kind, tree)) for kind in kinds} & distinct_contents for tree in stored]
+
+    def is_in_place(index: int) -> bool:
+        if readings[index]:
+            return contents[index] in readings[index]
+        return _agree(stored[index], known[index]) or is_dump_of(items[index], stored[index], known[index])
+
+    if may_be_in_order and all(map(is_in_place, range(len(stored)))):
         return stored
     sources: dict[tuple[type, bytes | None], list[Any]] = defaultdict(list)
     for tree, reading in zip(stored, readings, strict=True):
-        for content in reading or {own[index] for index, item in enumerate(known) if _agree(tree, item)}:
+        matches = reading or {contents[index] for index, item in enumerate(known) if _agree(tree, item)}
+        for content in matches:
             sources[content].append(tree)
-    found = [sources[content] for content in own]
-    if any(not trees or any(tree != trees[0] for tree in trees) for trees in found):
-        return None
-    return [trees[0] for trees in found]
+    found = []
+    for content in contents:
+        trees = sources[content]
+        if not trees or any(tree != trees[0] for tree in trees):
+            return None  # The item has no source, or several that differ in their unknown fields.
+        found.append(trees[0])
+    return found
 
 
 def is_dump_of(value: Any, tree: Any, known: Any) -> bool:

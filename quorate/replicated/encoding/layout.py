@@ -1,7 +1,11 @@
 """Turns the names of classes and instances, and the keys of tables, into the keys of the store.
 
-storage/kv/messages/layout.py says where they go. A table's keys are written so that the store sorts them as Python does
-(storage/kv/messages/row_keys.py).
+The row `self.users[7]` of the instance "acme" is at `replicated/site/acme/users/00000000000000000007`.
+storage/kv/messages/layout.py defines everything up to the table's name, and `KeyCodec` writes the rest. It does that so
+that the store, which sorts bytes, sorts the keys as Python does (storage/kv/messages/row_keys.py).
+
+Every read and write of a row passes through `KeyCodec`. So it has shortcuts for the usual keys, which are ASCII texts
+and positive numbers. A shortcut must give exactly the result of the general code below it.
 """
 
 from __future__ import annotations
@@ -68,6 +72,7 @@ _FORMATS: dict[type, tuple[Callable[[Any], str], Callable[[str], Any]]] = {
     real_class(date): (date.isoformat, date.fromisoformat),
     real_class(datetime): (_datetime_text, datetime.fromisoformat),
 }
+"""For each class of keys, the function that writes a key as text, and the one that reads it back."""
 
 _PLAIN: dict[type, tuple[str, Callable[[str], Any]]] = {
     str: ("[&-\ufffc]*", str),
@@ -78,6 +83,7 @@ _PLAIN: dict[type, tuple[str, Callable[[str], Any]]] = {
 }
 """Texts without escapes that are written back as they are, and how to read them.  They need no other check."""
 _NEVER_PLAIN = "(?!)", str
+"""The entry for an enum. Its pattern matches nothing."""
 
 
 def enum_base(kind: Any) -> type | None:
@@ -101,13 +107,16 @@ def from_json(value: Any, kind: Any) -> Any:
     if isinstance(kind, list):
         fits = isinstance(value, list | tuple) and len(value) == len(kind)
         return tuple(map(from_json, value, kind)) if fits else value
+    if type(value) not in (str, int, float) or kind is float:
+        return value
     try:
-        return convert(value, kind) if type(value) in (str, int, float) and kind is not float else value
+        return convert(value, kind)
     except ValidationError:
         return value
 
 
 def _typed(kind: Any, text: str) -> Any:
+    """The key, or the part of a tuple, that a person means by a text."""
     if base := enum_base(kind):
         return kind(base(text))
     return kind.fromisoformat(text) if issubclass(kind, date) else kind(text)
@@ -125,6 +134,7 @@ class KeyCodec:
         self._types: list[Any] = [
             real_class(part.__supertype__ if isinstance(part, NewType) else part) for part in parts
         ]
+        """The class of each part of a tuple, or else the one class of the whole key."""
         self.are_ints = not self._is_tuple and self._types == [int]
         self._formats = _FORMATS | {kind: _enum_format(kind, base) for kind in self._types if (base := enum_base(kind))}
         if not parts or any(kind not in self._formats for kind in self._types):
@@ -210,7 +220,9 @@ class KeyCodec:
     def decode_all(self, rows: Sequence[str], start: int) -> list[Any]:
         """`decode` of several rows."""
         if self._is_int or self._is_str:
-            whole = "".join(texts := [row[start:] for row in rows])
+            # One check of all texts together is quicker than a check of each.
+            texts = [row[start:] for row in rows]
+            whole = "".join(texts)
             if self._is_str and "\ufffd" not in whole:
                 return texts
             if self._is_int and {*map(len, texts)} == {DIGITS} and whole.encode().isdigit():
@@ -224,6 +236,7 @@ class KeyCodec:
         return tuple(self._formats[kind][1](unquote(part)) for kind, part in parts)
 
     def _part(self, kind: type, key: Any) -> str:
+        """The text of a key that is no tuple, or of one part of a tuple."""
         # To Python a bool is an int, and a datetime is a date.
         if type(key) is not kind and (
             not isinstance(key, kind)
@@ -235,8 +248,9 @@ class KeyCodec:
             return self._formats[kind][0](key)
         except (ValueError, OverflowError) as error:
             # A time without a zone is a mistake in the program, which a lookup must not hide.
-            is_naive = isinstance(key, datetime) and key.utcoffset() is None
-            raise (ValueError if is_naive else ImpossibleKeyError)(f"{self._label}: {error}") from None
+            if isinstance(key, datetime) and key.utcoffset() is None:
+                raise ValueError(f"{self._label}: {error}") from None
+            raise ImpossibleKeyError(f"{self._label}: {error}") from None
 
 
 def field_of(key: str) -> str:

@@ -1,9 +1,14 @@
-"""Finds the indexes that miss a row, because it is read with another value than it is stored with."""
+"""Finds the indexes that miss a row, because it is read with another value than it is stored with.
+
+Say that a row was stored with "Ann@example.org", and a later release adds a validator that lowers the case. The servers
+have indexed the stored text, so `find("ann@example.org")` misses the row, although that is the value which the program
+sees. A call that reads such a row logs a warning, and the check of a changed class refuses the release.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import lru_cache
-from operator import ne
 from typing import Any
 
 import msgspec
@@ -19,14 +24,7 @@ class MissedRows:
 
     def __init__(self, layouts: list[IndexLayout], renamer: Renamer | None) -> None:
         self._layouts, self._renamer = layouts, renamer
-        defaults = {part.name: part.default for layout in layouts for part in layout.definition.parts}
-        last = max((place for place in defaults if isinstance(place, int)), default=None)
-        places = {f"f{at}": place for at, place in enumerate(defaults if last is None else range(last + 1))}
-        fields = [(name, msgspec.Raw, msgspec.Raw(defaults.get(place) or b"")) for name, place in places.items()]
-        indexed = msgspec.defstruct(
-            "Indexed", fields, rename=lambda one: str(places[one]), array_like=last is not None, gc=False
-        )
-        self._indexed_fields = msgspec.json.Decoder(indexed).decode
+        self._indexed_fields = _decoder_of_indexed_fields(layouts)
         self._harmless_end = b"}"
         """The fields that reading has added to an old row, without changing an entry. Most rows get the same."""
 
@@ -35,6 +33,7 @@ class MissedRows:
         known = known or to_json(value)
         if self._renamer:
             known = self._renamer.to_stored(known)
+        # There are three comparisons, each slower than the one before: of the bytes, the fields and the entries.
         if known == raw[:-1] + self._harmless_end:
             return False
         try:
@@ -45,14 +44,32 @@ class MissedRows:
         except msgspec.DecodeError:  # A validator has made a record of other JSON.
             pass
         old, new = tree_of(raw), tree_of(known)
-        missing = [one for one in self._layouts if ne(*map(one.definition.entries_of_tree, (old, new)))]
+        missing = [
+            layout
+            for layout in self._layouts
+            if layout.definition.entries_of_tree(old) != layout.definition.entries_of_tree(new)
+        ]
         for layout in missing:
             layout.warn_of_missed_rows()
         return bool(missing)
 
 
+def _decoder_of_indexed_fields(layouts: list[IndexLayout]) -> Callable[[bytes], Any]:
+    """A function that picks the raw JSON of the indexed fields out of a row, with the default for a missing one."""
+    defaults = {part.name: part.default for layout in layouts for part in layout.definition.parts}
+    positions = [place for place in defaults if isinstance(place, int)]
+    # A record that is stored as an array has to be read up to its last indexed position.
+    places = range(max(positions) + 1) if positions else defaults
+    by_field = {f"f{number}": place for number, place in enumerate(places)}
+    fields = [(name, msgspec.Raw, msgspec.Raw(defaults.get(place) or b"")) for name, place in by_field.items()]
+    indexed = msgspec.defstruct(
+        "Indexed", fields, rename=lambda name: str(by_field[name]), array_like=bool(positions), gc=False
+    )
+    return msgspec.json.Decoder(indexed).decode
+
+
 @lru_cache(maxsize=1_024)
 def missed_rows(codec: ValueCodec) -> MissedRows | None:
     """The comparison for a table; None if its indexed fields are always read as they are stored."""
-    layouts = [one for one in codec.indexes if one.may_miss]
+    layouts = [layout for layout in codec.indexes if layout.may_miss]
     return MissedRows(layouts, codec.renamer) if layouts else None

@@ -1,7 +1,11 @@
 """`ObjectSnapshot`: remembers what some records and collections hold, so that changes in place can be undone.
 
-Copies of the rows would not do, because a method's variables still refer to the original objects. A command may enter
-a savepoint for each of many rows, so objects of the same class are handled together, without Python code for each.
+A savepoint takes one before its block may run `user.tags.append("x")` (tables/saved_rows.py). A deep copy of the row
+would not do, because the method's variables still refer to the original objects. So the snapshot keeps each object
+together with a shallow copy of its contents, and `restore` puts those contents back into the very same object.
+
+A command may enter a savepoint for each of many rows, so this has to be quick. It therefore works on *columns*, such
+as the `tags` of all users, and handles all objects of one class with a single `map`, without Python code for each.
 """
 
 from __future__ import annotations
@@ -43,24 +47,30 @@ class ObjectSnapshot:
             kinds = {*map(type, column)}
             self.kinds |= kinds
             for kind in kinds - SCALARS:
-                group = column if len(kinds) == 1 else [*compress(column, map(is_, map(type, column), repeat(kind)))]
+                group = column
+                if len(kinds) > 1:
+                    is_of_kind = map(is_, map(type, column), repeat(kind))
+                    group = [*compress(column, is_of_kind)]
                 ids = [*map(id, group)]
                 if not seen.isdisjoint(ids):  # A value may contain itself.
-                    group = [one for one in group if id(one) not in seen]
+                    group = [value for value in group if id(value) not in seen]
                 seen.update(ids)
-                parts = self._save(kind, group) if group else ()
-                columns += parts if is_deep else ()
+                if group:
+                    inner_columns = self._save(kind, group)
+                    if is_deep:
+                        columns += inner_columns
 
     def _save(self, kind: Any, group: list[Any]) -> Iterable[list[Any]]:
-        """Save objects of one class, and return their parts."""
+        """Save objects of one class, and return the columns of the objects that they hold."""
         if issubclass(kind, tuple | frozenset):
             self._tuples += group
-        if (names := field_names(kind)) is not None:
+        names = field_names(kind)
+        if names is not None:
             self._save_attributes(kind, group)
             if hasattr(kind, _OF_PYDANTIC[0]):
                 names += _OF_PYDANTIC
                 private = map(getattr, group, repeat("__pydantic_private__"), repeat(None))
-                self._save(dict, [one for one in private if one is not None])
+                self._save(dict, [attributes for attributes in private if attributes is not None])
             return [[*map(getattr, group, repeat(name), repeat(None))] for name in names]
         if issubclass(kind, dict):
             self._collections.append((group, [*map(dict, group)]))
@@ -70,9 +80,11 @@ class ObjectSnapshot:
         elif kind.__hash__ is None:
             # A Pydantic field can store any class. By Python's convention, an unhashable class holds mutable data.
             self._save_attributes(kind, group)
-            parts = [part for one in group for part in getattr(one, "__dict__", {}).values()]
+            parts = [part for holder in group for part in getattr(holder, "__dict__", {}).values()]
             return [parts, *(_read(slot, group) for slot in _slots_of(kind))]
-        return [[*chain.from_iterable(group)]] if issubclass(kind, list | deque | set | tuple | frozenset) else []
+        if issubclass(kind, list | deque | set | tuple | frozenset):
+            return [[*chain.from_iterable(group)]]
+        return []
 
     def _save_attributes(self, kind: Any, group: list[Any]) -> None:
         if hasattr(group[0], "__dict__"):
@@ -92,7 +104,10 @@ class ObjectSnapshot:
         return [*parts.values()]
 
     def referents(self) -> list[Any]:
-        """The saved objects, once for each reference that is kept here."""
+        """The saved objects, once for each reference that is kept here.
+
+        A caller subtracts them from reference counts.
+        """
         holders = [self._tuples]
         for group, copies in self._collections + self._attributes:
             holders += group, *copies
@@ -108,11 +123,16 @@ class ObjectSnapshot:
         changed = []
         for records, copies in self._attributes:
             # Pydantic's `validate_assignment` may have given a record a new `__dict__`.
-            changed += [own for own, copy in zip(map(vars, records), copies, strict=True) if _refill(own, copy)]
+            changed += [
+                attributes
+                for attributes, copy in zip(map(vars, records), copies, strict=True)
+                if _refill(attributes, copy)
+            ]
         for collections, copies in self._collections:
-            changed += [one for one, copy in zip(collections, copies, strict=True) if _refill(one, copy)]
+            changed += [items for items, copy in zip(collections, copies, strict=True) if _refill(items, copy)]
         for slot, records, values in self._slots:
-            for record, value in compress(zip(records, values, strict=True), map(is_not, _read(slot, records), values)):
+            has_changed = map(is_not, _read(slot, records), values)
+            for record, value in compress(zip(records, values, strict=True), has_changed):
                 changed.append(record)
                 if value is _UNSET:
                     slot.__delete__(record)
@@ -122,30 +142,38 @@ class ObjectSnapshot:
 
 
 def _refill(collection: Any, copy: Any) -> bool:
-    """Returns whether the collection had changed."""
+    """Give a collection the contents of its copy again. Returns whether it had changed."""
     has_same_members = len(collection) == len(copy) and all(map(is_, collection, copy))
     if not has_same_members:
         collection.clear()
     if isinstance(collection, dict):
+        if has_same_members and all(map(is_, collection.values(), copy.values())):
+            return False
         # A Counter's `update` would add the values up, so each one is assigned.
-        if not has_same_members or any(map(is_not, collection.values(), copy.values())):
-            for key, value in copy.items():
-                collection[key] = value
-            return True
-    elif not has_same_members:
-        (collection.update if isinstance(collection, set) else collection.extend)(copy)
-    return not has_same_members
+        for key, value in copy.items():
+            collection[key] = value
+        return True
+    if has_same_members:
+        return False
+    if isinstance(collection, set):
+        collection.update(copy)
+    else:
+        collection.extend(copy)
+    return True
 
 
 def _read(slot: Any, records: list[Any]) -> list[Any]:
+    """The value of a slot in each record, with _UNSET where it is empty."""
     try:
         return [*map(slot.__get__, records)]
     except AttributeError:
-        return [_read(slot, [record])[0] for record in records] if len(records) > 1 else [_UNSET]
+        if len(records) == 1:
+            return [_UNSET]
+        return [_read(slot, [record])[0] for record in records]
 
 
 @lru_cache(maxsize=1024)
 def _slots_of(kind: type) -> list[MemberDescriptorType]:
     # The members of a class that is written in C may be read-only.
     bases = [vars(base) for base in kind.__mro__ if "__slots__" in vars(base)]
-    return [one for members in bases for one in members.values() if isinstance(one, MemberDescriptorType)]
+    return [member for members in bases for member in members.values() if isinstance(member, MemberDescriptorType)]

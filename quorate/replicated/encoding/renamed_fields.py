@@ -1,14 +1,18 @@
 """Translates a row's JSON between the names that its records write and the names in the store.
 
-Names are exchanged, and never overwritten. If `full_name` is stored as `name`, and a stored row also has a `full_name`,
-the record sees that value as the unknown field `name`. So a translation loses nothing, and can always be reversed.
+With `stored_as={"users.full_name": "name"}`, a record writes `{"full_name":"Ann"}`, and the store has `{"name":"Ann"}`.
+`ValueCodec` translates each row on its way in and out. To keep that quick, `_Planner` works out beforehand what to
+rename at each level of the JSON, and `_translated` only follows that plan.
+
+Names are exchanged, and never overwritten. If a stored row also has a `full_name`, the record sees that value as the
+unknown field `name`. So a translation loses nothing, and can always be reversed.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec import Raw
@@ -29,6 +33,7 @@ class Renamer:
         self._reading = _Planner(names, label, is_reading=True).plans([row])
         self._label = label
         self._outermost = [names.by_record.get(record, {}) for record in row.record_names()]
+        """The renames of the row's own record, or of each record if the row is a union."""
         self.pairs = sorted(
             {pair for record in names.shape.records_in([row]) for pair in names.by_record.get(record, {}).items()}
         )
@@ -59,6 +64,7 @@ class _Plan:
     """What to do with a JSON object or array. A step is a name in the object, or a position in the array."""
 
     names: dict[str, str] = field(default_factory=dict)
+    """The new name of each step that changes."""
     inner: dict[str, _Plans] = field(default_factory=dict)
     """For the values at these steps."""
     rest: _Plans = field(default_factory=dict)
@@ -73,22 +79,29 @@ _Plans = dict[type, _Plan]
 
 
 def _translated(tree: Any, plans: _Plans, read_tag: Callable[[Any], Any]) -> Any:
+    """A tree with other names. It may be raw JSON, which is parsed only as deep as the plans go."""
     try:
         parts: Any = _split(tree) if type(tree) is Raw else tree
     except (msgspec.DecodeError, ValueError):
         return tree  # This is a scalar, or a damaged row that the decoder will report.
-    if (plan := plans.get(type(parts))) is None:
+    plan = plans.get(type(parts))
+    if plan is None:
         return tree
-    items = parts if type(parts) is dict else {str(at): item for at, item in enumerate(parts)}
+    items = parts if type(parts) is dict else {str(index): item for index, item in enumerate(parts)}
     if plan.by_tag:
         tag = to_json(read_tag(items[plan.tag])).decode() if plan.tag in items else ""
         # A row may be older than its tag. Pydantic then takes the record that has most of the row's fields.
-        plan = plan.by_tag.get(tag) or max(plan.by_tag.values(), key=lambda one: len(one.inner.keys() & items))
+        plan = plan.by_tag.get(tag) or max(plan.by_tag.values(), key=lambda option: len(option.inner.keys() & items))
     found = {}
     for step, item in items.items():
         inner = plan.inner.get(step, plan.rest)
         found[plan.names.get(step, step)] = _translated(item, inner, read_tag) if inner else item
     return found if type(parts) is dict else [*found.values()]
+
+
+class _Step(NamedTuple):
+    new_name: str
+    type: Type
 
 
 class _Planner:
@@ -102,49 +115,67 @@ class _Planner:
         """The plans for a place that has one of these types."""
         if self._shape.records_in(types).isdisjoint(self._names.by_record):
             return {}
-        options = {repr(option): option for one in types for option in one.options()}
-        if (key := frozenset(options)) not in self._made:
-            plans = self._made[key] = {}  # A record may contain itself.
+        options = {repr(option): option for kind in types for option in kind.options()}
+        key = frozenset(options)
+        if key not in self._made:
+            plans = self._made[key] = {}  # It is cached before it is filled, because a record may contain itself.
             for form in (dict, list):
-                if alike := [one for one in options.values() if self._has_form(one, form)]:
+                alike = [option for option in options.values() if self._has_form(option, form)]
+                if alike:
                     plans[form] = self._tagged(alike) or self._shared(alike)
         return self._made[key]
 
-    def _has_form(self, one: Type, form: type) -> bool:
-        if one.kind == "record":
-            return (self._shape.records[one.name].positions is None) == (form is dict)
-        return one.kind in (("any", "dict") if form is dict else ("any", "list", "set", "tuple"))
+    def _has_form(self, option: Type, form: type) -> bool:
+        """Whether a type can be stored as a JSON object if `form` is dict, or as an array if it is list."""
+        if option.kind == "record":
+            return (self._shape.records[option.name].positions is None) == (form is dict)
+        return option.kind in (("any", "dict") if form is dict else ("any", "list", "set", "tuple"))
 
-    def _steps(self, one: Type) -> dict[str, tuple[str, Type]]:
-        """The steps of a record or a tuple, each with its translation and its type."""
-        if one.kind != "record":
-            return {str(at): (str(at), part) for at, part in enumerate(one.of) if one.kind == "tuple"}
-        stored, fields = self._names.by_record.get(one.name, {}), self._shape.records[one.name].fields
+    def _steps(self, option: Type) -> dict[str, _Step]:
+        """The steps of a record or a tuple, by their names before the translation. Other types have none."""
+        if option.kind == "tuple":
+            return {str(index): _Step(str(index), part) for index, part in enumerate(option.of)}
+        if option.kind != "record":
+            return {}
+        stored, fields = self._names.by_record.get(option.name, {}), self._shape.records[option.name].fields
         if self._is_reading:
-            return {stored.get(name, name): (name, part) for name, part in fields.items()}
-        return {name: (stored.get(name, name), part) for name, part in fields.items()}
+            return {stored.get(name, name): _Step(name, part) for name, part in fields.items()}
+        return {name: _Step(stored.get(name, name), part) for name, part in fields.items()}
 
     def _tagged(self, options: list[Type]) -> _Plan | None:
-        """A plan for each option, if one of their fields tells them apart."""
-        for step in self._steps(options[0]) if len(options) > 1 else ():
-            tags = [(tag, one) for one in options for tag in self._steps(one).get(step, ("", ANY))[1].options()]
+        """A plan for each option, if a field such as `kind: Literal["cat"]` tells them apart."""
+        if len(options) < 2:
+            return None
+        for step in self._steps(options[0]):
+            tags = []
+            for option in options:
+                step_type = self._steps(option).get(step, _Step("", ANY)).type
+                tags += [(tag, option) for tag in step_type.options()]
+            # The step is a tag if all its possible values are constants, and no two options share one.
             if len({tag.name for tag, _ in tags if tag.kind == "member"}) == len(tags):
-                return _Plan(tag=step, by_tag={tag.name: self._shared([one]) for tag, one in tags})
+                return _Plan(tag=step, by_tag={tag.name: self._shared([option]) for tag, option in tags})
         return None
 
     def _shared(self, options: list[Type]) -> _Plan:
-        """One plan that is right for all these options."""
-        steps = [*map(self._steps, options)]
-        rest = [one.of[-1] if one.of else ANY for one in options if one.kind not in ("record", "tuple")]
-        pairs = {(step, target) for some in steps for step, (target, _) in some.items()}
-        names = {step: target for step, target in pairs if step != target}
-        if names and (rest or len(dict(pairs)) < len(pairs)):
-            record = next(one.name for one in options if one.name in self._names.by_record)
+        """One plan that is right for all these options. Raises TypeError if they need different plans."""
+        steps_by_option = [*map(self._steps, options)]
+        collections = [option for option in options if option.kind not in ("record", "tuple")]
+        item_types = [collection.of[-1] if collection.of else ANY for collection in collections]
+        pairs = {(name, step.new_name) for steps in steps_by_option for name, step in steps.items()}
+        names = {name: new_name for name, new_name in pairs if name != new_name}
+        has_two_translations = len(dict(pairs)) < len(pairs)
+        # If a dict is among the options, its keys would be renamed too.
+        if names and (collections or has_two_translations):
+            record = next(option.name for option in options if option.name in self._names.by_record)
             raise TypeError(
                 f"{self._label}: stored_as renames a field of {self._names.class_of(record).__name__}, but a stored "
                 "row does not show whether it holds that record or another member of its union. First give each member "
                 'a field such as `kind: Literal["cat"]`, or keep the old name'
             )
-        names.update(zip(sorted({*names.values()} - {*names}), sorted({*names} - {*names.values()}), strict=False))
-        inner = {step: self.plans([some[step][1] for some in steps if step in some] + rest) for step, _ in pairs}
-        return _Plan(names, inner, self.plans(rest))
+        # Complete the exchange: a value that already has one of the new names gets a name that has become free.
+        taken, freed = sorted({*names.values()} - {*names}), sorted({*names} - {*names.values()})
+        names.update(zip(taken, freed, strict=False))
+        inner = {}
+        for name, _ in pairs:
+            inner[name] = self.plans([steps[name].type for steps in steps_by_option if name in steps] + item_types)
+        return _Plan(names, inner, self.plans(item_types))

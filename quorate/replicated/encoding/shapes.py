@@ -1,7 +1,16 @@
 """The shape of a class: what its stored data looks like.  Its JSON is a stored format, in files and in the store.
 
+A class with `users: Table[int, User]`, where a `User` has `name: str` and `age: int = 0`, has this shape:
+
+    fields:  {"users": Type("Table", of=(Type("int"), Type("record", name="users")))}
+    records: {"users": RecordShape({"age": Type("int"), "name": Type("str")}, required=("name",))}
+
+A *path* such as "users.age" names a field of a record. schema/ compares the shapes of two releases, and the commands
+use them to understand rows without the program's code.
+
 A shape has nothing that is not stored, such as the names of Python's classes, the order of named fields, or the values
-of defaults.  msgspec's own description does not serve: it ends at a Pydantic model, and refuses that one's unions.
+of defaults. We cannot use msgspec's own description, because it ends at a Pydantic model, and refuses that one's
+unions.
 """
 
 from __future__ import annotations
@@ -10,7 +19,7 @@ import dataclasses
 from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 from enum import Enum
 from types import NoneType, UnionType
-from typing import Annotated, Any, Final, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar, Union, get_args, get_origin, get_type_hints
 
 import attrs
 import msgspec
@@ -23,8 +32,10 @@ from transport.util.annotations import signature_of
 _LIMITS: Final = ("ge", "gt", "le", "lt", "min_length", "max_length", "multiple_of", "pattern", "tz")
 """The constraints on a value.  msgspec and Pydantic have the same names for them."""
 _QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
+"""These wrap a type without changing what is stored."""
 _KINDS: Final[dict[Any, str]] = {NoneType: "None", Any: "any", object: "any", msgspec.Raw: "any", bytearray: "bytes"}
 _PARTS: Final = {"Table": 2, "Queue": 1, "Topic": 1, "Counter": 1, "value": 1, "dict": 2, "list": 1, "set": 1}
+"""How many inner types each of these kinds has. "value" is the kind of a plain field of the class."""
 
 Renames = Collection[tuple[Any, Mapping[str, str]]]
 """The annotations of records, each with the stored names of its renamed fields."""
@@ -36,9 +47,11 @@ class Type(Struct, frozen=True, omit_defaults=True):
     kind: str
     """A key of _PARTS, "tuple", "union", "member", "record", "any", or the name of a class such as "int"."""
     of: tuple[Type, ...] = ()
+    """The inner types. For a field of the class, the last one is the type of its rows or of its value."""
     name: str = ""
     """A record's key in `Shape.records`, or the JSON of a member of an enum or a Literal."""
     limits: dict[str, str] = {}
+    """The constraints, such as {"max_length": "5"}."""
 
     def __post_init__(self) -> None:
         if len(self.of) != _PARTS.get(self.kind, len(self.of)):
@@ -56,8 +69,14 @@ class Type(Struct, frozen=True, omit_defaults=True):
         """The members of a union, or else the type itself."""
         return self.of if self.kind == "union" else (self,)
 
+    def item_types(self, step: str) -> tuple[Type, ...]:
+        """The type of a collection's item at a key or an index. It is empty if there can be no such item."""
+        if self.kind == "tuple" and step.isdigit():
+            return self.of[int(step) : int(step) + 1]
+        return self.of[-1:]
+
     def record_names(self) -> Iterator[str]:
-        """The outermost records in it."""
+        """The names of the records in this type, without those inside other records."""
         if self.kind == "record":
             yield self.name
         for part in self.of:
@@ -78,11 +97,13 @@ class RecordShape(Struct, frozen=True, omit_defaults=True):
 
     def tags(self) -> dict[str, str]:
         """The fields that have only one value, which tells the records of a union apart."""
-        return {name: one.name for name, one in self.fields.items() if one.kind == "member"}
+        return {name: kind.name for name, kind in self.fields.items() if kind.kind == "member"}
 
     def place_of(self, name: str) -> str:
-        """The key in `fields` for a step of a path."""
-        return str(self.positions.index(name)) if self.positions and name in self.positions else name
+        """The key in `fields` for a step of a path. In an array, that is the position of the field with this name."""
+        if self.positions and name in self.positions:
+            return str(self.positions.index(name))
+        return name
 
 
 class Shape(Struct, frozen=True, omit_defaults=True):
@@ -94,17 +115,24 @@ class Shape(Struct, frozen=True, omit_defaults=True):
     dropped: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        for holder in (self.fields, *(record.fields for record in self.records.values())):
-            if missing := {name for one in holder.values() for name in one.record_names()} - self.records.keys():
+        for fields in (self.fields, *(record.fields for record in self.records.values())):
+            missing = {name for kind in fields.values() for name in kind.record_names()} - self.records.keys()
+            if missing:
                 raise ValueError(f"the record {min(missing)!r} is missing")
 
     def holders(self, path: str) -> list[str]:
-        """The records that the last name of a path such as "users.address.zip" belongs to."""
+        """The names of the records that a path ends in: for "users.address.zip", those at "users.address".
+
+        A union has several. A path without a dot has none, because it names a field of the class.
+        """
         first, *steps = path.split(".")
-        found = [*self.fields.get(first, ANY).record_names()] if steps else []
+        if not steps:
+            return []
+        found = [*self.fields.get(first, ANY).record_names()]
         for step in steps[:-1]:
             records = [self.records[name] for name in found]
-            found = [name for one in records for name in one.fields.get(one.place_of(step), ANY).record_names()]
+            types = [record.fields.get(record.place_of(step), ANY) for record in records]
+            found = [name for kind in types for name in kind.record_names()]
         return found
 
     def records_in(self, types: Iterable[Type]) -> set[str]:
@@ -125,7 +153,10 @@ class Shape(Struct, frozen=True, omit_defaults=True):
 def describe(
     name: str, fields: Mapping[str, tuple[str, tuple[Any, ...]]], dropped: Iterable[str], renames: Renames = ()
 ) -> Shape:
-    """The shape of fields, each given as its kind and its annotations.  Raises NameError for an undefined type."""
+    """The shape of a class. Raises NameError for a type that is not defined yet.
+
+    fields: the kind and the annotations of each field, as in {"users": ("Table", (int, User))}.
+    """
     return ShapeBuilder(renames).shape(name, fields, dropped)
 
 
@@ -134,7 +165,7 @@ def substitute(annotation: Any, arguments: Mapping[Any, Any]) -> Any:
     if isinstance(annotation, TypeVar):
         return arguments.get(annotation, annotation)
     variables = getattr(annotation, "__parameters__", ()) if get_origin(annotation) else ()
-    return annotation[tuple(arguments.get(one, one) for one in variables)] if variables else annotation
+    return annotation[tuple(arguments.get(variable, variable) for variable in variables)] if variables else annotation
 
 
 class ShapeBuilder:
@@ -152,12 +183,14 @@ class ShapeBuilder:
         self.json_texts: list[Type] = []
         """The types that Pydantic's `Json` stores as text."""
         self._open_aliases: list[Any] = []
+        """The aliases that are being described right now, since the innermost record began."""
         self._repeated_aliases: list[Any] = []
+        """The aliases that have turned up inside themselves."""
 
     def shape(self, name: str, fields: Mapping[str, tuple[str, tuple[Any, ...]]], dropped: Iterable[str]) -> Shape:
         """See `describe`."""
         types = {
-            field: Type(kind, tuple(self.type_of(one, field) for one in annotations))
+            field: Type(kind, tuple(self.type_of(annotation, field) for annotation in annotations))
             for field, (kind, annotations) in sorted(fields.items())
         }
         return Shape(name, types, self.records, tuple(sorted(set(dropped))))
@@ -172,38 +205,47 @@ class ShapeBuilder:
             return _limited(inner, arguments[1:])
         if origin in (Union, UnionType):
             # Python caches annotations, so the order of a union can depend on the order of imports.
-            return _union(self.type_of(one, path) for one in sorted(arguments, key=str) if one is not msgspec.UnsetType)
+            return _union(
+                self.type_of(option, path) for option in sorted(arguments, key=str) if option is not msgspec.UnsetType
+            )
         if origin is Literal:
             return _union(map(_member, arguments))
         if origin is None or isinstance(origin, type):
             return self._class(annotation, real_class(origin or NoneType), path)
-        if hasattr(origin, "__value__"):
+        if hasattr(origin, "__value__"):  # This is an alias from a `type` statement.
             bound = dict(zip(origin.__type_params__, arguments, strict=False))
             return self._alias(origin, substitute(origin.__value__, bound), path)
         if arguments and getattr(origin, "_name", "") in _QUALIFIERS:
             return self.type_of(arguments[0], path)
-        return self.type_of(getattr(origin, "__supertype__", None) or getattr(origin, "__bound__", None) or Any, path)
+        # What is left is a NewType, a type variable, or something that we do not know.
+        base = getattr(origin, "__supertype__", None) or getattr(origin, "__bound__", None) or Any
+        return self.type_of(base, path)
 
     def _class(self, annotation: Any, cls: Any, path: str) -> Type:
         if issubclass(cls, Enum):
             self.members.setdefault(path, set()).update(
-                (name, _member(one).name) for name, one in cls.__members__.items()
+                (name, _member(member).name) for name, member in cls.__members__.items()
             )
             return _union(map(_member, cls.__members__.values()))
         if getattr(cls, "__pydantic_root_model__", False):
-            return self._alias(cls, _model_fields(cls)["root"][0], path)
-        if field_names(cls) is not None or hasattr(cls, "__required_keys__") or hasattr(cls, "_field_defaults"):
+            return self._alias(cls, _model_fields(cls)["root"].annotation, path)
+        is_typed_dict, is_named_tuple = hasattr(cls, "__required_keys__"), hasattr(cls, "_field_defaults")
+        if field_names(cls) is not None or is_typed_dict or is_named_tuple:
             return Type("record", name=self._record(annotation, cls, path))
         if cls in _KINDS or issubclass(cls, str | bytes) or not issubclass(cls, Collection):
             return Type(_KINDS.get(cls, cls.__name__))
-        parts = tuple(self.type_of(one, path) for one in get_args(annotation) if one is not ...)
-        if issubclass(cls, Mapping):
+        parts = tuple(self.type_of(argument, path) for argument in get_args(annotation) if argument is not ...)
+        if issubclass(cls, Mapping):  # A bare `dict` or `list` has no arguments, and holds anything.
             return Type("dict", (*parts, ANY, ANY)[:2])
         if cls is tuple and parts and ... not in get_args(annotation):
             return Type("tuple", parts)
         return Type("set" if issubclass(cls, Set) else "list", (*parts, ANY)[:1])
 
     def _alias(self, alias: Any, meaning: Any, path: str) -> Type:
+        """The type that an alias or a RootModel stands for.
+
+        Unlike a record, it has no name by which to refer to itself.
+        """
         if alias in self._open_aliases:
             self._repeated_aliases.append(alias)
             return ANY
@@ -215,31 +257,40 @@ class ShapeBuilder:
         return found
 
     def _record(self, annotation: Any, cls: Any, path: str) -> str:
+        """Add a record to `records` unless it is there, and return its name."""
         for known, name in self.names:
             if known == annotation:
                 return name
         name = path
         while any(name == taken for _, taken in self.names):
-            name += "+"
+            name += "+"  # A union has several records at one path.
         self.names.append((annotation, name))
+
         fields = _model_fields(cls) if hasattr(cls, "model_fields") else _fields(annotation, cls)
-        for renamed, stored in self._renames:
+        for renamed, stored_names in self._renames:
             if renamed == annotation:
-                fields = {stored.get(field, field): one for field, one in fields.items()}
+                fields = {stored_names.get(key, key): field for key, field in fields.items()}
         config, positions = getattr(cls, "__struct_config__", None), None
         if issubclass(cls, tuple) or (config and config.array_like):
-            positions, fields = tuple(fields), {str(at): one for at, one in enumerate(fields.values())}
-        outer, self._open_aliases = self._open_aliases, []  # The record's name ends a recursion through it.
-        self.records[name] = RecordShape(
-            {field: self.type_of(fields[field][0], f"{name}.{field}") for field in sorted(fields)},
-            tuple(field for field in sorted(fields) if fields[field][1]),
-            positions,
+            positions = tuple(fields)
+            fields = {str(position): field for position, field in enumerate(fields.values())}
+        forbids_unknown = (
             issubclass(cls, tuple)
             or bool(config and config.forbid_unknown_fields)
-            or getattr(cls, "model_config", {}).get("extra") == "forbid",
+            or getattr(cls, "model_config", {}).get("extra") == "forbid"
         )
+
+        outer, self._open_aliases = self._open_aliases, []  # The record's name ends a recursion through it.
+        types = {key: self.type_of(fields[key].annotation, f"{name}.{key}") for key in sorted(fields)}
         self._open_aliases = outer
+        required = tuple(key for key in sorted(fields) if fields[key].is_required)
+        self.records[name] = RecordShape(types, required, positions, forbids_unknown)
         return name
+
+
+class _DeclaredField(NamedTuple):
+    annotation: Any
+    is_required: bool
 
 
 def _is_pydantic_json(metadata: Any) -> bool:
@@ -247,52 +298,60 @@ def _is_pydantic_json(metadata: Any) -> bool:
     return (cls.__module__, cls.__name__) == ("pydantic.types", "Json")
 
 
-def _model_fields(model: Any) -> dict[str, tuple[Any, bool]]:
-    """The annotation of each stored field of a Pydantic model, and whether it is required."""
+def _model_fields(model: Any) -> dict[str, _DeclaredField]:
+    """The stored fields of a Pydantic model."""
     if not model.__pydantic_complete__:
         model.model_rebuild()
+    # Pydantic has split the constraints off, so we put them back. `Annotated` needs at least one note, hence the None.
     return {
-        name: (Annotated[(field.annotation, None, *field.metadata)], field.is_required())
+        name: _DeclaredField(Annotated[(field.annotation, None, *field.metadata)], field.is_required())
         for name, field in model.model_fields.items()
         if not field.exclude
     }
 
 
-def _fields(annotation: Any, cls: Any) -> dict[str, tuple[Any, bool]]:
-    """The same for any other record."""
+def _fields(annotation: Any, cls: Any) -> dict[str, _DeclaredField]:
+    """The stored fields of any other record."""
     if issubclass(cls, Struct):
         config: Any = cls.__struct_config__
-        tag = {} if config.tag is None else {config.tag_field: (Literal[config.tag], config.array_like)}
-        return tag | {one.encode_name: (one.type, one.required) for one in msgspec.structs.fields(annotation)}
+        fields = {}
+        if config.tag is not None:
+            fields[config.tag_field] = _DeclaredField(Literal[config.tag], config.array_like)
+        for field in msgspec.structs.fields(annotation):
+            fields[field.encode_name] = _DeclaredField(field.type, field.required)
+        return fields
     hints = _hints(annotation)
     if attrs.has(cls):
-        required = {one.name: one.default is attrs.NOTHING for one in attrs.fields(cls)}
+        required = {field.name: field.default is attrs.NOTHING for field in attrs.fields(cls)}
     elif dataclasses.is_dataclass(cls):
-        required = {one.name: one.default is one.default_factory for one in dataclasses.fields(cls)}
-    elif hasattr(cls, "_field_defaults"):
-        required = {name: one.default is one.empty for name, one in signature_of(cls).parameters.items()}
+        # The two are the same object only if both are MISSING.
+        required = {field.name: field.default is field.default_factory for field in dataclasses.fields(cls)}
+    elif hasattr(cls, "_field_defaults"):  # This is a NamedTuple.
+        required = {name: field.default is field.empty for name, field in signature_of(cls).parameters.items()}
     else:
-        # `__required_keys__` overlooks a qualifier in an annotation that is a string.
+        # This is a TypedDict, whose `__required_keys__` overlooks a qualifier in an annotation that is a string.
         qualifiers = {name: getattr(get_origin(hint), "_name", "") for name, hint in hints.items()}
         required = {
             name: qualifier == "Required" or (qualifier != "NotRequired" and name in cls.__required_keys__)
             for name, qualifier in qualifiers.items()
         }
-    return {name: (hints.get(name, Any), is_required) for name, is_required in required.items()}
+    return {name: _DeclaredField(hints.get(name, Any), is_required) for name, is_required in required.items()}
 
 
 def _hints(annotation: Any) -> dict[str, Any]:
     """The annotations of a class, with its type arguments and those of its bases filled in."""
     cls = get_origin(annotation) or annotation
-    local_names = {one.__name__: one for one in (cls, *getattr(cls, "__type_params__", ()))}
+    local_names = {named.__name__: named for named in (cls, *getattr(cls, "__type_params__", ()))}
     try:
         hints = get_type_hints(cls, include_extras=True)
     except NameError:
         hints = get_type_hints(cls, localns=local_names, include_extras=True)
     for base in vars(cls).get("__orig_bases__", cls.__bases__):
-        if isinstance(origin := get_origin(base) or base, type) and hasattr(origin, "__parameters__"):
+        origin = get_origin(base) or base
+        if isinstance(origin, type) and hasattr(origin, "__parameters__"):
+            # A field gets the type arguments of its base, unless this class has declared it anew.
             written = get_type_hints(origin, include_extras=True)
-            hints |= {name: one for name, one in _hints(base).items() if hints.get(name) == written[name]}
+            hints |= {name: hint for name, hint in _hints(base).items() if hints.get(name) == written[name]}
     bound = dict(zip(getattr(cls, "__parameters__", ()), get_args(annotation), strict=False))
     return {name: substitute(hint, bound) for name, hint in hints.items()}
 
@@ -302,7 +361,8 @@ def _member(value: Any) -> Type:
 
 
 def _union(types: Iterable[Type]) -> Type:
-    options = {repr(option): option for one in types for option in one.options()}
+    """A flat union without duplicates, in a fixed order. A union of one type is that type."""
+    options = {repr(option): option for kind in types for option in kind.options()}
     ordered = tuple(options[key] for key in sorted(options))
     return ordered[0] if len(ordered) == 1 else Type("union", ordered)
 
@@ -312,4 +372,7 @@ def _limited(plain: Type, notes: Iterable[Any]) -> Type:
     notes = [inner for note in notes for inner in (note, *getattr(note, "metadata", ()))]
     found = ((name, getattr(note, name, None)) for note in notes for name in _LIMITS)
     limits = {name: str(limit) for name, limit in found if isinstance(limit, int | float | str)}
-    return _union(one if one.kind == "None" else replace(one, limits=one.limits | limits) for one in plain.options())
+    return _union(
+        option if option.kind == "None" else replace(option, limits=option.limits | limits)
+        for option in plain.options()
+    )

@@ -1,7 +1,12 @@
 """How a Pydantic model stores an indexed field, if that is not as its type says.
 
-The servers index a row's JSON. So a lookup must turn its value into what the model would write. A serializer can hide
-in a union, a type alias or the model's config, and only the model knows them all. So it is asked to write the value.
+Take an indexed `price: Decimal` whose serializer writes cents. The servers index a row's JSON, so they know the row
+under 1990, and `find(Decimal("19.90"))` has to ask for 1990 too. We call the function that converts such a value the
+field's *form*. index_layout.py asks for it when a class declares an index.
+
+A serializer can hide in a union, a type alias or the model's config, and only the model knows them all. So we never
+interpret a serializer. We put the value into a blank instance, and have the model write that. Sample values then show
+in which *order* the servers can index the result (`Kind` in storage/kv/messages/index_entries.py).
 """
 
 from __future__ import annotations
@@ -26,11 +31,11 @@ OMITTED: Final = object()
 _MOMENT: Final = real_class(datetime)(2031, 2, 3, 4, 5, 6, 789_012, UTC)
 _EAST: Final = timezone(timedelta(hours=2))
 _SAMPLES: Final = {
-    type(one): one
-    for one in ("Ab", 7, 2.5, Decimal("2.5"), True, UUID(int=2**127), real_class(date)(2031, 2, 3), _MOMENT)
+    type(sample): sample
+    for sample in ("Ab", 7, 2.5, Decimal("2.5"), True, UUID(int=2**127), real_class(date)(2031, 2, 3), _MOMENT)
 }
 _MIDNIGHTS: Final = [real_class(datetime)(year, 1, 1, tzinfo=zone) for year in (2024, 2091) for zone in (UTC, None)]
-_SPARE_SAMPLES: Final = ("1", "1.5", "a", 0, 100, 10**6, False, *_MIDNIGHTS, *(one.date() for one in _MIDNIGHTS))
+_SPARE_SAMPLES: Final = ("1", "1.5", "a", 0, 100, 10**6, False, *_MIDNIGHTS, *(day.date() for day in _MIDNIGHTS))
 """For a serializer that refuses the sample of its class."""
 _TELLING_MOMENT: Final = real_class(datetime)(2031, 11, 23, 16, 57, 38, 789_012, _EAST)
 _SPELLINGS: Final = {
@@ -54,23 +59,21 @@ _SPELLINGS: Final = {
 def is_converted(model: Any, name: str) -> bool:
     """Whether anything can change how a model stores a field. Plain fields must cost no conversion."""
     schema = model.__pydantic_core_schema__
-    return (
-        not isinstance(schema, dict)  # The model refers to a class that is not defined yet.
-        or not model.model_dump.__module__.startswith(("pydantic.", "sqlmodel."))
-        or "ser_json_temporal" in model.model_config
-        or any(
-            key in ("serialization", "schema_ref")
-            for holder in _dicts_in(schema)
-            for part in _dicts_in(holder.get(name))
-            for key in part
-        )
-    )
+    if not isinstance(schema, dict):
+        return True  # The model refers to a class that is not defined yet, so we cannot tell.
+    has_own_dump = not model.model_dump.__module__.startswith(("pydantic.", "sqlmodel."))
+    if has_own_dump or "ser_json_temporal" in model.model_config:
+        return True
+    # We do not follow a reference to another schema, but assume that it may have a serializer.
+    parts_of_field = (part for holder in _dicts_in(schema) for part in _dicts_in(holder.get(name)))
+    return any("serialization" in part or "schema_ref" in part for part in parts_of_field)
 
 
 def form_of(model: Any, name: str, kind: Any) -> Form | None:
     """How a model stores a field. None if its own `model_dump` moves that out of the servers' reach."""
     with suppress(ValueError):
-        if (tree := _dumped(model, name, _sample(kind))) and name not in tree:
+        tree = _dumped(model, name, _sample(kind))
+        if tree and name not in tree:
             return None
     return partial(_written, model, name)
 
@@ -105,12 +108,19 @@ def order_of(form: Form, kind: Any, usual: Kind) -> Kind | None:
         if _has_one_entry(order, stored, again):
             return order
     with suppress(ValueError):
-        if sample is _MOMENT and isinstance(text := form(_TELLING_MOMENT), str):
-            fields = "|".join(f"(?P<{letter}>{spelling})" for letter, spelling in _SPELLINGS.items())
-            order = TIME_KIND + re.sub(fields, lambda found: f"%{found.lastgroup}", text)
-            if _has_one_entry(order, stored, again):
-                return order
+        time_order = _time_order(form) if sample is _MOMENT else None
+        if time_order and _has_one_entry(time_order, stored, again):
+            return time_order
     return "json" if is_steady and _has_one_entry("json", stored) else None
+
+
+def _time_order(form: Form) -> Kind | None:
+    """The order for times in a format of the program's own. If it writes "23.11.2031", the format is "%d.%m.%Y"."""
+    text = form(_TELLING_MOMENT)
+    if not isinstance(text, str):
+        return None
+    directives = "|".join(f"(?P<{letter}>{spelling})" for letter, spelling in _SPELLINGS.items())
+    return TIME_KIND + re.sub(directives, lambda found: f"%{found.lastgroup}", text)
 
 
 def has_entry(order: Kind, stored: Any) -> bool:
@@ -128,7 +138,7 @@ def takes_samples(form: Form, kind: Any) -> bool:
 
 
 def _spares(kind: Any) -> list[Any]:
-    return [*kind] if issubclass(kind, Enum) else [one for one in _SPARE_SAMPLES if type(one) is kind]
+    return [*kind] if issubclass(kind, Enum) else [sample for sample in _SPARE_SAMPLES if type(sample) is kind]
 
 
 def _order_by_spares(form: Form, kind: Any, usual: Kind) -> Kind:
@@ -149,7 +159,8 @@ def _index_by(order: Kind) -> IndexDefinition:
 
 
 def _has_one_entry(order: Kind, *stored: Any) -> bool:
-    entries = {_index_by(order).entry_of_tree([one]) for one in stored}
+    """Whether all these stored forms get the same entry in an index of this order."""
+    entries = {_index_by(order).entry_of_tree([form]) for form in stored}
     return len(entries) == 1 and None not in entries
 
 
@@ -160,6 +171,7 @@ def _written(model: Any, name: str, value: Any) -> Any:
 
 
 def _dumped(model: Any, name: str, value: Any) -> Any:
+    """What a model writes if it has only this one field."""
     # `model_construct` would run the program's default factories and hooks.
     blank = object.__new__(model)
     blank.__setstate__({"__dict__": {name: value}, "__pydantic_fields_set__": {name}})
@@ -174,4 +186,6 @@ def _dumped(model: Any, name: str, value: Any) -> Any:
 def _dicts_in(tree: Any) -> list[dict[Any, Any]]:
     if isinstance(tree, dict):
         return [tree, *_dicts_in([*tree.values()])]
-    return [one for item in tree for one in _dicts_in(item)] if isinstance(tree, list | tuple) else []
+    if isinstance(tree, list | tuple):
+        return [found for item in tree for found in _dicts_in(item)]
+    return []

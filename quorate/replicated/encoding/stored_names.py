@@ -1,4 +1,8 @@
-"""Finds the fields of records that the paths in `stored_as=` lead to, and refuses a mistaken path."""
+"""Finds the fields of records that the paths in `stored_as=` lead to, and refuses a mistaken path.
+
+For `stored_as={"users.full_name": "name"}`, the result is `by_record == {"users": {"full_name": "name"}}`. This runs
+once for each class. renamed_fields.py then uses the result to translate each row.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,8 @@ class StoredNames:
             self._add(path, stored)
         for record, names in self.by_record.items():
             taken = [names.get(name, name) for name in self.shape.records[record].fields]
-            if twice := [name for name in taken if taken.count(name) > 1]:
+            twice = [name for name in taken if taken.count(name) > 1]
+            if twice:
                 raise TypeError(
                     f"{self._label} stores two fields of {self.class_of(record).__name__} as {twice[0]!r}. Remove "
                     "one of them, or give it another stored name"
@@ -54,13 +59,14 @@ class StoredNames:
     def stored_path(self, path: str) -> str:
         """A path of `dropped=` with the stored names of the fields that it leads through."""
         steps = path.split(".")
-        for at in reversed(range(1, len(steps) - 1)):
-            for record, name in self._fields_at(steps[: at + 1]):
-                steps[at] = self.by_record.get(record, {}).get(name, steps[at])
+        for depth in reversed(range(1, len(steps) - 1)):
+            for record, name in self._fields_at(steps[: depth + 1]):
+                steps[depth] = self.by_record.get(record, {}).get(name, steps[depth])
         return ".".join(steps)
 
     def _add(self, path: str, stored: str) -> None:
-        if not (found := self._fields_at(path.split("."))):
+        found = self._fields_at(path.split("."))
+        if not found:
             raise TypeError(
                 f"{self._label} names {path!r}, but no record has that field. Check the spelling, and put the new "
                 'name first, as in stored_as={"users.new_name": "old_name"}'
@@ -68,15 +74,18 @@ class StoredNames:
         # A generic class has several records in the shape, such as Page[int] and Page[str].
         by_class = {self.class_of(record): name for record, name in found}
         for record in self.shape.records:
-            if (name := by_class.get(self.class_of(record))) is None:
+            name = by_class.get(self.class_of(record))
+            if name is None:
                 continue
             if why := self._why_not(record, name, stored):
                 raise TypeError(f"{self._label} cannot store {path!r} as {stored!r}, because {why}")
             self.by_record.setdefault(record, {})[name] = stored
 
     def _why_not(self, record: str, name: str, stored: str) -> str:
+        """Why a field cannot be stored under this name; "" if it can."""
         cls = self.class_of(record)
-        if (other := self.by_record.get(record, {}).get(name, stored)) != stored:
+        other = self.by_record.get(record, {}).get(name, stored)
+        if other != stored:
             return f"another path stores the same field of {cls.__name__} as {other!r}. Keep only one of the paths"
         if self.shape.records[record].positions is not None:
             return f"{cls.__name__} is stored as an array. You can rename its fields without stored_as"
@@ -92,7 +101,7 @@ class StoredNames:
         """The fields at a path, each as a record and a key of its `fields`. A union can have several."""
         types, found = [self.shape.fields.get(steps[0], ANY)], []
         for step in steps[1:]:
-            records = [record for one in types for record in one.record_names()]
+            records = [record for kind in types for record in kind.record_names()]
             found = [(record, name) for record in records if (name := self._field_of(record, step))]
             types = [self.shape.records[record].fields[name] for record, name in found]
         return found

@@ -1,10 +1,18 @@
 """Keeps the fields that other code has stored when this code rewrites a row.
 
-Unknown fields belong to the object that was decoded, as in Protocol Buffers.  When a row is read, its value is laid
-beside the stored JSON, and each record gets a `DecodedPart` that holds what it did not decode.  When a row is written,
-its value is laid beside its new JSON, and each record gets back what its part holds.  A new record inherits from the
-one whose place it takes, except for the fields that the class has removed: a blank record must not keep the phone
-number of the person whom it erases.  If the owner of a field is in doubt, the command is refused.
+During a deploy, a new release stores `{"name":"Ann","phone":"1"}`, while the old release has no `phone` yet. If the old
+release changes the name, it must write the phone back too. That takes two steps:
+
+1. When a row is read, `UnknownFields.read` matches its objects with the stored JSON (json_trees.py). Each record gets a
+   `DecodedPart`, which holds the fields that it did not decode.
+2. At the commit, `UnknownFields.merge` matches the objects of each changed row with its new JSON, and adds the fields
+   of each record's part.
+
+So unknown fields belong to the *object* that was decoded, as in Protocol Buffers, and follow it to another position or
+another row. The hard case is a record that the method has made, as with `dataclasses.replace`. It *inherits* the fields
+of the record whose place it takes, except for the fields that the class has removed: a blank record must not keep the
+phone number of the person whom it erases. If we cannot tell whose fields are whose, the command is refused, because a
+wrong guess would give one person's data to another.
 
 A `TypedDict` drops unknown keys too, so a dict counts as a record here.
 """
@@ -48,9 +56,11 @@ class DecodedPart:
     known: Any
     """Its JSON as this code writes it."""
     stored: Any
+    """Its JSON as the store has it."""
     fields: dict[Any, Any] = field(default_factory=dict)
     """The unknown fields by name, or by position in a record that is stored as an array."""
     inner: dict[Any, DecodedPart] = field(default_factory=dict)
+    """The parts of the records and collections in it, by their places in its JSON."""
     held: dict[Any, Any] = field(default_factory=dict)
     """The objects in a record's fields, which a copy of the record shares."""
     is_opaque: bool = False
@@ -85,21 +95,23 @@ class RowWrite:
     codec: ValueCodec
     value: Any
     raw: bytes
+    """The value's JSON, still without unknown fields."""
     gaps: MissingFields
-    """They are filled last, since the rows that were read have them too."""
+    """They are filled last, because the JSON of the rows that were read lacks them too, and the two are compared."""
     before: DecodedPart | None
     """What the store has at the key."""
     displaced: list[Any]
     """The values that the run has overwritten at the key."""
     was_deleted: bool
+    """Whether the run has deleted the row before it assigned this value."""
 
 
 class _AmbiguousOwnerError(Exception):
-    """Nobody can know whose some unknown fields are."""
+    """We cannot tell which record some unknown fields belong to. The text says why, and what to do."""
 
 
-_COPIED = "change that record in place, or use separate commands to remove, move and replace records"
-_IN_PLACE = (
+_ADVICE_FOR_COPIES = "change that record in place, or use separate commands to remove, move and replace records"
+_ADVICE_FOR_WHOLE_ROWS = (
     "read the row and change it in place within the command, or `del` the row first if you want to drop those fields"
 )
 
@@ -112,13 +124,17 @@ class UnknownFields(msgspec.Struct, eq=False):
 
     lists_all: bool
     found: bool = False
+    """Whether any row so far has had unknown fields. In most runs, none has."""
     has_skipped: bool = False
     """Whether it has left out the objects of a row, and so cannot `merge`."""
     _read: list[list[Any]] = []
     """The objects of each row.  A record without unknown fields is no heir either, if it was read."""
     _parts: dict[int, DecodedPart] = {}
+    """By the `id` of each object in a row with unknown fields. A part keeps its object alive, so no id is reused."""
     _in_opaque: set[int] = set()
+    """The ids of the records whose unknown fields we could not find, so that they must not be written on their own."""
     _references: Counter[int] | None = None
+    """The result of `references`. It covers the first `_counted_rows` of `_read` and `_counted_parts` of `_parts`."""
     _counted_rows: int = 0
     _counted_parts: int = 0
 
@@ -141,22 +157,22 @@ class UnknownFields(msgspec.Struct, eq=False):
         stored_tree, known_tree = parse(stored), parse(known)
         if canonical(stored_tree) == canonical(known_tree):
             return None  # Another process orders a set differently.
-        part = _find(value, known_tree, stored_tree)
+        part = _decoded_part(value, known_tree, stored_tree)
         self.found |= part.has_unknown
         return part if part.has_unknown else None
 
-    def merge(self, drafts: list[RowWrite], unchanged: Iterable[list[Any]]) -> Iterator[tuple[str, bytes]]:
+    def merge(self, writes: list[RowWrite], unchanged: Iterable[list[Any]]) -> Iterator[tuple[str, bytes]]:
         """The keys and bytes to store.  `unchanged` has the objects of the other rows that still exist."""
-        alive = {id(item) for objects in (*unchanged, *(parts_of(row.value) for row in drafts)) for item in objects}
+        alive = {id(item) for objects in (*unchanged, *(parts_of(row.value) for row in writes)) for item in objects}
         were_read = {id(item) for objects in self._read for item in objects}
-        for removed in {id(draft.codec.removed_fields): draft.codec.removed_fields for draft in drafts}.values():
+        for removed in {id(write.codec.removed_fields): write.codec.removed_fields for write in writes}.values():
             if removed:
-                self._note_removed(removed, drafts)
+                self._note_removed(removed, writes)
         merge = _Merge(self._parts, self._in_opaque, were_read, alive)
-        plans = [(draft, merge.plan(draft)) for draft in drafts]
+        plans = [(write, merge.plan(write)) for write in writes]
         merge.refuse_stray_copies()
         merge.refuse_moved_equals()
-        return ((draft.key, _checked(draft, *plan)) for draft, plan in plans)
+        return ((write.key, _merged_row(write, *plan)) for write, plan in plans)
 
     def references(self) -> Counter[int]:
         """How many references to each object are kept here until the run ends, by the object's id."""
@@ -169,8 +185,9 @@ class UnknownFields(msgspec.Struct, eq=False):
         self._counted_rows, self._counted_parts = len(self._read), len(self._parts)
         return self._references
 
-    def _note_removed(self, removed: dict[type, set[str]], drafts: list[RowWrite]) -> None:
-        waiting = [*self._parts.values(), *(draft.before for draft in drafts if draft.before)]
+    def _note_removed(self, removed: dict[type, set[str]], writes: list[RowWrite]) -> None:
+        """Tell each part with unknown fields which of them its class has removed, and so must not pass on."""
+        waiting = [*self._parts.values(), *(write.before for write in writes if write.before)]
         seen: set[DecodedPart] = set()
         while waiting:
             part = waiting.pop()
@@ -189,8 +206,8 @@ class UnknownFields(msgspec.Struct, eq=False):
             self._register(inner)
 
 
-def _find(value: Any, known: Any, stored: Any) -> DecodedPart:
-    """Lay a value beside its stored JSON."""
+def _decoded_part(value: Any, known: Any, stored: Any) -> DecodedPart:
+    """Match a value with its stored JSON, and collect the unknown fields at each depth."""
     value = unwrapped(value)
     part = DecodedPart(value, known, stored, held=members(value) if is_record(value) else {})
     if type(known) is not type(stored) or not isinstance(known, dict | list):
@@ -200,6 +217,8 @@ def _find(value: Any, known: Any, stored: Any) -> DecodedPart:
     if inner is not None and isinstance(known, list) and not is_record(value):
         places = stored_items(value, inner, known, stored)
     if inner is None or places is None:
+        # We cannot match the items. That matters only if something would be lost, as when a set has merged two records
+        # that differ only in unknown fields.
         records = _records_in(value)
         were_merged = bool(records) and isinstance(value, set | frozenset) and len(known) < len(stored)
         if were_merged or has_surplus(stored, known):
@@ -211,13 +230,13 @@ def _find(value: Any, known: Any, stored: Any) -> DecodedPart:
         part.fields = {name: item for name, item in stored.items() if name not in known and name not in names}
         for name, (item, tree) in omitted(value, known).items():
             if name in stored:
-                part.inner[name] = _find(item, tree, stored[name])
+                part.inner[name] = _decoded_part(item, tree, stored[name])
     elif is_record(value):
-        part.fields = dict(list(enumerate(stored))[_array_length(value) :])
+        part.fields = dict(list(enumerate(stored))[_array_length(value) :])  # An array's unknown fields are at its end.
     for place, item in inner.items():
         is_stored = place in places if isinstance(places, dict) else place < len(places)
         if is_stored and isinstance(known[place], dict | list):
-            part.inner[place] = _find(item, known[place], places[place])
+            part.inner[place] = _decoded_part(item, known[place], places[place])
     part.has_unknown = bool(part.fields) or any(item.has_unknown for item in part.inner.values())
     return part
 
@@ -227,6 +246,7 @@ def _records_in(value: Any) -> list[Any]:
 
 
 def _array_length(record: Any) -> int:
+    """How many items this release writes for a Struct that is stored as an array."""
     return len(record.__struct_fields__) + (record.__struct_config__.tag is not None)
 
 
@@ -246,60 +266,73 @@ class _Merge:
         self, parts: dict[int, DecodedPart], in_opaque: set[int], were_read: set[int], alive: set[int]
     ) -> None:
         self._parts, self._in_opaque, self._were_read, self._alive = parts, in_opaque, were_read, alive
+        """`alive` has the ids of the objects that are in some row after the command. The others are *gone*."""
         self._inherited: set[DecodedPart] = set()
+        """The parts whose fields some written record has got."""
         self._new: list[tuple[RowWrite, Any, DecodedPart | None]] = []
         """The records that the method made, and the part that each inherits."""
         self._unplaced: list[tuple[RowWrite, Any, Any]] = []
         """Those that inherit nothing, each with its JSON."""
 
-    def plan(self, draft: RowWrite) -> tuple[Any, list[_Addition]]:
+    def plan(self, write: RowWrite) -> tuple[Any, list[_Addition]]:
         """A row's new JSON, and what to add to it."""
-        tree, additions = parse(draft.raw), list[_Addition]()
-        before = draft.before
-        for value in map(unwrapped, draft.displaced):
-            if id(value) in self._were_read:
+        tree, additions = parse(write.raw), list[_Addition]()
+        before = write.before
+        for value in map(unwrapped, write.displaced):
+            if id(value) in self._were_read:  # A value from another row may have been at this key in between.
                 before = self._parts.get(id(value))
         try:
-            self._visit(draft, draft.value, tree, before, additions)
-        except _AmbiguousOwnerError as doubt:
-            raise _refusal(draft, str(doubt)) from None
+            self._visit(write, write.value, tree, before, additions)
+        except _AmbiguousOwnerError as error:
+            raise _refusal(write, str(error)) from None
         return tree, additions
 
     def refuse_stray_copies(self) -> None:
-        """Raise TypeError if a new record may be a copy of a removed one, whose fields would be lost or swapped."""
-        gone: dict[tuple[type, Any, int], list[DecodedPart]] = defaultdict(list)
+        """Raise TypeError if a new record may be a copy of a removed one, whose fields would be lost or swapped.
+
+        An example is `users[2] = replace(users.pop(1), age=3)`. The copy gives itself away, because its `name` is the
+        very object that the removed record had.
+        """
+        gone_by_member: dict[tuple[type, Any, int], list[DecodedPart]] = defaultdict(list)
         for part in self._parts.values():
             if part.heritable_fields() and id(part.value) not in self._alive:
                 for name, item in part.held.items():
-                    if _is_telling(item, part.value):
-                        gone[type(part.value), name, id(item)].append(part)
-        for draft, record, inherited in self._new if gone else ():
+                    if _suggests_copy(item, part.value):
+                        gone_by_member[type(part.value), name, id(item)].append(part)
+        if not gone_by_member:
+            return
+        for write, record, inherited in self._new:
             if inherited is not None and _is_made_from(record, inherited):
-                continue
+                continue  # It is a copy of the record whose place it has taken, so it has the right fields.
             for name, item in members(record).items():
-                for part in gone.get((type(record), name, id(item)), ()):
-                    if inherited is not None:
-                        is_doubt = (
-                            _is_made_from(record, part) and part.heritable_fields() != inherited.heritable_fields()
-                        )
-                    else:
-                        is_like = _is_made_from if draft.was_deleted else _may_be_copy
-                        is_doubt = part not in self._inherited and is_like(record, part)
-                    if is_doubt:
+                for part in gone_by_member.get((type(record), name, id(item)), ()):
+                    if self._is_stray_copy(write, record, inherited, part):
                         kind = type(record).__name__
-                        why = f"a new {kind} may be a copy of a removed record that had {_listed(part)}"
-                        raise _refusal(draft, f"{why}; {_COPIED}")
+                        why = f"a new {kind} may be a copy of a removed record that had {_field_list(part)}"
+                        raise _refusal(write, f"{why}; {_ADVICE_FOR_COPIES}")
+
+    def _is_stray_copy(self, write: RowWrite, record: Any, inherited: DecodedPart | None, gone: DecodedPart) -> bool:
+        """Whether a new record may be a copy of one that is gone, without getting that one's unknown fields."""
+        if inherited is not None:
+            return _is_made_from(record, gone) and gone.heritable_fields() != inherited.heritable_fields()
+        if gone in self._inherited:
+            return False  # Another record has got the fields, so they are not lost.
+        # `del` is the way to drop unknown fields on purpose, so after it only a certain copy counts.
+        return _is_made_from(record, gone) if write.was_deleted else _may_be_copy(record, gone)
 
     def refuse_moved_equals(self) -> None:
         """Raise TypeError if a new record equals one that had unknown fields elsewhere in the stored row."""
         lost: dict[str, dict[tuple[type, bytes], DecodedPart]] = {}
-        for draft, record, tree in self._unplaced:
-            if draft.key not in lost:
-                orphans = () if draft.before is None else self._orphans(draft.before)
-                lost[draft.key] = {(type(part.value), canonical(part.known)): part for part in orphans}
-            if lost[draft.key] and (part := lost[draft.key].get((type(record), canonical(tree)))):
-                why = f"a new {type(record).__name__} equals a record in another place that had {_listed(part)}"
-                raise _refusal(draft, f"{why}; {_IN_PLACE}")
+        for write, record, tree in self._unplaced:
+            if write.key not in lost:
+                orphans = () if write.before is None else self._orphans(write.before)
+                lost[write.key] = {(type(part.value), canonical(part.known)): part for part in orphans}
+            if not lost[write.key]:
+                continue
+            part = lost[write.key].get((type(record), canonical(tree)))
+            if part:
+                why = f"a new {type(record).__name__} equals a record in another place that had {_field_list(part)}"
+                raise _refusal(write, f"{why}; {_ADVICE_FOR_WHOLE_ROWS}")
 
     def _orphans(self, part: DecodedPart) -> Iterator[DecodedPart]:
         """The records whose unknown fields nothing has taken."""
@@ -309,22 +342,23 @@ class _Merge:
             yield from self._orphans(inner)
 
     def _visit(
-        self, draft: RowWrite, value: Any, tree: Any, before: DecodedPart | None, additions: list[_Addition]
+        self, write: RowWrite, value: Any, tree: Any, before: DecodedPart | None, additions: list[_Addition]
     ) -> None:
+        """Collect the additions for a value and all that it holds. before: the part that was read at this place."""
         value = unwrapped(value)
         part = self._part_for(value, before)
         if part is not None and part.is_opaque:
             if self._is_unchanged(value, tree, part):
                 additions.append(_Addition(part, value, tree))
                 return
-            if tree:
-                raise _AmbiguousOwnerError(_opaque(value))
+            if tree:  # An emptied collection has no records left that could own the fields.
+                raise _AmbiguousOwnerError(_why_opaque(value))
         inner = children(value, tree) if isinstance(tree, dict | list) else None
         if inner is None:
             self._refuse_hidden(value)
             return
         if is_record(value):
-            self._note_record(draft, value, tree, part)
+            self._note_record(write, value, tree, part)
             if part is not None and part.fields:
                 is_heir = part.value is not value and bool(part.removed)
                 additions.append(_Addition(part.for_heir() if is_heir else part, value, tree))
@@ -333,28 +367,29 @@ class _Merge:
             earlier = self._earlier_items(value, inner, tree, part)
         for place, item in inner.items():
             if type(item) not in SCALARS or isinstance(tree[place], dict | list):
-                self._visit(draft, item, tree[place], earlier.get(place), additions)
-        shown = [*inner.values(), *self._visit_omitted(draft, value, tree, earlier, additions)]
-        if any(item is None and tree[place] is not None for place, item in inner.items()):
+                self._visit(write, item, tree[place], earlier.get(place), additions)
+        shown = [*inner.values(), *self._visit_omitted(write, value, tree, earlier, additions)]
+        has_made_up_places = any(item is None and tree[place] is not None for place, item in inner.items())
+        if has_made_up_places:
             self._refuse_hidden(value, shown, part)
 
     def _visit_omitted(
-        self, draft: RowWrite, value: Any, tree: Any, earlier: dict[Any, DecodedPart], additions: list[_Addition]
+        self, write: RowWrite, value: Any, tree: Any, earlier: dict[Any, DecodedPart], additions: list[_Addition]
     ) -> list[Any]:
         """A record that equals a default is written after all, if it has unknown fields.  Returns all such records."""
         left_out = omitted(value, tree) if isinstance(tree, dict) else {}
         for name, (item, inner) in left_out.items():
             count = len(additions)
-            self._visit(draft, item, inner, earlier.get(name), additions)
+            self._visit(write, item, inner, earlier.get(name), additions)
             if len(additions) > count:
                 tree[name] = inner
         return [item for item, _ in left_out.values()]
 
-    def _note_record(self, draft: RowWrite, record: Any, tree: Any, part: DecodedPart | None) -> None:
+    def _note_record(self, write: RowWrite, record: Any, tree: Any, part: DecodedPart | None) -> None:
         if id(record) not in self._were_read and not isinstance(record, Envelope):
-            self._new.append((draft, record, part))
+            self._new.append((write, record, part))
             if part is None:
-                self._unplaced.append((draft, record, tree))
+                self._unplaced.append((write, record, tree))
         if part is not None:
             self._inherited.add(part)
 
@@ -370,12 +405,14 @@ class _Merge:
     def _part_for(self, value: Any, before: DecodedPart | None) -> DecodedPart | None:
         """An object's own part, or else the one that it inherits."""
         if id(value) in self._in_opaque:
-            raise _AmbiguousOwnerError(_opaque(value))
+            raise _AmbiguousOwnerError(_why_opaque(value))
         if not isinstance(value, tuple | frozenset) or value:  # Python has only one empty tuple.
             if id(value) in self._parts:
                 return self._parts[id(value)]
             if id(value) in self._were_read:
                 return None
+        # The method has made this object. A new collection takes the place of the old one, so that its items can
+        # inherit. A new record inherits only from a record of its own class.
         if before is None or not (is_record(value) or is_record(before.value)):
             return before
         if type(value) is not type(before.value) and not (isinstance(value, dict) and isinstance(before.value, dict)):
@@ -384,7 +421,7 @@ class _Merge:
             return before
         if before.heritable_fields() and _may_be_copy(value, before):
             raise _AmbiguousOwnerError(
-                f"a new {type(value).__name__} may be a copy of the record that it has displaced; {_COPIED}"
+                f"a new {type(value).__name__} may be a copy of the record that it has displaced; {_ADVICE_FOR_COPIES}"
             )
         return None  # The fields have moved away with their record.
 
@@ -396,11 +433,11 @@ class _Merge:
         for item in parts_of(value):
             hidden = self._parts.get(id(item))
             if id(item) in self._in_opaque and id(item) not in reached:
-                raise _AmbiguousOwnerError(_opaque(item))
+                raise _AmbiguousOwnerError(_why_opaque(item))
             if hidden is not None and (hidden.fields or hidden.heritable_fields()) and id(item) not in reached:
                 raise _AmbiguousOwnerError(
-                    f"a serializer leaves no place for {_listed(hidden)} of {type(item).__name__}; run this command "
-                    "with a release that knows those fields"
+                    f"a serializer leaves no place for {_field_list(hidden)} of {type(item).__name__}; run this "
+                    "command with a release that knows those fields"
                 )
 
     def _can_inherit(self, item: Any, collections: bool) -> bool:
@@ -419,49 +456,63 @@ class _Merge:
     def _earlier_items(
         self, value: Any, items: dict[Any, Any], tree: list[Any], part: DecodedPart
     ) -> dict[Any, DecodedPart]:
-        """The part that each new item of a list, tuple or set takes the place of."""
-        old, items = part.inner, {place: unwrapped(item) for place, item in items.items()}
+        """The part that each new item of a list, tuple or set takes the place of.
+
+        A position alone does not tell, because the method may have inserted, removed or sorted items too.
+        """
+        old = part.inner
+        items = {place: unwrapped(item) for place, item in items.items()}
         present = {id(item) for item in items.values()}
         gone = {place: inner for place, inner in old.items() if id(inner.value) not in present}
         collections = any(map(_has_unknown_keys, gone.values()))
         new = [place for place, item in items.items() if self._can_inherit(item, collections)]
         if not new or not any(inner.has_unknown for inner in gone.values()):
-            return {}
+            return {}  # There is no heir, or nothing to inherit.
         keeps_places = (
             not isinstance(value, set | frozenset)
             and len(tree) == len(part.known)
             and all(place in gone or items[place] is inner.value for place, inner in old.items())
         )
-        if keeps_places and (len(gone) == 1 or tree == part.known or hasattr(value, "_fields")):
-            return gone
+        is_named_tuple = hasattr(value, "_fields")
+        if keeps_places and (len(gone) == 1 or tree == part.known or is_named_tuple):
+            return gone  # The positions are reliable, as after `items[2] = replace(items[2], done=True)`.
         if not any(map(self._has_orphans, gone.values())):
-            return {}
+            return {}  # The old items have moved elsewhere, with their fields.
         gone = {place: inner for place, inner in gone.items() if id(inner.value) not in self._alive}
         found = _pair_equal({place: (items[place], tree[place]) for place in new}, gone, keeps_places)
+        taken = set(found.values())
+        unpaired_old = {place: inner for place, inner in gone.items() if inner not in taken}
+        unpaired_new = {place: items[place] for place in new if place not in found}
         if keeps_places:
-            taken = set(found.values())
-            left = {place: inner for place, inner in gone.items() if inner not in taken}
-            for place in new:
-                rivals = [inner for inner in left.values() if type(inner.value) is type(items[place])]
-                if place in found or not any(map(self._has_orphans, rivals)):
-                    continue
-                own = left.get(place)
-                likeness = -1 if own not in rivals else _likeness(tree[place], own)
-                if any(_likeness(tree[place], inner) >= likeness for inner in rivals if inner is not own):
-                    raise _AmbiguousOwnerError(
-                        "several items of a list were replaced together, so it is unclear which old item each one "
-                        f"replaces; {_COPIED}"
-                    )
-                assert own is not None
-                found[place] = own
-        elif id(value) not in self._were_read and self._were_read.isdisjoint(present):
+            return found | self._pair_by_position(unpaired_new, tree, unpaired_old)
+        if id(value) not in self._were_read and self._were_read.isdisjoint(present):
             # The whole collection may have been edited outside the call, where its items have no identity.
-            taken = set(found.values())
-            lost = {type(inner.value) for inner in gone.values() if inner not in taken and self._has_orphans(inner)}
-            if any(type(items[place]) in lost for place in new if place not in found):
+            lost = {type(inner.value) for inner in unpaired_old.values() if self._has_orphans(inner)}
+            if any(type(item) in lost for item in unpaired_new.values()):
                 raise _AmbiguousOwnerError(
-                    f"a new {type(value).__name__} has items that may be changed copies of the old items; {_IN_PLACE}"
+                    f"a new {type(value).__name__} has items that may be changed copies of the old items; "
+                    f"{_ADVICE_FOR_WHOLE_ROWS}"
                 )
+        return found
+
+    def _pair_by_position(
+        self, new: dict[Any, Any], tree: list[Any], gone: dict[Any, DecodedPart]
+    ) -> dict[Any, DecodedPart]:
+        """Pair each new item with the old one at its position, if it resembles that one more than any other."""
+        found = {}
+        for place, item in new.items():
+            candidates = [part for part in gone.values() if type(part.value) is type(item)]
+            if not any(map(self._has_orphans, candidates)):
+                continue
+            own = gone.get(place)
+            likeness = _likeness(tree[place], own) if own in candidates else -1
+            if any(_likeness(tree[place], part) >= likeness for part in candidates if part is not own):
+                raise _AmbiguousOwnerError(
+                    "several items of a list were replaced together, so it is unclear which old item each one "
+                    f"replaces; {_ADVICE_FOR_COPIES}"
+                )
+            assert own is not None, "any candidate would have beaten a likeness of -1"
+            found[place] = own
         return found
 
 
@@ -484,10 +535,11 @@ def _pair_equal(
     found: dict[Any, DecodedPart] = {}
     for content, heirs in places.items():
         parts = old.get(content, [])
-        stay = keeps_places and [gone.get(place) for place in heirs] == parts
-        differ = len(heirs) > len(parts) or any(part.stored != parts[0].stored for part in parts)
-        if differ and not stay and any(part.has_unknown for part in parts):
-            raise _AmbiguousOwnerError(f"items that look alike were replaced by copies; {_COPIED}")
+        # Among equal items, any pairing will do if their unknown fields are equal too, or if none has moved.
+        have_stayed = keeps_places and [gone.get(place) for place in heirs] == parts
+        pairing_matters = len(heirs) > len(parts) or any(part.stored != parts[0].stored for part in parts)
+        if pairing_matters and not have_stayed and any(part.has_unknown for part in parts):
+            raise _AmbiguousOwnerError(f"items that look alike were replaced by copies; {_ADVICE_FOR_COPIES}")
         found.update(zip(heirs, parts, strict=False))
     return found
 
@@ -509,18 +561,18 @@ def _shared(record: Any, part: DecodedPart) -> list[Any]:
 
 def _is_made_from(record: Any, part: DecodedPart) -> bool:
     """Whether a new record holds an object that it can only have from the old one."""
-    return any(_is_telling(item, record) and not _is_interned(item) for item in _shared(record, part))
+    return any(_suggests_copy(item, record) and not _is_interned(item) for item in _shared(record, part))
 
 
 def _may_be_copy(record: Any, part: DecodedPart) -> bool:
     """Whether a record may be a copy. Shared small numbers and letters count only if at most one field differs."""
     shared = _shared(record, part)
     return _is_made_from(record, part) or (
-        any(_is_telling(item, record) for item in shared) and len(shared) >= len(part.held) - 1
+        any(_suggests_copy(item, record) for item in shared) and len(shared) >= len(part.held) - 1
     )
 
 
-def _is_telling(item: Any, record: Any) -> bool:
+def _suggests_copy(item: Any, record: Any) -> bool:
     """Whether sharing this object suggests a copy. None, flags, constants, zeros and empty values do not."""
     kind: Any = type(record)
     if item is None or isinstance(item, bool | Enum) or any(item is constant for constant in constants(kind)):
@@ -530,15 +582,17 @@ def _is_telling(item: Any, record: Any) -> bool:
 
 def _is_interned(item: Any) -> bool:
     """Whether Python keeps only one object with this value, as for small numbers and single letters."""
-    return -5 <= item <= 256 if isinstance(item, int) else isinstance(item, str | bytes) and len(item) == 1
+    if isinstance(item, int):
+        return -5 <= item <= 256
+    return isinstance(item, str | bytes) and len(item) == 1
 
 
-def _checked(draft: RowWrite, tree: Any, additions: list[_Addition]) -> bytes:
+def _merged_row(write: RowWrite, tree: Any, additions: list[_Addition]) -> bytes:
     """The row with its unknown fields.  Raises TypeError unless these bytes read back as the value."""
-    whole = draft.codec.fill(draft.value, draft.raw, draft.gaps) if draft.gaps else draft.raw
+    whole = write.codec.fill(write.value, write.raw, write.gaps) if write.gaps else write.raw
     if not additions:
         return whole
-    if draft.gaps:
+    if write.gaps:
         _add_defaults(tree, parse(whole))
     plain = [addition.tree.copy() for addition in additions]
 
@@ -548,20 +602,21 @@ def _checked(draft: RowWrite, tree: Any, additions: list[_Addition]) -> bytes:
         return to_json(tree)
 
     raw = encode(lambda _: True)
-    if draft.codec.reads_back(draft.value, raw):
+    if write.codec.reads_back(write.value, raw):
         return raw
     # A field that changes what this code reads is not unknown: a validator turns it into fields that are written.
+    # So we add the fields one at a time, and leave out those that change the value.
     owners = {(type(addition.value), name): addition.part for addition in additions for name in addition.part.fields}
     kept: set[tuple[type, Any]] = set()
-    if not draft.codec.reads_back(draft.value, encode(kept.__contains__)):
-        raise _refusal(draft, _opaque(draft.value))
-    for name, part in owners.items():
-        raw = encode({*kept, name}.__contains__)
-        if draft.codec.reads_back(draft.value, raw):
-            kept.add(name)
-        elif not (_has_same_classes(draft, raw) or _was_used(part, name[1])):
-            why = f"this release cannot read a {name[0].__name__} that has {name[1]!r:.80}"
-            raise _refusal(draft, f"{why}; run this command with a release that knows that field")
+    if not write.codec.reads_back(write.value, encode(kept.__contains__)):
+        raise _refusal(write, _why_opaque(write.value))
+    for (kind, name), part in owners.items():
+        raw = encode({*kept, (kind, name)}.__contains__)
+        if write.codec.reads_back(write.value, raw):
+            kept.add((kind, name))
+        elif not (_has_same_classes(write, raw) or _was_used(part, name)):
+            why = f"this release cannot read a {kind.__name__} that has {name!r:.80}"
+            raise _refusal(write, f"{why}; run this command with a release that knows that field")
     return encode(kept.__contains__)
 
 
@@ -576,6 +631,7 @@ def _add_defaults(tree: Any, whole: Any) -> None:
 
 
 def _fill(addition: _Addition, original: Any, keeps: Callable[[tuple[type, Any]], bool]) -> None:
+    """Reset a record's tree in place, and add the unknown fields that `keeps` accepts by their class and name."""
     part, value, tree = addition.part, addition.value, addition.tree
     fields = {name: item for name, item in part.fields.items() if keeps((type(value), name))}
     content = part.stored if part.is_opaque else original
@@ -592,13 +648,13 @@ def _fill(addition: _Addition, original: Any, keeps: Callable[[tuple[type, Any]]
         tree.extend((*values[len(values) - missing :], *fields.values()))
 
 
-def _has_same_classes(draft: RowWrite, raw: bytes) -> bool:
+def _has_same_classes(write: RowWrite, raw: bytes) -> bool:
     """False if a field makes the row unreadable, or makes a union choose another member."""
     try:
-        back = draft.codec.decode(draft.codec.with_stored_names(raw), draft.key)
+        back = write.codec.decode(write.codec.with_stored_names(raw), write.key)
     except TypeError:
         return False
-    return Counter(map(type, _records_in([back]))) == Counter(map(type, _records_in([draft.value])))
+    return Counter(map(type, _records_in([back]))) == Counter(map(type, _records_in([write.value])))
 
 
 def _was_used(part: DecodedPart, name: Any) -> bool:
@@ -609,20 +665,19 @@ def _was_used(part: DecodedPart, name: Any) -> bool:
     return read_as(type(part.value), without) != read_as(type(part.value), part.stored)
 
 
-def _listed(part: DecodedPart) -> str:
-    return (
-        f"{', '.join(map(repr, part.heritable_fields() or part.fields)):.80}"
-        if isinstance(part.stored, dict)
-        else "further fields"
-    )
+def _field_list(part: DecodedPart) -> str:
+    """A record's unknown fields, for a message. Those of an array have no names."""
+    if not isinstance(part.stored, dict):
+        return "further fields"
+    return f"{', '.join(map(repr, part.heritable_fields() or part.fields)):.80}"
 
 
-def _opaque(value: Any) -> str:
+def _why_opaque(value: Any) -> str:
     return (
         f"the stored form of a {type(value).__name__} does not show which record each field belongs to; leave the "
         "value unchanged, or run this command with a release that knows those fields"
     )
 
 
-def _refusal(draft: RowWrite, why: str) -> TypeError:
-    return TypeError(f"{draft.codec.label} cannot keep the unknown fields of {draft.key!r}: {why}")
+def _refusal(write: RowWrite, why: str) -> TypeError:
+    return TypeError(f"{write.codec.label} cannot keep the unknown fields of {write.key!r}: {why}")

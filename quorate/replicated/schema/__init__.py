@@ -24,5 +24,5 @@ The other files describe or compare one aspect of a class:
 - validators.py: finds the code that runs when a row is read, and tells whether it has changed
 - source_files.py: the files whose digest tells a restart from a release
 - sql_constraints.py: the unique values that a table declares in vain
-- coercions.py: where a class reads more than its shape, for `quorate import`
+- coercions.py: where a class accepts more than its shape says, for `quorate import`
 """

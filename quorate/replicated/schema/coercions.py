@@ -1,6 +1,11 @@
-"""Where a class reads more than its shape says.  Its JSON is a stored format.
+"""Where a class accepts more than its shape says.  Its JSON is a stored format.
 
-`quorate import` has no class.  With these notes it can tell a row that surely fails from one that may be converted.
+`quorate import` checks rows against the stored shape, because it does not have the class. But a shape that says `int`
+does not prove that "7" is unreadable: Pydantic converts it, and a validator may take anything. So a class stores notes
+such as `("users", "age", "lax")` beside its shape, in the field `leeway` of its entry. With them, the import can tell a
+row that surely fails from one that may be converted (commands/exports/shape_reader.py).
+
+`coercions_of` finds the notes by walking msgspec's description of a type, and from a model on, Pydantic's core schema.
 """
 
 from __future__ import annotations
@@ -47,14 +52,17 @@ OWN_NAME: Final = "named:"
 OWN_DEFAULTS: Final = "own-defaults"
 """Some record in the row may give a missing field another value than its recorded default.  The place is ROW."""
 
-_UNTELLING: Final = ("ref", "schema_ref", "metadata", "serialization", "default", "fields", "microseconds_precision")
+_IGNORED_KEYS: Final = ("ref", "schema_ref", "metadata", "serialization", "default", "fields", "microseconds_precision")
+"""The keys of a core schema that `schema_note` leaves out."""
 _LIMITS: Final = ("ge", "gt", "le", "lt", "min_length", "max_length", "multiple_of", "pattern", "tz")
 _PLAIN_SCHEMAS: Final = frozenset(
     {"any", "none", "bool", "int", "float", "decimal", "str", "bytes", "uuid", "literal", "enum"}
     | {"date", "time", "datetime", "timedelta", "list", "set", "frozenset", "tuple", "dict", "union", "tagged-union"}
     | {"model", "model-fields", "default", "nullable", "function-after", "definitions", "definition-ref"}
 )
+"""The kinds of core schema in which none of the program's code sees a value before Pydantic has checked its type."""
 _KINDS_OF_SCHEMAS: Final = {"decimal": "Decimal", "frozenset": "set", "tuple": "list"}
+"""The kind in a shape, for the core schemas that have another name."""
 
 
 def enforced(kind: str, limit: str, value: str) -> str:
@@ -83,7 +91,7 @@ def _outline(part: Any) -> str:
     """The parts of a schema that are the same in each process.  The fields of a record have notes of their own."""
     # An inner outline must not go through `repr`, because escaping its quotes again would double it at each level.
     if isinstance(part, dict):
-        items = (f"{str(name)!r}:{_outline(one)}" for name, one in part.items() if name not in _UNTELLING)
+        items = (f"{str(name)!r}:{_outline(item)}" for name, item in part.items() if name not in _IGNORED_KEYS)
         return "{" + ",".join(sorted(items)) + "}"
     if isinstance(part, list):
         return "[" + ",".join(sorted(map(_outline, part))) + "]"
@@ -98,17 +106,19 @@ def _converted(place: str, schema: Mapping[str, Any] | None = None) -> list[tupl
 
 def coercions_of(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Renames = ()) -> set[CoercionNote]:
     """The notes of fields, each given as its kind and its annotations."""
-    notes = {
-        (field, *note)
-        for field, (_, annotations) in fields.items()
-        for place, annotation in zip((ROW, KEY), reversed(annotations), strict=False)
-        for note in _of_annotation(annotation, place)
-    }
-    notes |= {(field, ROW, OWN_DEFAULTS) for field, (_, types) in fields.items() if _has_own_defaults(field, types[-1])}
+    notes: set[CoercionNote] = set()
+    for field, (_, types) in fields.items():
+        # The last annotation is that of the rows, and only a table has another one before it.
+        for place, annotation in zip((ROW, KEY), reversed(types), strict=False):
+            notes.update((field, *note) for note in _of_annotation(annotation, place))
+        if _has_own_defaults(field, types[-1]):
+            notes.add((field, ROW, OWN_DEFAULTS))
+    if not renames:
+        return notes
     # A renamed field keeps the notes under its own name too, because another record may have a field of that name.
     pairs = [(own + end, stored + end) for _, names in renames for own, stored in names.items() for end in ("", KEYS)]
     notes |= {(field, stored, how) for field, place, how in notes for own, stored in pairs if own == place}
-    return notes.union(_of_renames(fields, renames)) if renames else notes
+    return notes.union(_of_renames(fields, renames))
 
 
 def _has_own_defaults(field: str, annotation: Any) -> bool:
@@ -118,10 +128,11 @@ def _has_own_defaults(field: str, annotation: Any) -> bool:
 
 
 def _may_replace_defaults(cls: Any) -> bool:
+    """Whether a record's own code can give a missing field another value than its default."""
     if hasattr(cls, "__post_init__") or hasattr(cls, "__attrs_post_init__"):
         return True
     if not (hasattr(cls, "model_fields") and hasattr(cls, "__pydantic_decorators__")):
-        return any(one.converter for one in getattr(cls, "__attrs_attrs__", ()))
+        return any(attribute.converter for attribute in getattr(cls, "__attrs_attrs__", ()))
     hooks = cls.__pydantic_decorators__
     if hooks.model_validators or hooks.root_validators or hooks.model_serializers or hooks.field_serializers:
         return True
@@ -129,9 +140,11 @@ def _may_replace_defaults(cls: Any) -> bool:
         return True
     # Pydantic stores bytes as text, but their default is recorded in base64.
     return any(
-        one.validate_default or one.validation_alias not in (None, name) or (type(one.default) is bytes and one.default)
-        for name, one in cls.model_fields.items()
-        if not one.is_required()
+        field.validate_default
+        or field.validation_alias not in (None, name)
+        or (type(field.default) is bytes and field.default)
+        for name, field in cls.model_fields.items()
+        if not field.is_required()
     )
 
 
@@ -153,6 +166,7 @@ def _of_annotation(annotation: Any, place: str) -> Iterator[tuple[str, str]]:
 
 
 def _of_type(info: Any, place: str, seen: set[int]) -> Iterator[tuple[str, str]]:
+    """The notes in msgspec's description of a type, each as a place and how it is read."""
     if any(getattr(info, name, None) is not None for name in _LIMITS):
         yield place, LIMITED
     if isinstance(info, msgspec.inspect.EnumType):
@@ -181,7 +195,7 @@ def _of_enum(cls: Any, place: str) -> Iterator[tuple[str, str]]:
 def _of_schema(schema: Any, place: str, known: dict[Any, Any]) -> Iterator[tuple[str, str]]:
     """The notes in a core schema of Pydantic.  known: its definitions, and the places that have used each."""
     kind = schema["type"]
-    known |= {one["ref"]: one for one in schema.get("definitions", ())}
+    known |= {definition["ref"]: definition for definition in schema.get("definitions", ())}
     yield from _of_constraints(schema, place)
     yield from _of_other_members(schema, place)
     skips_validation = kind == "any" and "serialization" in schema
@@ -197,8 +211,8 @@ def _of_schema(schema: Any, place: str, known: dict[Any, Any]) -> Iterator[tuple
     elif kind == "model-fields":
         for name, field in schema["fields"].items():
             yield from _of_schema(field["schema"], name, known)
-    elif kind == "definition-ref" and (use := (schema["schema_ref"], place)) not in known:
-        known[use] = None
+    elif kind == "definition-ref" and (schema["schema_ref"], place) not in known:
+        known[schema["schema_ref"], place] = None  # A model may contain itself.
         yield from _of_schema(known[schema["schema_ref"]], place, known)
     for name in ("schema", "items_schema", "values_schema", "choices"):
         inner = [*schema[name].values()] if (kind, name) == ("tagged-union", "choices") else schema.get(name, [])
@@ -209,7 +223,8 @@ def _of_schema(schema: Any, place: str, known: dict[Any, Any]) -> Iterator[tuple
 def _of_constraints(schema: Any, place: str) -> Iterator[tuple[str, str]]:
     kind = schema["type"]
     for limit in _LIMITS:
-        if isinstance(value := schema.get(limit), int | float | str):
+        value = schema.get(limit)
+        if isinstance(value, int | float | str):
             yield place, enforced(_KINDS_OF_SCHEMAS.get(kind, kind), limit, str(value))
     if kind == "model" or "regex_engine" in schema:
         is_python = schema.get("config", schema).get("regex_engine") == "python-re"

@@ -1,7 +1,8 @@
-"""Compares the values of defaults, and keeps those out of sight that may be secrets, such as `os.environ["API_KEY"]`.
+"""Compares the values of defaults, and redacts those that may be secrets, such as `os.environ["API_KEY"]`.
 
-A default is handled as a *tree*, which is its decoded JSON. Any part of it can be replaced with a digest, and the tree
-can then still be compared. The digests are a stored format.
+A default is handled as a *tree*, which is its decoded JSON. Any part of it can be replaced with a digest, as in
+`{"user": "admin", "key": "<digest 3fa9>"}`, and the tree can then still be compared with one that has the real value.
+The digests are a stored format.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ def digest_of(tree: Any, digits: int) -> str:
 
 
 def has_digests(tree: Any) -> bool:
-    """Whether any part of a tree is concealed."""
+    """Whether any part of a tree is redacted."""
     return _DIGEST.search(to_json(tree).decode()) is not None
 
 
@@ -64,7 +65,9 @@ def is_same(old: Any, new: Any, *, has_records: bool, is_dict: bool = False) -> 
         return (may_be_record or has_same_keys) and all(is_same(*pair, has_records=has_records) for pair in pairs)
     if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
         return all(is_same(*pair, has_records=has_records) for pair in zip(old, new, strict=True))
-    if lengths := [len(found[1]) for found in (_DIGEST.fullmatch(str(old)), _DIGEST.fullmatch(str(new))) if found]:
+    digests = [_DIGEST.fullmatch(str(tree)) for tree in (old, new)]
+    lengths = [len(digest[1]) for digest in digests if digest]
+    if lengths:  # A short digest is the beginning of the long one, so the two can be compared.
         return digest_of(old, min(lengths)) == digest_of(new, min(lengths))
     if type(old) is not type(new) and old != new:
         with suppress(ArithmeticError):  # A Decimal is stored as text.

@@ -1,6 +1,11 @@
 """What decides how a class reads its data, beside its shape: the names of its enums' members, and its defaults.
 
-A *place* is a field of the class, or a record's name in the shape, a dot and a field of that record.
+A row that was stored before a field existed reads that field's default, so a new default changes old data. To notice
+that, the registry records the value of each default. But some defaults are meant to differ, such as `uuid4` or
+`datetime.now()`. `Defaults` recognises those, by calling a factory several times or by the look of a value, and records
+COMPUTED for them.
+
+A *place* is a field of the class, or a record's name in the shape, a dot and a field of that record: "users.role".
 """
 
 from __future__ import annotations
@@ -45,7 +50,7 @@ class DefaultsAndEnums(msgspec.Struct, omit_defaults=True):
     defaults: dict[str, Any] = {}
     """By place. The value of a factory is there only if a row may lack its field."""
     unenforced: list[str] = []
-    """The unique values that the class declares in vain."""
+    """The unique values that the class declares, but that Quorate does not keep unique (sql_constraints.py)."""
     factories: dict[str, str] = {}
     """By place, the fingerprint of each default factory."""
 
@@ -66,11 +71,13 @@ class Defaults:
         files: SourceFiles,
     ) -> None:
         self.factories: dict[str, Callable[[], Any]] = {}
+        """By place. A factory such as `list` is not among them, because it is a constant."""
         self.known: dict[str, Any] = {}
         """The tree of each default, except for the factories that have not been called."""
         self._public: set[str] = set()
         """The texts that stand for values such as dates and members, which are no secrets."""
         self._called_once: dict[str, Any] = {}
+        """The first value of each factory that has been called. It says nothing about whether the values vary."""
         self._of_this_start: dict[str, Any] = {}
         """The values that are not recorded because each start makes its own. They still differ from a constant."""
         self._files = files
@@ -193,6 +200,7 @@ class Defaults:
     def _is_made_at_start(self, default: Any) -> bool:
         """Whether a default is the time of this start, as in `since: datetime = datetime.now()`, or a random UUID."""
         if type(default) in (int, float):
+            # It may be a Unix time in seconds, milliseconds, microseconds or nanoseconds.
             return any(_BEFORE_START <= default / unit <= time.time() for unit in (1, 10**3, 10**6, 10**9))
         text = str(self._tree_of(default))
         if RANDOM_ID.fullmatch(text):
@@ -267,20 +275,29 @@ def _in_records(described: ShapeBuilder, renames: Renames) -> Iterator[tuple[str
 def _defaults_of(cls: Any) -> Iterator[tuple[str, Any, Any]]:
     """The name, the default and the factory of each field that has one of the two."""
     # A dataclass of Pydantic has no `model_fields`, and its own fields have `Field(...)` itself as their default.
-    if infos := getattr(cls, "model_fields", None) or vars(cls).get("__pydantic_fields__"):
-        yield from ((name, one.default, one.default_factory) for name, one in infos.items() if not one.is_required())
+    pydantic_fields = getattr(cls, "model_fields", None) or vars(cls).get("__pydantic_fields__")
+    if pydantic_fields:
+        for name, info in pydantic_fields.items():
+            if not info.is_required():
+                yield name, info.default, info.default_factory
     elif issubclass(cls, msgspec.Struct):
-        for one in msgspec.structs.fields(cls):
-            if not one.required:
-                factory = None if one.default_factory is msgspec.NODEFAULT else one.default_factory
-                yield one.name, one.default, factory
+        for info in msgspec.structs.fields(cls):
+            if not info.required:
+                factory = None if info.default_factory is msgspec.NODEFAULT else info.default_factory
+                yield info.name, info.default, factory
     elif attrs.has(cls):
-        given = [(one.name, one.default, getattr(one.default, "factory", None)) for one in attrs.fields(cls)]
-        yield from (one for one in given if one[1] is not attrs.NOTHING)
+        for attribute in attrs.fields(cls):
+            if attribute.default is not attrs.NOTHING:
+                yield attribute.name, attribute.default, getattr(attribute.default, "factory", None)
     elif dataclasses.is_dataclass(cls):
-        for field in dataclasses.fields(cls):
-            if field.default is not field.default_factory:
-                has_factory = field.default_factory is not dataclasses.MISSING
-                yield field.name, field.default, field.default_factory if has_factory else None
-    else:
+        yield from _defaults_of_dataclass(cls)
+    else:  # This is a NamedTuple, or a TypedDict, which has no defaults.
         yield from ((name, default, None) for name, default in getattr(cls, "_field_defaults", {}).items())
+
+
+def _defaults_of_dataclass(cls: Any) -> Iterator[tuple[str, Any, Any]]:
+    for field in dataclasses.fields(cls):
+        if field.default_factory is not dataclasses.MISSING:
+            yield field.name, field.default, field.default_factory
+        elif field.default is not dataclasses.MISSING:
+            yield field.name, field.default, None

@@ -1,10 +1,18 @@
-"""Compares two shapes of a class, and says what each change does to the data."""
+"""Compares two shapes of a class, and says what each change does to the data.
+
+`compare` asks two questions of each field. Can the new class read all that the old one may have written? And can the
+old class read what the new one writes, as it must during a deploy and after a rollback? If `age: int` becomes
+`age: int | None`, the first answer is yes and the second no, so the finding is that "users.age breaks a rollback".
+
+Only types count here. compatibility.py adds defaults, enums and validators, and says which rows confirm a finding.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from difflib import get_close_matches
 from enum import StrEnum
+from functools import partial
 from hashlib import sha256
 from typing import Final, NamedTuple
 
@@ -21,6 +29,7 @@ _ALSO_READS: Final = {
     "list": ("set", "tuple"),
     "set": ("list", "tuple"),
 }
+"""For each kind, the other kinds whose stored values it can read."""
 MIGRATE: Final = "keep this field as it was, add one with a new name, and migrate the data to it"
 IF_REMOVED: Final = "if you removed it, accept this, which keeps its values for a rollback"
 _TWO_RELEASES: Final = "first ship a release that can read such values, and only then a release that writes them"
@@ -47,9 +56,11 @@ class SchemaFinding(NamedTuple):
     """It is hashed into the id, so it must never be reworded."""
     advice: str
     is_removal: bool = False
+    """Whether the change is that a field is gone."""
     is_silent: bool = False
     """Whether a stored value would be read as something else, without any error."""
     is_of_default: bool = False
+    """Whether it is about a changed default, so that `PATH:varies` accepts it too."""
     is_of_table: bool = False
     """Whether it is about the code that reads a table, so that it cannot name a field of the rows."""
     accepted_as: str = ""
@@ -84,6 +95,7 @@ class Place(NamedTuple):
     record: str
     """The record's name in the shape, or "" for the class."""
     key: str
+    """Its stored name, or its position in a record that is stored as an array."""
     siblings: dict[str, Type]
     """All fields of that record or class."""
 
@@ -117,9 +129,10 @@ def compare(old: Shape, new: Shape) -> list[SchemaFinding]:
         if name in new.fields:
             found += _field_changes(old, new, name)
         elif name not in new.dropped:
-            heirs = [one for one in new.fields.keys() - old.fields if str(new.fields[one]) == str(old.fields[name])]
-            heir = heirs[0] if len(heirs) == 1 else "NEW_NAME"
-            advice = f'if you renamed it, add stored_as={{"{heir}": "{name}"}}; {IF_REMOVED}'
+            added = new.fields.keys() - old.fields
+            similar = [other for other in added if str(new.fields[other]) == str(old.fields[name])]
+            new_name = similar[0] if len(similar) == 1 else "NEW_NAME"
+            advice = f'if you renamed it, add stored_as={{"{new_name}": "{name}"}}; {IF_REMOVED}'
             found.append(SchemaFinding(name, Harm.HIDES, "the field is gone", advice, is_removal=True))
     return [*dict.fromkeys(found)]
 
@@ -162,7 +175,7 @@ def _paired_records(old: Shape, new: Shape, field: str) -> dict[tuple[str, str],
     if field not in old.fields or old.fields[field].kind != new.fields[field].kind:
         return {}
     check = _ReadCheck(old, new, field, Harm.UNREADABLE)
-    for _ in check.findings():
+    for _ in check.findings():  # The check pairs the records as it goes, and we need only those pairs.
         pass
     return check.seen
 
@@ -175,11 +188,11 @@ def misspelled_drops(old: Shape, new: Shape, removed: list[str]) -> Iterator[Sch
     for path in sorted({*new.dropped} - {*old.dropped}):
         outer, dot, name = path.rpartition(".")
         holders = old.holders(path)
-        known = {field for one in holders for field in old.records[one].fields} if outer else {*old.fields}
+        known = {field for holder in holders for field in old.records[holder].fields} if outer else {*old.fields}
         for other in (*removed, *old.dropped):
             if other.rpartition(".")[0] == outer or {*holders} & {*old.holders(other)}:
                 known.add(other.rpartition(".")[2])
-        candidates = [one for one in known if outer + dot + one not in new.dropped]
+        candidates = [field for field in known if outer + dot + field not in new.dropped]
         if name not in known and (close := get_close_matches(name, candidates, 1, cutoff=0.75)):
             advice = f'did you mean "{outer}{dot}{close[0]}"?'
             yield SchemaFinding(path, Harm.MISSPELLED, "the file has never had this field", advice)
@@ -205,8 +218,9 @@ def _key_form(key: Type) -> object:
     return "str" if kind in ("UUID", "date") else kind
 
 
-def _plain_kind(one: Type) -> str:
-    return type(msgspec.json.decode(one.name)).__name__ if one.kind == "member" else one.kind
+def _plain_kind(kind: Type) -> str:
+    """The kind of a type. For a member of an enum, it is that of its value."""
+    return type(msgspec.json.decode(kind.name)).__name__ if kind.kind == "member" else kind.kind
 
 
 class _ReadCheck:
@@ -215,8 +229,10 @@ class _ReadCheck:
     def __init__(self, writer: Shape, reader: Shape, field: str, harm: Harm) -> None:
         self._writer, self._reader, self._field, self._harm = writer, reader, field, harm
         self._is_upgrade = harm is Harm.UNREADABLE
+        """Whether the reader is the new class. If not, this is the check of a rollback."""
         self._dropped = reader.dropped_in(field)
         self.seen: dict[tuple[str, str], str] = {}
+        """The path of each pair of a written and a reading record. A pair is compared once, as it may hold itself."""
 
     def findings(self) -> Iterator[SchemaFinding]:
         field = self._field
@@ -224,17 +240,19 @@ class _ReadCheck:
             yield from self._values(written, read, field)
 
     def _values(self, written: Type, read: Type, path: str) -> Iterator[SchemaFinding]:
+        """Compare two types. Each member of a written union is compared with the reader's most similar member."""
         if ANY in read.options():
             return
         for option in written.options():
-            if readers := [one for one in read.options() if self._can_read(option, one)]:
-                likeness = [self._likeness(option, one) for one in readers]
-                yield from self._parts(option, readers[likeness.index(max(likeness))], path)
+            readers = [reader for reader in read.options() if self._can_read(option, reader)]
+            if readers:
+                yield from self._parts(option, max(readers, key=partial(self._likeness, option)), path)
             else:
                 yield self._misfit(option, written, read, path)
 
     def _misfit(self, option: Type, written: Type, read: Type, path: str) -> SchemaFinding:
-        if option.kind in ("member", "record") and any(one.kind == option.kind for one in read.options()):
+        """The finding for a member of the written type that no member of the reading type can read."""
+        if option.kind in ("member", "record") and any(reader.kind == option.kind for reader in read.options()):
             what = f"the member {option}"
             if option.kind == "record":
                 record = self._writer.records[option.name]
@@ -245,7 +263,7 @@ class _ReadCheck:
             return SchemaFinding(path, self._harm, f"{what} is new", _TWO_RELEASES)
         if self._is_upgrade:
             # Bytes are stored as text, so each of the two may be read as the other.
-            reads_bytes = any(one.kind == "bytes" for one in read.options())
+            reads_bytes = any(reader.kind == "bytes" for reader in read.options())
             is_silent = option.kind == ("str" if reads_bytes else "bytes")
             # If the old type takes the new values too, as when `int | None` becomes `int`, the field can stay.
             is_narrower = all(_is_kind_read(new, written.options()) for new in read.options())
@@ -274,38 +292,40 @@ class _ReadCheck:
         if not written.kind == read.kind == "record":
             return 0, str(written) == str(read), written == read
         mine, theirs = self._writer.records[written.name].fields, self._reader.records[read.name].fields
-        same = sum(str(one) == str(theirs.get(name)) for name, one in mine.items())
+        same = sum(str(kind) == str(theirs.get(name)) for name, kind in mine.items())
         return 1, len(mine.keys() & theirs), same, -len(theirs), written == read
 
     def _parts(self, written: Type, read: Type, path: str) -> Iterator[SchemaFinding]:
+        """Compare the fields or the items of two types that fit."""
         if read.kind == "record":
             if (written.name, read.name) not in self.seen:
                 self.seen[written.name, read.name] = path
                 yield from self._records(self._writer.records[written.name], read.name, path)
         elif written.kind == "record":
-            for name, one in sorted(self._writer.records[written.name].fields.items()):
-                yield from self._values(one, read.of[-1], f"{path}.{name}")
+            for name, kind in sorted(self._writer.records[written.name].fields.items()):
+                yield from self._values(kind, read.of[-1], f"{path}.{name}")
         else:
-            if self._is_upgrade and read.kind == "set" != written.kind:
+            if self._is_upgrade and read.kind == "set" and written.kind != "set":
                 change = f"{written} became a set, which has no order or repeats"
                 yield SchemaFinding(path, Harm.HIDES, change, MIGRATE, is_silent=True)
-            for at, one in enumerate(written.of):
-                yield from self._values(one, read.of[min(at, len(read.of) - 1)], path)
+            for position, part in enumerate(written.of):
+                yield from self._values(part, read.of[min(position, len(read.of) - 1)], path)
 
     def _records(self, written: RecordShape, reader: str, path: str) -> Iterator[SchemaFinding]:
         read = self._reader.records[reader]
-        for at, name in enumerate(written.positions or ()):
-            if self._is_upgrade and (place := read.place_of(name)) not in (name, str(at)):
+        for position, name in enumerate(written.positions or ()):
+            place = read.place_of(name)  # It is the name itself if the reader has no such field.
+            if self._is_upgrade and place not in (name, str(position)):
                 change = f"{name} has moved to position {place}"
                 yield SchemaFinding(
-                    f"{path}.{at}",
+                    f"{path}.{position}",
                     Harm.HIDES,
                     change,
                     "keep the order of the fields, because this record is stored as an array",
                 )
-        for name, one in sorted(written.fields.items()):
+        for name, kind in sorted(written.fields.items()):
             if name in read.fields:
-                yield from self._values(one, read.fields[name], f"{path}.{name}")
+                yield from self._values(kind, read.fields[name], f"{path}.{name}")
             else:
                 yield from self._unknown(written, read, path, name, is_dropped=(reader, name) in self._dropped)
         for name in read.required:
@@ -320,42 +340,51 @@ class _ReadCheck:
     def _unknown(
         self, written: RecordShape, read: RecordShape, outer: str, name: str, *, is_dropped: bool
     ) -> Iterator[SchemaFinding]:
+        """The finding, if any, for a written field that the reading record lacks. outer: the record's path."""
         path = f"{outer}.{name}"
-        if self._is_upgrade:
-            if not is_dropped:
-                harm = self._harm if read.forbids_unknown else Harm.HIDES
-                advice = IF_REMOVED
-                if read.forbids_unknown:
-                    advice = f'if you removed it, add dropped=["{path}"], because its record forbids unknown fields'
-                if heir := heir_of(name, written, read):
-                    advice = f'if you renamed it, add stored_as={{"{outer}.{heir}": "{name}"}}; {advice}'
-                yield SchemaFinding(
-                    path, harm, "the field is gone, and its values stay stored", advice, is_removal=True
-                )
-        elif is_dropped:
-            yield SchemaFinding(path, self._harm, "old code drops this field", "choose another name")
-        elif read.forbids_unknown:
-            yield SchemaFinding(
-                path, self._harm, "old code forbids unknown fields here", "put the value in a new table"
-            )
+        if not self._is_upgrade:
+            if is_dropped:
+                yield SchemaFinding(path, self._harm, "old code drops this field", "choose another name")
+            elif read.forbids_unknown:
+                advice = "put the value in a new table"
+                yield SchemaFinding(path, self._harm, "old code forbids unknown fields here", advice)
+            return
+        if is_dropped:
+            return
+        harm, advice = Harm.HIDES, IF_REMOVED
+        if read.forbids_unknown:
+            harm = self._harm
+            advice = f'if you removed it, add dropped=["{path}"], because its record forbids unknown fields'
+        if new_name := likely_new_name(name, written, read):
+            advice = f'if you renamed it, add stored_as={{"{outer}.{new_name}": "{name}"}}; {advice}'
+        yield SchemaFinding(path, harm, "the field is gone, and its values stay stored", advice, is_removal=True)
 
 
-def heir_of(name: str, old: RecordShape, new: RecordShape) -> str | None:
-    """The likely new name of a field that is gone; "NEW_NAME" if that is unclear; None if no new field is similar."""
+def likely_new_name(name: str, old: RecordShape, new: RecordShape) -> str | None:
+    """The likely new name of a field that is gone; "NEW_NAME" if that is unclear; None if no new field is similar.
+
+    before                    after                       for `phone`
+    phone: str                mobile: str                 "mobile", the only new field of its type
+    phone: str, mail: str     phone_no: str, email: str   "phone_no", because each is the other's closest name
+    phone: str, mail: str     a: str, b: str              "NEW_NAME"
+    phone: str                age: int                    None
+    """
     kind, added = str(old.fields[name]), sorted(new.fields.keys() - old.fields)
-    heirs = [one for one in added if str(new.fields[one]) == kind]
-    rivals = [one for one in old.fields.keys() - new.fields if str(old.fields[one]) == kind]
-    if len(heirs) == len(rivals) == 1:
-        return heirs[0]
-    for close in get_close_matches(name, heirs or added, 1):
-        if get_close_matches(close, rivals, 1) == [name]:
+    added_alike = [other for other in added if str(new.fields[other]) == kind]
+    gone_alike = [other for other in old.fields.keys() - new.fields if str(old.fields[other]) == kind]
+    if len(added_alike) == len(gone_alike) == 1:
+        return added_alike[0]
+    for close in get_close_matches(name, added_alike or added, 1):
+        if get_close_matches(close, gone_alike, 1) == [name]:
             return close
-    return "NEW_NAME" if heirs else None
+    return "NEW_NAME" if added_alike else None
 
 
 def _is_kind_read(written: Type, readers: tuple[Type, ...]) -> bool:
     kind = _plain_kind(written)
-    return any(one.kind in ("any", kind, written.kind) or kind in _ALSO_READS.get(one.kind, ()) for one in readers)
+    return any(
+        reader.kind in ("any", kind, written.kind) or kind in _ALSO_READS.get(reader.kind, ()) for reader in readers
+    )
 
 
 def _is_within(name: str, written: str | None, read: str) -> bool:

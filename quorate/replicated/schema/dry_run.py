@@ -1,4 +1,8 @@
-"""Runs the check of a deploy for `check_shape`. The file stands in for the registry, and its samples for the rows."""
+"""Runs the check of a deploy for `check_shape`, so that the test refuses what the deploy would, with the same ids.
+
+The test has no store. So `refusals` makes a registry with one entry from the shape file, and asks the file's sample
+rows in place of the stored ones. `notes_for` writes what that entry needs beside the shape.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ class SavedRelease(msgspec.Struct, omit_defaults=True):
 
     members: dict[str, list[tuple[str, str]]] = {}
     defaults: dict[str, object] = {}
-    """Only those that some stored value may read. Those that may be secrets are concealed."""
+    """Only those that some stored value may read. Those that may be secrets are redacted."""
     unenforced: list[str] = []
     text_bytes: list[str] = []
     unique: dict[str, list[list[tuple[str | int, bool]]]] = {}
@@ -41,9 +45,9 @@ def notes_for(declared: ClassSchema, samples: Mapping[str, SampleHistory]) -> Sa
         places = [field]
         for name in sorted(shape.records_in([kind])):
             records = [record for row in rows for record in records_in(shape, kind.of[-1], row, name)]
-            places += [
-                f"{name}.{key}" for key in shape.records[name].fields if not all(key in found for found in records)
-            ]
+            # Only a record that lacks a field reads its default.
+            lacking = [key for key in shape.records[name].fields if any(key not in record for record in records)]
+            places += [f"{name}.{key}" for key in lacking]
         for place in places:
             if place in defaults and place not in varying:
                 notes.defaults[place] = redacted(defaults.value(place), defaults.is_public, SHORT_DIGEST)
@@ -76,11 +80,13 @@ def refusals(
         for table, indexes in notes.unique.items():
             for index in indexes:
                 parts = [IndexPart(name, "", b"0" if has_default else None) for name, has_default in index]
-                found += filter(None, [still_unique(old.name, table, parts, check.removed_from_rows())])
+                if finding := still_unique(old.name, table, parts, check.removed_from_rows()):
+                    found.append(finding)
     return found
 
 
 def _confirmed(risk: SchemaRisk, samples: Mapping[str, SampleHistory] | None) -> Iterator[SchemaFinding]:
+    """The finding of a risk, if the samples bear it out."""
     if risk.finding.is_of_table:
         yield risk.finding  # It only lends its id to what the review of the samples has found.
         return

@@ -1,10 +1,20 @@
 """Lets a class serve only once store_check.py has found that it fits the stored data.
 
-A client checks each class once, before its first call, and the work is done on the client's loop. From then on:
+Each client has a `SchemaGate` for each class. A call that finds the gate closed waits for a check, which runs on the
+client's loop and is shared by all waiting calls. From then on, a call only has to look at `is_open`.
 
-- A refusal is checked again, so that a process recovers when the rows have been repaired.
-- An outage gives no verdict. The call fails as any call would, and the next one asks again.
-- A restore closes the gate, because it may have brought back rows that the class would misread.
+    from              when                                                        to
+    UNCHECKED         the check passes                                            OPEN
+    UNCHECKED         it finds a harmful change                                   REFUSED
+    UNCHECKED         no call has asked for it, and the class has never written   POSTPONED
+    POSTPONED         the first call has it checked                               OPEN or REFUSED
+    REFUSED           a later check passes, because the rows have been repaired   OPEN
+    OPEN              a call sees that the store has been restored                UNCHECKED
+
+An outage gives no verdict, and so changes no state. The call fails as any call would, and the next one asks again.
+
+The functions at the end answer for all gates of a client. `hosted` asks them for `is_ready()`, and the workers wait for
+them, so that a refused release gets neither requests nor jobs.
 """
 
 from __future__ import annotations
@@ -15,6 +25,7 @@ from collections.abc import Collection
 from concurrent.futures import Future
 from contextlib import suppress
 from copy import copy
+from enum import Enum, auto
 from functools import partial
 from math import inf
 from time import monotonic, sleep
@@ -36,9 +47,9 @@ from transport.client.errors import ClientError, NoLeader, OutcomeUnknown, Overl
 from transport.system.forks import is_uwsgi_master
 from transport.telemetry.logs import logger
 
-_AGAIN_S: Final = 1.0
-_AGAIN_FACTOR: Final = 10
-"""A refusal holds for `_AGAIN_S`, and for so many times as long as it took."""
+_RECHECK_S: Final = 1.0
+_RECHECK_FACTOR: Final = 10
+"""A refusal holds for `_RECHECK_S`, plus so many times as long as its check took, because that may read many rows."""
 _GRACE_S: Final = 0.15
 """A caller waits this much past its time, since the error of the request itself says more than its own would."""
 _FIRST_VERDICTS_S: Final = 0.5
@@ -46,38 +57,70 @@ _POLL_S: Final = 0.01
 _RESTORE_LEAP: Final = 50_000
 """A restore continues at the time in microseconds (`Keyspace.begin_epoch`), so the revision leaps by more than this.
 
-So does it for a process that has been idle for that many writes. That costs it one needless request, and only in a
-store that has been restored before.
+A process that has been idle for that many writes sees such a leap too. That costs it one needless request, and only in
+a store that has been restored before.
 """
-_PASSING: Final = (NoLeader, OutcomeUnknown, Overloaded, StoreFull, Unreachable)
+_TRANSIENT_ERRORS: Final = (NoLeader, OutcomeUnknown, Overloaded, StoreFull, Unreachable)
 
 _log = logger("quorate.calls")
+
+
+class _GateState(Enum):
+    UNCHECKED = auto()
+    POSTPONED = auto()
+    OPEN = auto()
+    REFUSED = auto()
 
 
 class SchemaGate:
     """Whether one client may use one class. It must not refer to that client, which would then never be freed.
 
     key: where the class's shapes are; "" if the client may read none, and so cannot check.
-    is_stale: whether it admits only the queries that need no quorum.
+    is_stale: whether this is the gate `of_stale` of another one.
     """
 
     def __init__(self, declared: ClassSchema, prefix: str, key: str, *, is_stale: bool = False) -> None:
         self.declared, self._prefix, self._key, self._is_stale = declared, prefix, key, is_stale
-        self.is_open = self.has_verdict = self.is_stored = not key
+        self._state = _GateState.UNCHECKED if key else _GateState.OPEN
+        self.is_open = self._state is _GateState.OPEN
+        """It repeats the state, because every call reads it. Only `_enter` changes the two."""
         self.refusal: HarmfulChange | None = None
+        """Why a check has refused the class. It stays until a check passes."""
+        self.is_stored = not key
+        """Whether this process has put the class into the registry, or is doing that, or cannot."""
         self.of_stale = self if is_stale else SchemaGate(declared, prefix, key, is_stale=True)
+        """A second gate, for the queries that must work without a quorum. Its check reads one server's copy.
+
+        That copy may be outdated, so its verdict does not count for this gate. But this gate opens and closes that one.
+        """
         self._task: asyncio.Task[Exception | None] | None = None
         self._check: StoreCheck | None = None
-        self._again_at, self._is_used, self._has_served = 0.0, False, False
+        """The check that is under way in `_task`. Both are None between checks."""
+        self._recheck_at = 0.0
+        self._has_been_called = False
+        """Whether a call has waited here. If not, only a probe or a worker has asked for the check."""
+        self._has_seen_restore = False
         self._revision: float = 0 if key else inf
         """The latest revision at which the verdict is known to hold."""
+
+    @property
+    def has_verdict(self) -> bool:
+        """Whether a check has ended since the start, or since the latest restore."""
+        return self._state is not _GateState.UNCHECKED
+
+    def _enter(self, state: _GateState) -> None:
+        self._state = state
+        self.is_open = state is _GateState.OPEN
 
     def holds_at(self, revision: int) -> bool:
         """Whether the class may use what it has read at a revision. If not, a new check has to tell."""
         if revision > self._revision and self.is_open:
             if revision > self._revision + _RESTORE_LEAP and revision >= PLAUSIBLE_US.start:
-                self.is_open = self.has_verdict = self.of_stale.is_open = self.is_stored = False
-                self._has_served = True
+                # The restore may have brought back rows that the class would misread, and an earlier registry.
+                self._enter(_GateState.UNCHECKED)
+                self.of_stale._enter(_GateState.UNCHECKED)
+                self.is_stored = False
+                self._has_seen_restore = True
             else:
                 self._revision = revision
         return self.is_open
@@ -88,7 +131,7 @@ class SchemaGate:
             submit(client, partial(self._begin, client))
 
     def _is_due(self) -> bool:
-        return not self.is_open and (self._task is None or self._task.done()) and monotonic() >= self._again_at
+        return not self.is_open and (self._task is None or self._task.done()) and monotonic() >= self._recheck_at
 
     async def _begin(self, client: Client) -> None:
         if self._is_due():
@@ -102,50 +145,59 @@ class SchemaGate:
 
     async def wait(self, client: Client) -> None:
         """Return once the class may serve. Time counts towards the timeout only while the servers do not answer."""
-        began, self._is_used = monotonic(), True
+        began = monotonic()
+        self._has_been_called = True
         while not self.is_open:
-            is_own = self._is_due()
+            has_begun_check = self._is_due()
             await self._begin(client)
             task, check = self._task, self._check
-            if self.refusal and not is_own:
-                raise copy(self.refusal)
+            if self.refusal and not has_begun_check:
+                raise copy(self.refusal)  # Only the call that repeats the check waits for it.
             assert task, "only a refusal delays the next check"
             assert check
             while not task.done():
                 left_s = max(began, check.heard_at) + timeout_of(client) + _GRACE_S - monotonic()
                 if left_s <= 0:
-                    raise NoLeader(self._why_late(client))
+                    raise NoLeader(self._timeout_message(client))
                 await asyncio.wait([task], timeout=left_s)
             if task.cancelled():
                 raise Unreachable("the client is not connected, or was closed")
-            if (error := task.result()) and is_own:
-                raise NoLeader(self._why_late(client)) if isinstance(error, OutcomeUnknown) else copy(error)
+            error = task.result()
+            # A call that has joined another one's check begins its own instead of failing with that one.
+            if error and has_begun_check:
+                if isinstance(error, OutcomeUnknown):  # That is about a write of the check. The call has not begun.
+                    raise NoLeader(self._timeout_message(client))
+                raise copy(error)
 
-    def _why_late(self, client: Client) -> str:
+    def _timeout_message(self, client: Client) -> str:
         return (
             f"the first call of {self.declared.cls.__name__} timed out after timeout_s={timeout_of(client):g} while "
             "waiting for the cluster. Try again; nothing was written"
         )
 
     async def _run(self, client: Client, check: StoreCheck) -> Exception | None:
+        """Run a check, and enter the state that it leads to. Returns the error of an outage."""
         began, label = monotonic(), self.declared.cls.__name__
         try:
-            if not (self._is_used or await check.has_shapes()):
-                self.has_verdict = True  # The program may never use this class.
+            if not (self._has_been_called or await check.has_shapes()):
+                self._enter(_GateState.POSTPONED)  # The program may never use this class.
                 return None
-            await check.run(is_starting=not self._has_served)
+            await check.run(is_starting=not self._has_seen_restore)
         except HarmfulChange as error:
             if str(error) != str(self.refusal):
                 _log.error("%s", error)
-            self.refusal, self.has_verdict = error.with_traceback(None), True
-            self._again_at = monotonic() + _AGAIN_S + _AGAIN_FACTOR * (monotonic() - began)
+            self.refusal = error.with_traceback(None)  # Its frames refer to the client.
+            if not self.is_open:  # The main gate may have opened a stale one in the meantime.
+                self._enter(_GateState.REFUSED)
+            self._recheck_at = monotonic() + _RECHECK_S + _RECHECK_FACTOR * (monotonic() - began)
             return None
         except ClientError as error:
             return error.with_traceback(None)
         except Exception as error:  # Such as a list in the format of a later release. It is no reason to refuse.
             _log.warning("could not compare %s with the stored data: %r", label, error)
         self.refusal, self._revision = None, check.revision
-        self.is_open = self.has_verdict = self.of_stale.is_open = True
+        self._enter(_GateState.OPEN)
+        self.of_stale._enter(_GateState.OPEN)
         if check.brings_index and not self._is_stale:
             self.declared.early_builds.begin_everywhere(client, self._prefix)
         return None
@@ -164,9 +216,9 @@ class SchemaGate:
             finish_before_close(client, future)
 
     def _end_storing(self, future: Future[None]) -> None:
-        if future.cancelled() or isinstance(error := future.exception(), _PASSING):
+        if future.cancelled() or isinstance(future.exception(), _TRANSIENT_ERRORS):
             self.is_stored = False  # The next write tries again.
-        elif error:  # Such as a key that may not write there.
+        elif error := future.exception():  # The client's key file may not allow that write.
             _log.debug("could not store the shape of %s: %r", self.declared.cls.__name__, error)
 
 
@@ -182,8 +234,12 @@ class _ClientGates:
 
     def __init__(self) -> None:
         self.by_class: dict[ClassSchema, dict[str, SchemaGate]] = {}
-        self.was_asked = self.has_been_ready = False
+        """A class's gates by the key of their shapes. Any thread may add one, so loops go over copies."""
+        self.was_asked = False
+        """Whether `are_schemas_checked` has had its one wait."""
+        self.has_been_ready = False
         self.plainly_fitting: set[ClassSchema] = set()
+        """The classes that will pass their check, as `look_ahead` has found."""
 
 
 _clients: Final[WeakKeyDictionary[Client, _ClientGates]] = WeakKeyDictionary()
@@ -214,21 +270,23 @@ def are_schemas_checked(caller: AnyClient) -> bool:
         client = async_client(caller)
         if isinstance(client, AsyncMemoryClient):
             return True
-        own = _of(client)
-        if not own.has_been_ready:
-            for declared, prefix in _classes_to_expect({one.name for one in own.by_class.copy()}):
+        gates = _of(client)
+        if not gates.has_been_ready:
+            for declared, prefix in _classes_to_expect({used.name for used in gates.by_class.copy()}):
                 schema_gate_of(client, declared, prefix)
-        waiting = _begin_all(client)
-        if not own.was_asked and caller is not client:
-            own.was_asked, until = True, monotonic() + _FIRST_VERDICTS_S
-            while not all(one.has_verdict for one in waiting) and monotonic() < until:
+        waiting = _begin_due_checks(client)
+        is_blocking = caller is not client
+        if is_blocking and not gates.was_asked:
+            gates.was_asked = True
+            until = monotonic() + _FIRST_VERDICTS_S
+            while not all(gate.has_verdict for gate in waiting) and monotonic() < until:
                 sleep(_POLL_S)
-            waiting = _begin_all(client)
+            waiting = _begin_due_checks(client)
     except Unreachable:
         return False
     # A class that is imported later must not take a replica out of service for the moment of its check.
-    own.has_been_ready = own.has_been_ready or all(one.declared in own.plainly_fitting for one in waiting)
-    return own.has_been_ready and not any(one.refusal for one in waiting)
+    gates.has_been_ready = gates.has_been_ready or all(gate.declared in gates.plainly_fitting for gate in waiting)
+    return gates.has_been_ready and not any(gate.refusal for gate in waiting)
 
 
 async def look_ahead(client: Client, *, waits: bool) -> None:
@@ -249,40 +307,43 @@ async def look_ahead(client: Client, *, waits: bool) -> None:
 
 
 def _classes_to_expect(used_names: set[str]) -> list[tuple[ClassSchema, str]]:
-    """The one class of each other name, and the prefix of its default instance.
+    """The classes that the program will probably use beside these names, each with its default instance's prefix.
 
     A program may make its objects only in its requests, so a class without any object counts too. Among several classes
-    of one name, some may be there only for a migration or a test.
+    of one name, some may be there only for a migration or a test. We prefer those with an object, and then a subclass
+    to its base. If that leaves more than one, we expect none.
     """
-    by_name, found = defaultdict[str, list[ClassSchema]](list), []
+    by_name: dict[str, list[ClassSchema]] = defaultdict(list)
     for declared in DECLARED.copy():
         by_name[declared.name].append(declared)
+    found = []
     for name in by_name.keys() - used_names:
-        some = [one for one in by_name[name] if one.is_bound] or by_name[name]
-        leaves = [one for one in some if not any(one.cls in other.cls.__mro__[1:] for other in some)]
+        candidates = [declared for declared in by_name[name] if declared.is_bound] or by_name[name]
+        bases = {base for declared in candidates for base in declared.cls.__mro__[1:]}
+        leaves = [declared for declared in candidates if declared.cls not in bases]
         if len(leaves) == 1:
             found.append((leaves[0], instance_prefix(name, "default")))
     return found
 
 
-def _begin_all(client: Client) -> list[SchemaGate]:
+def _begin_due_checks(client: Client) -> list[SchemaGate]:
     """Begin the checks that are due. Returns the gates that are refused or have no verdict."""
-    gates = (one for some in _of(client).by_class.copy().values() for one in some.copy().values())
-    waiting = [one for one in gates if one.refusal or not one.has_verdict]
-    for one in waiting:
-        one.begin(client)
+    gates = (gate for by_key in _of(client).by_class.copy().values() for gate in by_key.copy().values())
+    waiting = [gate for gate in gates if gate.refusal or not gate.has_verdict]
+    for gate in waiting:
+        gate.begin(client)
     return waiting
 
 
 def has_refusal(client: Client) -> bool:
     """Whether a class of a client is refused."""
-    return any(one.refusal for one in _begin_all(client))
+    return any(gate.refusal for gate in _begin_due_checks(client))
 
 
 async def until_schemas_checked(client: Client) -> None:
     """Wait until no class of a client is in doubt. A refused release must leave the background work to the old one."""
     pause_s = _POLL_S
     with suppress(Unreachable):
-        while client.is_open and _begin_all(client):
+        while client.is_open and _begin_due_checks(client):
             await asyncio.sleep(pause_s)
-            pause_s = min(1.5 * pause_s, _AGAIN_S / 4)
+            pause_s = min(1.5 * pause_s, _RECHECK_S / 4)

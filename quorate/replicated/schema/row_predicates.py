@@ -1,4 +1,9 @@
-"""The questions that the rules ask of one stored value. Each test takes the row's key, if it has one, and its JSON."""
+"""The questions that the rules of compatibility.py ask of one stored value.
+
+If the default of `users.role` has changed, the question is `lacks_field`: only a row without a role reads the default.
+Each predicate takes the row's key, or None for a plain field, and its JSON. It returns True if the change harms the
+row.
+"""
 
 from __future__ import annotations
 
@@ -30,12 +35,12 @@ _JSON_KINDS: Final = {"None": type(None), "bool": bool, "int": int, "float": flo
 
 
 def any_row(_key: str | None, _raw: bytes) -> bool:
-    """The test for a change that harms every row."""
+    """The predicate for a change that harms every row."""
     return True
 
 
 class ShapePredicates:
-    """The tests that need no code of the class, for one path in it, such as "users" or "users.address.zip"."""
+    """The predicates that need no code of the class, for one path in it, such as "users" or "users.address.zip"."""
 
     def __init__(self, shape: Shape, path: str) -> None:
         self._shape = shape
@@ -95,13 +100,14 @@ class ShapePredicates:
 
 
 class RowPredicates(ShapePredicates):
-    """All tests for one path. codec: that of its first step."""
+    """All predicates for one path, also those that decode a row. codec: that of the class's field."""
 
     def __init__(self, shape: Shape, path: str, codec: ValueCodec) -> None:
         super().__init__(shape, path)
         self._codec = codec
         types = [self._field, *(kind for record in shape.records.values() for kind in record.fields.values())]
         self._spellings = [cls for cls in _SPELLED_IN_SEVERAL_WAYS if cls.__name__.lower() in str(types).lower()]
+        """The classes in the shape whose equal values may be different texts, such as "1.5" and "1.50"."""
 
     def _values_in_key(self, key: str) -> list[Any]:
         with suppress(TypeError):
@@ -120,14 +126,16 @@ class RowPredicates(ShapePredicates):
         if self._surely_fits(stored):
             return False
         rewritten = _rewritten(self._codec, raw)
-        if rewritten is None or rewritten == raw:
-            return rewritten is None
+        if rewritten is None:
+            return True
+        if rewritten == raw:
+            return False
         read = tree_of(rewritten)
         pairs = zip(self._values(stored), self._values(read), strict=False)
         return any(self._differs(old, new) or self._has_lost_keys(old, new) for old, new in pairs)
 
     def fails(self, other_causes: list[RowPredicate], key: str | None, raw: bytes) -> bool:
-        """Whether the class cannot read the row, and none of the other tests explains that."""
+        """Whether the class cannot read the row, and none of the other predicates explains that."""
         return _rewritten(self._codec, raw) is None and not any(test(key, raw) for test in other_causes)
 
     def is_converted(self, defaults: list[tuple[Place, Any]], _key: str | None, raw: bytes) -> bool:
@@ -137,6 +145,7 @@ class RowPredicates(ShapePredicates):
             return False
         if not self._has_changed_value(defaults, tree_of(raw), tree_of(read)):
             return False
+        # A value that differs at each reading has not been converted, so we read once more and leave those out.
         again = tree_of(self._codec.rewritten(raw))
         return self._has_changed_value(defaults, tree_of(raw), _stable_part(tree_of(read), again))
 
@@ -147,13 +156,14 @@ class RowPredicates(ShapePredicates):
             return False
         return missed.report(raw, self._codec.decode(raw, ""))
 
-    def _has_changed_value(self, defaults: list[tuple[Place, Any]], *rows: Any) -> bool:
+    def _has_changed_value(self, defaults: list[tuple[Place, Any]], stored: Any, read: Any) -> bool:
         for place, default in defaults:
-            records = (records_in(self._shape, self._field.of[-1], row, place.record) for row in rows)
-            for stored, filled in zip(*records, strict=False):
-                if place.key not in stored and self._differs(default, filled.get(place.key, _ABSENT)):
+            stored_records = records_in(self._shape, self._field.of[-1], stored, place.record)
+            read_records = records_in(self._shape, self._field.of[-1], read, place.record)
+            for before, after in zip(stored_records, read_records, strict=False):
+                if place.key not in before and self._differs(default, after.get(place.key, _ABSENT)):
                     return True
-        return self._differs(*rows)
+        return self._differs(stored, read)
 
     def _surely_fits(self, row: Any) -> bool:
         kinds = [self._shape.records[name].fields.get(self._name) for name in self._holders] or [self._field.of[-1]]
@@ -194,7 +204,7 @@ def _tree_of(raw: bytes) -> Any:
 
 @lru_cache(maxsize=1)
 def _rewritten(codec: ValueCodec, raw: bytes) -> bytes | None:
-    """A row as the class would store it again, or None if it cannot read the row. Several tests ask that in turn."""
+    """A row as the class would store it again, or None if it cannot read the row. Several predicates ask that."""
     try:
         return codec.rewritten(raw)
     except Exception:  # A record's own code may raise anything.
@@ -205,11 +215,13 @@ def records_in(shape: Shape, kind: Type, tree: Any, name: str) -> Iterator[Any]:
     """The records with this name in some decoded JSON of a type."""
     if not isinstance(tree, dict | list):
         return
-    parts: dict[str, Any] = tree if isinstance(tree, dict) else {str(at): item for at, item in enumerate(tree)}
+    parts: dict[str, Any] = tree if isinstance(tree, dict) else {str(index): item for index, item in enumerate(tree)}
     for option in kind.options():
         if option.kind != "record":
-            for at, item in enumerate(parts.values() if option.of else ()):
-                inner = option.of[min(at, len(option.of) - 1) if option.kind == "tuple" else -1]
+            for index, item in enumerate(parts.values() if option.of else ()):
+                inner = option.of[-1]
+                if option.kind == "tuple" and index < len(option.of):
+                    inner = option.of[index]
                 yield from records_in(shape, inner, item, name)
             continue
         record = shape.records[option.name]

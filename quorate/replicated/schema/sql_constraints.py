@@ -1,6 +1,7 @@
-"""Finds the unique values that a table declares in vain, such as those that a SQLModel class declares for SQL.
+"""Finds the unique values that a table declares, but that Quorate would not keep unique.
 
-This imports neither SQLModel nor SQLAlchemy.
+A SQLModel class may say `email: str = Field(unique=True)`. That means nothing outside SQL, so the program would get
+duplicates without any error. The check of the class reports it instead. This imports neither SQLModel nor SQLAlchemy.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from quorate.replicated.schema.diff import Harm, SchemaFinding
 
 def unenforced_in(table: str, row_type: Any, layouts: Iterable[IndexLayout]) -> Iterator[SchemaFinding]:
     """A finding for each unique value that Quorate ignores or cannot enforce."""
-    unique = {one.names: one for one in layouts if one.is_unique}
+    unique = {layout.names: layout for layout in layouts if layout.is_unique}
     for names in dict.fromkeys(_unique_in_sql(row_type)):
         if not any({*declared} <= {*names} for declared in unique):
             advice = f"declare it with Table(unique={[names[0] if len(names) == 1 else names]})"
@@ -39,20 +40,24 @@ def _unique_in_sql(row_type: Any) -> Iterator[tuple[str, ...]]:
     for name, field in fields.items():
         if _options(field) == {"unique"}:
             yield (name,)
-    for one in args if isinstance(args := getattr(row_type, "__table_args__", ()), tuple) else ():
-        if type(one).__name__ in ("UniqueConstraint", "Index"):
-            names = tuple(column.name for column in one.columns)
-            if names and fields.keys() >= {*names} and getattr(one, "unique", True):
+    table_args = getattr(row_type, "__table_args__", ())
+    if not isinstance(table_args, tuple):
+        return  # A dict has only options, and no constraints.
+    for constraint in table_args:
+        if type(constraint).__name__ in ("UniqueConstraint", "Index"):
+            names = tuple(column.name for column in constraint.columns)
+            if names and fields.keys() >= {*names} and getattr(constraint, "unique", True):
                 yield names
 
 
 def _options(field: Any) -> set[str]:
     """Which of the options that make a value unique are set. Versions of SQLModel keep them in different places."""
-    holders = [one for one in (field, *field.metadata) if hasattr(one, "sa_column")]
-    holders += [one.sa_column for one in holders]
-    keywords = [one for holder in holders if isinstance(one := getattr(holder, "sa_column_kwargs", None), Mapping)]
-    return {
-        option
-        for option in ("unique", "primary_key")
-        if any(getattr(one, option, None) is True for one in holders) or any(one.get(option) for one in keywords)
-    }
+    holders = [holder for holder in (field, *field.metadata) if hasattr(holder, "sa_column")]
+    holders += [holder.sa_column for holder in holders]
+    found = set()
+    for holder in holders:
+        keywords = getattr(holder, "sa_column_kwargs", None)
+        for option in ("unique", "primary_key"):
+            if getattr(holder, option, None) is True or (isinstance(keywords, Mapping) and keywords.get(option)):
+                found.add(option)
+    return found

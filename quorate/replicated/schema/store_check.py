@@ -1,7 +1,14 @@
 """Looks in the store for what a new version of a class would harm. gate.py decides when.
 
-A release that has served before passes at once. Any other is compared with the release before, and only if that
-shows a risk are the rows of the affected fields read, in all instances that the client may read.
+`StoreCheck.run` has these steps:
+
+1. It reads the registry. A release that has served before passes at once, because this is a restart or a rollback.
+2. It compares any other release with the last one (compatibility.py). Only if that shows a risk does it read the rows
+   of the affected fields, in all instances that the client may read.
+3. It has the servers enforce each new unique index, unless rows share a value there.
+4. It adds the release to the registry, so that the next process skips steps 2 and 3.
+
+An index is unique for the servers once it has its *unique flag*, which is an empty key beside its definition.
 """
 
 from __future__ import annotations
@@ -55,7 +62,10 @@ class StoreCheck:
         self._client, self._declared, self._prefix, self._is_stale = client, declared, prefix, is_stale
         granted = granted_prefixes(client)
         self._keys = [key for key in shape_keys(prefix) if key.startswith(granted)]
-        self._scope = of_class if (of_class := class_prefix(prefix)).startswith(granted) else prefix
+        """The keys of the registries that the client may read. It writes to the first one."""
+        of_class = class_prefix(prefix)
+        self._scope = of_class if of_class.startswith(granted) else prefix
+        """The prefix whose rows are checked: that of all instances, unless the client may read only its own."""
         self._may_write = not is_stale and may_write(client, self._scope)
         self.heard_at = monotonic()
         """When the servers last answered."""
@@ -67,9 +77,9 @@ class StoreCheck:
 
     async def has_shapes(self) -> bool:
         """Whether any version has written."""
-        return any(value for value, _ in await self._lists())
+        return any(value for value, _ in await self._read_registries())
 
-    async def _lists(self) -> list[Row]:
+    async def _read_registries(self) -> list[Row]:
         """The stored lists that the client may read, with the one that it writes first."""
         answer = await self._fetch(Fetch(self._keys, [], []))
         self.revision = answer.revision
@@ -77,7 +87,7 @@ class StoreCheck:
 
     async def plainly_fits(self) -> bool:
         """Whether the registry alone shows that `run` would pass. This writes nothing, and reads no rows."""
-        registry = _registry_in(await self._lists())
+        registry = _registry_in(await self._read_registries())
         if not registry.entries or self._declared.served_as(registry):
             return True
         check = CompatibilityCheck(self._declared, registry)
@@ -85,16 +95,16 @@ class StoreCheck:
             return False
         if check.has_same_fields:
             return True
-        return not (self._unique() or check.removed_from_rows() or await self._new_unenforced(registry.entries))
+        return not (self._unique_indexes() or check.removed_from_rows() or await self._new_unenforced(registry.entries))
 
     async def run(self, *, is_starting: bool) -> None:
         """Raise HarmfulChange, or prepare the class for its calls. is_starting: False after a restore."""
         declared = self._declared
         while True:
-            lists = await self._lists()
+            lists = await self._read_registries()
             registry = _registry_in(lists)
             has_served = declared.served_as(registry) is not None
-            has_read_rows = not has_served and await self._judge(registry)
+            has_read_rows = not has_served and await self._check_new_release(registry)
             # A new program enters the list with its first write, so that a report leaves no trace.
             is_expected = has_served or bool(registry.releases_of(declared.entry))
             value, revision = lists[0]
@@ -105,25 +115,27 @@ class StoreCheck:
                     continue  # Another process has started at the same moment.
             break
         declared.note_removed_fields(registry)
-        for finding in declared.unenforced if is_starting and not self._is_stale else ():
-            if not finding.is_among(declared.accepted):
-                _log.warning("%s.%s", declared.entry.by, finding)
+        if is_starting and not self._is_stale:
+            for finding in declared.unenforced:
+                if not finding.is_among(declared.accepted):
+                    _log.warning("%s.%s", declared.entry.by, finding)
 
     async def _store(self, value: bytes, revision: int, *, is_starting: bool) -> None:
         updated = self._declared.added_to(value, is_starting=is_starting)
         if updated:
-            with suppress(StoreFull, Refused):
+            with suppress(StoreFull, Refused):  # The class may serve all the same. The next start checks it again.
                 await plain_store(self._client).put(self._keys[0], updated, revision=revision)
 
-    async def _judge(self, registry: Registry) -> bool:
+    async def _check_new_release(self, registry: Registry) -> bool:
         """Raise HarmfulChange if a new release must not serve. Returns whether it took the rows to tell."""
         entries, accepted = registry.entries, self._declared.accepted
-        found, risks, has_same_fields = await self._new_unenforced(entries), [], False
+        found = await self._new_unenforced(entries)
+        risks, has_same_fields = [], False
         if entries:
             check = CompatibilityCheck(self._declared, registry)
             risks, has_same_fields = check.risks(accepted), check.has_same_fields
             found |= await self._confirmed(risks)
-            found |= await self._left_marks(check.removed_from_rows())
+            found |= await self._still_unique(check.removed_from_rows())
         lines = [
             f'\n- {finding}{where} (if you intend this, add accept=["{finding.id}"])'
             for finding, where in found.items()
@@ -132,8 +144,8 @@ class StoreCheck:
         if lines:
             raise self._refusal(f"it does not fit the stored data. Change its class statement:{''.join(lines)}")
         self.brings_index |= bool(self._new_indexes(entries, is_unique=False))
-        may_mark = may_write(self._client, self._scope) and (entries or not self._is_stale)
-        if not has_same_fields and self._unique() and may_mark:
+        may_flag = may_write(self._client, self._scope) and (entries or not self._is_stale)
+        if not has_same_fields and self._unique_indexes() and may_flag:
             return await self._make_unique(entries) or bool(risks)
         return bool(risks)
 
@@ -143,10 +155,10 @@ class StoreCheck:
             (table, layout)
             for table, codec in self._declared.codecs.items()
             for layout in codec.indexes
-            if not any(one.has_index(table, parts_of(layout.definition), is_unique=is_unique) for one in entries)
+            if not any(entry.has_index(table, parts_of(layout.definition), is_unique=is_unique) for entry in entries)
         ]
 
-    def _unique(self) -> list[tuple[str, IndexLayout]]:
+    def _unique_indexes(self) -> list[tuple[str, IndexLayout]]:
         """The indexes that the servers can keep unique, each with its table."""
         indexes = ((table, layout) for table, codec in self._declared.codecs.items() for layout in codec.indexes)
         return [(table, layout) for table, layout in indexes if layout.is_unique and layout.is_stored_as_indexed]
@@ -155,19 +167,23 @@ class StoreCheck:
         return HarmfulChange(f"this version of {self._declared.entry.by} is refused, because {why}")
 
     async def _new_unenforced(self, entries: list[SchemaVersion]) -> dict[SchemaFinding, str]:
-        """A version of 0.10.0 has not noted them, and rows without any shape may be of any version."""
+        """The unique values that would not be kept unique, unless an earlier version has already served with them.
+
+        A version of 0.10.0 has not noted them, and rows without any shape may be of any version. Both get the benefit
+        of the doubt, so that an upgrade of Quorate does not refuse a class that has been serving.
+        """
 
         def has_had(entry: SchemaVersion, path: str) -> bool:
             if entry.reads or entry.traits:
                 return path in entry.facts.unenforced
             names = {*path.partition(".")[2].split("+")}
-            return any(names <= entry.shape.records[one].fields.keys() for one in entry.shape.holders(path))
+            return any(names <= entry.shape.records[record].fields.keys() for record in entry.shape.holders(path))
 
-        found = [one for one in self._declared.unenforced if one.id not in self._declared.accepted]
+        found = [finding for finding in self._declared.unenforced if finding.id not in self._declared.accepted]
         all_keys = Fetch([], [], [(self._scope, prefix_end(self._scope))])
         if found and not entries and (await self._fetch(all_keys)).counts[0]:
             return {}
-        return {one: "" for one in found if not any(has_had(entry, one.path) for entry in entries)}
+        return {finding: "" for finding in found if not any(has_had(entry, finding.path) for entry in entries)}
 
     # --- reading rows -------------------------------------------------------------------------------------------------
 
@@ -182,7 +198,7 @@ class StoreCheck:
         return found
 
     async def _shown_by_values(self, risks: list[SchemaRisk]) -> list[tuple[SchemaRisk, str]]:
-        """Each risk whose test a value fails, with the first such key."""
+        """Each risk that a stored value confirms, with the first such key."""
         shown: list[tuple[SchemaRisk, str]] = []
         waiting: dict[str, list[SchemaRisk]] = {}
         for risk in risks:
@@ -207,11 +223,11 @@ class StoreCheck:
         shown = []
         instances = [*{path.folder: None async for _, path, _ in self._values(())}] if risks else []
         for risk in risks:
-            for some in _in_parts(instances, _PAGE_ROWS):
-                spans = [(folder + risk.field, f"{folder}{risk.field}\0") for folder in some]
+            for batch in _batches(instances, _PAGE_ROWS):
+                spans = [(folder + risk.field, f"{folder}{risk.field}\0") for folder in batch]
                 counts = (await self._fetch(Fetch([], [], spans))).counts
                 if 0 in counts:
-                    shown.append((risk, some[counts.index(0)]))
+                    shown.append((risk, batch[counts.index(0)]))
                     break
         return shown
 
@@ -228,7 +244,7 @@ class StoreCheck:
                 return
             start = rows[-1][0] + "\0"
             if path and path.is_row and path.field not in fields:
-                start = prefix_end(path.table)
+                start = prefix_end(path.table)  # Skip the rest of a table that nobody asks for.
             if monotonic() >= self._progress_at:
                 await self._show_progress(start)
 
@@ -243,10 +259,10 @@ class StoreCheck:
     # --- unique indexes -----------------------------------------------------------------------------------------------
 
     async def _tables(self) -> list[KeyPath]:
-        """Those that have rows."""
+        """The tables of all instances that have rows."""
         return [*{path.table: path async for _, path, _ in self._values(()) if path.is_row}.values()]
 
-    async def _left_marks(self, removed: list[str]) -> dict[SchemaFinding, str]:
+    async def _still_unique(self, removed: list[str]) -> dict[SchemaFinding, str]:
         """The removed fields that are still in a unique index, each with the key of such an index."""
         fields = sorted({path.partition(".")[0] for path in removed})
         if not fields:
@@ -256,9 +272,9 @@ class StoreCheck:
         if self._scope == class_prefix(self._prefix):
             folders |= {f"{self._scope}{RULES}{field}/": field for field in fields}
         found: dict[SchemaFinding, str] = {}
-        for some in _in_parts([*folders], _INDEXES_AT_ONCE):
-            pages = [(folder, prefix_end(folder), False, _PAGE_ROWS) for folder in some]
-            for folder, (rows, _) in zip(some, (await self._fetch(Fetch([], pages, []))).pages, strict=True):
+        for batch in _batches([*folders], _INDEXES_AT_ONCE):
+            pages = [(folder, prefix_end(folder), False, _PAGE_ROWS) for folder in batch]
+            for folder, (rows, _) in zip(batch, (await self._fetch(Fetch([], pages, []))).pages, strict=True):
                 stored = dict(rows)
                 for key, value in rows:
                     definition = definition_in(value)
@@ -269,54 +285,58 @@ class StoreCheck:
         return found
 
     async def _make_unique(self, entries: list[SchemaVersion]) -> bool:
-        """Mark the indexes in each table that has rows; returns whether any is new. Duplicates raise HarmfulChange.
+        """Flag the indexes in each table that has rows; returns whether any is new. Duplicates raise HarmfulChange.
 
-        The servers enforce a mark only in a ready index, so the search that counts comes after the marks. But a first
-        search comes before them, because a mark refuses the old release's writes, and this process may be killed.
+        The servers enforce a flag only in a ready index, so the search that counts comes after the flags. But a first
+        search comes before them, because a flag refuses the old release's writes, and this process may be killed.
         """
-        unique, indexes = self._unique(), list[StoredIndex]()
+        unique, indexes = self._unique_indexes(), list[StoredIndex]()
         for path in await self._tables():
             indexes += [stored_index(layout, path.table) for table, layout in unique if table == path.field]
-        unmarked = {*await self._lacking(indexes, lambda index: index.mark)}
-        # The mark of a new index may be that of a process that is still searching.
+        unflagged = {*await self._lacking(indexes, lambda index: index.mark)}
+        # The flag of a new index may be that of a process that is still searching.
         new = {layout for _, layout in self._new_indexes(entries, is_unique=True)} if entries else set()
-        indexes = [index for index in indexes if index in unmarked or index.layout in new]
+        indexes = [index for index in indexes if index in unflagged or index.layout in new]
         # A table may get its first rows only after a rollback.
         unused = [stored_index(layout, f"{self._prefix}{table}/") for table, layout in unique if layout in new]
         if not indexes:
             await add_rules(self._client, () if self._is_stale else unused)
             return False
-        self._is_stale = False  # A lookup would mark the index, so even a stale query has to wait for this.
-        await self._write({one.key: one.definition.value for one in await self._lacking(indexes, lambda one: one.key)})
+        self._is_stale = False  # A lookup would flag the index, so even a stale query has to wait for this.
+        await self._write(
+            {index.key: index.definition.value for index in await self._lacking(indexes, lambda index: index.key)}
+        )
         try:
             await self._refuse_duplicates(indexes)
-            await self._write({one.mark: b"" for one in await self._lacking(indexes, lambda one: one.mark)})
+            await self._write({index.mark: b"" for index in await self._lacking(indexes, lambda index: index.mark)})
             await self._refuse_duplicates(indexes)
         except HarmfulChange:
-            unmarked = {*await self._lacking(indexes, lambda one: one.mark)}
-            await self._write({one.mark: None for one in indexes if one not in unmarked})
+            unflagged = {*await self._lacking(indexes, lambda index: index.mark)}
+            await self._write({index.mark: None for index in indexes if index not in unflagged})
             raise
         await add_rules(self._client, [*indexes, *unused])
         return True
 
     async def _lacking(self, indexes: list[StoredIndex], key_of: Callable[[StoredIndex], str]) -> list[StoredIndex]:
+        """The indexes for which the store lacks a key."""
         found = []
-        for some in _in_parts(indexes, _INDEXES_AT_ONCE):
-            rows = (await self._fetch(Fetch([*map(key_of, some)], [], []))).rows
-            found += [one for one, (value, _) in zip(some, rows, strict=True) if value is None]
+        for batch in _batches(indexes, _INDEXES_AT_ONCE):
+            rows = (await self._fetch(Fetch([*map(key_of, batch)], [], []))).rows
+            found += [index for index, (value, _) in zip(batch, rows, strict=True) if value is None]
         return found
 
     async def _write(self, writes: dict[str, bytes | None]) -> None:
-        for some in _in_parts([*writes], _INDEXES_AT_ONCE):
-            steps = [Delete(key) if (value := writes[key]) is None else Put(key, value) for key in some]
+        for batch in _batches([*writes], _INDEXES_AT_ONCE):
+            pairs = [(key, writes[key]) for key in batch]
+            steps = [Delete(key) if value is None else Put(key, value) for key, value in pairs]
             with suppress(StoreFull):  # Calls then scan the table, which keeps new values unique.
                 decoded(await Client.propose(self._client, ForStore(txn([], steps))), Answered)
                 self.heard_at = monotonic()
 
     async def _refuse_duplicates(self, indexes: list[StoredIndex]) -> None:
         found: list[str] = []
-        for some in _in_parts(indexes, _INDEXES_AT_ONCE):
-            found += filter(None, await asyncio.gather(*map(self._duplicates, some)))
+        for batch in _batches(indexes, _INDEXES_AT_ONCE):
+            found += filter(None, await asyncio.gather(*map(self._duplicates, batch)))
             if len(found) >= _NAMED_PAIRS:
                 break
         if found:
@@ -329,7 +349,8 @@ class StoreCheck:
     async def _duplicates(self, index: StoredIndex) -> str:
         """The first two rows that share a value, as a line of the error."""
         assert index.layout, "the class has declared it"
-        (start, end), has_more = index.span(), await becomes_ready(self._fetch, index)
+        start, end = index.span()
+        has_more = await becomes_ready(self._fetch, index)
         with suppress(IndexUnready):  # Somebody has dropped it.
             while has_more:
                 search = DuplicateFetch([], [(start, end, False, ROWS_READ_MAX)], [])
@@ -355,5 +376,5 @@ def _registry_in(lists: list[Row]) -> Registry:
     return Registry.decode(*(value for value, _ in reversed(lists)))
 
 
-def _in_parts(items: list[T], size: int) -> Iterator[list[T]]:
+def _batches(items: list[T], size: int) -> Iterator[list[T]]:
     return (items[at : at + size] for at in range(0, len(items), size))

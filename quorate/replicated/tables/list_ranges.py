@@ -1,7 +1,9 @@
 """`ListRange`: where a row is in a range that covers several items of an index on a list.
 
-Such a range can have several entries of one row. The row's *place* is the lowest of them, also in a reverse loop and on
-a later page. The place follows from the row and the bounds alone, so pages need no memory of earlier pages.
+An index on a list has an entry for each item. So a post with `tags=["art", "cats"]` is twice in the range from "a" to
+"d", but a loop must yield it only once. The row's *place* is the lowest of its entries in the range, here "art", also
+in a reverse loop and on a later page. The place follows from the row and the bounds alone, so a page needs no memory of
+earlier pages.
 """
 
 from __future__ import annotations
@@ -28,16 +30,19 @@ class ListRange:
         """None if no row can have two entries in the range, because there is no list or the bounds fix its item."""
         if not index.definition.has_list:
             return None
-        *fixed, rest = whole[0][len(index.key) :].split("#", index.definition.list_at + 1)
-        is_one_item = len(fixed) > index.definition.list_at
-        if is_one_item and whole[1] <= prefix_end(whole[0].removesuffix(rest)):
+        start, end = whole
+        # In an entry, a "#" ends the value of each attribute. The bounds fix the item if the start has all values up
+        # to that of the list, and the range ends before any of them changes.
+        *fixed, rest = start[len(index.key) :].split("#", index.definition.list_at + 1)
+        names_item = len(fixed) > index.definition.list_at
+        if names_item and end <= prefix_end(start.removesuffix(rest)):
             return None
         return cls(index, whole)
 
     def place(self, sort_keys: Iterable[str]) -> str | None:
         """The place of a row with these sort keys; None if the row is not in the range."""
         start, end = self._whole
-        return min((one for one in sort_keys if start <= one < end), default=None)
+        return min((sort_key for sort_key in sort_keys if start <= sort_key < end), default=None)
 
     def is_on_page(self, span: Range, sort_keys: Iterable[str]) -> bool:
         """Whether the place of a row with these sort keys is in a part of the range."""
@@ -48,7 +53,8 @@ class ListRange:
         """Those of the sort keys, keys and values that are at the place of their row."""
         places: dict[str, str | None] = {}
         for sort_key, key, raw in entries:
-            if (place := places.get(key)) is None:
+            place = places.get(key)
+            if place is None:
                 sort_keys = self._index.sort_keys(key, raw)
                 place = self.place(sort_keys)
                 if len(sort_keys) > _FEW_ENTRIES:

@@ -1,7 +1,9 @@
 """Watches that a query changes nothing in place when a command has called it.
 
-The command may have changed the same objects, so the stored rows cannot show that. Only the objects that the query is
-handed are compared, because a command may call a query for each row of a large table.
+A query that is called on its own fails if its rows differ from the stored ones at its end. Inside a command that does
+not work, because the command may have changed the same objects. So we note the JSON of each object when the query gets
+it, as an argument or from a table, and compare it afterwards. We do not compare all rows of the run, because a command
+may call a query for each row of a large table.
 """
 
 from __future__ import annotations
@@ -34,14 +36,18 @@ class NestedQuery:
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         rows = self._rows
         rows.on_read = None
-        changed = {
-            at
-            for at, (value, before) in self._before.items()
-            if (now := _json_of(value)) != before
-            and not (now and before and is_dump_of(value, parse(before), parse(now)))
-        }
-        if changed and (label := self._field_with(changed)):
-            rows.refusal = rows.query_error(label)
+        changed = set()
+        for object_id, (value, before) in self._before.items():
+            now = _json_of(value)
+            if now == before:
+                continue
+            # A serializer that encrypts gives other bytes each time, so only their meaning counts.
+            if not (now and before and is_dump_of(value, parse(before), parse(now))):
+                changed.add(object_id)
+        # The query may change an argument that belongs to no row.
+        label = self._field_with(changed) if changed else None
+        if label:
+            rows.refusal = rows.query_error(label)  # The command fails even if it catches the exception.
             if kind is None:
                 raise rows.refusal
 

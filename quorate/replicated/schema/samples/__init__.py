@@ -1,5 +1,9 @@
 """Sample rows, by which `check_shape` sees what a new class makes of old data.
 
+Types do not show that a validator now lowers the case of a name. So each version of a class writes a few typical and
+extreme rows into the shape file, each with its *meaning*: the values that the class reads from it. Each later version
+must read the same meaning from those rows. review.py has an example, so begin there.
+
 - review.py: reads the samples of earlier versions with the new class, and says what differs
 - history.py: the samples of all versions, and their form in the file
 - writer.py: finds rows that a class takes, and has it write them

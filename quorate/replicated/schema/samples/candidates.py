@@ -1,4 +1,8 @@
-"""The values that are tried for each type, as JSON.  The class decides which of them become samples."""
+"""The values that are tried for each type, as JSON.  The class decides which of them become samples (writer.py).
+
+For a record with `age: int`, `Candidates.of` returns the usual row `{"age": 7}`, and a list of *edits*, each of which
+changes one place of that row: the age becomes 0, -1 or 2**53, or is left out if it has a default.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +37,7 @@ _VALUES: Final[dict[str, list[Any]]] = {
     "timedelta": ["PT90S", "P0D", "P400D", "-PT0.5S"],
     "any": ["Ann", 7, None, {"Ann": [1.5, True]}],
 }
+"""For each kind, its usual value, and then its edge cases."""
 _SPARES: Final[dict[str, list[Any]]] = {
     "int": [2, 30, 100, 2001],
     "float": [0.5, 100.0],
@@ -50,11 +55,13 @@ _SPARES: Final[dict[str, list[Any]]] = {
     "UUID": [_UUID.format(version) for version in "13567"],
     "datetime": ["2002-03-04T00:00:00Z", "2002-03-04T00:00:00"],
 }
+"""Values that common validators take, for a class that refuses the usual one."""
 _OF_OTHER_TYPES: Final = [
     *("Ann@Example.org", "ann@example.org", "https://Example.org/A", "192.0.2.1", "2001:db8::1", "UTC", 7),
     *_VALUES["date"],
     *_VALUES["datetime"],
 ]
+"""For a type that we know only by its name, such as `EmailStr` or `HttpUrl`."""
 _REPEAT: Final = r"(?:\{(\d*),?\d*\}|[*+?])?\??"
 _GROUP: Final = re.compile(r"(?<!\\)\((?:\?:|\?P?<\w+>)?((?:\\.|[^()\\])*)\)" + _REPEAT)
 _ATOM: Final = re.compile(r"(\[(?:\\.|[^]\\])+\]|\\.|.)" + _REPEAT)
@@ -90,31 +97,45 @@ class Candidates:
         if kind.kind == "record":
             return self._record(kind, place)
         if kind.kind == "tuple":
-            parts = [self.of(one, (*place, str(at))) for at, one in enumerate(kind.of)]
+            parts = [self.of(part, (*place, str(index))) for index, part in enumerate(kind.of)]
             return [value for value, _ in parts], [edit for _, edits in parts for edit in edits]
         if kind.kind == "dict":
-            key, others = self.of(kind.of[0])
-            item, edits = self.of(kind.of[1], (*place, str(key)))
-            keys = [str(one.value) for one in others if one.role != "spare" and one.value != FILLER * _LONG]
-            return {str(key): item}, [*edits, Edit(place, {}), *(Edit(place, {one: item}) for one in keys)]
+            return self._dict(kind, place)
         if kind.of:
-            item, edits = self.of(kind.of[0], (*place, "0"))
-            # A larger set would be stored in another order by each process.
-            if kind.kind == "list":
-                other = next((one.value for one in edits if one.place == (*place, "0") and one.value != item), item)
-                edits.append(Edit(place, [item, other, item]))
-            return [item] * max(1, int(kind.limits.get("min_length", 1))), [*edits, Edit(place, [])]
-        values, spares = _scalars(kind), _SPARES.get(kind.kind, ())
-        return values[0], [*(Edit(place, one) for one in values), *(Edit(place, one, "spare") for one in spares)]
+            return self._list_or_set(kind, place)
+        values = _scalars(kind)
+        edits = [Edit(place, value) for value in values]
+        edits += [Edit(place, spare, "spare") for spare in _SPARES.get(kind.kind, ())]
+        return values[0], edits
+
+    def _dict(self, kind: Type, place: TreePath) -> tuple[Any, list[Edit]]:
+        """A dict with one item. The edits change its value, empty the dict, or change its key."""
+        key, key_edits = self.of(kind.of[0])
+        item, edits = self.of(kind.of[1], (*place, str(key)))
+        other_keys = [str(edit.value) for edit in key_edits if edit.role != "spare" and edit.value != FILLER * _LONG]
+        return {str(key): item}, [*edits, Edit(place, {}), *(Edit(place, {other: item}) for other in other_keys)]
+
+    def _list_or_set(self, kind: Type, place: TreePath) -> tuple[Any, list[Edit]]:
+        first = (*place, "0")
+        item, edits = self.of(kind.of[0], first)
+        # This list shows whether a class sorts it or drops repeats. A set of several items would be stored in another
+        # order by each process.
+        if kind.kind == "list":
+            other = next((edit.value for edit in edits if edit.place == first and edit.value != item), item)
+            edits.append(Edit(place, [item, other, item]))
+        length = max(1, int(kind.limits.get("min_length", 1)))
+        return [item] * length, [*edits, Edit(place, [])]
 
     def _union(self, kind: Type, place: TreePath) -> tuple[Any, list[Edit]]:
-        options = [self.of(one, place) for one in sorted(kind.of, key=lambda one: one.kind == "None")]
+        """The first option is the usual value, but None comes last, because it would leave nothing to sample."""
+        options = [self.of(option, place) for option in sorted(kind.of, key=lambda option: option.kind == "None")]
         first, edits = options[0]
         if kind.of[-1].kind == "member" and not children(first):
             edits.append(Edit(place, first, "option"))
         edits += [Edit(place, value, "option", inner) for value, inner in options[1:]]
-        # The members may be those of a flag.
-        if bits := [int(one.name) for one in kind.of if one.kind == "member" and one.name.isdigit()]:
+        # The members may be those of a flag, so we also try none of them and all together.
+        bits = [int(option.name) for option in kind.of if option.kind == "member" and option.name.isdigit()]
+        if bits:
             edits += [Edit(place, 0), Edit(place, reduce(or_, bits))]
         return first, edits
 
@@ -122,24 +143,38 @@ class Candidates:
         if kind.name in self._seen:
             return self._repeated(kind, place)
         self._seen.add(kind.name)
-        record, values, edits = self._records[kind.name], {}, []
-        for name, one in record.fields.items():
-            values[name], inner = self.of(one, (*place, name))
-            edits += inner if name in record.required else [*inner, Edit((*place, name), ABSENT)]
-        return values if record.positions is None else [values[name] for name in sorted(values, key=int)], edits
+        record = self._records[kind.name]
+        values, edits = {}, []
+        for name, field in record.fields.items():
+            values[name], field_edits = self.of(field, (*place, name))
+            edits += field_edits
+            if name not in record.required:
+                edits.append(Edit((*place, name), ABSENT))
+        if record.positions is None:
+            return values, edits
+        return [values[name] for name in sorted(values, key=int)], edits
 
     def _repeated(self, kind: Type, place: TreePath, outer: tuple[str, ...] = ()) -> tuple[Any, list[Edit]]:
-        """A small value for a record that has its samples elsewhere.  It may hold itself."""
+        """A small value for a record that has its samples elsewhere.
+
+        It may hold itself, so we end the recursion as soon as we can. outer: the records that we are already inside.
+        """
         if not any(kind.record_names()):
             value, edits = self.of(kind, place)
-            return value, [Edit(one.place, one.value, "spare") for one in edits]
+            return value, [Edit(edit.place, edit.value, "spare") for edit in edits]
         if kind.kind == "union":
-            return self._repeated(min(kind.of, key=lambda one: (one.name in outer, one.kind == "record")), place, outer)
+            smallest = min(kind.of, key=lambda option: (option.name in outer, option.kind == "record"))
+            return self._repeated(smallest, place, outer)
+        if kind.kind == "dict":
+            return {}, []
         if kind.kind not in ("record", "tuple") or kind.name in outer:
-            return {} if kind.kind == "dict" else [], []
+            return [], []
         record = self._records.get(kind.name)
-        fields, outer = (record.fields, (*outer, kind.name)) if record else (children([*kind.of]), outer)
-        parts = {name: self._repeated(one, (*place, name), outer) for name, one in fields.items()}
+        if record:
+            fields, outer = record.fields, (*outer, kind.name)
+        else:
+            fields = children([*kind.of])
+        parts = {name: self._repeated(field, (*place, name), outer) for name, field in fields.items()}
         edits = [edit for _, inner in parts.values() for edit in inner]
         if record and record.positions is None:
             return {name: value for name, (value, _) in parts.items()}, edits
@@ -147,6 +182,7 @@ class Candidates:
 
 
 def _scalars(kind: Type) -> list[Any]:
+    """The values for a type without parts. Those that suit its constraints come first."""
     if kind.kind == "member":
         return [json.loads(kind.name)]
     values = [*_VALUES.get(kind.kind, _OF_OTHER_TYPES)]
@@ -155,21 +191,25 @@ def _scalars(kind: Type) -> list[Any]:
         if "pattern" in kind.limits:
             match = _match_of(kind.limits["pattern"])
             values = [match, match.upper(), *values]
-        return [one.ljust(shortest, one[-1:] or FILLER)[:longest] for one in (*values, FILLER * longest)]
-    if kind.kind == "bytes" and shortest:
+        return [text.ljust(shortest, text[-1:] or FILLER)[:longest] for text in (*values, FILLER * longest)]
+    if kind.kind == "bytes" and shortest:  # Pydantic reads bytes from text, and msgspec from base64.
         return ["A" * shortest, "QW5u" * (shortest // 3) + ("", "QQ==", "QW4=")[shortest % 3], *values]
     bounds = [*_bounds(kind)]
     return [*bounds[:1], *values, *bounds[1:]]
 
 
 def _bounds(kind: Type) -> Iterator[Any]:
+    """The numbers that just satisfy the constraints of a type."""
     for name, side in (("ge", 0), ("gt", 1), ("le", 0), ("lt", -1), ("multiple_of", 0)):
         with suppress(KeyError, ValueError):
             yield json.loads(kind.limits[name]) + side * (1 if kind.kind == "int" else 0.01)
 
 
 def _match_of(pattern: str) -> str:
-    """A text that matches a simple regular expression."""
+    """A text that matches a simple regular expression.
+
+    It takes the first alternative, and the fewest repeats above 0.
+    """
     count = 1
     while count:
         pattern, count = _GROUP.subn(lambda group: group[1].split("|")[0] * int(group[2] or 1), pattern)

@@ -15,7 +15,7 @@ from contextlib import suppress
 from decimal import Decimal
 from enum import Enum, Flag
 from math import isfinite
-from typing import Any, Final, get_args
+from typing import Any, Final, cast, get_args
 
 import msgspec
 
@@ -29,14 +29,14 @@ VARIES: Final = "<varies>"
 _MEMBER: Final = re.compile(r"<([^:]*): (.+)>").fullmatch
 
 
-class _Text(str):
+class _TextWithValue(str):
     """The meaning of a value that this process has read, with that value."""
 
     value: Any
 
 
-def _text(text: str, value: Any) -> _Text:
-    made = _Text(text)
+def _text(text: str, value: Any) -> _TextWithValue:
+    made = _TextWithValue(text)
     made.value = value
     return made
 
@@ -75,19 +75,19 @@ def _of_record(record: Any, names: tuple[str, ...]) -> Any:
         values = tag | dict(zip(record.__struct_encode_fields__, values.values(), strict=True))
         if config.array_like:
             return meaning_of([*values.values()])
-    return {name: meaning_of(one) for name, one in values.items() if one is not msgspec.UNSET}
+    return {name: meaning_of(value) for name, value in values.items() if value is not msgspec.UNSET}
 
 
 def _enums_in(annotation: Any) -> Iterator[type[Enum]]:
     if isinstance(annotation, type(Enum)):
         yield annotation
-    for one in get_args(annotation):
-        yield from _enums_in(one)
+    for argument in get_args(annotation):
+        yield from _enums_in(argument)
 
 
 def _of_scalar(value: Any) -> Any:
     if isinstance(value, Enum):
-        names = sorted(str(one.name) for one in value) if isinstance(value, Flag) else [value.name]
+        names = sorted(str(member.name) for member in value) if isinstance(value, Flag) else [value.name]
         return _text(f"<{'|'.join(names)}: {to_json(value).decode()}>", value)
     if isinstance(value, bytes | bytearray):
         return repr(bytes(value))
@@ -124,10 +124,11 @@ def is_same(old: Any, new: Any, old_names: Collection[str]) -> bool:
     if isinstance(value, Enum) and names:
         members = type(value).__members__
         kept: list[Any] = [members[name] for name in names if name in members]
-        if not all(one in value if isinstance(value, Flag) else one is value for one in kept):
-            return False
+        is_flag = isinstance(value, Flag)
+        if not all(member in cast("Flag", value) if is_flag else member is value for member in kept):
+            return False  # An old name still exists, but now stands for another value.
         if any(name in old_names and members[name] not in kept for name in member_names(new) if name):
-            return False
+            return False  # The value has got the name of another old member.
         if len(kept) == len(names) == len(member_names(new)):
             return True
     if isinstance(value, Decimal) and old != new:
@@ -142,9 +143,8 @@ def looks_generated(meaning: Any, row: Any = None) -> bool:
 
     row: the record that holds it.  A UUID that is spelled out beside its classes is a constant.
     """
-    if RANDOM_ID.search(
-        str(meaning)
-    ):  # This comes first, because the start of a UUID such as 03420327-… reads as a date.
+    # This comes first, because the start of a UUID such as 03420327-… reads as a date.
+    if RANDOM_ID.search(str(meaning)):
         return not is_literal(meaning, row)
     return is_near_today(meaning)
 
@@ -153,7 +153,7 @@ def is_literal(default: Any, row: Any) -> bool:
     """Whether the meaning of a default is too simple to be computed, or is spelled out where a row's classes are."""
     if not default or default in (True, VARIES) or member_names(default):
         return True
-    for kind in {base for one in nested(row) for base in type(one).__mro__ if field_names(base)}:
+    for kind in {base for part in nested(row) for base in type(part).__mro__ if field_names(base)}:
         with suppress(OSError, TypeError):
             source = inspect.getsource(inspect.getmodule(kind) or kind)
             if re.search(rf"""[=([] ?["']?{re.escape(str(default))}(?![\w.])""", source):

@@ -31,6 +31,7 @@ class Redactor:
         self._codec = codec
         self._field_names = {name for record in shape.records.values() for name in record.fields}
         self._literals: set[str] = set()
+        """The values that the source is known to spell out. Searching it is slow."""
 
     def redacted(self, tree: Any, row: Any, given: Any) -> Any:
         """What the class has made of a row, or of a part of it, with digests for what the class has filled in.
@@ -40,7 +41,8 @@ class Redactor:
         value = cache(lambda: self._codec.decode(to_json(row), ""))
 
         def is_public(leaf: Any) -> bool:
-            if (text := text_of(leaf)) in self._literals or leaf == _EMPTY_BYTES or _is_digest(leaf):
+            text = text_of(leaf)
+            if text in self._literals or leaf == _EMPTY_BYTES or _is_digest(leaf):
                 return True
             if is_literal(leaf, value()):
                 self._literals.add(text)
@@ -53,7 +55,7 @@ class Redactor:
         # `__post_init__` and validators often put a default in place of None or "".
         is_filled_in, parts = not given or given == ABSENT, children(given)
         if tree == given or not (is_filled_in or parts):
-            return tree
+            return tree  # It comes from the sample's own value, which is no secret.
         if isinstance(tree, list):
             return [self._redact(item, parts.get(step, ABSENT), is_public) for step, item in children(tree).items()]
         if not isinstance(tree, dict):
@@ -64,7 +66,7 @@ class Redactor:
 
 
 def has_digests(meaning: Any) -> bool:
-    """Whether a part of a meaning is concealed."""
+    """Whether a part of a meaning is redacted."""
     return _DIGEST.search(text_of(meaning)) is not None
 
 

@@ -50,6 +50,13 @@ _REINDEX: Final = "save all rows again with change_rows before you rely on the i
 _MAKE_DISTINCT: Final = "first give the rows distinct values, or None, with change_rows"
 
 
+class _Location(NamedTuple):
+    path: str
+    """How findings name the place."""
+    types: list[Type]
+    """Those that it may have. There are none if the shape lacks the place."""
+
+
 class SampledField(NamedTuple):
     """What has samples: the values of a field of the class, or the keys of a table.  part: its place in `Type.of`."""
 
@@ -58,18 +65,19 @@ class SampledField(NamedTuple):
     codec: ValueCodec
     indexes: Sequence[IndexLayout] = ()
 
-    def locate(self, shape: Shape, place: TreePath) -> tuple[str, list[Type]]:
-        """The path by which findings name a place in a row, and the types that it may have."""
+    def locate(self, shape: Shape, place: TreePath) -> _Location:
+        """Find a place of a row in a shape. The place ("homes", "0", "city") has the path "users.homes.city"."""
         path, types = self.field, [*shape.fields[self.field].of[self.part].options()]
         for step in place:
-            records = [shape.records[one.name].fields for one in types if one.kind == "record"]
+            records = [shape.records[kind.name].fields for kind in types if kind.kind == "record"]
             inner = [fields[step] for fields in records if step in fields]
-            if inner or (records and not any(one.of for one in types)):
+            # A path has only the names of fields, and no index of a list or key of a dict.
+            if inner or (records and not any(kind.of for kind in types)):
                 path += f".{step}"
-            for one in types:
-                inner += one.of[int(step) : int(step) + 1] if one.kind == "tuple" and step.isdigit() else one.of[-1:]
-            types = [option for one in inner for option in one.options()]
-        return path, types
+            for kind in types:
+                inner += kind.item_types(step)
+            types = [option for kind in inner for option in kind.options()]
+        return _Location(path, types)
 
 
 class _Reading(NamedTuple):
@@ -80,49 +88,54 @@ class _Reading(NamedTuple):
 
 
 class SampleReview:
-    """Reviews one subject.  told: what the comparison of the shapes has found, which is not said again."""
+    """Reviews one field. reported: what the comparison of the shapes has found, which is not said again."""
 
-    def __init__(self, subject: SampledField, old: Shape, new: Shape, told: Sequence[SchemaFinding]) -> None:
-        self._subject, self._codec, self._old, self._new = subject, subject.codec, old, new
-        self._told = {one.path for one in told if one.harm in (Harm.HIDES, Harm.UNREADABLE)}
+    def __init__(self, sampled: SampledField, old: Shape, new: Shape, reported: Sequence[SchemaFinding]) -> None:
+        self._sampled, self._codec, self._old, self._new = sampled, sampled.codec, old, new
+        self._reported_paths = {finding.path for finding in reported if finding.harm in (Harm.HIDES, Harm.UNREADABLE)}
         self._examples: dict[tuple[str, Harm, str], list[str]] = defaultdict(list)
+        """The differences so far, by their path, harm and advice. Each key becomes one finding."""
         self._reasons: dict[str, str] = {}
+        """By path, the first reason for which the class has refused an old value there."""
         self._members: dict[str, set[str]] = defaultdict(set)
+        """By path, the names that the members of its enums have in the old samples."""
         self._varies: set[str] = set()
-        self._fresh: list[Any] = []
-        self._redactor = Redactor(subject.codec, new)
+        """The paths whose defaults may differ at each start."""
+        self._new_rows: list[Any] = []
+        """The samples that the new class has written, and can read."""
+        self._redactor = Redactor(sampled.codec, new)
 
     def run(self, history: SampleHistory | None, varies: Collection[str]) -> tuple[list[SchemaFinding], SampleHistory]:
         """The findings, and the history once they are accepted.  None stands for a past that has left no samples."""
         past, is_past_known = history or SampleHistory(), history is not None
-        self._varies = {*past.varies, *(path for path in varies if path.split(".")[0] == self._subject.field)}
+        self._varies = {*past.varies, *(path for path in varies if path.split(".")[0] == self._sampled.field)}
 
         new_samples, gaps = self._write_samples(past, is_past_known=is_past_known)
         old_versions = self._reread_versions(past)
         findings = self._noted_findings()
 
         # Without a known past, the new samples stand in for the rows that may be stored.
-        stored = [one.before for version in old_versions for one in version] if is_past_known else new_samples
+        stored = [reading.before for version in old_versions for reading in version] if is_past_known else new_samples
         findings += self._index_findings(stored, history, findings)
 
-        versions = [[one.now for one in version] for version in old_versions] + [new_samples]
+        versions = [[reading.now for reading in version] for version in old_versions] + [new_samples]
         return findings, self._next_history(versions, gaps)
 
     # --- the stages ---------------------------------------------------------------------------------------------------
 
     def _write_samples(self, past: SampleHistory, *, is_past_known: bool) -> tuple[Version, list[str]]:
         """The samples of the new class, and the paths for which it could write none."""
-        subject, writer = self._subject, SampleWriter(self._codec, self._redactor, omits=not is_past_known)
-        usual, edits = Candidates(self._new).of(self._new.fields[subject.field].of[subject.part])
-        rows = writer.rows(usual, edits, [one.row for one in past.versions])
+        sampled, writer = self._sampled, SampleWriter(self._codec, self._redactor, omits=not is_past_known)
+        usual, edits = Candidates(self._new).of(self._new.fields[sampled.field].of[sampled.part])
+        rows = writer.rows(usual, edits, [version.row for version in past.versions])
         # Real rows have these fields, so a change of the default does not harm them.
-        self._varies |= {subject.locate(self._new, place)[0] for place in writer.withheld}
+        self._varies |= {sampled.locate(self._new, place).path for place in writer.withheld}
         distinct = {text_of(row): row for row in rows}.values()
-        self._fresh = [row for row in distinct if not refusal(self._codec, row)]
-        samples = [Sample(row, self._read(row)) for row in self._fresh]
+        self._new_rows = [row for row in distinct if not refusal(self._codec, row)]
+        samples = [Sample(row, self._read(row)) for row in self._new_rows]
         if not is_past_known:
             samples[1:] = filter(self._is_repeatable, samples[1:])
-        return samples, sorted({subject.locate(self._new, place)[0] for place in writer.gaps})
+        return samples, sorted({sampled.locate(self._new, place).path for place in writer.gaps})
 
     def _reread_versions(self, past: SampleHistory) -> list[list[_Reading]]:
         """Read the samples of each earlier version with the new class, and note what is refused or reads otherwise."""
@@ -140,17 +153,20 @@ class SampleReview:
     def _index_findings(
         self, stored: list[Sample], history: SampleHistory | None, noted: list[SchemaFinding]
     ) -> list[SchemaFinding]:
-        """The faults of the indexes on the stored rows. An accepted fault is told again if its field has changed."""
-        changed = {one.path for one in noted if one.harm is Harm.MEANING}
+        """The faults of the indexes on the stored rows.
+
+        An accepted fault is reported again if its field has changed.
+        """
+        changed = {finding.path for finding in noted if finding.harm is Harm.MEANING}
         accepted = history.accepted if history else []
-        findings = []
+        findings: list[SchemaFinding] = []
         for index in self._indexes():
             places = [(str(part.name),) for part in index.definition.parts]
-            has_new_field = not all(self._subject.locate(self._old, place)[1] for place in places)
+            has_new_field = not all(self._sampled.locate(self._old, place).types for place in places)
             # A file without samples does not say which indexes are new, but an index on a new field must be.
             if history is not None or has_new_field:
                 faults = self._index_faults(index, stored).items()
-                findings += [one for fault, one in faults if fault not in accepted or one.path in changed]
+                findings += [finding for fault, finding in faults if fault not in accepted or finding.path in changed]
         return findings
 
     def _next_history(self, versions: list[Version], gaps: list[str]) -> SampleHistory:
@@ -163,22 +179,22 @@ class SampleReview:
     # --- their parts --------------------------------------------------------------------------------------------------
 
     def _indexes(self) -> list[IndexLayout]:
-        return sorted(self._subject.indexes, key=lambda one: one.names)
+        return sorted(self._sampled.indexes, key=lambda index: index.names)
 
     def _redacted(self, sample: Sample) -> Sample:
         return Sample(sample.row, self._redactor.redacted(sample.meaning, sample.row, sample.row))
 
     def _path(self, place: TreePath) -> str:
-        return self._subject.locate(self._old, place)[0]
+        return self._sampled.locate(self._old, place).path
 
     def _is_repeatable(self, sample: Sample) -> bool:
         """Whether a row of an unknown past is safe to keep.  A computed default must not fail an unchanged class."""
         defaults = [
             leaf
             for place, leaf in leaves(sample.meaning)
-            if self._lacks(sample.row, place) and self._subject.locate(self._old, place)[1]
+            if self._lacks(sample.row, place) and self._sampled.locate(self._old, place).types
         ]
-        return all(is_literal(one, self._codec.decode(to_json(sample.row), "")) for one in defaults)
+        return all(is_literal(default, self._codec.decode(to_json(sample.row), "")) for default in defaults)
 
     def _note_members(self, versions: list[Version]) -> None:
         members: set[tuple[TreePath, str]] = set()
@@ -199,7 +215,7 @@ class SampleReview:
         varying = [*diff(meaning, self._meaning_of(again))]
         for outer, computed in diff(row, meaning, splits_arrays=True).items():
             for place, leaf in leaves(computed, outer):
-                is_declared = self._varies and self._subject.locate(self._new, place)[0] in self._varies
+                is_declared = self._varies and self._sampled.locate(self._new, place).path in self._varies
                 if is_declared or (leaf != get(earlier, place) and looks_generated(leaf, value)):
                     varying.append(place)
         return patched(meaning, dict.fromkeys(varying, VARIES))
@@ -210,15 +226,15 @@ class SampleReview:
         if refusal(self._codec, row):
             row, refused = self._repaired(row)
             paths = {place: self._path(place) for place in refused}
-            if any(path.startswith(told + ".") for path in paths.values() for told in self._told):
-                return
+            if any(path.startswith(reported + ".") for path in paths.values() for reported in self._reported_paths):
+                return  # The type of a field around it has changed, which has been reported.
             for place, path in paths.items():
-                if not self._is_told(path):
+                if not self._is_reported(path):
                     reason = self._reasons.setdefault(path, " ".join(refused[place].split())[:120])
                     advice = f"the class says {reason!r}, so first repair such rows with change_rows"
                     self._examples[path, Harm.UNREADABLE, advice].append(f"{_shown(get(sample.row, place))} is refused")
             if () in refused:
-                return
+                return  # The row is refused as a whole, so nothing is left to compare.
             meant = patched(meant, dict.fromkeys(refused, VARIES))
         if has_digests(meant):
             meant = revealed(meant, self._meaning_of(self._codec.decode(to_json(row), "")))
@@ -226,8 +242,9 @@ class SampleReview:
         for place, old, new in self._differences(meant, means, ()):
             # Findings end up in the logs of CI, so they show no more than the file does.
             saved = get(sample.meaning, place)
-            shown = saved if has_digests(saved) else old, self._redactor.redacted(new, row, get(row, place))
-            self._note_change(self._path(place), *shown, is_default=self._lacks(row, place))
+            shown_old = saved if has_digests(saved) else old
+            shown_new = self._redactor.redacted(new, row, get(row, place))
+            self._note_change(self._path(place), shown_old, shown_new, is_default=self._lacks(row, place))
         yield _Reading(Sample(row, meant), Sample(row, means))
 
     def _lacks(self, row: Any, place: TreePath) -> bool:
@@ -241,7 +258,7 @@ class SampleReview:
         change = f"{_shown(old)} now reads as {_shown(new)}"
         if member_names(old) and member_names(new) and not is_default:
             advice = _KEEP_VALUES if sort_key(old) == sort_key(new) else _KEEP_READING
-        elif self._is_told(path) or (path in self._varies and VARIES in text_of(new)):
+        elif self._is_reported(path) or (path in self._varies and VARIES in text_of(new)):
             return
         elif is_default:
             change, advice = f"in a row that lacks it {change}", _KEEP_DEFAULT.format(path)
@@ -249,28 +266,34 @@ class SampleReview:
             advice = _KEEP_READING
         self._examples[path, Harm.MEANING, advice].append(change)
 
-    def _is_told(self, path: str) -> bool:
+    def _is_reported(self, path: str) -> bool:
         """A record that a row holds in several places is compared at only one of them."""
         steps, holders = path.split("."), {*self._old.holders(path)}
-        alike = (one for one in self._told if one.startswith(steps[0] + ".") and one.endswith("." + steps[-1]))
-        return path in self._told or any(holders.intersection(self._old.holders(one)) for one in alike)
+        alike = (
+            other
+            for other in self._reported_paths
+            if other.startswith(steps[0] + ".") and other.endswith("." + steps[-1])
+        )
+        return path in self._reported_paths or any(holders.intersection(self._old.holders(other)) for other in alike)
 
     @cached_property
-    def _fresh_traits(self) -> list[set[object]]:
-        return [*map(_traits, self._fresh)]
+    def _features_of_new_rows(self) -> list[set[object]]:
+        return [*map(_features, self._new_rows)]
 
     def _repaired(self, row: Any) -> tuple[Any, dict[TreePath, str]]:
         """The nearest row that can be read, and the places that are refused, with the reasons.
 
         The other values of the row stay samples: real rows of its version may pass the new rule.
         """
-        own = _traits(row)
-        distances = [(len(own - other), len(other)) for other in self._fresh_traits]
-        repaired = self._fresh[distances.index(min(distances))] if distances else ABSENT
+        own = _features(row)
+        distances = [(len(own - other), len(other)) for other in self._features_of_new_rows]
+        # We begin with the most similar new sample, and put the old row's values into it one at a time.
+        repaired = self._new_rows[distances.index(min(distances))] if distances else ABSENT
         left, refused = diff(repaired, row, splits_arrays=True), dict[TreePath, str]()
         while True:  # A value may be refused only until another one is in place.
             for place, value in left.items():
-                if why := refusal(self._codec, changed := put(repaired, place, value)):
+                changed = put(repaired, place, value)
+                if why := refusal(self._codec, changed):
                     refused[place] = why.reasons[0]
                 else:
                     repaired = changed
@@ -279,17 +302,18 @@ class SampleReview:
             left, refused = {place: left[place] for place in refused}, {}
 
     def _differences(self, old: Any, new: Any, place: TreePath) -> Iterator[tuple[TreePath, Any, Any]]:
+        """Each place where two meanings differ, with both values. A field that was added or removed does not count."""
         if old == VARIES or not diff(old, new):
             return
-        path, types = self._subject.locate(self._old, place)
+        path, types = self._sampled.locate(self._old, place)
         before, after = children(old), children(new)
         if not isinstance(old, dict | list) or type(old) is not type(new):
             if not is_same(old, new, self._members[path]):
                 yield place, old, new
-        elif any(one.kind == "record" for one in types):
+        elif any(kind.kind == "record" for kind in types):
             for step in sorted(before):
-                inner, still = self._subject.locate(self._new, (*place, step))
-                if step in after or (still and inner not in self._new.dropped):
+                inner_path, new_types = self._sampled.locate(self._new, (*place, step))
+                if step in after or (new_types and inner_path not in self._new.dropped):
                     yield from self._differences(before[step], after.get(step, ABSENT), (*place, step))
         elif len(before) != len(after):
             yield place, old, new
@@ -306,19 +330,26 @@ class SampleReview:
         name = f"the index on {', '.join(step for (step,) in places)}"
         faults, holders = dict[str, SchemaFinding](), dict[object, Any]()
         for row, meaning in samples:
-            raw, stored, meant = to_json(row), [get(row, at) for at in places], [get(meaning, at) for at in places]
-            path = self._subject.locate(self._new, places[stored.index(ABSENT) if ABSENT in stored else 0])[0]
+            raw = to_json(row)
+            stored = [get(row, place) for place in places]
+            meant = [get(meaning, place) for place in places]
+            # A finding names the attribute that the row lacks, or else the first one.
+            blamed = stored.index(ABSENT) if ABSENT in stored else 0
+            path = self._sampled.locate(self._new, places[blamed]).path
             entries = index.entries_as_read(self._codec, raw)
             if entries is None or entries != index.definition.entries(raw):
                 change = f"{name} misses a row with {_shown(*stored)}"
                 faults.setdefault(f"{name} misses rows", SchemaFinding(path, Harm.INDEX, change, _REINDEX))
-            if not entries or not index.is_unique or entries != index.entries_as_read(self._codec, raw):
+            if not entries or not index.is_unique:
                 continue
+            if entries != index.entries_as_read(self._codec, raw):
+                continue  # The value differs at each reading, so it collides with no other.
             if VARIES in meant or not index.counts_as_unique(index.values_of(self._codec.decode(raw, ""))):
                 continue
-            if (other := holders.setdefault((*entries, index.definition.list_length(row)), meant)) != meant:
+            other = holders.setdefault((*entries, index.definition.list_length(row)), meant)
+            if other != meant:
                 change = f"{name} is unique, and {_shown(*other)} collides with {_shown(*meant)}"
-            elif all(one == ABSENT for one in stored):
+            elif all(value == ABSENT for value in stored):
                 change = f"{name} is unique, and all rows that lack the field collide"
             else:
                 continue
@@ -326,11 +357,11 @@ class SampleReview:
         return faults
 
 
-def _traits(row: Any) -> set[object]:
+def _features(row: Any) -> set[object]:
     """The places of a row, alone and with their values.  Similar rows share many."""
     return {trait for place, leaf in leaves(row) for trait in (place, (place, repr(leaf)))}
 
 
 def _shown(*values: Any) -> str:
-    texts = [one if one in (ABSENT, VARIES) or member_names(one) else text_of(one) for one in values]
+    texts = [value if value in (ABSENT, VARIES) or member_names(value) else text_of(value) for value in values]
     return " and ".join(text if len(text) <= 60 else f"{text[:20]}... ({len(text)} characters)" for text in texts)

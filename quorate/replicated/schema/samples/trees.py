@@ -47,9 +47,14 @@ def put(tree: Any, place: TreePath, value: Any) -> Any:
     step, inner = place[0], children(tree)
     item = put(inner.get(step, ABSENT), place[1:], value)
     if isinstance(tree, dict):
-        return {key: one for key, one in tree.items() if key != step} if item == ABSENT else tree | {step: item}
+        if item == ABSENT:
+            return {key: other for key, other in tree.items() if key != step}
+        return tree | {step: item}
     if isinstance(tree, list) and (step in inner or step == str(len(tree))):
-        return tree[: int(step)] + ([] if item == ABSENT else [item, *tree[int(step) + 1 :]])
+        index = int(step)
+        if item == ABSENT:
+            return tree[:index]
+        return [*tree[:index], item, *tree[index + 1 :]]
     return tree
 
 
@@ -71,4 +76,6 @@ def diff(old: Any, new: Any, place: TreePath = (), *, splits_arrays: bool = Fals
             pair = before.get(step, ABSENT), after.get(step, ABSENT)
             patch |= diff(*pair, (*place, step), splits_arrays=splits_arrays)
         return patch
-    return {} if old == new and (is_alike or isinstance(old, str)) else {place: new}
+    # A meaning may be a subclass of str, which is still the same text.
+    is_same = old == new and (is_alike or isinstance(old, str))
+    return {} if is_same else {place: new}

@@ -70,12 +70,12 @@ class _Visit:
         for mark in self._writes.values():
             if mark[0] == latest[0] and mark > latest:
                 latest = mark
-        self.position = RequestPosition(*latest, covers_strays=method not in ("GET", "HEAD"))
+        self.position = RequestPosition(*latest, covers_unscoped=method not in ("GET", "HEAD"))
 
     def cookies(self, headers: Iterable[tuple[str, str]]) -> list[str]:
         """The values of the Set-Cookie headers for a response with these headers."""
         position = self.position
-        position.cover_strays()
+        position.cover_unscoped_writes()
         if not position.was_used:
             return []
         text, new = position.text(), {}
@@ -83,7 +83,7 @@ class _Visit:
             new[_SEEN] = seen
         cluster, revision = _parse(text)
         replaced = {name: mark for name, mark in self._writes.items() if mark[0] in (cluster, "")}
-        has_written = position.may_have_written or position.has_strays
+        has_written = position.may_have_written or position.has_unscoped_writes
         needs_doubt = not text or len(self._writes) - len(replaced) > _FOREIGN_WRITES_MAX
         if not (needs_doubt or has_written):
             true = {name: mark for name, mark in replaced.items() if (cluster, 0) <= mark <= (cluster, revision)}

@@ -18,7 +18,7 @@ from typing import Final
 from attrs import evolve, fields
 
 from actors.config import ConfigError, NodeConfig
-from quorate.hosting.folder import ERROR, RUN, Flag, Folder
+from quorate.hosting.folder import ERROR, RUN, Folder, HostLock
 from quorate.hosting.protections import last_protections, refuse_lacking
 from quorate.settings.environment import environment
 from quorate.settings.server_options import DEFAULTS, read_settings
@@ -49,7 +49,7 @@ def announce(config: NodeConfig, given: list[str]) -> tuple[int, dict[str, str]]
         locks = folder.open_locks()
     except OSError as error:
         raise unusable(data_dir, error) from None
-    if not locks.take(Flag.RUN):
+    if not locks.take(HostLock.RUN):
         raise QuorateError(
             f"another `quorate run` is already using {data_dir}. Stop it, or choose another --data-dir and --bind"
         )
@@ -100,7 +100,7 @@ def _note_beside(own: NodeConfig | str | PathLike[str] | None) -> str:
     """The note of a `run` that has not started this process, as with `docker exec`; "" if there is none."""
     data_dir = read_settings(own, warns=False, checks=False).data_dir
     folder = Folder(data_dir)
-    if _is_taken(folder, Flag.RUN):
+    if _is_taken(folder, HostLock.RUN):
         return folder.read(RUN)
     if VARIABLE not in os.environ and not data_dir.is_absolute():
         # The container's `run` may have its directory from an option, or from another working directory.
@@ -118,10 +118,10 @@ def _compare_settings(own: NodeConfig, given: set[str]) -> None:
         )
 
 
-def _is_taken(folder: Folder, flag: Flag) -> bool:
+def _is_taken(folder: Folder, lock: HostLock) -> bool:
     try:
         with closing(folder.open_locks(creates=False)) as locks:
-            return locks.is_taken(flag)
+            return locks.is_taken(lock)
     except OSError:
         return False
 
@@ -139,9 +139,9 @@ class Guest:
     @property
     def failure(self) -> str:
         """Why the server does not serve; "" while it does."""
-        if _is_taken(self._folder, Flag.SERVING):
+        if _is_taken(self._folder, HostLock.SERVING):
             return ""
-        if not _is_taken(self._folder, Flag.RUN):
+        if not _is_taken(self._folder, HostLock.RUN):
             return f"the `quorate run` of {self.config.data_dir} has exited"
         return f"the server of `quorate run` is down: {self._folder.read(ERROR) or 'it is being started'}"
 
@@ -156,7 +156,7 @@ class Guest:
             ) from None
         deadline = time.monotonic() + _JOIN_S
         while failure := self.failure:
-            if time.monotonic() > deadline or not _is_taken(self._folder, Flag.RUN):
+            if time.monotonic() > deadline or not _is_taken(self._folder, HostLock.RUN):
                 raise QuorateError(failure)
             yield _POLL_S
         if (provided := last_protections(self.config)) is not None:
@@ -168,7 +168,7 @@ class Guest:
 
     def is_ready(self) -> bool:
         """Whether the server says that it is ready."""
-        return _is_taken(self._folder, Flag.READY)
+        return _is_taken(self._folder, HostLock.READY)
 
     def recovered_as(self, cluster_id: str) -> str:
         """The cluster that the server has moved to from this one by a recovery; "" if it has not."""

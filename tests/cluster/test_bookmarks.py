@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from quorate import Bookmark, OutcomeUnknown, Refused, SyncClient, run_query
-from quorate.bookmarks import BLOCK, STRAYS, BookmarkedCall, parse
+from quorate.bookmarks import BLOCK, UNSCOPED_WRITES, BookmarkedCall, parse
 from quorate.internals import has_local_server, has_local_socket
 from quorate.replicated.backends import LAST_WRITE
 from quorate.replicated.calls import read_cache
@@ -190,7 +190,7 @@ def test_a_visitor_sees_what_the_view_has_written_through_a_thread_pool(cost, cl
         board.write()
         return LAST_WRITE.get()
 
-    monkeypatch.setattr(STRAYS, "are_wanted", False)  # Even the first request of a process covers them.
+    monkeypatch.setattr(UNSCOPED_WRITES, "are_wanted", False)  # Even the first request of a process covers them.
     board, written, headers = Board.on(client), [], []
     cluster, _ = parse(text := reached(cost, board.one))
     WSGIBookmarks(view)(
@@ -201,10 +201,10 @@ def test_a_visitor_sees_what_the_view_has_written_through_a_thread_pool(cost, cl
 
 
 def test_a_process_without_requests_does_not_pay_for_noting_its_writes(client, monkeypatch):
-    monkeypatch.setattr(STRAYS, "are_wanted", False)
-    monkeypatch.setattr(STRAYS, "latest", {})
+    monkeypatch.setattr(UNSCOPED_WRITES, "are_wanted", False)
+    monkeypatch.setattr(UNSCOPED_WRITES, "latest", {})
     Board.on(client).write()
-    assert not STRAYS.latest
+    assert not UNSCOPED_WRITES.latest
 
 
 def test_the_first_query_after_taking_a_lock_is_linearizable(cost, client):

@@ -11,7 +11,7 @@ from wsgiref.validate import validator
 import pytest
 
 from quorate import Bookmark, Replicated, command, delete_instance, query, web
-from quorate.bookmarks import BLOCK, STRAYS, BookmarkedCall, parse
+from quorate.bookmarks import BLOCK, UNSCOPED_WRITES, BookmarkedCall, parse
 from quorate.web import ASGIBookmarks, WSGIBookmarks
 from tests.support.pages import blocks
 
@@ -256,9 +256,9 @@ async def test_a_response_for_shared_caches_sets_cookies_only_if_it_has_written(
 
 
 def test_a_write_of_another_thread_sets_no_cookie_on_a_get(monkeypatch):
-    monkeypatch.setattr(STRAYS, "latest", {})
+    monkeypatch.setattr(UNSCOPED_WRITES, "latest", {})
     for revision, method in enumerate(["GET", "HEAD", "POST"], 1):
-        cookies = Browser().send(partial(STRAYS.note, "memory", revision), method=method)
+        cookies = Browser().send(partial(UNSCOPED_WRITES.note, "memory", revision), method=method)
         assert bool(cookies) == (method == "POST")
 
 
@@ -314,7 +314,7 @@ def test_reads_remove_a_pile_of_cookies():
 @pytest.mark.parametrize("seed", range(40))
 def test_no_order_of_responses_loses_a_write_of_several_clusters_on_one_domain(seed, clusters, monkeypatch):
     """The clusters pass through the same revisions, and some writes come from a thread pool."""
-    monkeypatch.setattr(STRAYS, "latest", {})
+    monkeypatch.setattr(UNSCOPED_WRITES, "latest", {})
     random, browser, under_way = Random(seed), Browser(), []
     latest, acknowledged = dict.fromkeys(clusters, 1), dict.fromkeys(clusters, 0)
     for _ in range(200):
@@ -330,7 +330,7 @@ def test_no_order_of_responses_loses_a_write_of_several_clusters_on_one_domain(s
         else:
             latest[cluster] += 1
             write = call_on(cluster, latest[cluster], writes=True)
-            in_pool = partial(STRAYS.note, cluster, latest[cluster])
+            in_pool = partial(UNSCOPED_WRITES.note, cluster, latest[cluster])
             then_other = call_on(other := clusters.replace(cluster, "")[0], latest[other], writes=False)
             views = [write] if kind < 0.9 else [in_pool] if kind < 0.95 else [write, then_other]
             under_way.append((browser.send(lambda: [view() for view in views]), cluster, latest[cluster]))  # noqa: B023

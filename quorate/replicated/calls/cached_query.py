@@ -1,8 +1,12 @@
-"""`CachedQuery`: the short path of a query with a bookmark, which reads what its client has kept (read_cache.py).
+"""`CachedQuery`: the fast path of a query with a bookmark, which reads from its client's read cache (read_cache.py).
 
-What is missing comes from this host's server. A thread waits for it inside the method, while a task's method is stopped
-and runs again. If the server has moved on meanwhile, the query moves along, provided that all its answers so far still
-hold. Whatever else happens, the run is discarded and a batch runs the query.
+If the cache has all that the method reads, the query makes no request at all. What is missing comes from this host's
+server. A thread waits for it inside the method. A task cannot do that, so its method is stopped, the runner calls
+`begin_fetch` and `finish_fetch`, and the method runs again.
+
+The server may have moved on meanwhile. Suppose that the query has read the row A at revision 7, and the fetch of B
+comes back at revision 9. If A is still the same at 9, the query moves along to 9. If it is not, or if anything else
+goes wrong, the run is discarded and a batch runs the query.
 """
 
 from __future__ import annotations
@@ -27,7 +31,7 @@ UNCACHED_CALLS: Final = 32
 class CachedQuery(SingleFetchQuery):
     """One call of a query with a bookmark, and the source of its rows.
 
-    read: None if the method cannot wait. Its caller may then use `ask` and `take`.
+    read: None if the method cannot wait. Its caller may then use `begin_fetch` and `finish_fetch`.
     """
 
     missed: list[ReadRequest] | None = None
@@ -40,7 +44,8 @@ class CachedQuery(SingleFetchQuery):
         self.answers = {}
         self._read_cache, self._client = read_cache, client
         self._generation = generation = read_cache.generation
-        # A generation sets its time after its revision, so the revision is at least as new as the time says.
+        # Without a revision from here, the query begins with a fetch. A generation sets `fresh_until` after its
+        # revision, so reading them in the opposite order gives a revision that is at least as new as that time says.
         if real_monotonic() < generation.fresh_until:
             revision, at_least = generation.revision, query.at_least
             if at_least is not None and revision >= at_least and revision >= read_cache.written:
@@ -51,48 +56,53 @@ class CachedQuery(SingleFetchQuery):
         """Whether the query has a revision to read at, so that it may do without a fetch."""
         return self.revision is not None
 
-    def _miss(self, questions: list[ReadRequest]) -> None:
-        if (revision := self.revision) is not None and revision <= self._generation.revision:
+    def _miss(self, requests: list[ReadRequest]) -> None:
+        """Get these answers from the cache, or else from the server. If neither works, stop the run."""
+        revision = self.revision
+        if revision is not None and revision <= self._generation.revision:
             missing = []
-            for question in questions:
-                if (answer := self._generation.answer(question, revision)) is None:
-                    missing.append(question)
+            for request in requests:
+                answer = self._generation.answer(request, revision)
+                if answer is None:
+                    missing.append(request)
                 else:
-                    self.answers[question] = answer
-            if not (questions := missing):
+                    self.answers[request] = answer
+            if not missing:
                 return
-        if self.fetches >= FETCHES_MAX or (type(questions[0]) is tuple and is_long_scan(questions[0])):
+            requests = missing
+        if self.fetches >= FETCHES_MAX or (type(requests[0]) is tuple and is_long_scan(requests[0])):
             self._query.profile.uncached_calls = UNCACHED_CALLS
-        elif not self._has_failed and self.fetch(questions):
+        elif not self._has_failed and self.fetch(requests):
             return
         self._has_failed = True
         raise Restart
 
-    def _exchange(self, questions: list[ReadRequest]) -> bool:
-        self.missed = questions
+    def _exchange(self, requests: list[ReadRequest]) -> bool:
+        self.missed = requests
         if self._waiting_read is None:
             return False
-        asked = self.ask()
-        return self.take(asked, self._waiting_read(asked.body, LOCAL, None))
+        fetch = self.begin_fetch()
+        return self.finish_fetch(fetch, self._waiting_read(fetch.body, LOCAL, None))
 
-    def ask(self) -> PendingFetch:
+    def begin_fetch(self) -> PendingFetch:
         """The local read for what the method has missed."""
-        questions, self.missed = self.missed or [], None
+        requests, self.missed = self.missed or [], None
         self.fetches += 1
-        return self._read_cache.ask(fetch_of(questions, None), granted_prefixes(self._client))
+        return self._read_cache.begin_fetch(fetch_of(requests, None), granted_prefixes(self._client))
 
-    def take(self, asked: PendingFetch, result: bytes | None) -> bool:
+    def finish_fetch(self, fetch: PendingFetch, result: bytes | None) -> bool:
         """Take the server's result, and return whether the query can go on."""
-        answer = self._read_cache.learn(asked, result)
-        if answer is None or not self._query.may_read_at(revision := answer.revision):
+        answer = self._read_cache.finish_fetch(fetch, result)
+        if answer is None or not self._query.may_read_at(answer.revision):
             return False
+        revision = answer.revision
         generation = self._read_cache.generation
         if self.answers and revision != self.revision:
             # A run must see one state, so what it has read has to be the same at the new revision.
             if generation.revision < revision:
                 return False
-            if any(generation.answer(question, revision) != old for question, old in self.answers.items()):
+            if any(generation.answer(request, revision) != old for request, old in self.answers.items()):
                 return False
         self._generation, self._has_failed = generation, False
-        self.note(asked.query, answer)
+        self.note(fetch.query, answer)
         return True

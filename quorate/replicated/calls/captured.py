@@ -1,15 +1,20 @@
 """Finds out whether a call has changed the objects that it shares with its caller.
 
-The runs of a call share the function's captured variables, and the arguments that are neither records nor collections,
-so a second run would build on what the first has changed. These objects are pickled, and have changed if the bytes
-differ later. Nothing is unpickled, copied or undone, because a copy would make `plan is FREE` false.
+Take `run_command(shop, lambda shop: shop.orders.append(cart.pop()))`. If that runs twice, the second run pops another
+item. The runs of a call share the function's captured variables, and the arguments that are neither records nor
+collections. So a `_Snapshot` pickles these objects, and they have changed if the bytes differ later. Nothing is
+unpickled, copied or undone, because a copy would make `plan is FREE` false.
 
-There are two rules. A blocking call runs once (first_run.py), and `SharedObjects` lets it run again after a conflict
-only if the objects are unchanged. Any other call, such as one through `.aio` or `change_rows`, cannot wait for its
-rows, so `run_checked` refuses it as soon as a run changes them.
+A call follows one of two rules (quorate/replicated/methods.py):
 
-The search follows the names in the program's own functions. It enters neither a library nor a replicated method. Do not
-teach it further patterns, because no reading of code can tell what a program meant.
+- A blocking call runs once (first_run.py), and `SharedObjects` lets it run again after a conflict only if the objects
+  are unchanged.
+- Any other call, such as one through `.aio` or `change_rows`, cannot wait for its rows. So `run_checked` refuses it as
+  soon as a run changes them.
+
+To find the objects, the snapshot reads the function's bytecode for the variables that it uses, and follows those into
+the program's other functions. It enters neither a library nor a replicated method. Do not teach it further patterns,
+because no reading of code can tell what a program meant.
 """
 
 from __future__ import annotations
@@ -59,16 +64,19 @@ class SharedObjects:
     in the second.
     """
 
-    __slots__ = ("_before", "_has_run", "_history", "_is_query", "_label", "runs_once")
+    __slots__ = ("_before", "_history", "_is_query", "_label", "_needs_check", "runs_once")
 
     def __init__(
         self, label: str, function: object, shared: Iterable[Shared], history: SharingHistory, *, is_query: bool
     ) -> None:
-        self._label, self._history, self._is_query, self._has_run = label, history, is_query, False
+        self._label, self._history, self._is_query = label, history, is_query
+        self._needs_check = False
+        """Whether a run may have changed the objects since they were last found to be unchanged."""
         # A short query has no conflicts, so it does not pay for a large snapshot that it would never use.
         is_short_query = is_query and history.has_answered and not history.may_lose
+        budget = _Budget() if is_short_query else None
         try:
-            self._before: _Snapshot | None = _Snapshot(label, function, shared, _Budget() if is_short_query else None)
+            self._before: _Snapshot | None = _Snapshot(label, function, shared, budget)
         except TypeError:
             self._before = None  # Nobody can tell whether the objects change, so the call never runs again.
         is_contested = history.contested_until > 0 and monotonic() < history.contested_until
@@ -82,14 +90,20 @@ class SharedObjects:
 
     def may_run_again(self) -> bool:
         """Whether all objects are known to be as they were. The next run then needs no check."""
-        self._has_run = self._before is None or next(self._before.changes(), None) is not None
-        return not self._has_run
+        self._needs_check = self._first_change() is not None
+        return not self._needs_check
+
+    def _first_change(self) -> str | None:
+        """The name of an object that may have changed, or None if all are as they were."""
+        if self._before is None:
+            return "an object"
+        return next(self._before.changes(), None)
 
     def begin_run(self) -> None:
         """Raise Conflict if an earlier run may have changed the objects."""
-        if self._has_run:
+        if self._needs_check:
             self._check_unchanged("")
-        self._has_run = True
+        self._needs_check = True
 
     def note_answer(self, *, was_long: bool) -> None:
         """Note that the first run has answered the call."""
@@ -100,13 +114,13 @@ class SharedObjects:
         """Let the call run again after its first run has lost over this key, or else raise Conflict."""
         self._history.may_lose = True
         self._check_unchanged(contested)
-        self.runs_once = self._has_run = False
+        self.runs_once = self._needs_check = False
         # A batch also repeats a run for a fetch, which would fail a call that changes its objects and has no conflict.
         if not (self._is_query or self._history.has_seen_change):
             self._history.contested_until = monotonic() + _CONTESTED_S
 
     def _check_unchanged(self, contested: str) -> None:
-        changed = "an object" if self._before is None else next(self._before.changes(), None)
+        changed = self._first_change()
         if changed is None:
             return
         self._history.has_seen_change, self._history.contested_until = True, 0.0
@@ -179,10 +193,14 @@ class _Snapshot:
             function = function.func
         self._own_module = str(getattr(function, "__module__", ""))
         self._waiting = deque(shared)
+        """What has yet to be pickled or searched. Both can add to it: objects hold functions, and functions use
+        objects.
+        """
         self._searched: set[Any] = set()
         self._attributes = {"__call__"}
         """The attributes that the searched functions read. Only methods with these names can be called by them."""
         self.pickles: list[tuple[str, Any, bytes]] = []
+        """The name of each object, the object itself, and its bytes."""
         methods: list[Shared] = []
         while self._waiting:
             name, value = self._waiting.popleft()
@@ -194,8 +212,13 @@ class _Snapshot:
                     self._search(value)
                 else:
                     methods += _methods_of(value)
+            # Methods come last, when it is known which of their names the code uses. Their code may then name others.
             if methods and not self._waiting:
-                self._waiting += (one for one in methods if one[0] in self._attributes and one[1] not in self._searched)
+                self._waiting += [
+                    (method_name, method)
+                    for method_name, method in methods
+                    if method_name in self._attributes and method not in self._searched
+                ]
 
     def changes(self) -> Iterator[str]:
         """The names of the objects that have changed since."""
@@ -218,6 +241,7 @@ class _Snapshot:
         return file.getvalue()
 
     def _search(self, function: FunctionType) -> None:
+        """Queue the objects that a function can reach through its variables."""
         # A library's decorator gives its wrapper the `__module__` of the program's function.
         code = function.__code__
         if _is_library(code.co_filename, str(function.__globals__.get("__name__")), self._own_module):
@@ -243,7 +267,11 @@ def _is_library(file: str, module: str, own_module: str) -> bool:
 
 
 class _Pickler(pickle.Pickler):
-    """Nobody loads its output, so `id` with any arguments can stand for an object."""
+    """Pickles an object only in order to compare it.
+
+    Nobody loads the output. So where an object cannot be pickled or need not be, a call of `id` stands in for it, with
+    whatever arguments should be compared.
+    """
 
     found_code: deque[Shared]
     """Gets the functions and classes that it meets."""
@@ -280,18 +308,21 @@ class _CodeNames(NamedTuple):
 
 @lru_cache(maxsize=1_024)
 def _names_in(code: CodeType) -> _CodeNames:
-    read, assigned, attributes, codes = set[str](), set[str](), set[str](), [code]
+    """Read the bytecode of a function, and of the functions, lambdas and comprehensions inside it."""
+    read, assigned, attributes = set[str](), set[str](), set[str]()
     dotted = set[tuple[Any, str]]()
-    for one in codes:
-        codes += [inner for inner in one.co_consts if isinstance(inner, CodeType)]
-        outer = {*code.co_freevars} & {*one.co_freevars}
-        for before, step in pairwise(step for step in dis.get_instructions(one) if step.opname != "EXTENDED_ARG"):
+    codes = [code]
+    for current in codes:  # The list grows during the loop.
+        codes += [inner for inner in current.co_consts if isinstance(inner, CodeType)]
+        callers_variables = {*code.co_freevars} & {*current.co_freevars}
+        steps = (step for step in dis.get_instructions(current) if step.opname != "EXTENDED_ARG")
+        for before, step in pairwise(steps):
             if step.opname == "LOAD_GLOBAL":
                 read.add(step.argval)
             elif step.opname in ("LOAD_ATTR", "LOAD_METHOD"):
                 attributes.add(step.argval)
                 dotted.add((before.argval, step.argval))
-            elif step.opname == "STORE_GLOBAL" or (step.opname == "STORE_DEREF" and step.argval in outer):
+            elif step.opname == "STORE_GLOBAL" or (step.opname == "STORE_DEREF" and step.argval in callers_variables):
                 assigned.add(step.argval)
     return _CodeNames(sorted(read), assigned, attributes, dotted)
 
@@ -303,7 +334,8 @@ def _variables_of(function: FunctionType, names: _CodeNames) -> dict[str, Any]:
     if function.__kwdefaults__:
         variables |= function.__kwdefaults__
     if function.__defaults__:
-        variables.update(zip(code.co_varnames[: code.co_argcount][::-1], function.__defaults__[::-1], strict=False))
+        parameters = code.co_varnames[: code.co_argcount]  # The defaults belong to the last of these.
+        variables.update(zip(reversed(parameters), reversed(function.__defaults__), strict=False))
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         try:
             variables[name] = cell.cell_contents
@@ -311,7 +343,8 @@ def _variables_of(function: FunctionType, names: _CodeNames) -> dict[str, Any]:
             continue
     for name, value in [*variables.items()]:
         if type(value) is ModuleType:  # as in `flask.session`
-            variables |= {f"{name}.{one}": vars(value).get(one) for owner, one in names.dotted if owner == name}
+            used = [attribute for owner, attribute in names.dotted if owner == name]
+            variables |= {f"{name}.{attribute}": vars(value).get(attribute) for attribute in used}
         elif type(value) is ContextVar:
             variables[name] = value.get(None)
     return variables
@@ -320,7 +353,12 @@ def _variables_of(function: FunctionType, names: _CodeNames) -> dict[str, Any]:
 @lru_cache(maxsize=1_024)
 def _methods_of(kind: Any) -> list[Shared]:
     """The functions behind a class's methods and properties, each after its name."""
-    inner = {staticmethod: "__func__", classmethod: "__func__", property: "fget"}
-    members = [(name, one) for base in kind.__mro__ for name, one in vars(base).items()]
-    members = [(name, getattr(one, inner[type(one)]) if type(one) in inner else one) for name, one in members]
-    return [(name, one) for name, one in members if type(one) is FunctionType]
+    wrapped_in = {staticmethod: "__func__", classmethod: "__func__", property: "fget"}
+    methods: list[Shared] = []
+    for base in kind.__mro__:
+        for name, member in [*vars(base).items()]:
+            if type(member) in wrapped_in:
+                member = getattr(member, wrapped_in[type(member)])
+            if type(member) is FunctionType:
+                methods.append((name, member))
+    return methods

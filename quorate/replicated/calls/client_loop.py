@@ -1,4 +1,10 @@
-"""Runs a coroutine on the event loop of a `Client` or a `SyncClient`, for a caller that is somewhere else."""
+"""Runs a coroutine on the event loop of a `Client` or a `SyncClient`, for a caller that is somewhere else.
+
+Watches, consumers and background checks all live on their client's loop, while the program may call from any thread,
+greenlet or other loop. Blocking code writes `wait_for(submit(client, work))`, and a task awaits
+`asyncio.wrap_future(submit(client, work))`. Unlike `asyncio.run_coroutine_threadsafe`, this works under gevent, and
+raises Unreachable instead of hanging when the client is closed.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +57,8 @@ def submit(client: Client, work: Callable[[], Coroutine[Any, Any, T]], context: 
     if not client.is_open or loop_of(client).is_closed():
         future.cancel()
         raise Unreachable("the client is not connected, or was closed")
-    if isinstance(loop := loop_of(client), RestingLoop):
+    loop = loop_of(client)
+    if isinstance(loop, RestingLoop):  # Such a loop has a thread only while it has work.
         loop.run_for(future)
     return future
 
@@ -74,6 +81,7 @@ def is_on_loop() -> bool:
 def wait_for(future: Future[T]) -> T:
     """Block this thread or greenlet until the future has its result.  An interrupt cancels the future."""
     is_done, is_waiting = make_signal(), True
+    # After an interrupt, nobody waits for the signal any more, so the cancellation must not release it.
     future.add_done_callback(lambda _: is_waiting and is_done.release())
     try:
         is_done.acquire()

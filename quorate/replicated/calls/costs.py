@@ -1,5 +1,9 @@
 """Shows what calls cost: as spans, as warnings, and as counts in a test.
 
+The runner calls `start_meter` and `stop_meter` around each call that goes through a batch. `stop_meter` ends the call's
+span, adds to the open `count_requests` blocks, and counts the call for `quorate methods`. If the call was slow, or
+needed many fetches or commits, `_cause` picks the most likely reason, which is logged once for each method.
+
 A warning or a span names a method and a field, which are the program's own words. A warning also names the instance.
 Neither holds a row's key, an argument or a value.
 """
@@ -122,7 +126,7 @@ def is_observed() -> bool:
 
 
 def check_fast_query(label: str, scope: str, took_s: float, waited_s: float) -> None:
-    """Warn of a slow query on the short path, which has no meter. waited_s: how long its one fetch took."""
+    """Warn of a slow query on the fast path, which has no meter. waited_s: how long its one fetch took."""
     if took_s >= SLOW_S:
         cause = Cause.METHOD if waited_s < took_s / 2 else Cause.CLUSTER
         _warn_once(label, scope, cause, took_s, (1, 1, 0), running_s=took_s - waited_s)
@@ -208,8 +212,11 @@ def _cause(call: MethodCall, took_s: float, error: BaseException | None) -> Caus
 
 def _lacks_index(call: MethodCall) -> bool:
     """Whether the call's longest scan has taken the place of a lookup."""
-    lookups = call.transaction.indexes.values() if (key := _scan_of(call).key) else ()
-    return any(one.has_lacked_index and key.startswith(one.index.table) for one in lookups)
+    key = _scan_of(call).key
+    if not key:
+        return False
+    lookups = call.transaction.indexes.values()
+    return any(reads.has_lacked_index and key.startswith(reads.index.table) for reads in lookups)
 
 
 def _scan_of(call: MethodCall) -> ScanProgress:
@@ -227,10 +234,10 @@ def _advice(call: MethodCall, cause: Cause) -> str:
         return ""
     run = call.transaction
     indexes = run.indexes.values()
-    counts = len(run.counted) + sum(len(one.counts) for one in indexes)
-    lookups = counts + len(run.read_spans) + sum(len(one.spans) for one in indexes)
+    counts = len(run.counted) + sum(len(reads.counts) for reads in indexes)
+    lookups = counts + len(run.read_spans) + sum(len(reads.spans) for reads in indexes)
     fetches = call.fetches / max(1 + call.losses, call.commits)
-    uses_index = any(run.longest_scan.key.startswith(one.index.table) for one in indexes)
+    uses_index = any(run.longest_scan.key.startswith(reads.index.table) for reads in indexes)
     counting = {"use count() if you only need a number": bool(run.scanned) and not counts}
     remedies = {
         Cause.CONFLICTS: {
@@ -272,6 +279,7 @@ def _warn(call: MethodCall, scope: str, took_s: float, cause: Cause) -> None:
 def _warn_once(
     label: str, scope: str, cause: Cause, took_s: float, counts: tuple[int, int, int], **details: object
 ) -> None:
+    # One `setdefault` both tests and sets, so two threads cannot both log.
     first = object()
     if _warned.setdefault((label, cause), first) is first:
         place = f" in the instance {names_in(scope)[1][:NAME_CHARS_MAX]!r}" if instance_of(scope.encode()) else ""

@@ -1,13 +1,20 @@
 """Has the servers build a class's indexes before any call needs them.
 
-A process *looks* at an instance when it first uses it, and again as it writes to it. A look counts the rows of the
-tables with indexes, and defines what a large table lacks. A small table gets no definition, because its index is ready
-as soon as a lookup defines it, and a scan of it costs little. The release that brings an index also looks for the large
-instances of its class. A look also marks the unique indexes that lack their marks (storage/kv/tables/unique.py), and
-stores the rules that give them to all other instances.
+Otherwise the first lookup in a large table would have to wait for a whole build (index_builds.py). The backend
+(quorate/replicated/backends.py) calls `EarlyBuilds.note_use` after calls, and that starts a *check* of the instance in
+the background: at its first use, and again after every `AT_ONCE_ROWS` written keys. A check does two things:
 
-All of this runs on the client's loop, once the class is admitted. If it fails, a lookup still defines the
-index that it needs.
+- It counts the rows of the tables with indexes, and defines the indexes that a large table lacks. A small table gets no
+  definition, because its index is ready as soon as a lookup defines it, and a scan of it costs little.
+- It makes the servers enforce the unique indexes (storage/kv/tables/unique.py). They do that for an index that has a
+  *unique mark*, which is a key beside its definition. A *rule* is a key of the class that gives the index to all other
+  instances.
+
+A process with thousands of instances would make too many requests. So most checks wait for a *round*, which checks many
+instances together, once a second. The release that brings an index also checks all large instances of its class.
+
+All of this runs on the client's loop, once the class has passed its schema check. If it fails, a lookup still defines
+the index that it needs.
 """
 
 from __future__ import annotations
@@ -46,10 +53,10 @@ from transport.util.interrupts import is_from_signal
 
 _INSTANCES_KEPT: Final = 4_096
 _FIRST_INSTANCES: Final = 8
-"""A process looks at so many instances at once, because a script may exit before the next round."""
+"""A process checks so many instances at once, because a script may exit before the next round."""
 _ROUND_S: Final = 1.0
 _ROUND_TABLES: Final = 128
-"""Other looks share one request for each round. An instance that does not fit in waits for its next call."""
+"""Other checks share one request for each round. An instance that does not fit in waits for its next call."""
 _POLL_S: Final = 0.02
 _SLOWEST_POLL_S: Final = 1.0
 _LISTED_KEYS: Final = 2 * AT_ONCE_ROWS
@@ -62,21 +69,22 @@ class IndexCheckState:
     """What a client knows of one instance."""
 
     writes_left: int = 0
-    """The next look is due after so many written keys."""
+    """The next check is due after so many written keys."""
     small_tables: tuple[str, ...] | None = None
-    """The tables that were too small at the last look; None before the first."""
+    """The tables that were too small at the last check, or None before the first."""
 
 
 class EarlyBuilds:
     """The early builds of one class in this process. fields: the indexes of each field, by its stored name."""
 
     def __init__(self, fields: Mapping[str, Iterable[IndexLayout]]) -> None:
-        self.tables = {f"{name}/": layouts for name, some in fields.items() if (layouts := [*some])}
+        declared = {f"{name}/": [*layouts] for name, layouts in fields.items()}
+        self.tables = {table: layouts for table, layouts in declared.items() if layouts}
         """The indexes of each table that has any, by what follows an instance's prefix."""
         self._builders: WeakKeyDictionary[Client, _Builder] = WeakKeyDictionary()
 
     def note_use(self, caller: AnyClient, prefix: str, written: Collection[str] = ()) -> IndexCheckState:
-        """Begin a look at an instance if one is due. written: the keys that a call has changed."""
+        """Begin a check of an instance if one is due. written: the keys that a call has changed."""
         try:
             # uWSGI's master must have no thread when it forks.
             if self.tables and not is_uwsgi_master():
@@ -98,18 +106,18 @@ class EarlyBuilds:
             self.note_use(caller, instance, keys)
 
     def begin_everywhere(self, client: Client, prefix: str) -> None:
-        """Look at all large instances of the class, once. Call this on the client's loop."""
+        """Check all large instances of the class, once. Call this on the client's loop."""
         builder, of_class = self._builder(client), class_prefix(prefix)
         if not builder.has_listed and may_write(client, of_class):
             builder.has_listed = True
-            spawn(client, builder.look_everywhere(client, of_class))
+            spawn(client, builder.check_everywhere(client, of_class))
 
     def _builder(self, client: Client) -> _Builder:
         return self._builders.get(client) or self._builders.setdefault(client, _Builder(self.tables))
 
 
 class _Builder:
-    """The looks of one client. It must not refer to that client, which would then never be freed."""
+    """The checks of one client. It must not refer to that client, which would then never be freed."""
 
     def __init__(self, tables: dict[str, list[IndexLayout]]) -> None:
         self._tables = tables
@@ -120,10 +128,15 @@ class _Builder:
         """When the latest round has begun or will begin."""
         self._busy_tables: set[str] = set()
         """The tables whose builds it is beginning or waiting for."""
-        self.has_listed = self._has_written = self._has_seen_rules = False
+        self.has_listed = False
+        """Whether `check_everywhere` has begun."""
+        self._has_written = False
+        """Whether this client has written to the class. One that only queries must leave no key behind."""
+        self._has_seen_rules = False
         self._has_unique = any(layout.is_unique for layouts in tables.values() for layout in layouts)
 
     def note_use(self, client: Client, prefix: str, written: Collection[str]) -> IndexCheckState:
+        """Count the written keys. If a check is due, begin it now if it is urgent, and otherwise in the next round."""
         notes = self._notes(prefix)
         notes.writes_left -= len(written)
         is_first_write = bool(written) and not self._has_written
@@ -133,90 +146,106 @@ class _Builder:
             return notes
         is_growing = any(key.startswith(notes.small_tables) for key in written) if notes.small_tables else False
         is_early = notes.small_tables is None and self._notes.cache_info().currsize <= _FIRST_INSTANCES
-        if not may_write(client, prefix):
+        if not may_write(client, prefix):  # It could not define anything.
             notes.writes_left = AT_ONCE_ROWS
         elif is_growing or is_early or needs_rules:
             notes.writes_left = AT_ONCE_ROWS
-            finish_before_close(client, submit(client, partial(self._look, client, [prefix])))
+            finish_before_close(client, submit(client, partial(self._check, client, [prefix])))
         else:
             if len(self._waiting) * len(self._tables) < _ROUND_TABLES:
-                notes.writes_left, self._waiting[prefix] = AT_ONCE_ROWS, None
-            if (now := monotonic()) >= self._round_at:
+                notes.writes_left = AT_ONCE_ROWS
+                self._waiting[prefix] = None
+            now = monotonic()
+            if now >= self._round_at:  # Otherwise the next round has been scheduled already.
                 self._round_at = max(now, self._round_at + _ROUND_S)
                 submit(client, partial(self._round, client, self._round_at - now))
         return notes
 
     async def _round(self, client: Client, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
-        if prefixes := [self._waiting.popitem()[0] for _ in range(len(self._waiting))]:
-            await self._look(client, prefixes)
+        # Other threads may add to the dict meanwhile.
+        prefixes = [self._waiting.popitem()[0] for _ in range(len(self._waiting))]
+        if prefixes:
+            await self._check(client, prefixes)
 
-    async def look_everywhere(self, client: Client, of_class: str) -> None:
+    async def check_everywhere(self, client: Client, of_class: str) -> None:
         """Take one instance after the other. Builds share the servers' time, and a call may be waiting for one."""
         start = of_class
-        with _attempt(of_class):
+        with _retried_later(of_class):
             while start:
                 page = await plain_store(client).list(of_class, start=start, limit=_LISTED_KEYS)
-                sizes, start = Counter(_instance_prefix(item.key) for item in page.items), page.next
-                if start and (cut := _instance_prefix(start)) in sizes and cut.endswith("/"):
-                    sizes[cut], start = _LISTED_KEYS, prefix_end(cut)
-                for prefix in (prefix for prefix, size in sizes.items() if size > AT_ONCE_ROWS):
-                    await self._look(client, [prefix])
+                sizes = Counter(_instance_prefix(item.key) for item in page.items)
+                start = page.next
+                cut_instance = _instance_prefix(start)
+                if cut_instance in sizes and cut_instance.endswith("/"):
+                    # The page ends inside this instance. Take it to be large, and skip the rest of its keys.
+                    sizes[cut_instance], start = _LISTED_KEYS, prefix_end(cut_instance)
+                for prefix, size in sizes.items():
+                    if size > AT_ONCE_ROWS:
+                        await self._check(client, [prefix])
                 await asyncio.sleep(_POLL_S)
 
-    async def _look(self, client: Client, prefixes: list[str]) -> None:
+    async def _check(self, client: Client, prefixes: list[str]) -> None:
+        """Check these instances with one fetch, and add what they lack."""
         tables = [(prefix, name) for prefix in prefixes for name in self._tables]
         spans = [(prefix + name, prefix_end(prefix + name)) for prefix, name in tables]
-        with _attempt(prefixes[0], *map(self._notes, prefixes)):
+        with _retried_later(prefixes[0], *map(self._notes, prefixes)):
             indexes = (stored_index(layout, prefix + name) for prefix, name in tables for layout in self._tables[name])
-            unique = [one for one in indexes if one.mark]
+            unique = [index for index in indexes if index.mark]
+            rules: dict[str, StoredIndex] = {}
             # A key file for one instance can neither read the rules nor bind the other instances.
-            rules = {rule_key(one.key): one for one in unique} if may_write(client, class_prefix(prefixes[0])) else {}
-            keys = [*rules, *(key for one in unique for key in (one.key, one.mark))]
+            if may_write(client, class_prefix(prefixes[0])):
+                rules = {rule_key(index.key): index for index in unique}
+            keys = [*rules, *(key for index in unique for key in (index.key, index.mark))]
             answer = await _fetch(client, Fetch(keys, [], spans))
             stored = {key for key, (value, _) in zip(keys, answer.rows, strict=True) if value is not None}
-            await _add_marks(client, [one for one in unique if one.key in stored and one.mark not in stored], answer)
-            # A query must leave no key, and a late look must not bring back a rule that has been dropped.
-            if (self._has_written and not self._has_seen_rules) or any(one.key in stored for one in unique):
-                await add_rules(client, [one for key, one in rules.items() if key not in stored])
+
+            defined = [index for index in unique if index.key in stored]
+            await _add_marks(client, [index for index in defined if index.mark not in stored], answer)
+            # A query must leave no key, and a late check must not bring back a rule that has been dropped.
+            if defined or (self._has_written and not self._has_seen_rules):
+                await add_rules(client, [index for key, index in rules.items() if key not in stored])
                 self._has_seen_rules = True
-            counts = answer.counts
-            large = {table: None for table, count in zip(tables, counts, strict=True) if count > AT_ONCE_ROWS}
+
+            large = {table: None for table, count in zip(tables, answer.counts, strict=True) if count > AT_ONCE_ROWS}
             for prefix in prefixes:
                 small = (prefix + name for name in self._tables if (prefix, name) not in large)
                 self._notes(prefix).small_tables = tuple(small)
-            await asyncio.gather(*(self._build(client, *table) for table in large))
+            await asyncio.gather(*(self._build(client, prefix, name) for prefix, name in large))
 
     async def _build(self, client: Client, prefix: str, name: str) -> None:
         """Unique indexes go first and alone, because writes of new values have to wait for those."""
-        if (table := prefix + name) in self._busy_tables:
+        table = prefix + name
+        if table in self._busy_tables:
             return
         self._busy_tables.add(table)
         try:
-            with _attempt(table, self._notes(prefix)):
+            with _retried_later(table, self._notes(prefix)):
                 indexes = [stored_index(layout, table) for layout in self._tables[name]]
                 lacking = await _lacking(client, indexes)
-                for is_unique in (True, False) if lacking else ():
-                    group = [one for one in indexes if one.layout and one.layout.is_unique == is_unique]
+                if not lacking:
+                    return
+                for is_unique in True, False:
+                    group = [index for index in indexes if index.layout and index.layout.is_unique == is_unique]
                     await _build_together(client, group, lacking)
         finally:
             self._busy_tables.discard(table)
 
 
 @contextmanager
-def _attempt(what: str, *instances: IndexCheckState) -> Iterator[None]:
-    """If the cluster is away or refuses, the next call of these instances brings another look."""
+def _retried_later(what: str, *instances: IndexCheckState) -> Iterator[None]:
+    """If the cluster is away or refuses, the next call of these instances brings another check."""
     try:
         yield
     except ClientError as error:
         _log.debug("could not build the indexes of %s ahead of their first use: %r", what, error)
         for notes in instances:
-            notes.writes_left, notes.small_tables = 0, ()  # That look waits for a round, which limits the attempts.
+            notes.writes_left, notes.small_tables = 0, ()  # It waits for a round, which limits the attempts.
 
 
 async def add_rules(client: Client, indexes: Iterable[StoredIndex]) -> None:
     """Have the servers keep these indexes unique in all instances of their class, if the client may write them all."""
-    for key, index in {rule_key(one.key): one for one in indexes}.items():
+    for key, index in {rule_key(index.key): index for index in indexes}.items():
         if not may_write(client, class_prefix(_instance_prefix(index.table))):
             continue
         items = (await plain_store(client).list(key.removesuffix(index.definition.digest))).items
@@ -229,7 +258,8 @@ async def add_rules(client: Client, indexes: Iterable[StoredIndex]) -> None:
 async def _add_marks(client: Client, unmarked: list[StoredIndex], answer: Fetched) -> None:
     """Have the servers keep these indexes unique, which another program has defined without their marks."""
     if unmarked:
-        commit = Commit(answer.revision, [one.key for one in unmarked], writes={one.mark: b"" for one in unmarked})
+        definitions = [index.key for index in unmarked]  # The commit loses if one of them has gone meanwhile.
+        commit = Commit(answer.revision, definitions, writes={index.mark: b"" for index in unmarked})
         with suppress(StoreFull):
             decoded(await Client.propose(client, ForStore(encode(commit))), Changed | CommitConflict)
 
@@ -238,9 +268,9 @@ async def _lacking(client: Client, indexes: list[StoredIndex]) -> list[StoredInd
     """Those indexes of a table that it lacks and has room for. Only a lookup may drop another index to make room."""
     folder = indexes[0].key.removesuffix(indexes[0].definition.digest)
     items = (await plain_store(client).list(folder)).items
-    stored = {item.key: one for item in items if (one := definition_in(item.value))}
-    lacking = [one for one in indexes if one.key not in stored and one.layout and not one.layout.is_scanned]
-    lacking = [one for one in lacking if not has_changing_default(one, stored.values())]
+    stored = {item.key: definition for item in items if (definition := definition_in(item.value))}
+    lacking = [index for index in indexes if index.key not in stored and index.layout and not index.layout.is_scanned]
+    lacking = [index for index in lacking if not has_changing_default(index, stored.values())]
     return lacking[: max(0, INDEXES_MAX - len(stored))]
 
 
@@ -254,14 +284,16 @@ async def _build_together(client: Client, indexes: list[StoredIndex], lacking: l
 
 
 async def _define(client: Client, index: StoredIndex) -> None:
-    """This does nothing if another process was first, the table's first row has gone, or it would crowd the store.
+    """Store an index's definition, unless another process was first or it would crowd the store.
 
+    The commit also requires the table's first row, so that it leaves no key in an instance that has just been deleted.
     The leader tells from the form of this commit that no call needs the index yet (storage/index_growth.py).
     """
     answer = await _fetch(client, Fetch([], [(index.table, prefix_end(index.table), False, 1)], []))
-    if not (rows := answer.pages[0][0]):
+    rows, _ = answer.pages[0]
+    if not rows:
         return
-    first = rows[0][0]
+    first, _ = rows[0]
     commit = Commit(answer.revision, absent=[index.key], writes={**index.writes})
     commit.counts.append((first, first + "\0", 1))
     with suppress(StoreFull):  # The table's other indexes may still fit.

@@ -1,6 +1,15 @@
-"""The lock of a singleton's work, or the claim of a consumer's handler.  Calls find it in their context.
+"""Fencing: keeps a singleton or a job from writing once it has lost its lock or its claim.
 
-Commands are also fenced by each `with client.lock(...)` that they are in (quorate/held_locks.py).
+A process can stand still for longer than its lock lasts, and then go on although another process has taken over. So a
+check in the client is not enough, and the servers have to check the lock with each commit:
+
+1. The singleton or the consumer puts a `Fence` into the context variable `FENCE`, before it calls the program's code.
+2. Each call of a replicated object asks `current_guard` for the fence's `Guard`, which is the key of the lock or the
+   claim. This already raises LeaseLost if the process knows of the loss.
+3. The call's commit is valid only if that key is unchanged (`MethodCall.check_guards`).
+
+Commands are also fenced by each `with client.lock(...)` that they are in. Those locks are in the context variable
+`HOLDS` (quorate/held_locks.py), and `guard_of_command` adds them.
 """
 
 from __future__ import annotations
@@ -41,6 +50,7 @@ class Fence:
         """A forked child inherits fenced functions, and under gevent the running work too."""
         self.is_over = False
         self.waits: set[Future[None]] = set()
+        """What the work's threads are blocked on. `end` cancels these futures, so that the threads notice it."""
 
     @property
     def comparison(self) -> Compare:
@@ -78,7 +88,11 @@ class Fence:
             self.waits.discard(future)
 
     def wait_until_over(self, timeout_s: float | None) -> bool:
-        """Whether it has ended.  False means that the lock is held, so this also waits for an overdue renewal."""
+        """Wait up to `timeout_s`, and return whether the fence has ended.
+
+        False promises that the lock is held. So if its renewal is overdue at the timeout, this waits until that is
+        decided.
+        """
         while not self.is_over and self.pid == os.getpid():
             if timeout_s == 0 and self.lock.is_held:
                 return False
@@ -93,7 +107,7 @@ class Fence:
                 self.wait(future)
             finally:
                 timer.cancel()
-            timeout_s = 0
+            timeout_s = 0  # From now on it only waits for the renewal.
         return True
 
     def around(self, function: Callable[..., Any]) -> Callable[..., Any]:
@@ -143,6 +157,7 @@ class ClaimFence(Fence):
 
 
 FENCE: Final[ContextVar[Fence | None]] = WORK
+"""The fence of the singleton or the job whose code is running, or None."""
 
 if hasattr(os, "register_at_fork"):
     # A pool forks at its first use, and its children then serve other jobs. So a child begins without a fence, as a
@@ -168,8 +183,8 @@ def guard_of_command(client: Client, cluster_id: str = "") -> Guard | None:
     for hold in HOLDS.get():
         hold.check()
         if isinstance(hold.client, Client) and not isinstance(hold.client, AsyncMemoryClient):
-            is_foreign = len({cluster_id, cluster_id_of(hold.client)} - {""}) > 1
-            if not is_foreign:
+            known_clusters = {cluster_id, cluster_id_of(hold.client)} - {""}
+            if len(known_clusters) <= 1:  # Otherwise the lock is in another cluster.
                 guard = Guard(hold.key, hold.token, guard, hold.applies)
     return guard
 

@@ -1,11 +1,15 @@
 """The first run of a blocking call that shares objects with its caller (captured.py).
 
-An ordinary run may be stopped for a fetch and begun again, which would repeat what it has done to those objects. This
-run waits for its rows instead, as a block does, so only a conflict can repeat it. After a conflict, the call joins an
-ordinary batch if the objects are unchanged, and otherwise raises Conflict.
+Take `run_command(shop, lambda shop: shop.orders.append(cart.pop()))`. An ordinary run may be stopped for a fetch and
+begun again, which would pop the cart twice. So the first run of such a call waits for its rows instead, as a
+`transaction` block does, and only a conflict can repeat it. After a conflict, the call joins an ordinary batch if the
+objects are unchanged, and otherwise raises Conflict.
 
-A query begins on its short path if it has one, so that it can use the answers that its client keeps. Where that path
-would discard the run, `FastFirstRun` lets a batch take over at the same revision.
+The runner uses one of two classes:
+
+- `FirstRunBatch` runs the method like a block.
+- `FastFirstRun` begins a query on its fast path, so that it can use the read cache. Where that path would discard the
+  run, a `FirstRunBatch` takes over in the midst of the method, at the same revision.
 """
 
 from __future__ import annotations
@@ -81,25 +85,27 @@ class FirstRunBatch(InteractiveBatch):
             if call.time_to_try <= 0:  # The error already says that the time is over.
                 raise
         else:
-            sharing.note_answer(was_long=self.fetcher.view.is_open)
+            sharing.note_answer(was_long=self.fetcher.snapshot.is_open)
             return
+        # This raises Conflict unless the shared objects are unchanged.
         sharing.note_loss(call.contested)
         self.expect_no_retry()
         call.ending, call.fresh_revision = Handoff.AGAIN, None
 
     def close(self) -> None:
-        """Give up the view and the reservation, unless the method has forked and this is the child."""
+        """Give up the read snapshot and the reservation, unless the method has forked and this is the child."""
         if self._call.pid == os.getpid():
             super().close()
 
-    def _fetch_now(self) -> None:
-        self._past_method(super()._fetch_now)
+    def _fetch_for_run(self) -> None:
+        self._request_for_method(super()._fetch_for_run)
 
     def _run_aside(self, run_command: RunCommand, context: Context, command: Callable[[Transaction], Any]) -> Any:
+        """Reserve keys for `Table.add`, in a command that commits by itself while the method waits."""
         aside = Invocation(command, "Table.add", is_query=False, is_built_in=True)
-        return self._past_method(partial(self.wait, partial(context.run, run_command, aside))).value
+        return self._request_for_method(partial(self.wait, partial(context.run, run_command, aside))).value
 
-    def _past_method(self, request: Callable[[], T]) -> T:
+    def _request_for_method(self, request: Callable[[], T]) -> T:
         """Make a request for the running method. Its error stops the run, because the method might catch the error."""
         try:
             return request()
@@ -110,9 +116,12 @@ class FirstRunBatch(InteractiveBatch):
 
 
 class FastFirstRun:
-    """The first run of a query on its short path, and the source of that run's rows.
+    """The first run of a query on its fast path.
 
-    new_call: makes the call and its link for a batch, which most queries never need.
+    It is also the source of that run's rows. Each method asks the fast path first, which raises Restart if it cannot
+    answer, and then asks the batch that has taken over.
+
+    new_call: Makes the call and its link for a batch, which most queries never need.
     """
 
     _batch: FirstRunBatch | None = None
@@ -149,7 +158,7 @@ class FastFirstRun:
                 self._batch.close()
 
     def _take_over(self) -> WorkingSet:
-        """Continue in a batch, because the short path has given up. If the batch has, the run ends."""
+        """Continue in a batch, because the fast path has given up. If the batch has given up too, the run ends."""
         if self._batch is None:
             self._call, link = self._new_call()
             self._batch = FirstRunBatch(link, self._call, self._query)
@@ -194,9 +203,9 @@ class FastFirstRun:
         """A page that begins at an offset; None if the store cannot skip rows."""
         return self._ask(lambda source: source.page_at(index, page))
 
-    def require(self, questions: Sequence[ReadRequest]) -> None:
+    def require(self, requests: Sequence[ReadRequest]) -> None:
         """Fetch these answers together."""
-        self._ask(lambda source: source.require(questions))
+        self._ask(lambda source: source.require(requests))
 
     def _ask(self, ask: Callable[[SingleFetchQuery | WorkingSet], T]) -> T:
         try:

@@ -1,11 +1,20 @@
-"""`InteractiveBatch`: the batch of one `transaction` block, whose only run its caller drives.
+"""`InteractiveBatch`: makes the requests of one `with transaction(...)` block
+(quorate/replicated/transaction_block.py).
+
+An ordinary batch runs its methods, and runs them again when something goes wrong. A block is the program's own code, so
+it runs exactly once. It calls back into its batch for each row that it lacks, and at its end for the commit.
 
 Where another batch would run its method again, this one waits, and then *catches up*: it fetches all that the run has
-read at the newest revision. If nothing differs, the run might as well have begun there, and it goes on.
+read at the newest revision. Suppose that a block has read 5 pens at revision 7, and has waited for an index until
+revision 9. If there are still 5 pens, the run might as well have begun at 9, so it goes on. Otherwise it raises
+Conflict.
 
-A loser cannot tell whether its caller will retry, and reservations that nobody uses would stall a busy row. So a first
-loss leaves none behind. If the caller's next block at the same place loses over the same rows, it waits for its turn
-before it raises Conflict, and leaves its reservation to the block after it.
+A loser cannot tell whether its caller will retry, and reservations that nobody uses would stall a busy row. So:
+
+1. The first block that loses leaves no reservation.
+2. If the caller's next block at the same place loses over the same rows, the caller is evidently retrying. That block
+   reserves the rows, and waits for its turn before it raises Conflict.
+3. The block after that takes the reservation over.
 """
 
 from __future__ import annotations
@@ -17,22 +26,23 @@ from time import monotonic
 from typing import Any, Final, NamedTuple, TypeVar
 
 from quorate.errors import Compacted, Conflict
-from quorate.replicated.calls.batch import Batch
+from quorate.replicated.calls.batch import Batch, FetchResult, ReadSet
 from quorate.replicated.calls.call import MethodCall
 from quorate.replicated.calls.contention import Contender, Contention
 from quorate.replicated.calls.costs import traced_for
 from quorate.replicated.calls.fetcher import InstanceCache
 from quorate.replicated.calls.links import BatchLink
 from quorate.replicated.transactions.read_requests import ReadRequest, asks_index, is_long_scan
-from quorate.replicated.transactions.transaction import PendingWrites, Transaction
+from quorate.replicated.transactions.transaction import Transaction
 from quorate.replicated.transactions.working_set import RetryLookup, WorkingSet
 from quorate.sync_client import run_at_once
-from storage.kv.messages.commit_protocol import BEING_DELETED, OffsetPage
+from storage.kv.messages.commit_protocol import OffsetPage
 from transport.client.errors import ClientError
 
 T = TypeVar("T")
 
 _SHORT_FETCHES: Final = 16
+"""A block that makes more fetches is a long one, which needs a read snapshot."""
 _HOLD_MS: Final = 10
 """Enough for a retry that follows at once. It doubles with each loss, and twice the block's own time is added."""
 _RETRY_WITHIN_S: Final = 3.0
@@ -40,56 +50,93 @@ _RETRY_WITHIN_S: Final = 3.0
 
 
 class _Loss(NamedTuple):
-    """The caller's last block, which has lost. losses: how many of its blocks have in a row."""
+    """What a block that has lost leaves to the next block of the same thread."""
 
     place: object
     contender: Contender
     changed: list[ReadRequest]
+    """What it had read, and a rival has changed."""
     losses: int
+    """How many blocks in a row have lost."""
     at: float
 
 
 _last_loss: Final[ContextVar[_Loss | None]] = ContextVar("quorate_last_loss", default=None)
 
 
+def _take_last_loss(place: object) -> _Loss | None:
+    """The loss that a new block at this place is retrying, if any."""
+    last = _last_loss.get()
+    if not last or last.place != place:
+        return None
+    _last_loss.set(None)
+    return last if monotonic() - last.at < _RETRY_WITHIN_S else None
+
+
+class _BlockContention(Contention):
+    """The reservation of a block, which may outlast that block."""
+
+    def __init__(self, link: BatchLink, contender: Contender, earlier_losses: int) -> None:
+        self._polled = WorkingSet()
+        """A loser polls its rows while it waits. That must not move the run's working set to a later revision."""
+        super().__init__(link, contender, self._polled, earlier_losses)
+        self._has_taken_over = self.has_reservation
+
+    def poll_for(self, requests: set[ReadRequest]) -> None:
+        """Set the rows to poll if the next commit is rejected."""
+        self._polled.used = {*requests}
+
+    def note_rejection(self) -> None:
+        """A rejected commit that has asked for no reservation leaves nothing new to release."""
+        if not (self.hold_ms or self._has_taken_over):
+            self.has_reservation = False
+
+    def leave_to_retry(self) -> None:
+        """Do not release the reservation at the end of this block."""
+        self.has_reservation = False
+
+    def take_back(self) -> None:
+        """Undo `leave_to_retry`."""
+        self.has_reservation = True
+
+
 class InteractiveBatch(Batch):
-    """place: is equal for a block and its retry."""
+    """The batch of one run that cannot be repeated. Its link must block.
+
+    place: Any value that is equal for a block and its retry.
+    """
+
+    contention: _BlockContention
 
     def __init__(self, link: BatchLink, scope: str, call: MethodCall, place: object) -> None:
-        cache, last = InstanceCache(scope), _last_loss.get()
-        self._earlier: _Loss | None = None
-        if last and last.place == place:
-            _last_loss.set(None)
-            if monotonic() - last.at < _RETRY_WITHIN_S:
-                self._earlier, cache.contender = last, last.contender
+        self._earlier = earlier = _take_last_loss(place)
+        cache = InstanceCache(scope)
+        if earlier:
+            cache.contender = earlier.contender  # The store must see the same owner of the reservation.
         super().__init__(link, cache, [call])
         self._call, self._contender, self._place, self._began = call, cache.contender, place, monotonic()
         self.waited_s = 0.0
-        self._is_waiting = self._has_lost_revision = False
+        """How long the block has waited for the cluster."""
+        self._is_waiting = False
         self._changed: list[ReadRequest] = []
         """What the latest catching up has found to differ."""
-        self._watched = WorkingSet()
-        """A loser looks at its rows while it waits. That must not move the run's working set."""
-        losses = self._earlier.losses if self._earlier else 0
-        self.contention = Contention(link, cache.contender, self._watched, losses)
-        working_set = self.working_set
-        working_set.runs_once, working_set.may_guess, working_set.on_miss = True, False, self._fetch_now
-        self.fetcher.begin_attempt([], is_current=True)  # The first fetch is linearizable.
-        call.transaction, call.runs, call.is_alone = call.history.begin(working_set, PendingWrites()), 1, True
-        call.transaction.may_repair = False
+        contention = _BlockContention(link, cache.contender, earlier.losses if earlier else 0)
+        self.begin_only_run(self._fetch_for_run, contention)
 
     def take_over(self, run: Transaction, revision: int | None, answers: dict[ReadRequest, Any]) -> None:
-        """Continue a query that has begun elsewhere, and has got these answers at this revision."""
+        """Continue a query that has begun on its fast path, and has got these answers at this revision."""
         run.speculation = run.prefetch_hints = self._call.transaction.speculation
         self._call.transaction = run
         if answers and revision is not None:
-            self.working_set.resume(revision, answers)
-            self.fetcher.is_fresh = True
+            self.resume_at(revision, answers)
 
     def wait(self, work: Callable[[], T]) -> T:
-        """Make requests, with a timeout of their own. An error ends the call, even if the block catches it."""
+        """Make requests for the block. An error ends the call, even if the block catches it.
+
+        Each wait gets the whole timeout, because a block may take any time between its requests.
+        """
         call, began = self._call, monotonic()
-        if self._is_waiting:  # A commit needs the key of a lock.
+        if self._is_waiting:  # The commit is fetching the key of a lock.
             return work()
         if call.ending is None:
             call.extend(call.timeout_s - call.time_left)
@@ -110,79 +157,65 @@ class InteractiveBatch(Batch):
 
     def commit(self) -> None:
         """Commit the run's writes, or raise why not."""
-        self._run_steps(self._commit_or_lose)
+        self._wait_for_coroutine(self._commit_or_lose)
 
     def expect_no_retry(self) -> None:
         """After a loss: let `close` give the reservation up, because the call goes on in another batch."""
-        if (last := _last_loss.get()) and last.contender is self._contender:
+        last = _last_loss.get()
+        if last and last.contender is self._contender:
             _last_loss.set(None)
-            self.contention.has_reservation |= last.losses > 1
+            if last.losses > 1:
+                self.contention.take_back()
 
     def close(self) -> None:
-        """Give up the view, and a reservation that no retry needs."""
-        self.working_set.on_miss, self._call.is_over = None, True
+        """Give up the read snapshot, and a reservation that no retry needs."""
+        self.end_only_run()
         with suppress(ClientError):
             run_at_once(self.release())
 
-    def _run_steps(self, steps: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        return self.wait(lambda: run_at_once(steps()))
+    def _wait_for_coroutine(self, function: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        return self.wait(lambda: run_at_once(function()))
 
-    def _fetch_now(self) -> None:
+    def _fetch_for_run(self) -> None:
+        """Fetch what the run has missed. The working set calls this until it has the answer."""
         missed = self.working_set.missed[-1]
         if self._call.fetches >= _SHORT_FETCHES or is_long_scan(missed):
-            self.fetcher.view.note_long_fetch()
-        was_answered = self._run_steps(self._fetch_or_catch_up)
+            self.fetcher.snapshot.note_long_fetch()
+        was_answered = self._wait_for_coroutine(self._fetch_or_catch_up)
         if isinstance(self._call.ending, BaseException):
             raise self._call.ending
         if not was_answered and (asks_index(missed) or type(missed) is OffsetPage):
-            raise RetryLookup
-
-    async def attempt(self) -> None:
-        """One fetch. `attempt_or_wait` deals with a missing index or a deletion, and then forgets the run."""
-        try:
-            await self.fetcher.fetch(self.calls)
-        except Compacted as error:
-            self._has_lost_revision = True
-            if error.revision == BEING_DELETED:
-                raise
-            self.working_set.forget_runs()
+            raise RetryLookup  # The run has to decide again whether it asks the index or scans the table.
 
     async def _fetch_or_catch_up(self) -> bool:
-        """Returns whether the fetch was answered."""
-        working_set = self.working_set
-        attempt, used, has_dropped = working_set.attempt, working_set.used, working_set.has_dropped_pages
-        self._has_lost_revision = False
-        await self.attempt_or_wait()
-        if working_set.attempt == attempt:
+        """Return whether the fetch was answered."""
+        read_set = self.read_set()
+        result = await self.fetch_or_wait()
+        if result is FetchResult.ANSWERED:
             return True
-        if self._call.is_query and not self._has_lost_revision:
-            # It has waited for an index, which also answers for earlier revisions. Catching up could only fail it.
-            working_set.used, working_set.has_dropped_pages = used, has_dropped
-            return False
-        await self._catch_up(used, has_dropped=has_dropped)
+        if result is FetchResult.WAITED_FOR_INDEX and self._call.is_query:
+            # An index also answers for earlier revisions. So the query can stay, and catching up could only fail it.
+            self.restore_read_set(read_set)
+        else:
+            await self._catch_up(read_set)
         return False
 
-    async def _catch_up(self, used: set[ReadRequest], *, has_dropped: bool) -> None:
-        """Move to the newest revision, or raise Conflict."""
-        working_set, fetcher, call, attempt = self.working_set, self.fetcher, self._call, None
-        if has_dropped:
+    async def _catch_up(self, read_set: ReadSet) -> None:
+        """Move to the newest revision, or raise Conflict if the run would have read something else there."""
+        working_set, call = self.working_set, self._call
+        if read_set.is_incomplete:
             raise Compacted(f"{call.label} has read too many rows to move on to a newer revision; nothing was written")
-        guarded = {guard.key for guard in call.guard.with_outer()} if call.guard else set()
-        seen = {one: working_set.peek(one) for one in used if (one if isinstance(one, str) else one[0]) not in guarded}
-        working_set.forget_runs()
-        while attempt != working_set.attempt or not (fetcher.is_fresh and all(map(working_set.knows, seen))):
-            if not self.calls_in_time():
-                return
-            if attempt != working_set.attempt:
-                attempt = working_set.attempt
-                fetcher.begin_attempt([], is_current=True)
-            working_set.missed = [one for one in seen if not (fetcher.is_fresh and working_set.knows(one))]
-            await self.attempt_or_wait()
-        working_set.used.update(seen)
-        self._changed = [one for one, answer in seen.items() if working_set.peek(one) != answer]
+        # A lost lock is no conflict, so its key is left to `_check_guards`.
+        guard_keys = self._guard_keys()
+        compared = [request for request in read_set.requests if _first_key(request) not in guard_keys]
+        seen = {request: working_set.peek(request) for request in compared}
+        if not await self.refetch(seen):
+            return  # The call has timed out, and has that error as its ending.
+        self._changed = [request for request, answer in seen.items() if working_set.peek(request) != answer]
         if self._changed:
             self._check_guards()  # The rival may be the next holder of its lock.
-            call.contested = next((one for one in self._changed if isinstance(one, str)), call.contested)
+            changed_keys = (request for request in self._changed if isinstance(request, str))
+            call.contested = next(changed_keys, call.contested)
             raise Conflict(
                 f"another call has changed {call.contested_rows} since {call.label} read it, so nothing was written. "
                 "What else the block has done is not undone. To have conflicts handled for you, read its inputs first, "
@@ -191,36 +224,54 @@ class InteractiveBatch(Batch):
                 call.contested,
             )
 
+    def _guard_keys(self) -> set[str]:
+        guard = self._call.guard
+        return {held.key for held in guard.with_outer()} if guard else set()
+
     def _check_guards(self) -> None:
         """The guards are read last, and anew for each commit, because a lock may be released while a block runs."""
-        call = self._call
-        for guard in call.guard.with_outer() if call.guard else ():
-            call.transaction.read.pop(guard.key, None)
-        call.check_guards(self.working_set)
+        for key in self._guard_keys():
+            self._call.transaction.read.pop(key, None)
+        self._call.check_guards(self.working_set)
 
     async def _commit_or_lose(self) -> None:
-        call, working_set, contention, earlier = self._call, self.working_set, self.contention, self._earlier
+        """Commit. If the block loses, leave a note for its retry."""
         took_s = monotonic() - self._began
-        losses = earlier.losses if earlier and not working_set.used.isdisjoint(earlier.changed) else 0
-        contention.reserve_for(_HOLD_MS if losses else 0)
-        call.transaction.keep()
+        earlier_losses = 0
+        if self._earlier and not self.working_set.used.isdisjoint(self._earlier.changed):
+            earlier_losses = self._earlier.losses
+        self.contention.reserve_for(_HOLD_MS if earlier_losses else 0)
+        self._call.transaction.keep()
         try:
-            while self.calls_in_time():
-                self._check_guards()
-                if not call.transaction.writes:
-                    call.end(working_set.revision)
-                    return
-                self._watched.used, lost_before = {*working_set.used}, call.losses
-                await self.try_commit(self.calls, took_s)
-                if call.is_over:
-                    return
-                contention.has_reservation &= contention.hold_ms > 0 or bool(earlier and earlier.losses > 1)
-                # A loss may only mean that the revision was too old to validate. After a mere wait for a reservation,
-                # the store judges a scan, because a page has more rows than the block has read.
-                if call.losses > lost_before or not (call.transaction.read_spans or call.transaction.indexes):
-                    await self._catch_up(working_set.used, has_dropped=working_set.has_dropped_pages)
-                contention.reserve_for(_HOLD_MS)
+            await self._commit_until_ended(took_s)
         except Conflict:
-            _last_loss.set(_Loss(self._place, self._contender, self._changed, losses + 1, monotonic()))
-            contention.has_reservation &= not losses  # Otherwise the retry takes it over.
+            _last_loss.set(_Loss(self._place, self._contender, self._changed, earlier_losses + 1, monotonic()))
+            if earlier_losses:
+                self.contention.leave_to_retry()
             raise
+
+    async def _commit_until_ended(self, took_s: float) -> None:
+        """Send the commit again after each rejection, for as long as the run's reads still hold."""
+        call, run = self._call, self._call.transaction
+        while self.calls_in_time():
+            self._check_guards()
+            if not run.writes:
+                call.end(self.working_set.revision)
+                return
+            losses_before = call.losses
+            self.contention.poll_for(self.working_set.used)
+            await self.try_commit(self.calls, took_s)
+            if call.is_over:
+                return
+            self.contention.note_rejection()
+            # A loss may only mean that the revision was too old to validate. After a mere wait for a reservation, the
+            # store judges a scan, because a page has more rows than the block has read.
+            has_lost = call.losses > losses_before
+            has_scanned = run.read_spans or run.indexes
+            if has_lost or not has_scanned:
+                await self._catch_up(self.read_set())
+            self.contention.reserve_for(_HOLD_MS)  # This retry is certain, so a reservation is not wasted.
+
+
+def _first_key(request: ReadRequest) -> str:
+    return request if isinstance(request, str) else request[0]

@@ -1,7 +1,11 @@
-"""`ReadSnapshot`: a long call's side of the views that servers keep for it (storage/kv/state/read_views.py).
+"""`ReadSnapshot`: keeps the revision of a long call readable while other calls go on writing.
 
-A view only spares a call the limits of the history: a revision names the same state on every server. So each fetch asks
-for one, and a server that gets the call after a change of leader opens its own, or answers from its history.
+A call reads all its rows at one revision, but a server's history of old revisions is short. So after a few fetches, a
+long call asks the server to keep a *view* of that revision (storage/kv/state/read_views.py), and closes the view at its
+end. The `Fetcher` sends all fetches of a batch through this class, which adds that request once it is due.
+
+Correctness does not depend on a view, because a revision names the same state on every server. So each fetch asks for
+one, and a server that gets the call after a change of leader opens its own, or answers from its history.
 """
 
 from __future__ import annotations
@@ -27,9 +31,9 @@ from transport.protocol import LOCAL, ForStore
 
 _PLAIN_FETCHES: Final = 3
 """A long call makes so many fetches without a view. Most end then, and save the request that closes it."""
-_OWN_WAIT_S: Final = 3 * PROBE_S
+_LOCAL_WAIT_S: Final = 3 * PROBE_S
 """How long a call waits for the server that has the call's view. The client needs time to probe that server again."""
-_OWN_POLL_S: Final = 0.05
+_LOCAL_POLL_S: Final = 0.05
 
 
 class ReadSnapshot:
@@ -38,43 +42,44 @@ class ReadSnapshot:
     def __init__(self, link: BatchLink) -> None:
         self._link = link
         self._long_fetches = 0
-        self._reader = 0
-        """Names the view; 0 while none is asked for."""
-        self._is_at_own = self._is_at_leader = False
-        self._own_revision: int | None = None
+        self._view_id = 0
+        """A random number that names the view, or 0 while none is asked for."""
+        self._is_at_local = self._is_at_leader = False
+        """Which servers may have opened the view, and so must be told to close it."""
+        self._local_revision: int | None = None
         """The revision of the view that this host's server keeps for a long call, as far as the client knows."""
 
     @property
     def is_open(self) -> bool:
         """Whether a server may keep a view for this batch."""
-        return bool(self._reader)
+        return bool(self._view_id)
 
     def note_long_fetch(self) -> None:
         """Count a fetch that a running method waits for, and ask for a view after a few of them."""
         self._long_fetches += 1
         if self._long_fetches > _PLAIN_FETCHES:
-            self._want()
+            self._want_view()
 
     async def ask_local(self, query: Fetch, consistency: str) -> Fetched | None:
         """Fetch from this host's server; None if it is silent, lacks the revision, or answers with an error."""
-        self._is_at_own |= bool(self._reader)
+        self._is_at_local |= bool(self._view_id)
         result = await self._link.read_own(self._encoded(query), consistency)
         if result is None:
             return None
         try:
             answer: Fetched = decoded(result, Fetched)
         except (ClientError, IndexUnready):
-            self._own_revision = None
+            self._local_revision = None
             return None
-        if self._reader and self._long_fetches:
-            self._own_revision = answer.revision
+        if self._view_id and self._long_fetches:
+            self._local_revision = answer.revision
         return answer
 
-    async def _wait_for_own(self, query: Fetch) -> Fetched | None:
+    async def _wait_for_local(self, query: Fetch) -> Fetched | None:
         """Keep asking this host's server if it has the view, because a short pause should not restart a long call."""
-        until = monotonic() + _OWN_WAIT_S
-        while query.revision is not None and query.revision == self._own_revision and monotonic() < until:
-            await self._link.sleep(_OWN_POLL_S)
+        until = monotonic() + _LOCAL_WAIT_S
+        while query.revision is not None and query.revision == self._local_revision and monotonic() < until:
+            await self._link.sleep(_LOCAL_POLL_S)
             if answer := await self.ask_local(query, LOCAL):
                 return answer
         return None
@@ -84,28 +89,28 @@ class ReadSnapshot:
         try:
             answer: Fetched = decoded(await self._link.read(ForStore(self._encoded(query))), Fetched)
         except Compacted:
-            if kept := await self._wait_for_own(query):
-                return kept
-            self._want()
+            if from_view := await self._wait_for_local(query):
+                return from_view
+            self._want_view()
             raise
-        self._is_at_leader |= bool(self._reader)
+        self._is_at_leader |= bool(self._view_id)
         return answer
 
     async def close(self) -> None:
         """Free the servers' memory. A view that is not closed ends by itself."""
-        query = encode(CloseView(self._reader))
+        query = encode(CloseView(self._view_id))
         with suppress(ClientError):
-            if self._is_at_own:
+            if self._is_at_local:
                 await self._link.read_own(query, LOCAL)
             if self._is_at_leader:
                 await self._link.read(ForStore(query))
 
-    def _want(self) -> None:
-        if not self._reader:
-            self._reader = 1 + secrets.randbits(52)
+    def _want_view(self) -> None:
+        if not self._view_id:
+            self._view_id = 1 + secrets.randbits(52)
 
     def _encoded(self, query: Fetch) -> bytes:
-        if self._reader:
+        if self._view_id:
             kind = type(query) if isinstance(query, IndexFetch) else ViewFetch
-            return encode(kind(query.keys, query.pages, query.counts, query.revision, self._reader))
+            return encode(kind(query.keys, query.pages, query.counts, query.revision, self._view_id))
         return encode(query)

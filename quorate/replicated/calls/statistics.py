@@ -1,4 +1,8 @@
-"""Counts each finished call in its client's statistics, which transport/client/method_reports.py sends to a server."""
+"""Counts each finished call in its client's statistics, which `quorate methods` shows.
+
+costs.py calls `count_call` at the end of each call. The counts go into the client's `MethodTable`, by class and method,
+and transport/client/method_reports.py sends that table to a server now and then.
+"""
 
 from __future__ import annotations
 
@@ -33,18 +37,21 @@ def count_call(counts: MethodTable, scope: str, call: MethodCall, took_s: float,
     """Count a call, and the jobs that its commit took along. scope: the prefix of its instance."""
     names = names_of(scope, call.label)
     if call.followers:
+        # Nobody waits for a chained job, so it is counted here. The commit has taken it if it has ended its claim.
         followers, call.followers = call.followers, ()
         committed = () if error is not None else call.transaction.pending.writes
         runs = [job.transaction for job in followers if job.guard and job.guard.key in committed and job.runs]
         took_s /= 1 + len(runs)  # One consumer has handled all of these jobs in that time.
         for run in runs:
             counts.count(names, took_s, rows_read(run), len(run.writes), 0, None, scope)
-    if error is None and not call.was_rejected:
+    if error is None and not call.was_rejected:  # Nearly every call comes here, so this saves all the work it can.
         run = call.transaction
         read = rows_read(run) if run.scanned else len(run.read)
         counts.count(names, took_s, read, len(run.writes), call.fetches, None, scope)
         return
     read = rows_read(call.transaction) if call.runs else 0
     written = len(call.transaction.writes) if error is None else 0
-    trouble = isinstance(error, Exception), call.conflicts, field_of(call.contested)[:NAME_CHARS_MAX]
+    has_failed = isinstance(error, Exception)  # An interrupt or a cancellation is no failure of the method.
+    contested_field = field_of(call.contested)[:NAME_CHARS_MAX]
+    trouble = has_failed, call.conflicts, contested_field
     counts.count(names, took_s, read, written, call.fetches, trouble, scope)

@@ -1,7 +1,7 @@
-"""Keeps the calls for a contested row together while their batch sleeps until its turn.
+"""Keeps the calls for a contested row together while their batch waits for its turn.
 
-A sleeping batch lets later batches run. If those batches committed calls for the same row, the process would compete
-with itself, and each call would need a turn of its own. So such calls are *parked* behind the sleeping batch, and
+A waiting batch lets later batches run. If those batches committed calls for the same row, the process would compete
+with itself, and each call would need a turn of its own. So such calls are *parked* behind the waiting batch, and
 return to the front of their batcher's queue when that batch ends.
 """
 
@@ -31,8 +31,8 @@ class WaitingBatch:
     def park(self, call: MethodCall, calls: list[MethodCall]) -> None:
         """Take a call out of `calls`. Its old batch must then leave it alone, because another thread may run it."""
         call.history, call.batch_clock = RunHistory(), None
-        if call.followers:
-            call.chained, call.followers = [(one.method, one.guard) for one in call.followers], ()  # type: ignore[misc]
+        if call.followers:  # Its next batch has to unpack the chain again.
+            call.chained, call.followers = [(job.method, job.guard) for job in call.followers], ()  # type: ignore[misc]
         # This is a single step, so an interrupt can neither lose the call nor leave it in both places.
         self.parked.extend(map(calls.pop, [calls.index(call)]))
         if not self.rows:  # The batch has just ended in another thread.

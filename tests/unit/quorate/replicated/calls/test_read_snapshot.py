@@ -131,7 +131,7 @@ async def test_a_long_call_waits_a_while_for_the_server_that_has_its_view(
     monkeypatch: pytest.MonkeyPatch, silences: float, runs: int
 ) -> None:
     """The leader's history no longer reaches back, so the call starts over only if that server stays silent."""
-    monkeypatch.setattr(read_snapshot, "_OWN_WAIT_S", 0.1 if silences == inf else 60)
+    monkeypatch.setattr(read_snapshot, "_LOCAL_WAIT_S", 0.1 if silences == inf else 60)
     client = TwoServers(has_own=True)
 
     def pause() -> None:

@@ -160,10 +160,10 @@ def check_blocking_calls(address):
         assert is_asleep.wait(10)
         later = [pool.submit(runner.run, increment("busy")) for _ in range(5)]
         assert runner.run(increment("quiet")).value == 1
-        (sleeper,) = (
-            runner._batchers.of_commands(batchers.ThreadBatcher, "", hub_of_caller()).own("")._sleepers.values()
+        (waiting_batch,) = (
+            runner._batchers.of_commands(batchers.ThreadBatcher, "", hub_of_caller()).own("")._waiting_batches.values()
         )
-        while len(sleeper.parked) < len(later):
+        while len(waiting_batch.parked) < len(later):
             assert not first.done()
             time.sleep(0.001)
         may_wake.set()

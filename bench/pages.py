@@ -39,7 +39,7 @@ CONDITIONS = "make figures"
 HEADLINE_LOADS = {
     ("a booking", 2),
     ("64 bookings in flight", 0),
-    ("Flask with bookmarks, ten queries, Zipf's keys, 1 visitor", 2),
+    ("64 bookings in flight over 300 tenants", 0),
     ("Flask with bookmarks, ten queries, Zipf's keys, 8 visitors", 2),
 }
 """The title and the delay of each row that the README repeats."""
@@ -131,10 +131,13 @@ def read(path: Path, kind: type[T]) -> T:
 
 
 def headlines(folder: Path) -> str:
-    """The README's figures: some rows of the page, and the row with the lowest ratio beside PostgreSQL."""
-    results = [read(folder / file, CallsResult) for file in (CALLS, WORK, MILLION) if (folder / file).exists()]
-    measured = [row for result in results for row in result.comparisons if row.baseline.startswith("PostgreSQL")]
-    chosen = [row for row in measured if (row.load, row.delay_ms) in HEADLINE_LOADS]
+    """The README's figures: some rows of the page, and each benchmark's row with the lowest ratio beside PostgreSQL."""
+    results = [read(folder / file, CallsResult) for file in (CALLS, MILLION) if (folder / file).exists()]
+    chosen, worst = [], []
+    for result in results:
+        measured = [row for row in result.comparisons if row.baseline.startswith("PostgreSQL")]
+        chosen += [row for row in measured if (row.load, row.delay_ms) in HEADLINE_LOADS]
+        worst.append(min(measured, key=attrgetter("ratio")))
     rows = [
         (
             row.load,
@@ -142,10 +145,21 @@ def headlines(folder: Path) -> str:
             *(f"{statistics.median(run.rate for run in runs):,.0f}" for runs in (row.runs, row.baseline_runs)),
             f"{row.ratio:.2f}",
         )
-        for row in (*chosen, min(measured, key=attrgetter("ratio")))
+        for row in chosen + worst
     ]
     heads = "Calls a second", "Between hosts", "Quorate", f"PostgreSQL {results[0].postgres}", "Ratio"
-    return f"{markdown(heads, rows)}\n\nThese are medians of {_build(results[0].machine)}."
+    sentences = [_worst_loop(read(folder / WIDE, Figures))] if (folder / WIDE).exists() else []
+    sentences.append(f"The table is of {_build(results[0].machine)}.")
+    return markdown(heads, rows) + "\n\n" + "\n".join(sentences)
+
+
+def _worst_loop(figures: Figures) -> str:
+    rows = [dict(zip(figures.heads, row, strict=True)) for row in figures.rows]
+    row = min(rows, key=lambda row: float(row["ratio"].strip("*")))
+    return (
+        f"The worst loop over rows is {row['loop']}: for {row['passes']} rows it takes {row['Quorate']} of processor "
+        f"time, and PostgreSQL {row['PostgreSQL']}."
+    )
 
 
 def _build(machine: Machine) -> str:

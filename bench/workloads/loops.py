@@ -231,7 +231,7 @@ LOOPS: Final = {
         argument=lambda keys: keys,
     ),
     "sum": Loop(
-        "the same loop, beside SQL's `sum`",
+        "a sum, which SQL computes in the server",
         _scan,
         100_000,
         "SELECT sum(amount) FROM children WHERE id < %(size)s",

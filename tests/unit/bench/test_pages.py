@@ -63,7 +63,7 @@ def test_the_machine_is_described_once_unless_a_result_is_of_another(tmp_path: P
     assert "\n- `make failover`: Quorate 0.0.1 on" in pages.conditions(tmp_path)
 
 
-def test_the_headlines_are_medians_and_end_with_the_worst_load_beside_postgresql(tmp_path: Path) -> None:
+def test_the_headlines_are_medians_and_end_with_each_worst_load_beside_postgresql(tmp_path: Path) -> None:
     """A choice of rows must not hide the greatest loss."""
     machine = read(KEPT / pages.COMPARED, Result).machine
     booking = Comparison("a booking", 2, calls.POSTGRES, [Run(90), Run(100), Run(900)], [Run(200)] * 3, [])
@@ -71,8 +71,9 @@ def test_the_headlines_are_medians_and_end_with_the_worst_load_beside_postgresql
     keep(CallsResult(machine, "15.1", "today", 3, [booking, other]), tmp_path / CALLS)
     keep(CallsResult(machine, "15.1", "today", 3, [worst]), tmp_path / pages.MILLION)
 
-    assert headlines(tmp_path).splitlines()[2:5] == [
+    assert headlines(tmp_path).splitlines()[2:6] == [
         "| a booking | 2 ms | 100 | 200 | 0.50 |",
+        "| 30 a second | 2 ms | 30 | 200 | 0.15 |",
         "| 20 a second | 2 ms | 20 | 200 | 0.10 |",
         "",
     ]

@@ -1,8 +1,9 @@
 """`ObjectSnapshot`: remembers what some records and collections hold, so that changes in place can be undone.
 
-A savepoint takes one before its block may run `user.tags.append("x")` (tables/saved_rows.py). A deep copy of the row
-would not do, because the method's variables still refer to the original objects. So the snapshot keeps each object
-together with a shallow copy of its contents, and `restore` puts those contents back into the very same object.
+A savepoint takes one before its block may run `user.tags.append("x")` (quorate/replicated/tables/saved_rows.py). A deep
+copy of the row would not do, because the method's variables still refer to the original objects. So the snapshot keeps
+each object together with a shallow copy of its contents, and `restore` puts those contents back into the very same
+object.
 
 A command may enter a savepoint for each of many rows, so this has to be quick. It therefore works on *columns*, such
 as the `tags` of all users, and handles all objects of one class with a single `map`, without Python code for each.

@@ -1,0 +1,410 @@
+"""`RunIndex`: an index as one run sees it, which includes the rows that the run has changed.
+
+The servers know only committed rows. But after `user.plan = "pro"`, a `find("pro")` in the same command has to yield
+that user, and `find("free")` must not. So a lookup merges two sources:
+
+- the *own* rows, which a command holds as objects. They are placed by the present values of their attributes.
+- all other rows, as the store's index has them (quorate/replicated/transactions/index_reads.py).
+
+Nothing reports a change in place, so each lookup of a command first looks for own rows that have moved. A query changes
+nothing, and so has no own rows.
+
+A *missed* row is one that the class reads with another value than the stored one, for example because of a new
+validator. Once a run has met such a row, it checks the value of each row before it yields it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from heapq import merge
+from itertools import chain, compress, filterfalse, groupby, islice
+from operator import is_, is_not, ne
+from types import FrameType
+from typing import Any
+
+from quorate.replicated.encoding.index_layout import IndexLayout
+from quorate.replicated.encoding.layout import KeyCodec
+from quorate.replicated.encoding.values import ValueCodec
+from quorate.replicated.tables.list_ranges import ListRange
+from quorate.replicated.tables.rows import ABSENT, Rows
+from quorate.replicated.transactions.columns import RowOrigin
+from quorate.replicated.transactions.index_reads import IndexOverlay, IndexRow, stored_index
+from quorate.replicated.transactions.read_requests import FULL_PAGE_ROWS
+from quorate.replicated.transactions.transaction import prefix_end
+from storage.kv.messages.commit_protocol import Range
+from storage.kv.messages.index_entries import has_none
+
+_FEW_ROWS = 16
+"""So many own rows are simply compared one by one at each lookup."""
+_COMPARED_ROWS_MAX = 400
+"""With more rows, it is quicker to find out which of them the method has let go."""
+
+
+def _is_replaced(value: Any, earlier: Any) -> bool:
+    """Whether a value is another object than before. Tuples are made for each look, so their parts count."""
+    if type(value) is not tuple or type(earlier) is not tuple:
+        return value is not earlier
+    if len(value) != len(earlier):
+        return True
+    if all(map(is_, value, earlier)):  # This is the usual case, and needs no Python call for each part.
+        return False
+    return any(map(_is_replaced, value, earlier))
+
+
+class _ChangeFinder:
+    """Finds the rows whose indexed attributes may have changed, among many that a run holds.
+
+    Nothing reports a change in place, so each lookup has to compare them all. Only a list runs Python code per row.
+    Among very many rows, it leaves out those that the method has let go, which cannot change until it asks again.
+    """
+
+    def __init__(self, rows: Rows, table: str, layout: IndexLayout) -> None:
+        self._rows, self._table, self._layout = rows, table, layout
+        self._records: dict[str, Any] = {}
+        """The rows that are compared, by their keys."""
+        self._columns = [(getter, dict[str, Any]()) for getter in layout.getters]
+        """Each attribute as it was last seen, in the order of `_records`."""
+        if rows.reassigned is None:
+            rows.reassigned = []
+        self._reassigned = rows.reassigned
+        self._rows_seen = self._reassigned_seen = 0
+        """How far it has followed the run's rows, and the list of those that were reassigned."""
+        self._is_selective = False
+        """Whether it compares only the rows that the method still holds."""
+
+    def take(self) -> list[str]:
+        """The keys of the rows that have come, gone or changed since the last time."""
+        self._is_selective |= len(self._records) > _COMPARED_ROWS_MAX
+        held = self._rows.still_held() if self._is_selective else None
+        keys = self._rows.keys_after(self._rows_seen)
+        self._rows_seen += len(keys)
+        keys = [key for key in keys + self._reassigned[self._reassigned_seen :] if key.startswith(self._table)]
+        self._reassigned_seen = len(self._reassigned)
+        try:
+            # A whole column is compared at once, by built-in functions. Usually nothing has changed.
+            for position, (getter, column) in enumerate(self._columns):
+                now = [*map(getter, self._records.values())]
+                if self._layout.needs_identity or now != [*column.values()]:
+                    differs = _is_replaced if position == self._layout.definition.list_at else is_not
+                    keys += compress(column, map(differs, now, column.values()))
+        except AttributeError:  # The method may yet complete a record.
+            keys += self._records
+        for key in keys:
+            may_change = held is None or key in held
+            self._remember(key, self._rows.value(key) if may_change else ABSENT)
+        return keys
+
+    def kept_record(self, key: str) -> Any:
+        """The object that was last seen in a row, or None."""
+        return self._records.get(key)
+
+    def _remember(self, key: str, record: Any) -> None:
+        if record is ABSENT:
+            self._records.pop(key, None)
+            for _, column in self._columns:
+                column.pop(key, None)
+            return
+        self._records[key] = record
+        for getter, column in self._columns:
+            try:
+                column[key] = getter(record)
+            except AttributeError:
+                column[key] = ABSENT
+
+
+class RunIndex:
+    """An index that includes this run's uncommitted writes."""
+
+    __slots__ = (
+        "_before",
+        "_changes",
+        "_listed",
+        "_ranks",
+        "_rows_seen",
+        "codec",
+        "keys",
+        "layout",
+        "own",
+        "rows",
+        "stored",
+        "values",
+    )
+
+    def __init__(self, rows: Rows, table: str, keys: KeyCodec, codec: ValueCodec, layout: IndexLayout) -> None:
+        self.layout = layout
+        self.stored = stored_index(self.layout, table)
+        self.rows, self.keys, self.codec = rows, keys, codec
+        self.own = IndexOverlay(self.stored)
+        """Where the own rows are, as of the latest lookup or assignment."""
+        self.values: dict[str, Any] = {}
+        """For each of the table's rows that the run holds, the value by which it is in `own`."""
+        self._listed: dict[str, tuple[Any, dict[str, Any]]] = {}
+        """The latest value and entries of a command's rows with lists. Each of their items asks for them."""
+        self._ranks: dict[str, int] = {}
+        """For each own row, how many there were before it came. So a loop can tell which were own when it began."""
+        self._before: IndexOverlay | None = None
+        """Where the own rows were before the run, as of the latest count."""
+        self._changes: _ChangeFinder | None = None
+        self._rows_seen = 0
+        """How many of the run's first rows it has placed, or has passed over because they are of other tables."""
+
+    # --- lookups ------------------------------------------------------------------------------------------------------
+
+    def items(self, span: Range, *, reverse: bool, wanted: int, value: Any = ABSENT) -> Iterator[tuple[Any, Any]]:
+        """The rows that are in a range both when the loop begins and when it gets to them. value: that of a `find`."""
+        return (item for _, item in self._with_sort_keys(span, reverse=reverse, wanted=wanted, value=value))
+
+    def page(self, span: Range, limit: int, *, reverse: bool) -> Iterator[tuple[Any, Any]]:
+        """`items` for a query that takes at most `limit` rows.  Decoding them together is quicker."""
+        rows, table = self.rows, self.stored.table
+        rows.note_scan(table, self.keys, self.codec)
+        stored = rows.reader().first_found(self.stored, span, limit, reverse=reverse)
+        decoded = None if stored is None else rows.load_all(stored, self.codec, self.keys, len(table))
+        if decoded is None or rows.has_missed_rows:
+            decoded = self.items(span, reverse=reverse, wanted=limit)
+        for item in decoded:
+            yield item
+            if not rows.is_open:  # The loop has outlived its method, for which `reader` raises.
+                rows.reader()
+
+    def listed_items(self, listed: ListRange, span: Range, *, reverse: bool, wanted: int) -> Iterator[tuple[Any, Any]]:
+        """The same for a range over several items of a list. span: the part of it that follows a page's cursor."""
+        rows, skip = self.rows, len(self.stored.table)
+        own, others = self._begin_loop(span, reverse=reverse, wanted=wanted)
+        # A row comes only once, at one of its sort keys.
+        places = {key: listed.place(self.own.sort_keys[key]) for key in {key for _, key, _ in own}}
+        own = [(sort_key, key, raw) for sort_key, key, raw in own if sort_key == places[key]]
+        run = rows.reader()
+        for _, key, raw in merge(listed.once(others), own, reverse=reverse):
+            is_own = rows.is_command and (not raw or rows.holds(key) or key in run.writes)
+            if is_own and not listed.is_on_page(span, self._sort_keys(key, rows.value(key))):
+                continue
+            item = self.keys.decode(key, skip), rows.found(key, self.codec, raw)
+            if not rows.has_missed_rows or listed.is_on_page(span, self._sort_keys(key, item[1])):
+                yield item
+                rows.reader()
+
+    def _sort_keys(self, key: str, record: Any) -> Iterator[str]:
+        return (self.stored.sort_key(key, entry) for entry in self.entries_of(key, self.value_of(record)))
+
+    def _begin_loop(self, span: Range, *, reverse: bool, wanted: int) -> tuple[list[IndexRow], Iterator[IndexRow]]:
+        """The own rows in a range as of now, which have no stored value, and all other rows."""
+        rows = self.rows
+        rows.note_scan(self.stored.table, self.keys, self.codec)
+        if rows.is_command:
+            self._follow_changes()
+        ranks, held, run = self._ranks, len(self._ranks), rows.reader()
+        own = [(sort_key, key, b"") for sort_key, key in self.own.between(*span, reverse=reverse)]
+        stored = run.reads_of(self.stored).rows(run, span, reverse=reverse, wanted=wanted)
+        if not held:
+            return own, stored
+        # A row that becomes an own one during the loop has a later rank, and so still comes from the store.
+        return own, (row for row in stored if ranks.get(row[1], held) >= held)
+
+    def _with_sort_keys(
+        self, span: Range, *, reverse: bool, wanted: int, value: Any
+    ) -> Iterator[tuple[str, tuple[Any, Any]]]:
+        own, others = self._begin_loop(span, reverse=reverse, wanted=wanted)
+        rows, run = self.rows, self.rows.reader()
+        is_computed, skip = self.layout.is_computed and value is not ABSENT, len(self.stored.table)
+        for sort_key, key, raw in merge(others, own, reverse=reverse) if own else others:
+            if self.layout.has_list:  # The row must still have this very item.
+                span = sort_key, sort_key + "\0"
+            is_own = rows.is_command and (not raw or rows.holds(key) or key in run.writes)
+            if is_own and not self._is_in(span, key, rows.value(key)):  # The loop has moved it out of the range.
+                continue
+            item = self.keys.decode(key, skip), rows.found(key, self.codec, raw)
+            if not (is_computed or rows.has_missed_rows) or self._is_in(span, key, item[1], value):
+                yield sort_key, item
+                if not rows.is_open:
+                    rows.reader()
+
+    def _is_in(self, span: Range, key: str, record: Any, sought: Any = ABSENT) -> bool:
+        """Whether a record's value puts it into a range, whatever is stored for it."""
+        value = self.value_of(record)
+        if sought is not ABSENT and not self.layout.needs_identity and value == sought:
+            return True
+        entries = self.entries_of(key, value)
+        if self.layout.has_list:  # Such a range is of one entry.
+            return self.stored.entry_at(span[0]) in entries
+        return any(span[0] <= self.stored.sort_key(key, entry) < span[1] for entry in entries)
+
+    def duplicates(self) -> Iterator[list[Any]]:
+        """The keys of each group of rows that share an entry without None."""
+        placed = self._with_sort_keys(self.stored.span(), reverse=False, wanted=0, value=ABSENT)
+        for entry, group in groupby(placed, self._unique_entry):
+            if entry:
+                keys = [key for _, (key, _) in group]
+                if len(keys) > 1:
+                    yield keys
+
+    def _unique_entry(self, placed: tuple[str, tuple[Any, Any]]) -> str | None:
+        """The entry that the row at a sort key is read with, unless any number of rows may share it."""
+        sort_key, (_, record) = placed
+        if self.layout.has_list:
+            entry = self.stored.entry_at(sort_key)
+            return None if has_none(entry) else entry
+        entries = self.entries_of(self.stored.row_key(sort_key), self.value_of(record))
+        return next((entry for entry, value in entries.items() if self.layout.counts_as_unique(value)), None)
+
+    # --- counts -------------------------------------------------------------------------------------------------------
+
+    def count(self, span: Range, limit: int | None, caller: FrameType) -> int:
+        """How many rows `items` would yield, up to a limit."""
+        run = self.rows.reader()
+        reads = run.reads_of(self.stored)
+        if self.rows.is_command:
+            self._follow_changes()
+        count = reads.count(run, span)
+        # A command holds the missed rows that it has met, and counts them by their values below.
+        if self.rows.has_missed_rows and not self.rows.is_command and (count is None or 0 < count <= FULL_PAGE_ROWS):
+            count = sum(1 for _ in islice(self.items(span, reverse=False, wanted=limit or 0), limit))
+        elif count is None:  # The servers cannot count, so the rows have to be read.
+            others = (1 for row in reads.rows(run, span, wanted=limit or 0) if row[1] not in self.values)
+            count = sum(islice(others, limit))
+        elif self.values:  # The store has counted the own rows at their old places.
+            count -= self._sort_keys_before(caller).count(*span)
+        count += self.own.count(*span)
+        return count if limit is None else min(count, limit)
+
+    def count_listed(self, listed: ListRange, span: Range, limit: int | None) -> int:
+        """How many rows `listed_items` would yield. The servers count only entries, so this fetches the rows."""
+        if self.rows.has_missed_rows and not self.rows.is_command:
+            return sum(1 for _ in islice(self.listed_items(listed, span, reverse=False, wanted=limit or 0), limit))
+        own, others = self._begin_loop(span, reverse=False, wanted=limit or 0)
+        keys = set[str]()
+        for _, key, _ in chain(own, others) if limit != 0 else ():
+            keys.add(key)
+            if len(keys) == limit:
+                break
+        return len(keys)
+
+    def _sort_keys_before(self, caller: FrameType) -> IndexOverlay:
+        run = self.rows.reader()
+        before = self._before = self._before or IndexOverlay(self.stored)
+        keys = self._held_after(len(before.sort_keys))
+        lacking = [key for key in keys if not run.knows_before(key)]
+        if lacking:
+            self.rows.prefetch().before_count(lacking, self.origin, caller)
+        before.add_writes(run.all_before(keys))
+        return before
+
+    def _held_after(self, first: int) -> list[str]:
+        """The keys of the own rows but for the first ones. It takes time only for those that it returns."""
+        return [*islice(reversed(self.values), len(self.values) - first)]
+
+    # --- other reads --------------------------------------------------------------------------------------------------
+
+    @property
+    def origin(self) -> RowOrigin:
+        """Where its rows come from."""
+        return RowOrigin(self.stored.table, self.keys, self.codec, self.stored)
+
+    def find_few(self, span: Range, value: Any) -> Iterator[tuple[Any, Any]] | None:
+        """The same as `items` in far fewer steps, for a query whose rows fit into one page. Otherwise None."""
+        rows = self.rows
+        if rows.is_command:
+            return None
+        run = rows.reader()
+        # Other sources keep no page, so a long answer would be asked for twice.
+        if not (run.speculation or self.layout.is_unique):
+            return None
+        found = run.lookup_few(self.stored, span)
+        if found is None:
+            return None
+        rows.note_scan(self.stored.table, self.keys, self.codec)
+        return self._decoded(found, span, value)
+
+    def _decoded(self, found: list[tuple[str, bytes]], span: Range, value: Any) -> Iterator[tuple[Any, Any]]:
+        rows, skip, is_computed = self.rows, len(self.stored.table), self.layout.is_computed
+        for key, raw in found:
+            if not rows.is_open:
+                rows.reader()
+            item = self.keys.decode(key, skip), rows.found(key, self.codec, raw)
+            if not (is_computed or rows.has_missed_rows) or self._is_in(span, key, item[1], value):
+                yield item
+
+    def missing(self) -> Iterator[Any]:
+        """The keys of the stored rows that lack the entries of their value."""
+        run, table = self.rows.flushed(), self.stored.table
+        for key, raw in run.scan(table, prefix_end(table)):
+            entries = self.layout.definition.entries(raw)
+            if key not in run.writes and (entries is None or entries != self.layout.entries_as_read(self.codec, raw)):
+                yield self.keys.decode(key, len(table))
+                self.rows.flushed()
+
+    # --- following the own rows ---------------------------------------------------------------------------------------
+
+    def kept_record(self, key: str) -> Any:
+        """The object to which the index keeps one reference for this row, or None."""
+        return self._changes.kept_record(key) if self._changes else None
+
+    def finish(self) -> None:
+        """At the end of a command's run. Only a unique index has anything to check."""
+
+    def roll_back(self, kept: int, restored: Iterable[str]) -> None:
+        """Follow a savepoint that has restored some keys. kept: how many rows the run held when its block began."""
+        keys = [key for key in restored if key in self.values]
+        for key in filterfalse(self.rows.holds, keys):
+            self.forget(key)
+        # A loop that is under way keeps the ranks with which it began.
+        self._ranks, self._before, self._changes = {}, None, None
+        self._rows_seen = min(self._rows_seen, kept)
+        self.follow_rows(filter(self.rows.holds, keys))
+
+    def place(self, key: str) -> None:
+        """Move one of the run's rows to the sort key of its present value."""
+        value = self.values[key] = self.value_at(key)
+        self.own.set(key, self.entries_of(key, value))
+
+    def forget(self, key: str) -> None:
+        """Drop a row that is no own one any more."""
+        self.own.set(key, ())
+        del self.values[key]
+
+    def _follow_changes(self) -> None:
+        """Before a lookup: put the run's rows where their attributes say."""
+        if len(self._ranks) <= _FEW_ROWS:
+            self.follow_rows(self.values)
+        else:
+            self._changes = self._changes or _ChangeFinder(self.rows, self.stored.table, self.layout)
+            self.follow_rows([key for key in self._changes.take() if key in self.values])
+        if len(self._ranks) < len(self.values):
+            self._ranks.update(dict.fromkeys(self._held_after(len(self._ranks)), len(self._ranks)))
+
+    def follow_rows(self, suspects: Iterable[str]) -> None:
+        """Move those of these own rows that have changed, and place the rows that the run has newly read."""
+        values, table = self.values, self.stored.table
+        differs = _is_replaced if self.layout.needs_identity else ne
+        for key in suspects:
+            value, now = values[key], self.value_at(key)
+            if now is not value and differs(now, value):
+                self.place(key)
+        for key in self.rows.keys_after(self._rows_seen):
+            self._rows_seen += 1
+            if key not in values and key.startswith(table):
+                self.place(key)
+
+    def value_at(self, key: str) -> Any:
+        """The indexed value of an own row, or ABSENT."""
+        return self.value_of(self.rows.value(key))
+
+    def value_of(self, record: Any) -> Any:
+        """The indexed value of a record, or ABSENT."""
+        try:
+            return self.layout.values_of(record)
+        except AttributeError:  # The row is deleted, or the end of the run will refuse it.
+            return ABSENT
+
+    def entries_of(self, key: str, value: Any) -> dict[str, Any]:
+        """The entries of a row with this indexed value, each with the value by which `find` gets to it."""
+        known = self._listed.get(key)
+        if known and not _is_replaced(value, known[0]):
+            return known[1]
+        try:
+            entries = {} if value is ABSENT else self.layout.entries(value)
+        except (TypeError, ValueError):  # The method may yet complete the record.
+            return {}
+        if self.layout.has_list and self.rows.is_command:
+            self._listed[key] = value, entries
+        return entries

@@ -1,0 +1,231 @@
+"""`UniqueRunIndex`: raises `Duplicate` when a command gives two rows the same value of a unique index.
+
+The servers refuse such a commit too (storage/kv/tables/unique.py). But a method wants the error at the assignment,
+where it can catch it. So `users[2] = User("ann@example.org")` looks that address up, among the run's own rows and in
+the store. A change in place cannot be seen when it happens, so `finish` checks the remaining rows at the end of the
+run.
+
+The index spells a value as an *entry*, and a row with a list has one for each item. Three rules keep the check fair:
+
+- Rows that shared an entry before the run may keep it, or else an old duplicate could never be changed.
+- Rows that are assigned together, by `update`, may swap their entries.
+- Any number of rows may have None, as in SQL.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from itertools import chain
+from typing import Any, TypeAlias
+
+from quorate.errors import Duplicate
+from quorate.replicated.encoding.index_layout import IndexLayout
+from quorate.replicated.encoding.layout import KeyCodec
+from quorate.replicated.encoding.values import ValueCodec
+from quorate.replicated.tables.rows import ABSENT, Rows
+from quorate.replicated.tables.run_index import RunIndex
+from quorate.replicated.transactions.transaction import prefix_end
+from storage.kv.messages.commit_protocol import ROWS_READ_MAX
+
+_CheckedRow: TypeAlias = tuple[str, Any, Collection[str], bool]
+"""A row's key, its value and entries in an index, and whether no other row has had any of those."""
+
+_SCANNED_ROWS_MAX = ROWS_READ_MAX // 2
+"""A scan may stand in for the index only up to this size, so that the commit has room for the method's own reads."""
+_HOW_TO_SWAP = ". To swap the values of two rows, assign both rows in one call of the table's update()"
+
+
+class UniqueRunIndex(RunIndex):
+    """A unique index during one run of a command."""
+
+    __slots__ = ("_reuses", "_settled")
+
+    def __init__(self, rows: Rows, table: str, keys: KeyCodec, codec: ValueCodec, layout: IndexLayout) -> None:
+        super().__init__(rows, table, keys, codec, layout)
+        self._settled: set[str] = set()
+        """The rows that were alone with their values when they were assigned. A rival that comes later is checked."""
+        self._reuses = False
+        """Whether it has checked a value that some row has had."""
+
+    def place(self, key: str) -> None:
+        """Move a row that has changed, which then has to be checked again."""
+        super().place(key)
+        self._settled.discard(key)
+
+    def forget(self, key: str) -> None:
+        """Drop a row that a savepoint has undone."""
+        super().forget(key)
+        self._settled.discard(key)
+
+    def check(self, records: dict[str, Any]) -> list[_CheckedRow]:
+        """Raise Duplicate if these records, at these keys, would give a row a value that another one has."""
+        run, stored = self.rows.reader(), self.stored
+        checked: list[_CheckedRow] = []
+        firsts: dict[str, str] = {}  # the first of these rows that has each entry
+        for key, record in records.items():
+            whole = self.value_of(record)
+            entries = self.entries_of(key, whole)
+            is_alone, kept = bool(entries), None
+            for entry, value in entries.items():
+                if not self.layout.counts_as_unique(value):
+                    continue
+                first = firsts.setdefault(entry, key)
+                # Rows that came as duplicates stay free to change in all else.
+                if first != key and not (self._has_had(first, entry) and self._has_had(key, entry)):
+                    raise self._duplicate(first, value)
+                if kept is None:  # An entry that the row keeps needs no lookup now, because `finish` checks it.
+                    kept = {*stored.entries(run.before(key))} if run.knows_before(key) else set()
+                is_alone &= entry not in kept and self._check_others(key, value, entry, records)
+                if self._reuses:
+                    self._check_takers(value, entry, records)
+            checked.append((key, whole, entries, is_alone))
+        return checked
+
+    def _check_others(self, key: str, value: Any, entry: str, ignored: dict[str, Any]) -> bool:
+        """Raise Duplicate if another row has an entry, except for those that are being assigned too (`ignored`).
+
+        Returns whether no row has had the entry, not even one that has moved away and may come back.
+        """
+        if self.layout.is_scanned and self._is_too_long_to_scan():
+            return False
+        rows, run, span = self.rows, self.rows.reader(), self.stored.span(entry)
+        if run.runs_once:
+            # Such a run must not guess that a value is free, so it fetches the likely ones together.
+            rows.expect_unique_values(self.origin, self.layout, value, span)
+        is_alone = True
+        moved = self.own.between(*span) if self.own.sort_keys else ()
+        own = [(sort_key, other, b"") for sort_key, other in moved] if moved else ()
+        for _, other, raw in chain(own, run.reads_of(self.stored).holders(run, span)):
+            is_alone, self._reuses = False, True
+            is_own = rows.holds(other) or other in run.writes
+            if not is_own and self._has_left(raw, entry):
+                rows.found(other, self.codec, raw)  # Reading the row reports it, and saves it as it is read.
+                continue
+            if other in ignored or (is_own and not self._has(other, entry)):  # That row has given the entry up.
+                continue
+            if self._has_had(key, entry):  # Both rows had it before the run.
+                break
+            may_be_swap = other not in run.writes and len(ignored) == 1 and run.before(key) is not None
+            raise self._duplicate(other, value, _HOW_TO_SWAP if may_be_swap else "")
+        return is_alone
+
+    def _has_left(self, raw: bytes, entry: str) -> bool:
+        """Whether a row that is stored with an entry is read with another. An unreadable row keeps its entry."""
+        try:
+            return self.layout.may_miss and entry not in self.stored.entries(self.codec.rewritten(raw))
+        except TypeError:
+            return False
+
+    def _check_takers(self, value: Any, entry: str, ignored: dict[str, Any]) -> None:
+        """A row may keep its stored value, but cannot take it back from a row that the run has given it to."""
+        for _, other in self.own.between(*self.stored.span(entry)):
+            if other not in ignored and self._has(other, entry) and not self._has_had(other, entry):
+                raise self._duplicate(other, value)
+
+    def _has(self, key: str, entry: str) -> bool:
+        return entry in self.entries_of(key, self.value_at(key))
+
+    def _has_had(self, key: str, entry: str) -> bool:
+        """Whether a row had this value before the run, even if the index missed it."""
+        before = self.rows.reader().before(key)
+        if not isinstance(before, bytes):
+            return False
+        return entry in self.stored.entries(before) or entry in (self.layout.entries_as_read(self.codec, before) or ())
+
+    def assigned(self, checked: list[_CheckedRow]) -> None:
+        """Note that the records which `check` has passed are in their rows."""
+        for key, value, entries, is_alone in checked:
+            self.values[key] = value
+            self.own.set(key, entries)
+            if is_alone:
+                self._settled.add(key)
+            else:
+                self._settled.discard(key)
+
+    def finish(self) -> None:
+        """At the end of the run, check the rows that the run has written, which it may have changed in place."""
+        self.follow_rows(self.values)
+        run, settled = self.rows.reader(), self._settled
+        if self.layout.is_computed:
+            self._check_stored_forms()
+        if len(settled) == len(self.values):
+            return
+        written = [key for key in self.values if key not in settled and key in run.writes]
+        for key in written:
+            # A row without an entry would escape the check. It passes only if it was already stored like that.
+            if not self.own.sort_keys[key] and self.values[key] is not ABSENT:
+                before = run.before(key)
+                if not isinstance(before, bytes) or self.layout.definition.entries(before) is not None:
+                    self.layout.entries(self.values[key])  # It raises why no lookup would find the row.
+        if written:
+            self.check({key: self.rows.value(key) for key in written})
+
+    # --- rare cases: values whose stored form the class computes ------------------------------------------------------
+
+    def _check_stored_forms(self) -> None:
+        """Raise Duplicate for rows that are stored alike, where that form does not follow from the value alone."""
+        run, stored = self.rows.reader(), self.stored
+        firsts: dict[str, str] = {}
+        missed: dict[str, Any] = {}
+        for key, value in self.values.items():
+            if key not in run.writes or value is ABSENT or not self.layout.counts_as_unique(value):
+                continue
+            own, entries = self.entries_of(key, value), stored.entries(run.writes[key])
+            if not entries:
+                missed |= {entry: item for entry, item in own.items() if not self._has_had(key, entry)}
+            for entry in entries:
+                item = own.get(entry, value)
+                if not self.layout.counts_as_unique(item):
+                    continue
+                first = firsts.setdefault(entry, key)
+                if first != key and not (self._has_had(first, entry) and self._has_had(key, entry)):
+                    raise self._duplicate(first, item)
+                if entry not in own:
+                    self._check_stored_form(key, item, entry)
+        if missed:
+            self._check_by_scan(missed)
+
+    def _check_stored_form(self, key: str, value: Any, entry: str) -> None:
+        run = self.rows.reader()
+        self._warn_of_form("misses rows, because the same value can be stored in different forms")
+        for _, other, _ in run.reads_of(self.stored).holders(run, self.stored.span(entry)):
+            if other not in run.writes and not self._has_had(key, entry):
+                raise self._duplicate(other, value)
+
+    def _check_by_scan(self, values: dict[str, Any]) -> None:
+        """Raise Duplicate for values, given by their entries, for whose stored form the servers have no entry."""
+        run, table = self.rows.reader(), self.stored.table
+        self._warn_of_form(
+            "misses rows that are stored in an unexpected form, so it cannot prevent duplicates in a large table"
+        )
+        if run.count(table, prefix_end(table)) <= _SCANNED_ROWS_MAX:
+            for key, raw in run.scan(table, prefix_end(table)):
+                for entry in self.layout.entries_as_read(self.codec, raw) or ():
+                    if key not in run.writes and entry in values:
+                        raise self._duplicate(key, values[entry])
+
+    def _is_too_long_to_scan(self) -> bool:
+        """Whether no commit could validate the scan that stands in for an index which the servers cannot keep."""
+        run, table = self.rows.reader(), self.stored.table
+        if run.count(table, prefix_end(table)) <= _SCANNED_ROWS_MAX:
+            return False
+        self._warn_of_form(
+            "cannot prevent duplicates in a large table because the servers cannot index the form in which the value "
+            "is stored"
+        )
+        return True
+
+    def _warn_of_form(self, problem: str) -> None:
+        self.layout.warn(f"{problem}. Copy the value into a plain field, and index that field instead")
+
+    def _duplicate(self, other: str, value: Any, hint: str = "") -> Duplicate:
+        try:
+            key = self.keys.decode(other, len(self.stored.table))
+        except TypeError:
+            key = other[len(self.stored.table) :]
+        case = ", ignoring case" if any("caseless" in part.kind for part in self.layout.definition.parts) else ""
+        return Duplicate(
+            f"{self.layout.label} is unique, and another row already has {value!r:.80}{case}{hint}",
+            self.layout.names,
+            key,
+        )

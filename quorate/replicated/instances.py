@@ -1,6 +1,14 @@
 """Lists, deletes and names the instances of a replicated class.
 
-An instance is nothing but the keys with its prefix: it begins with its first row, and ends with its last.
+An instance is nothing but the keys with its prefix, such as `replicated/room/lobby/`. It begins with its first row, and
+ends with its last. No list of instances is stored.
+
+So `list_instances` has to find the names among the keys of the class, without reading all rows. It reads a small page,
+notes the names on it, and skips to the end of the last instance, like a loose index scan in SQL. That alone would take
+a round trip for each large instance. So it also splits the rest of the range where it guesses that other names begin,
+and searches all parts with one fetch.
+
+`delete_instance` deletes the instance's range of keys, except for the counters of `Table.add` and of topics.
 """
 
 from __future__ import annotations
@@ -15,7 +23,8 @@ from typing import Final, NamedTuple
 from quorate.bookmarks import doubt_bookmarks
 from quorate.client import Client
 from quorate.held_locks import HOLDS
-from quorate.replicated.backends import Backend, backend_for, run_at_bookmark, run_at_bookmark_async
+from quorate.replicated.backends import Backend, backend_for
+from quorate.replicated.bookmarked_calls import run_at_bookmark, run_at_bookmark_async
 from quorate.replicated.calls.call import Invocation
 from quorate.replicated.calls.early_builds import class_prefix
 from quorate.replicated.calls.fence import current_guard
@@ -137,11 +146,12 @@ def names_in(prefix: str, transaction: Transaction) -> list[str]:
     searches = [_SearchRange(prefix, end, _PAGE_ROWS)]
     while searches:
         # The servers skip an instance that is being deleted only if every page reaches to the end of its class.
-        transaction.require_pages((one.start, end, False, one.rows) for one in searches)
+        transaction.require_pages((search.start, end, False, search.rows) for search in searches)
         rests = []
-        for one in searches:
-            page = islice(transaction.scan(one.start, end, wanted=one.rows), one.rows)
-            rests += _read_page(prefix, one, [key for key, _ in page if key < one.stop], names)
+        for search in searches:
+            page = islice(transaction.scan(search.start, end, wanted=search.rows), search.rows)
+            keys = [key for key, _ in page if key < search.stop]
+            rests += _read_page(prefix, search, keys, names)
         searches = rests
     return sorted(names)
 
@@ -156,28 +166,41 @@ def _read_page(prefix: str, search: _SearchRange, keys: list[str], names: set[st
         start = max(start, key + "\0")
         if segment and rest and not rest.startswith(_INTERNAL):
             start = prefix_end(f"{prefix}{segment}/")
+            name = instance_of(key)
             # No class reaches a key that was put by hand under another spelling.
-            if path_segment(name := instance_of(key), "an instance") == segment:
+            if path_segment(name, "an instance") == segment:
                 names.add(name)
     if len(keys) < search.rows or start >= search.stop:
         return []
     if len(segments) > 2:  # Small instances are quicker to read in large pages.
         return [_SearchRange(start, search.stop, min(16 * len(segments), LIST_LIMIT_MAX))]
-    speculation = (prefix + one for one in _later_names(search.start[len(prefix) :], segment))
-    bounds = [start, *sorted({one for one in speculation if start < one < search.stop}), search.stop]
+    guesses = (prefix + guess for guess in _later_names(search.start[len(prefix) :], segment))
+    bounds = [start, *sorted({guess for guess in guesses if start < guess < search.stop}), search.stop]
     return [_SearchRange(low, high, _PAGE_ROWS) for low, high in pairwise(bounds)]
 
 
 def _later_names(sought: str, found: str) -> Iterator[str]:
-    """Guess how later names begin: they differ from the one found no later than it differs from the one sought."""
-    for at, character in enumerate(found if found.isascii() else ""):
-        yield from (found[:at] + chr(ord(character) + step) for step in (1, 3, 9))
-        if character != sought[at : at + 1]:
+    """Guess how later names begin: they differ from the one found no later than it differs from the one sought.
+
+    If a search from "t1" has found "t20", the guesses are "u", "w" and "}", and then "t3", "t5" and "t;". A wrong guess
+    only costs an empty page.
+    """
+    if not found.isascii():
+        return
+    for position, character in enumerate(found):
+        for step in 1, 3, 9:
+            yield found[:position] + chr(ord(character) + step)
+        if character != sought[position : position + 1]:
             return
 
 
 class _Deletion:
-    """Deletes an instance's keys in steps.  Its `with` turns a failure after the first step into OutcomeUnknown."""
+    """Chooses the commands that delete an instance. Its caller sends them, blocking or not, for as long as `start` is
+    set.
+
+    Each command deletes a part of the range from `start` to `_end`, and its answer says where to go on. The `with`
+    around each command turns a failure after the first one into OutcomeUnknown.
+    """
 
     def __init__(self, instance: Replicated) -> None:
         _refuse_in_method("delete_instance")
@@ -202,7 +225,7 @@ class _Deletion:
         step = _decode_step(answer)
         if not isinstance(step, etcd.DeleteStep):
             raise Refused(f"cannot delete the instance: {step.message}")
-        if step.next == self.start:
+        if step.next == self.start:  # It has made no progress, because the servers are still busy with this range.
             return step.pause_s(self.start, time.monotonic() - self._called_at)
         if not self._has_begun and step.next == self._end:
             # The servers delete the rest in steps, and calls wait for that. So the indexes can go first, which

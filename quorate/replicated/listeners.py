@@ -1,4 +1,13 @@
-"""`listen`: one reader's place in a topic. The requests are shared (following/topic_feed.py)."""
+"""`listen`: one reader's place in a topic.
+
+Each message names the one before it, so a listener needs only its *position*, which is the id of the last message that
+it has taken. It gets the next messages from its client's feed (following/topic_feed.py), which has one watch for all
+listeners to the topic, and keeps the latest messages. If the feed lacks the message after the position, the listener
+fetches a page from the store. If the store lacks it too, that is a gap, and the listener raises Compacted.
+
+`for` and `async for` share their code. With `blocks=True` the coroutines block instead of awaiting, so `run_at_once`
+can run them without an event loop.
+"""
 
 from __future__ import annotations
 
@@ -50,9 +59,13 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
         self._position = _checked_id(after)
         """The id of the last message that the listener has taken; "" until it knows where to begin."""
         self._taken: deque[Message] = deque()
+        """The messages up to the position that the loop has yet to get."""
         self._revision: int | None = None
         """The revision of the listener's last page."""
-        self._is_at_end = self._is_waiting = False
+        self._is_at_end = False
+        """Whether the position was the topic's last id at `_revision`, so that only a new message can help."""
+        self._is_waiting = False
+        # Without `after`, the listener begins at the topic's last id, and asks for that at once.
         self._fetching: Future[MessagePage] | None = None if after else self._feed().fetch("")
         if self._fetching and (is_on_loop() or isinstance(topic.backend.client, Client)):
             note_start(topic.backend.client, self._fetching)
@@ -132,7 +145,8 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
             else:
                 await asyncio.sleep(RETRY_S)
             return
-        self._fetching, self._position = None, self._position or page.last_id
+        self._fetching = None
+        self._position = self._position or page.last_id
         self._take(page)
         if not (page.messages or self._is_at_end):
             raise Compacted(

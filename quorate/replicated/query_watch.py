@@ -1,4 +1,10 @@
-"""`QueryWatch`, which runs a query again whenever a key that it has read changes."""
+"""`QueryWatch`, which runs a query again whenever a key that it has read changes.
+
+Three parts serve a loop such as `async for count in desk.count.watch()`. The change feed (following/change_feed.py)
+says when something that the last run has read may have changed. A `QueryWatcher` (shared_watch.py) then gets a new
+answer, from its own run or from that of an equal query. `_ResultFilter` decides whether that answer is news to this
+loop.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +13,9 @@ from contextlib import closing
 from typing import Any, Final, Generic, TypeVar
 
 from quorate.bookmarks import doubt_bookmarks
-from quorate.replicated.backends import LAST_WRITE, Backend, LoopBody
+from quorate.replicated.backends import Backend
 from quorate.replicated.encoding.values import copy_data
+from quorate.replicated.own_writes import LAST_WRITE, LoopBody
 from quorate.replicated.shared_watch import QueryWatcher, SharedResult, TaskWatcher, ThreadWatcher
 from quorate.replicated.transactions.transaction import Transaction
 from quorate.sync_client import run_at_once
@@ -50,9 +57,13 @@ class _ResultFilter:
     def __init__(self, watcher: QueryWatcher) -> None:
         self._watcher = watcher
         self._value: object = _NOTHING
+        """The last answer, in a copy that the loop cannot change."""
         self._heads: dict[str, str] = {}
-        self._write = 0
+        """The key of the first item of each queue that the query has read."""
+        self._last_write = 0
+        """The value of LAST_WRITE when the loop got its last answer."""
         self._body: LoopBody | None = None
+        """The current pass of the loop, or None before the first answer."""
 
     async def next(self) -> SharedResult:
         """Wait for an answer that the loop is to get.
@@ -61,7 +72,7 @@ class _ResultFilter:
         table or a list have no such identity: there it is news after a write of the loop itself.
         """
         body, watcher = self._body, self._watcher
-        has_written = body is not None and (body.may_have_written or self._write != LAST_WRITE.get())
+        has_written = body is not None and (body.may_have_written or self._last_write != LAST_WRITE.get())
         if has_written:
             watcher.refuse_earlier_runs()
         # If a command was lost, no change will come.
@@ -78,7 +89,10 @@ class _ResultFilter:
     def hand_out(self, answer: SharedResult) -> Any:
         """Begin a pass of the loop; returns a value that the loop may change."""
         doubt_bookmarks()  # The loop's queries must not see an older state than this answer.
-        self._write, self._body = LAST_WRITE.get(), LoopBody()
+        self._last_write, self._body = LAST_WRITE.get(), LoopBody()
         value, copied = answer.outcome.value, copy_data(answer.outcome.value)
-        self._value, own = (value, copied) if answer.is_shared else (copied, value)
-        return own
+        if answer.is_shared:  # Other loops will copy the original too, so nobody may change it.
+            self._value = value
+            return copied
+        self._value = copied
+        return value

@@ -1,4 +1,14 @@
-"""`Queue`, as a method sees it, and as a handle names it for `consume`.  Its keys: storage/kv/state/claims.py."""
+"""`Queue`, as a method sees it, and as a handle names it for `consume`.
+
+Each ready item is a key under the queue's prefix, and the store chooses that key at the commit. So `append` reads
+nothing, and appends never conflict. Delayed, claimed and failed items are under other prefixes, which
+storage/kv/state/claims.py draws.
+
+Most of the complexity here is for jobs with a key, as in `append(mail, key="ann")`. The store keeps a *locator* for
+each such key, which says where its waiting job is (storage/kv/messages/job_keys.py). At the commit, a new job takes the
+place of the waiting one. Until then the transaction has both, so a method that reads the queue after such an append
+must be shown only the new job, in the old one's place (`_shown_at`).
+"""
 
 from __future__ import annotations
 
@@ -103,7 +113,8 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         if key is not None:
             self._append_keyed(item, delay_ms, checked_tag(key, f"the key of {self._codec.label}.append"))
         elif delay_ms:
-            self._rows.put_new(job := self._new_delayed_key(), self._codec, item).expire(job, delay_ms)
+            job = self._new_delayed_key()
+            self._rows.put_new(job, self._codec, item).expire(job, delay_ms)
         else:
             self._rows.append(self._key, self._codec, item)
 
@@ -116,10 +127,12 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         rows, locator = self._rows, locator_key(self._key, tag)
         transaction = rows.before_write(self._codec.label)
         job = transaction.added_job(locator)
+        # The earlier job's key can serve again if both jobs are ready, or both are delayed.
         is_reusable = job and rows.has(job) and job.startswith(self._key) == (delay_ms == 0)
         if not is_reusable:
             if job:
                 rows.delete(job, self._codec)
+            # The appended value is only a placeholder, which `put_new` replaces.
             job = self._new_delayed_key() + tag if delay_ms else transaction.append(self._key, b"null", tag)
         transaction.note_locator(locator)
         transaction.put(locator, job.encode())
@@ -153,6 +166,7 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         rows.prefetch().expect_jobs(locator)
 
     def _waiting_job(self, locator: str) -> str:
+        """The stored key of the waiting job with this locator, or "" if there is none."""
         transaction = self._rows.reader()
         if job := transaction.added_job(locator):
             return job if self._rows.has(job) else ""
@@ -179,19 +193,20 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
     def _failed(self) -> Iterator[FailedItem[V]]:
         rows, prefix = self._rows, state_prefix(self._key, "failed")
         errors = state_prefix(self._key, "errors")
-        transaction, whys = rows.flushed(), rows.flushed().scan(errors, prefix_end(errors))
-        why_key, why = "", b""
+        # The items and their reasons are in two ranges with the same order of ids, so the scans advance together.
+        transaction, reasons = rows.flushed(), rows.flushed().scan(errors, prefix_end(errors))
+        reason_key, reason = "", b""
         for key, raw in transaction.scan(prefix, prefix_end(prefix)):
             item_id = key[len(prefix) :]
-            while why_key < errors + item_id:
-                why_key, why = next(whys, (prefix_end(errors), b""))
-            failure = DeadLetterReason.of(why if why_key == errors + item_id else None)
+            while reason_key < errors + item_id:
+                reason_key, reason = next(reasons, (prefix_end(errors), b""))
+            failure = DeadLetterReason.of(reason if reason_key == errors + item_id else None)
             item = None
             with suppress(TypeError):
                 item = self._codec.decode(raw, key)
             rows.note_decoded(item, self._codec.from_stored(raw))
             yield FailedItem(item_id, item, failure.error, failure.attempts)
-            rows.reader()
+            rows.reader()  # This raises if the loop goes on after its method has returned.
 
     def resend(self, item_id: str) -> None:
         """Move a failed item to the end of the queue, and reset its attempt count.
@@ -202,10 +217,14 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         """
         raw = self._codec.without_dropped(self._take_failed(item_id))
         transaction = self._rows.writer(self._codec.label)
-        if not (tag := tag_in(item_id)):
+        tag = tag_in(item_id)
+        if not tag:
             transaction.append(self._key, raw)
-        elif not self._waiting_job(locator := locator_key(self._key, tag)):
-            transaction.put(locator, transaction.append(self._key, raw, tag).encode())
+            return
+        locator = locator_key(self._key, tag)
+        if not self._waiting_job(locator):
+            job = transaction.append(self._key, raw, tag)
+            transaction.put(locator, job.encode())
 
     def drop(self, item_id: str) -> None:
         """Delete a failed item.
@@ -234,8 +253,9 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         if not isinstance(index, int):
             raise TypeError(f"an index into {self._codec.label} must be an int, not {index!r:.80}")
         place = index + len(self) if index < 0 else index
-        for at, key in enumerate(self._places() if place >= 0 else ()):
-            if at == place:
+        keys = self._places() if place >= 0 else ()
+        for position, key in enumerate(keys):
+            if position == place:
                 self._remove(key)
                 return
         raise IndexError(f"{self._codec.label} has no item {index}")
@@ -245,7 +265,9 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
 
     def __len__(self) -> int:
         length, transaction = self._rows.count(self._key, prefix_end(self._key)), self._rows.reader()
-        return length - transaction.replaced_jobs(self._key) if transaction.pending.locators else length
+        if transaction.pending.locators:
+            length -= transaction.replaced_jobs(self._key)
+        return length
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, Queue | list | tuple | deque):
@@ -261,13 +283,15 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         return False
 
     def _items(self) -> Iterator[tuple[str, V]]:
+        """The ready items with their keys, as they will be after the commit."""
         passed, pending, shown = self._key, self._rows.reader().pending, set[str]()
         self._rows.note_scan(self._key, None, self._codec)
         try:
             for key, item in self._rows.items(self._key, prefix_end(self._key), self._codec):
                 self._note_head(key)
                 passed = key + "\0"
-                if not pending.locators or (job := self._shown_at(key, shown)) == key:
+                job = self._shown_at(key, shown) if pending.locators else key
+                if job == key:
                     yield key, item
                 elif job:
                     yield key, self._rows.get(job, self._codec)
@@ -283,17 +307,21 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
             ) from None
 
     def _places(self) -> Iterator[str]:
+        """The keys that `_items` would yield, without decoding the items."""
         keys, shown = self._rows.keys(self._key, prefix_end(self._key)), set[str]()
-        return (key for key in keys if self._shown_at(key, shown)) if self._rows.reader().pending.locators else keys
+        if not self._rows.reader().pending.locators:
+            return keys
+        return (key for key in keys if self._shown_at(key, shown))
 
     def _shown_at(self, key: str, shown: set[str]) -> str:
         """The key of the item that will be at this place after the commit, which replaces keyed jobs; "" for none.
 
         shown: the new jobs that the loop has already shown, in the places of the jobs that they replace.
         """
-        if not (job := self._rows.reader().added_job(locator_key_of(key))):
+        job = self._rows.reader().added_job(locator_key_of(key))
+        if not job:
             return key
-        if job in shown or not (job.startswith(self._key) and self._rows.has(job)):
+        if job in shown or not (job.startswith(self._key) and self._rows.has(job)):  # or it is no longer ready
             return ""
         shown.add(job)
         return job

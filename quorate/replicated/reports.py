@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final, Generic, TypeVar, cast
 
-from quorate.replicated.backends import run_at_bookmark, run_at_bookmark_async
+from quorate.replicated.bookmarked_calls import run_at_bookmark, run_at_bookmark_async
 from quorate.replicated.calls.call import Invocation, NeedsThread
 from quorate.replicated.calls.captured import run_checked, shared_function
 from quorate.replicated.calls.early_builds import class_prefix
@@ -111,23 +111,24 @@ class _Report(Generic[S, R]):
 
     def _run(self, transaction: Transaction) -> dict[str, R]:
         working_set = transaction.speculation.working_set if transaction.speculation else None
+        # The rounds below wait for their fetches, in a working set that no other call uses. Only a long call has that.
+        is_long_call = working_set is not None and working_set.on_miss is not None and not working_set.is_near
         is_in_memory = working_set is None and not transaction.keeps_pages
-        if not is_in_memory and (working_set is None or working_set.on_miss is None or working_set.is_near):
-            raise NeedsThread  # The rounds below wait for their fetches, in a working set that no other call uses.
+        if not (is_long_call or is_in_memory):
+            raise NeedsThread
         names = names_in(class_prefix(self.backend.prefix), transaction) if self._names is None else self._names
         if working_set is None:
             return {name: self._run_one(self._handle(name), name, transaction.beside()) for name in names}
-        working_set.spares_small_tables = True
+        working_set.spares_small_tables = True  # Otherwise it would define an index in each of many tiny instances.
         results: dict[str, R] = {}
         for first in range(0, len(names), RANGES_MAX):
             results |= self._run_side_by_side(names[first : first + RANGES_MAX], working_set)
-            unready = working_set.unready
-            working_set.drop_answers()
-            working_set.unready = unready  # The report starts again after a refused index, and must then scan.
+            working_set.drop_answers()  # A report over all instances may read more than fits into memory.
         self.backend.confirm_schema_check(transaction, None)
         return {name: results[name] for name in names}
 
     def _run_side_by_side(self, names: list[str], working_set: WorkingSet) -> dict[str, R]:
+        """Run the function on these instances in rounds, with one fetch for all of them after each round."""
         results: dict[str, R] = {}
         waiting = {name: self._handle(name) for name in names}
         alone: dict[str, S] = {}
@@ -137,7 +138,7 @@ class _Report(Generic[S, R]):
                     misses = len(working_set.missed)
                     if self._finishes(handle, name, working_set, results):
                         del waiting[name]
-                    elif is_long_scan(working_set.missed[-1]):
+                    elif is_long_scan(working_set.missed[-1]):  # It would begin its scan anew for each page.
                         del working_set.missed[misses:]
                         alone[name] = waiting.pop(name)
             if not waiting:

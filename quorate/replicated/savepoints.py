@@ -1,4 +1,9 @@
-"""`savepoint`: undoes a part of a command."""
+"""`savepoint`: undoes a part of a command.
+
+A savepoint makes no request. `Rows.save` (tables/rows.py) records the state of the run when the block begins, and
+`Rows.roll_back` returns to it if the block raises. methods.py puts the same `Savepoint` around a nested command whose
+caller could catch its exception.
+"""
 
 from __future__ import annotations
 

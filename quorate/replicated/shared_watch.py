@@ -1,12 +1,16 @@
 """Lets the loops over equal queries share their runs.
 
-Each loop has a `QueryWatcher`. Its first answer comes from a run of its own. After a change, the first watcher that
-wakes runs the query in its own thread or task, and the others wait for that run or take its answer later.
+If a thousand visitors watch `desk.count`, one change should cost one run, and not a thousand. So each loop
+(query_watch.py) has a `QueryWatcher`, and the watchers of equal queries meet in a `_SharedQuery`. A watcher's first
+answer comes from a run of its own. After a change, the first watcher that wakes runs the query in its own thread or
+task, and the others wait for that run or take its answer later.
 
 - A watcher takes only the answer of a run that began after its own last answer and its own last write.
 - A run ends before its loop gets the answer, so a slow loop holds up no other.
 - If the run is interrupted or outlasts `timeout_s`, another watcher begins one.
-- An exception is not shared, nor a value that cannot be copied: each watcher then runs the query itself.
+- An exception is not shared, nor a value that cannot be copied. Each watcher then runs the query itself.
+
+Two queries are equal if they have the same method, instance, arguments and context variables (`identity_of`).
 
 Threads may race here. The worst outcome is one more run.
 """
@@ -58,8 +62,10 @@ class SharedResult:
     def __init__(self, backend: Backend, outcome: CallOutcome[Any], began: int) -> None:
         self._backend, self.outcome = backend, outcome
         self.began, self.ended = began, _tick()
+        """The ticks at which the run began and ended."""
         self.is_shared = False
         self.holders: set[object] = set()
+        """The watchers whose last answer it is, and the shared query while it is the latest."""
         self.pid = os.getpid()
         self._changed: Future[None] | None = None
 
@@ -140,6 +146,7 @@ class QueryWatcher(ABC):
         self._answer: SharedResult | None = None
         self._shared: _SharedQuery | None = None
         self._not_before = 0
+        """It takes only the answer of a run that began after this tick."""
 
     def refuse_earlier_runs(self) -> None:
         """Take no answer from a run that has begun by now."""
@@ -171,6 +178,7 @@ class QueryWatcher(ABC):
         self._leave()
 
     async def _try_once(self) -> SharedResult | None:
+        """Take a shared answer, wait for one, or make a run. Returns None if the run that it waited for was no use."""
         current_guard()
         shared = self._join()
         if shared is None or len(shared.watchers) == 1 or self._answer is None:
@@ -186,7 +194,9 @@ class QueryWatcher(ABC):
             await self._sleep(RETRY_S)
         elif found.is_private:
             return await self._run_alone()
-        return found.answer if found.answer and found.answer.began > self._not_before else None
+        if found.answer and found.answer.began > self._not_before:
+            return found.answer
+        return None
 
     async def _run_alone(self) -> SharedResult:
         began = _tick()
@@ -309,7 +319,8 @@ def _own_future(shared: Future[None]) -> Future[None]:
 def identity_of(handle: Any, method: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Hashable:
     """All that a query's answer may depend on here, apart from the store; None if it shares with no other."""
     backend = handle._quorate_backend
-    if not isinstance(backend, ClusterBackend) or any(map(callable, vars(handle).values())):  # a test's stand-ins
+    has_stand_ins = any(map(callable, vars(handle).values()))  # A test has replaced a method of this handle.
+    if has_stand_ins or not isinstance(backend, ClusterBackend):
         return None
     try:
         arguments = _fingerprint((args, kwargs), _Same)
@@ -342,8 +353,10 @@ def _fingerprint(value: Any, other: Callable[[object], Hashable]) -> Hashable:
     other: gives the fingerprint of what is not data.
     """
     kind: Any = type(value)
-    if kind in SCALARS or kind is bytearray:
-        return kind, repr(value) if kind in (float, bytearray) else value
+    if kind in (float, bytearray):  # 0.0 equals -0.0, and a bytearray has no hash.
+        return kind, repr(value)
+    if kind in SCALARS:
+        return kind, value
     if isinstance(value, Enum | type):
         return _Same(value)
     if kind in (list, tuple, set, frozenset):

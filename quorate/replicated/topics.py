@@ -1,6 +1,9 @@
 """`Topic`, as a method sees it, and as a handle names it for `listen`.
 
-The keys are described in storage/kv/messages/topic_keys.py.
+The class has three roles. `Topic(keep_s=600)` in a class body only declares the field. `open_topic` makes the view that
+a running method gets as `self.said`. `TopicReference` is what `room.said` gives outside a method.
+
+A published message becomes a row that expires. Its keys are described in storage/kv/messages/topic_keys.py.
 """
 
 from __future__ import annotations

@@ -1,6 +1,11 @@
 """`transaction`: an open transaction for blocking code, which runs exactly once.
 
-This file is the block as its caller sees it. calls/interactive_batch.py makes its requests.
+This file is the block as its caller sees it, and calls/interactive_batch.py makes its requests. In `with
+transaction(shop) as tx:`, `tx` is a new object of the shop's class, whose fields read and write the block's `Rows`,
+just as `self` does in a command. Each read that lacks its row waits for a fetch, and the end of the block commits.
+
+Unlike a method, a block does not have its thread to itself until it ends: it may be in a generator that pauses, or may
+hand `tx` to another thread. So `_BlockRows` checks at each use that the caller is still inside the block.
 """
 
 from __future__ import annotations
@@ -18,7 +23,8 @@ from typing import Any, Final, TypeVar, cast
 
 from quorate.held_locks import OPEN_BLOCK
 from quorate.internals import timeout_of
-from quorate.replicated.backends import Backend, block_at_bookmark
+from quorate.replicated.backends import Backend
+from quorate.replicated.bookmarked_calls import block_at_bookmark
 from quorate.replicated.calls.call import Invocation, MethodCall, WaitClock
 from quorate.replicated.calls.client_loop import is_on_loop
 from quorate.replicated.calls.costs import start_meter, stop_meter
@@ -61,6 +67,7 @@ def transaction(state: S, /) -> AbstractContextManager[S, None]:
 
 @contextmanager
 def _joined_or_new(handle: Any) -> Iterator[Any]:
+    """Open a savepoint if a transaction is running already, and otherwise a new block."""
     backend: Backend = handle._quorate_backend
     if handle._quorate_rows is None and (running := RUNNING.get()) is not None and is_inside(running, backend):
         handle = join(running, handle, "the transaction")
@@ -75,20 +82,23 @@ def _joined_or_new(handle: Any) -> Iterator[Any]:
             "to asyncio.to_thread"
         )
     backend.wait_for_schema_check()
-    yield from _new(handle, backend, _opener(sys._getframe()))
+    yield from _new_block(handle, backend, _opener(sys._getframe()))
 
 
-def _new(handle: Replicated, backend: Backend, opener: FrameType) -> Iterator[Any]:
-    label, profile = _known(type(handle).__name__, opener.f_code)
+def _new_block(handle: Replicated, backend: Backend, opener: FrameType) -> Iterator[Any]:
+    """Run one block from its start to its commit. opener: the frame with the `with` statement."""
+    label, profile = _label_and_profile(type(handle).__name__, opener.f_code)
     invocation = Invocation(_never_run, label, is_query=False)
     call = MethodCall(invocation, backend.guard_of(invocation), timeout_of(backend.client), WaitClock())
-    place = id(backend.client), backend.prefix, opener.f_code
+    place = id(backend.client), backend.prefix, opener.f_code  # A retry of this block has the same.
     batch = InteractiveBatch(backend.link_for(call), backend.prefix, call, place)
     call.transaction.runs_once, call.transaction.run_aside = True, partial(_run_aside, backend, batch)
     rows = _BlockRows(call.transaction, backend.prefix, label, profile, opener)
+    # The program gets `state`, which becomes an ordinary handle at the end. `running` keeps its closed rows, because a
+    # task that the block has started may still find it in its copy of the context.
     state, running = object.__new__(type(handle)), object.__new__(type(handle))
-    for one in state, running:
-        vars(one).update(vars(handle), _quorate_rows=rows)
+    for copy in state, running:
+        vars(copy).update(vars(handle), _quorate_rows=rows)
     outer, outer_block, failure = RUNNING.get(), OPEN_BLOCK.get(), None
     start_meter(call)
     try:
@@ -96,8 +106,8 @@ def _new(handle: Replicated, backend: Backend, opener: FrameType) -> Iterator[An
             RUNNING.set(running)
             OPEN_BLOCK.set(rows)
             yield state
-            rows.reader()  # The block may have ended in another thread.
-            backend.guard_of(invocation)
+            rows.reader()  # This raises if the block is ending in another thread.
+            backend.guard_of(invocation)  # This raises if the caller knows that it has lost its lock.
             if not rows.finish():
                 raise AssertionError("a block makes no guess, and so needs no second run")
             backend.confirm_schema_check(call.transaction, rows.classes)
@@ -112,14 +122,15 @@ def _new(handle: Replicated, backend: Backend, opener: FrameType) -> Iterator[An
         if RUNNING.get() is running:
             RUNNING.set(outer)
             OPEN_BLOCK.set(outer_block)
-        if call.pid == os.getpid():
+        if call.pid == os.getpid():  # A forked child must not release what its parent holds.
             batch.close()
         # The block's own time holds up no other call, so only its waits count.
         stop_meter(call, perf_counter() - batch.waited_s, backend.prefix, backend.method_counts, failure)
-        del failure
+        del failure  # Its traceback refers to this frame.
 
 
 def _run_aside(backend: Backend, batch: InteractiveBatch, command: Callable[[Transaction], Any]) -> Any:
+    """Reserve keys for `Table.add`, in a command that commits by itself while the block waits."""
     return batch.wait(partial(backend.run, Invocation(command, "Table.add", is_query=False, is_built_in=True))).value
 
 
@@ -140,7 +151,8 @@ class _BlockRows(Rows):
 
     @property
     def is_open(self) -> bool:
-        if self._thread != _this_thread() or (self._generator and not self._generator.f_back):
+        is_paused = self._generator and not self._generator.f_back  # Only a running frame has a caller.
+        if is_paused or self._thread != _this_thread():
             return False
         return getattr(RUNNING.get(), "_quorate_rows", None) is self
 
@@ -183,6 +195,6 @@ def _is_of_contextlib(frame: FrameType) -> bool:
 
 
 @lru_cache(maxsize=1_024)
-def _known(owner: str, code: CodeType) -> tuple[str, MethodProfile]:
+def _label_and_profile(owner: str, code: CodeType) -> tuple[str, MethodProfile]:
     """The label and the profile of the blocks in a function."""
     return f"{owner}.<block in {code.co_name}>", MethodProfile()

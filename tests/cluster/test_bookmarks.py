@@ -11,10 +11,10 @@ import pytest
 from quorate import Bookmark, OutcomeUnknown, Refused, SyncClient, run_query
 from quorate.bookmarks import BLOCK, UNSCOPED_WRITES, BookmarkedCall, parse
 from quorate.internals import has_local_server, has_local_socket
-from quorate.replicated.backends import LAST_WRITE
 from quorate.replicated.calls import read_cache
 from quorate.replicated.calls.call import Invocation
 from quorate.replicated.calls.links import LocalLink, LoopLink
+from quorate.replicated.own_writes import LAST_WRITE
 from quorate.web import WSGIBookmarks
 from tests.cluster.harness import generate, lose, recover
 from tests.serializability.repeat_visitors import RepeatChecker, Wall

@@ -34,9 +34,9 @@ from quorate import (
 )
 from quorate.internals import feeds_of
 from quorate.replicated import shared_watch
-from quorate.replicated.backends import LAST_WRITE
 from quorate.replicated.following import change_feed
 from quorate.replicated.following.change_feed import FIELD_POLLS_MAX, UNREAD_MAX
+from quorate.replicated.own_writes import LAST_WRITE
 from quorate.testing import Servers
 from tests.support.waiting import DEADLINE_S, wait_until
 from transport.client.requests import WATCH

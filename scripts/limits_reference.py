@@ -536,7 +536,7 @@ INTERNAL_SECTIONS: Final = {
         Limit(
             "batches of one instance in a process that wait for contested rows while other calls go on",
             _count,
-            "quorate.replicated.calls.batchers SLEEPERS_MAX",
+            "quorate.replicated.calls.batchers WAITING_BATCHES_MAX",
             "a further such batch holds up the instance's other commands for up to a second",
         ),
         Limit(

@@ -17,7 +17,10 @@ T = TypeVar("T")
 
 
 class _Waiter(NamedTuple):
+    """A task inside `Cleanup.waiting`, such as one in the queue of a lock."""
+
     scope: asyncio.Timeout
+    """It has no deadline. `finish` gives it one, which cancels the block without cancelling the whole task."""
     has_left: asyncio.Future[None]
     is_closed: asyncio.Event
 
@@ -28,6 +31,7 @@ class Cleanup:
     def __init__(self) -> None:
         self._releases: set[asyncio.Task[Any]] = set()
         self._holders: dict[asyncio.Future[None], asyncio.Task[Any]] = {}
+        """The task behind each unfinished future of `hold`."""
         self._waiters: set[_Waiter] = set()
 
     def start(self, release: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
@@ -78,7 +82,11 @@ class Cleanup:
                 waiter.scope.reschedule(now())
         work = [other_work, *(waiter.has_left for waiter in waiters)]
         cancellation = None
-        while now() < deadline and (pending := [one for one in (*work, *self._due()) if not one.done()]):
+        while now() < deadline:
+            # A waiter or a holder that leaves may start a further release, so we look again after each wait.
+            pending = [future for future in (*work, *self._due()) if not future.done()]
+            if not pending:
+                break
             try:
                 await asyncio.wait(pending, timeout=deadline - now())
             except asyncio.CancelledError as error:

@@ -1,7 +1,8 @@
 """Makes a write of `client.kv` depend on the locks, the singleton or the job's claim that its caller is inside.
 
-Each such write is sent as a transaction that also compares the holder's keys, and its answer is turned back into that
-of the original command. So the servers need to know nothing of fences.
+A program may be paused while it holds a lock, lose the lock, and then write as if it still had it. To *fence* that
+write, we send it as a transaction: "if the lock's key still has my revision, then put". The answer is turned back into
+that of the original command. So the servers need to know nothing of fences.
 """
 
 from __future__ import annotations
@@ -38,51 +39,51 @@ async def propose_fenced(machine: Machine, holder: object, command: bytes, timeo
     except msgspec.ValidationError:  # An argument has a wrong type, and the store will say which.
         return await machine.propose(ForStore(command), timeout_s=timeout_s)
     plain = _as_transaction(write)
-    while holdings := _holdings_for(plain, holder):
+    while fences := _fences_for(plain, holder):
         # Only the servers judge a singleton or a job, so that work which is being stopped can still clean up.
-        for hold in HOLDS.get():
-            if hold in holdings:
-                hold.check()
-        fenced = _with_guards(plain, holdings)
+        for held_lock in HOLDS.get():
+            if held_lock in fences:
+                held_lock.check()
+        fenced = _with_guards(plain, fences)
         if fenced is None:  # The best that we can do is to check just before.
-            if await _are_held(machine, holdings, timeout_s):
+            if await _are_held(machine, fences, timeout_s):
                 break
         else:
             answer = result_of(await machine.propose(ForStore(fenced), timeout_s=timeout_s), kv.Answered)
             # The answer does not say which comparison has failed. But what is still held was also held before.
-            if answer.succeeded or (plain.when and await _are_held(machine, holdings, timeout_s)):
+            if answer.succeeded or (plain.when and await _are_held(machine, fences, timeout_s)):
                 return kv.encode(_answer_to(write, answer))
-        if all(holding.applies() for holding in holdings):
+        if all(fence.applies() for fence in fences):
             raise LeaseLost(_LOST)
         # A lock has been released in the meantime, and so no longer fences the tasks of its block.
     return await machine.propose(ForStore(command), timeout_s=timeout_s)
 
 
-def _holdings_for(write: kv.Txn, holder: object) -> list[WriteFence]:
+def _fences_for(write: kv.Txn, holder: object) -> list[WriteFence]:
     """What has to hold for this write. A transaction that compares a guard itself deals with that loss itself."""
     if _only_reads(write.then) and _only_reads(write.otherwise):
         return []
     around: list[WriteFence | None] = [*HOLDS.get(), WORK.get()]
-    own = [holding for holding in around if holding and holding.client is holder and holding.applies()]
-    return [holding for holding in own if holding.comparison not in write.when]
+    own = [fence for fence in around if fence and fence.client is holder and fence.applies()]
+    return [fence for fence in own if fence.comparison not in write.when]
 
 
 def _only_reads(operations: list[kv.Op]) -> bool:
     return all(isinstance(operation, kv.Get) for operation in operations)
 
 
-def _with_guards(write: kv.Txn, holdings: list[WriteFence]) -> bytes | None:
+def _with_guards(write: kv.Txn, fences: list[WriteFence]) -> bytes | None:
     """The transaction with the guards among its comparisons, or None if it cannot carry them."""
-    when = [*write.when, *(holding.comparison for holding in holdings)]
+    when = [*write.when, *(fence.comparison for fence in fences)]
     if len(when) > kv.TXN_OPS_MAX or not _only_reads(write.otherwise):  # A failed guard would run `otherwise`.
         return None
     command = kv.encode(kv.Txn(when, write.then, write.otherwise))
     return command if len(command) <= COMMAND_BYTES_MAX else None
 
 
-async def _are_held(machine: Machine, holdings: list[WriteFence], timeout_s: float | None) -> bool:
-    for holding in holdings:
-        guard = holding.comparison
+async def _are_held(machine: Machine, fences: list[WriteFence], timeout_s: float | None) -> bool:
+    for fence in fences:
+        guard = fence.comparison
         try:
             found = result_of(await machine.read(ForStore(kv.get(guard.key)), timeout_s=timeout_s), kv.Found)
         except NotFound:

@@ -56,11 +56,14 @@ class Lease(NeedsStart):
         self.id = 0
         self._is_entered = False
         self._lost = ""
-        self._ends = 0.0
+        """Why the lease was lost, as the end of a sentence; "" while it is not known to be."""
+        self._expires_at = 0.0
+        """By `_clock`. It is never later than the lease's end on the servers."""
         self._body: asyncio.Task[object] | None = None
+        """The task inside the `async with`, which a loss cancels."""
         self._cancelled_before = 0
         """How often the task was cancelled before it entered: it may be cleaning up."""
-        self._keeper: asyncio.Task[None] | None = None
+        self._renewer: asyncio.Task[None] | None = None
         self._has_left: asyncio.Future[None]
 
     @property
@@ -69,7 +72,7 @@ class Lease(NeedsStart):
 
         This does not ask a server.
         """
-        return not self._lost and self._clock() < self._ends
+        return not self._lost and self._clock() < self._expires_at
 
     async def __aenter__(self) -> Self:
         note_start(self)
@@ -88,11 +91,11 @@ class Lease(NeedsStart):
         began = self._clock()
         self.id = await self._kv.grant(self._ttl_s)
         self._lost = ""
-        self._ends = began + self._ttl_s
+        self._expires_at = began + self._ttl_s
         self._body = asyncio.current_task()
         self._cancelled_before = self._body.cancelling() if self._body is not None else 0
         self._has_left = cleanup_of(self._kv._machine).hold()
-        self._keeper = loop.create_task(self._keep(), name=f"lease {self.id}")
+        self._renewer = loop.create_task(self._renew_until_lost(), name=f"lease {self.id}")
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -103,11 +106,12 @@ class Lease(NeedsStart):
             self._is_entered = False
 
     async def _end(self, error: BaseException | None) -> None:
-        assert self._keeper is not None, "it was entered"
+        """Revoke the lease, or raise LeaseLost if it has not lasted. error: what the body has raised."""
+        assert self._renewer is not None, "it was entered"
         is_overdue = not self.is_held
         # First of all: `is_held` must be false while this waits.
-        self._ends = 0.0
-        self._keeper.cancel()
+        self._expires_at = 0.0
+        self._renewer.cancel()
         if not self._has_left.done():
             self._has_left.set_result(None)
         if not self._lost:
@@ -117,10 +121,11 @@ class Lease(NeedsStart):
                 # The lease ends by itself.  After a pause, only the revoke could have shown that it had lasted.
                 if is_overdue and not isinstance(error, asyncio.CancelledError):
                     self._lost = f"was not renewed in time: {failure}"
-            # `await self._keeper` could not tell its cancellation from one of this task.
-            await asyncio.wait([self._keeper])
+            # `await self._renewer` could not tell its cancellation from one of this task.
+            await asyncio.wait([self._renewer])
             if not self._lost:
                 return
+        # `_lose` has cancelled the body. We take that back, as `asyncio.timeout` does, and raise LeaseLost instead.
         body = self._body if isinstance(error, asyncio.CancelledError) else None
         if body is not None and body.uncancel() > self._cancelled_before:
             return  # it was cancelled from outside as well, and CancelledError has to go on
@@ -141,15 +146,15 @@ class Lease(NeedsStart):
                 cleanup_of(self._kv._machine).start(self._kv.revoke(lease, timeout_s=self._ttl_s))
             raise
 
-    async def _keep(self) -> None:
-        renew_at = self._ends - self._ttl_s + self._ttl_s / RENEWALS
+    async def _renew_until_lost(self) -> None:
+        renew_at = self._expires_at - self._ttl_s + self._ttl_s / RENEWALS
         while True:
             began = self._clock()
             if began < renew_at:
                 await asyncio.sleep(min(renew_at - began, LOOK_S))
                 continue
             try:
-                await self._renew(max(RETRY_S, min(self._ends - began, self._ttl_s)))
+                await self._renew(max(RETRY_S, min(self._expires_at - began, self._ttl_s)))
             except NotFound:
                 self._lose("has ended")
                 return
@@ -158,12 +163,12 @@ class Lease(NeedsStart):
                 self._lose(f"can no longer be renewed: {error}")
                 return
             except (ClientError, TimeoutError) as error:
-                if self._clock() >= self._ends:
+                if self._clock() >= self._expires_at:
                     self._lose(f"could not be renewed in time: {error}")
                     return
                 renew_at = self._clock() + RETRY_S
             else:
-                self._ends = began + self._ttl_s
+                self._expires_at = began + self._ttl_s
                 renew_at = began + self._ttl_s / RENEWALS
 
     async def _renew(self, timeout_s: float) -> None:
@@ -171,7 +176,10 @@ class Lease(NeedsStart):
         until = self._clock() + timeout_s
         renewal = asyncio.ensure_future(self._kv.renew(self.id, timeout_s=timeout_s))
         try:
-            while not (await asyncio.wait([renewal], timeout=LOOK_S))[0]:
+            while True:
+                done, _ = await asyncio.wait([renewal], timeout=LOOK_S)
+                if done:
+                    break
                 if self._clock() >= until + LOOK_S:
                     raise TimeoutError("the machine was suspended")
             await renewal

@@ -164,14 +164,15 @@ class AsyncMemoryClient(Client):
         """End its locks and leases.  Watches that still wait raise Unreachable."""
         self._forget_closed_loop()
         self.is_open = False
-        self._memory.listeners.discard(self._hear)
-        for call in self._polls:
+        self._memory.listeners.discard(self._on_store_change)
+        for call in self._waiting_watches:
             if not call.promise.done():
                 call.promise.set_exception(Unreachable(CLOSED))
-        self._polls.clear()
+        self._waiting_watches.clear()
         with self._memory.access() as store:
             while self._leases:
-                self._memory.held_leases.discard(lease := self._leases.pop())
+                lease = self._leases.pop()
+                self._memory.held_leases.discard(lease)
                 store.apply(revoke(lease))
         await super()._close()
 
@@ -181,15 +182,18 @@ class AsyncMemoryClient(Client):
 
     def _reset(self) -> None:
         super()._reset()
-        self._polls: dict[Call, Watch] = {}
+        self._waiting_watches: dict[Call, Watch] = {}
+        """The requests for changes that have none yet. A server would keep them waiting too."""
         self._leases: set[int] = set()
+        """Those of this client's `Lease` and `Lock` objects. They end when it closes."""
         self._alarm: asyncio.TimerHandle | None = None
+        """Wakes the watches at the store's next deadline, because nothing else makes a store in memory expire a row."""
 
     def _open(self, loop: asyncio.AbstractEventLoop) -> None:
         self._forget_closed_loop()
         self._loop, self._up, self.is_open = loop, asyncio.Event(), True
         self._up.set()
-        self._memory.listeners.add(self._hear)
+        self._memory.listeners.add(self._on_store_change)
 
     def _repair(self) -> None:
         """No request is ever half sent."""
@@ -198,40 +202,41 @@ class AsyncMemoryClient(Client):
         if call.op == WATCH:
             query = decode_query(msgspec.msgpack.decode(call.body))
             assert isinstance(query, Watch)
-            self._polls[call] = query
-            self._hear()
+            self._waiting_watches[call] = query
+            self._on_store_change()
         else:
             # Later, so that a task which asks in a loop lets the others run.
-            self._loop.call_soon(self._carry_out, call)
+            self._loop.call_soon(self._answer_call, call)
 
-    def _carry_out(self, call: Call) -> None:
+    def _answer_call(self, call: Call) -> None:
         if not call.promise.done():
             try:
                 call.promise.set_result(_answer(self._memory, call.op, call.body))
             except ClientError as error:
                 call.promise.set_exception(error)
 
-    def _hear(self) -> None:
+    def _on_store_change(self) -> None:
         """The store has changed.  Any thread may call this."""
-        if self._polls:
+        if self._waiting_watches:
             with suppress(RuntimeError):  # the loop has ended
-                self._loop.call_soon_threadsafe(self._answer_polls)
+                self._loop.call_soon_threadsafe(self._answer_watches)
 
-    def _answer_polls(self) -> None:
+    def _answer_watches(self) -> None:
         with self._memory.access() as store:
-            for call, query in [*self._polls.items()]:
+            for call, query in [*self._waiting_watches.items()]:
                 answer = store.read(encode(query))
                 result = decode_result(answer)
                 if not call.promise.done() and isinstance(result, Changes) and not result.changes:
-                    self._polls[call] = msgspec.structs.replace(query, after=result.revision)
+                    self._waiting_watches[call] = msgspec.structs.replace(query, after=result.revision)
                     continue
-                del self._polls[call]
+                del self._waiting_watches[call]
                 if not call.promise.done():
                     call.promise.set_result(answer)
             if self._alarm:
                 self._alarm.cancel()
-            if self._polls and self._memory.is_in_real_time and (deadline_ms := store.next_deadline_ms):
-                self._alarm = self._loop.call_later((deadline_ms - store.wall_ms) / 1000, self._answer_polls)
+            deadline_ms = store.next_deadline_ms
+            if self._waiting_watches and self._memory.is_in_real_time and deadline_ms:
+                self._alarm = self._loop.call_later((deadline_ms - store.wall_ms) / 1000, self._answer_watches)
 
 
 class _LeaseGranter(KeyValue):

@@ -1,7 +1,11 @@
 """`MemoryStore`: the servers' own store in this process, with a clock that a test moves.
 
-It stands in for the log, and gives the store its times before each access.  A jump of the clock ends rows, delays and
-leases.  It is no pause of the program, so the leases and claims that the program holds do not age.
+On a server, the entries of the log tell the store two times: the *wall* time, by which rows expire and jobs become due,
+and the *log* time, by which leases end and old revisions are dropped. Here there is no log and no timer, so `access`
+brings both times up to date before each use of the store.
+
+When a test calls `advance(3600)`, the wall time jumps, and rows, delays and leases end. But that is no pause of the
+program, so the leases and claims that the program still holds do not age.
 """
 
 from __future__ import annotations
@@ -60,6 +64,7 @@ class MemoryStore:
         self.is_in_real_time = is_in_real_time
         self.store.advance_wall(time.time_ns() // 1_000_000)
         self._seen_ms = _real_ms()
+        """The real time at the last `_catch_up`."""
         self.forked()
         tell_forks(self)
 
@@ -67,6 +72,7 @@ class MemoryStore:
         """In a child: the data is a copy, and the threads and clients are the parent's."""
         self._lock = original("_thread", "RLock")()
         self._depth = 0
+        """How many `access` blocks the thread that has the lock is inside."""
         self.listeners: set[Callable[[], object]] = set()
         """They are called after each change, in its thread, and must not wait."""
         self.held_leases: set[int] = set()
@@ -91,9 +97,10 @@ class MemoryStore:
                         listener()
 
     def _catch_up(self, ahead_ms: int) -> None:
+        """Move the store's times by the real time since the last call, and by a jump, and do what is then due."""
         store, real_ms = self.store, _real_ms() - self._seen_ms
         self._seen_ms += real_ms
-        passed_ms = ahead_ms + real_ms * self.is_in_real_time
+        passed_ms = ahead_ms + real_ms if self.is_in_real_time else ahead_ms
         # Here the wall time is the elapsed time: it knows no outage, and only it follows `advance`.
         store.keyspace.has_log_time_claims = False
         if ahead_ms:
@@ -117,8 +124,10 @@ class MemoryStore:
         store, leases = self.store, self.store.keyspace.leases
         for lease in [*leases]:
             if lease.ends_ms > store.time_ms:
-                aged_ms = lease.ends_ms - lease.ttl_ms - leases_by_ms
-                leases.renew(lease, by_ms + (store.time_ms if lease.id in self.held_leases else aged_ms))
+                # A held lease is renewed now. Any other one ages, because we move its last renewal into the past.
+                aged_renewal_ms = lease.ends_ms - lease.ttl_ms - leases_by_ms
+                renewed_ms = store.time_ms if lease.id in self.held_leases else aged_renewal_ms
+                leases.renew(lease, renewed_ms + by_ms)
         store.advance(store.time_ms + by_ms)
 
     def _postpone_claims(self, by_ms: int) -> None:
@@ -142,6 +151,7 @@ class MemoryStore:
             if not consumer.is_for_all_instances:
                 yield consumer, consumer.queue
                 continue
+            # Find the instances of its class, by skipping from the first key of each to the next one.
             root, name, _, field = consumer.queue.split("/", 3)
             start, end = prefix_span(key_bytes(f"{root}/{name}/"))
             while first := next(self.store.keyspace.pairs((start, end)), None):
@@ -155,7 +165,8 @@ class MemoryStore:
         end = real_monotonic() + timeout_s
         while True:
             with self.access() as store:
-                if not (busy := self._busy_queue()):
+                busy = self._busy_queue()
+                if not busy:
                     if not ahead_ms:
                         return
                     next_ms = min(store.next_deadline_ms or maxsize, self._run_schedules())
@@ -190,8 +201,8 @@ class MemoryStore:
     def save(self) -> SavedStore:
         """What `clear` would remove, and the time.  A running job is saved as ready, since its handler will be gone."""
         with self.access() as store:
-            granted = (one for one in store.keyspace.leases if one.id not in self.held_leases)
-            leases = [_SavedLease(one.id, one.ttl_ms, one.ends_ms - store.time_ms) for one in granted]
+            granted = (lease for lease in store.keyspace.leases if lease.id not in self.held_leases)
+            leases = [_SavedLease(lease.id, lease.ttl_ms, lease.ends_ms - store.time_ms) for lease in granted]
             records = self._data()
             for key, record in self._held_claims():
                 del records[key]
@@ -199,15 +210,17 @@ class MemoryStore:
             return SavedStore(store.wall_ms, records, leases)
 
     def roll_back(self, saved: SavedStore) -> None:
-        """Return to a savepoint.  It does so by writes, so that consumers and watches can follow."""
+        """Return to a saved state.  It does so by writes, so that consumers and watches can follow."""
         with self.access() as store:
             keys, present = store.keyspace, self._data()
             for key in sorted(present.keys() - saved.records.keys()):
                 keys.remove(keys.revision + 1, key)
             store.advance_wall(saved.wall_ms)
-            for one in saved.leases:
-                lease = keys.leases.get(one.id) or keys.leases.grant(one.ttl_ms, store.time_ms, one.id)
-                keys.leases.renew(lease, store.time_ms + one.left_ms - one.ttl_ms)
+            for saved_lease in saved.leases:
+                lease = keys.leases.get(saved_lease.id) or keys.leases.grant(
+                    saved_lease.ttl_ms, store.time_ms, saved_lease.id
+                )
+                keys.leases.renew(lease, store.time_ms + saved_lease.left_ms - saved_lease.ttl_ms)
             for key, record in saved.records.items():
                 if key not in present or _content(present[key]) != _content(record):
                     keys.put(keys.revision + 1, key, *_content(record))
@@ -218,7 +231,10 @@ class MemoryStore:
 
 
 def _save_as_ready(records: dict[bytes, bytes], claimed: bytes, record: bytes) -> None:
-    """A keyed job gives way to a newer job, which is then no longer blocked."""
+    """Put a claimed job back into its queue, among saved records.
+
+    If a newer job with the same key is waiting, the claimed one is dropped, and the newer one is no longer blocked.
+    """
     item, queue = claimed, queue_of(key_text(claimed))
     locator = key_bytes(locator_key_of(key_text(claimed)))
     waiting, _, notes = Locator.decode(queue, value_of(records[locator])) if locator in records else Locator()
@@ -228,7 +244,8 @@ def _save_as_ready(records: dict[bytes, bytes], claimed: bytes, record: bytes) -
     if waiting:
         if not waiting.startswith(blocked_prefix(queue)):
             return
-        record = records.pop(item := key_bytes(waiting))
+        item = key_bytes(waiting)
+        record = records.pop(item)
     ready = WAITING_KEY.sub(rb"\1\2", item, count=1)
     records[ready] = with_deadline(record, 0)
     if locator in records:

@@ -65,12 +65,14 @@ class _Visit:
         cookies = dict(_COOKIE.findall(header))
         self._seen, self._token = cookies.pop(_SEEN, ""), cookies.pop(_DOUBT, "")[:16]
         self._writes = {name: _parse(text) for name, text in cookies.items()}
+        """The cluster and the revision of each write, by the name of its cookie."""
         text, _, settled_token = self._seen.partition("~")
-        latest = _parse(text) if settled_token == self._token else ("", 0)
-        for mark in self._writes.values():
-            if mark[0] == latest[0] and mark > latest:
-                latest = mark
-        self.position = RequestPosition(*latest, covers_unscoped=method not in ("GET", "HEAD"))
+        # Without a cluster, the position is in doubt.
+        cluster, revision = _parse(text) if settled_token == self._token else ("", 0)
+        for written_to, written_at in self._writes.values():
+            if written_to == cluster and written_at > revision:
+                revision = written_at
+        self.position = RequestPosition(cluster, revision, covers_unscoped=method not in ("GET", "HEAD"))
 
     def cookies(self, headers: Iterable[tuple[str, str]]) -> list[str]:
         """The values of the Set-Cookie headers for a response with these headers."""
@@ -79,21 +81,27 @@ class _Visit:
         if not position.was_used:
             return []
         text, new = position.text(), {}
-        if text and (seen := f"{text}~{self._token}") != self._seen:
+        seen = f"{text}~{self._token}"
+        if text and seen != self._seen:
             new[_SEEN] = seen
         cluster, revision = _parse(text)
-        replaced = {name: mark for name, mark in self._writes.items() if mark[0] in (cluster, "")}
+        replaced = {name: write for name, write in self._writes.items() if write[0] in (cluster, "")}
         has_written = position.may_have_written or position.has_unscoped_writes
         needs_doubt = not text or len(self._writes) - len(replaced) > _FOREIGN_WRITES_MAX
         if not (needs_doubt or has_written):
-            true = {name: mark for name, mark in replaced.items() if (cluster, 0) <= mark <= (cluster, revision)}
-            kept = max(true, key=true.__getitem__, default="")
+            # The request has only read. The cookie of the latest write stays, because a slower response may still
+            # replace the first cookie. A write beyond the position is false, so it goes.
+            valid = {name: write for name, write in replaced.items() if (cluster, 0) <= write <= (cluster, revision)}
+            kept = max(valid, key=valid.__getitem__, default="")
         elif not (needs_doubt or position.has_written_elsewhere or hash(self._header) in _recent_writers):
             _recent_writers.append(hash(self._header))
-            # Two clusters may have the same revision, so the name depends on the cluster too.
-            new[kept := f"{_SEEN}-{revision ^ crc32(cluster.encode())}"] = text
+            # The write gets a cookie. Two clusters may have the same revision, so its name depends on the cluster too.
+            kept = f"{_SEEN}-{revision ^ crc32(cluster.encode())}"
+            new[kept] = text
         else:
-            new[kept := _DOUBT], replaced = secrets.token_hex(8), self._writes
+            # A new token makes the next query linearizable, so the cookies of all writes can go.
+            kept, replaced = _DOUBT, self._writes
+            new[kept] = secrets.token_hex(8)
         deleted = [f"{name}=; Path=/; Max-Age=0" for name in replaced if name != kept]
         if (new or deleted) and not has_written and _is_for_shared_caches(headers):
             return []  # A shared cache such as nginx does not keep a response that sets a cookie.
@@ -146,7 +154,8 @@ class WSGIBookmarks:
         """Handle one request."""
         if _is_covered():
             return self._app(environ, start_response)
-        visit = _Visit(header := environ.pop("HTTP_COOKIE", ""), environ.get("REQUEST_METHOD", ""))
+        header = environ.pop("HTTP_COOKIE", "")
+        visit = _Visit(header, environ.get("REQUEST_METHOD", ""))
         if others := _without_own_cookies(header):
             environ["HTTP_COOKIE"] = others
         block = BookmarkScope(visit.position)
@@ -232,10 +241,12 @@ class ASGIBookmarks:
             await send(message)
 
         header = b"; ".join(value for name, value in scope["headers"] if name == b"cookie").decode("latin-1")
-        if (others := _without_own_cookies(header)) != header:
+        others = _without_own_cookies(header)
+        if others != header:
             # The scope is not copied, because other middleware reads what the application adds to it.
-            scope["headers"] = [one for one in scope["headers"] if one[0] != b"cookie"]
-            scope["headers"] += [(b"cookie", others.encode("latin-1"))] if others else []
+            scope["headers"] = [pair for pair in scope["headers"] if pair[0] != b"cookie"]
+            if others:
+                scope["headers"].append((b"cookie", others.encode("latin-1")))
         visit = _Visit(header, scope.get("method", "GET"))
         block = BookmarkScope(visit.position)
         block.is_open = scope["type"] == "http"

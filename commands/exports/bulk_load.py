@@ -22,7 +22,9 @@ class BulkLoad:
     def __init__(self, store: ImportClient, key_path: KeyPath) -> None:
         self._store, self._key_path = store, key_path
         self._table, self._indexes = range_of(key_path.table), range_of(key_path.index_folder)
-        self._rows = self._revision = 0
+        self._rows = 0
+        """How many rows it has loaded. Nobody else has written if the table has exactly so many."""
+        self._revision = 0
 
     def can_begin(self) -> bool:
         """Whether the table is still untouched, and the key file covers all of it."""
@@ -33,7 +35,11 @@ class BulkLoad:
 
     def add(self, commit: TimedCommit) -> bool:
         """Make the writes of a commit, unless another writer has come."""
-        loaded, ahead = (*self._table, self._rows), (min(commit.writes, key=key_bytes), self._table[1], 0)
+        # Each condition is a range, and the number of rows that it must have. A commit may scan only so many rows, so
+        # for a large table it counts them, and scans only the empty part that is still ahead.
+        start, end = self._table
+        loaded = start, end, self._rows
+        ahead = min(commit.writes, key=key_bytes), end, 0
         scans = [(*self._indexes, 0), loaded if self._rows <= ROWS_READ_MAX else ahead]
         try:
             if self._store.commit(replace(commit, revision=self._revision, scans=scans, counts=[loaded])):

@@ -34,6 +34,7 @@ class CheckedFile:
         self._database.executescript(_SCHEMA)
         self._run = self._database.execute
         self._round = 0
+        """How often `unblock` has begun. A row that is blocked again in a round waits for the next one."""
 
     def close(self) -> None:
         """Remove the database."""
@@ -49,6 +50,7 @@ class CheckedFile:
                 # sqlite3 looks for an adapter for each bytes and bool.
                 yield row.key, bytearray(row.value), row.deadline, number, int(is_verbatim)
 
+        # A key that comes twice stops the insert. If both lines say the same, we go on with the rest of `lines`.
         while True:
             try:
                 self._database.executemany("INSERT OR FAIL INTO rows VALUES (?, ?, ?, ?, ?)", records())
@@ -98,7 +100,9 @@ class CheckedFile:
         """A key path in each table that has more than so many rows, in order."""
         query, start = "SELECT key FROM rows WHERE key >= ? ORDER BY key LIMIT 1 OFFSET ?", ""
         while found := self._run(query, (start, rows)).fetchone():
-            if not (key_path := key_path_of(found[0])) or not key_path.is_row:
+            # We have skipped so many rows. If we are still in the table in which we began, it has more than that.
+            key_path = key_path_of(found[0])
+            if not key_path or not key_path.is_row:
                 start = found[0]
             elif start < key_path.table:
                 start = key_path.table
@@ -109,10 +113,10 @@ class CheckedFile:
     def has_repeats(self, texts: Iterator[str]) -> bool:
         """Whether one of any number of texts comes twice. One sort is quicker than an index that outgrows the cache."""
         self._run("DELETE FROM seen")
-        while some := [*islice(texts, _TEXTS_AT_ONCE)]:
-            if len({*some}) < len(some):
+        while batch := [*islice(texts, _TEXTS_AT_ONCE)]:
+            if len({*batch}) < len(batch):
                 return True
-            self._database.executemany("INSERT INTO seen VALUES (?)", zip(some))
+            self._database.executemany("INSERT INTO seen VALUES (?)", zip(batch))
         return bool(self._run("SELECT 1 FROM seen GROUP BY text HAVING count(*) > 1 LIMIT 1").fetchall())
 
     # --- rows whose unique value is taken -----------------------------------------------------------------------------

@@ -1,4 +1,13 @@
-"""The .sqlite file. A first pass over the rows finds the tables, columns and types, and a second one fills them."""
+"""The .sqlite file of an export.
+
+The table `users` of the class `site` becomes the SQL table `site_users`. It has the columns `_instance` and `_key`, and
+one column for each field of its records. The plain fields of the class share the table `site`, with a row for each
+instance, and all other keys go into `_keys`.
+
+We cannot know the columns in advance, because old rows may have other fields than the class. So a first pass over the
+rows, the *survey*, finds the tables, columns and types, and a second one fills them. Where plain SQL would answer
+differently than the application, as for numbers that have to stay text, the export warns of that *pitfall*.
+"""
 
 from __future__ import annotations
 
@@ -92,15 +101,19 @@ class _Table:
         """By the stored names of fields."""
         self._names = _SqlNames(_OWN_COLUMNS)
         self._types: dict[str, set[type]] = {column: set() for column in own}
+        """The classes of the cells that each column has had."""
         self._last_form: tuple[object, ...] = ()
+        """The columns and classes of the last row. Most rows have the same, and so teach nothing new."""
         self._is_int: list[bool] | None = None
         """For each part of the keys, whether all are written as ints."""
         self._has_wide_keys = False
+        """Whether some int in a key has more than 64 bits, and so stays text."""
         self._insert = ""
         self.notes = TableObservations()
         self._positions: list[str] = []
         """The fields of a record that is stored as an array."""
         self._in_all_rows: set[str] | None = None
+        """In the table of plain fields, the columns that every instance so far has."""
         self._ambiguous: list[str] = []
         """The columns in which NULL stands both for None and for an absent field."""
 
@@ -116,16 +129,19 @@ class _Table:
         if declared and declared.is_array:
             return self._cells_by_text(value, declared)
         try:
-            cells = {self.columns[field]: one for field, one in _decode_record(value).items()}
+            cells = {self.columns[field]: cell for field, cell in _decode_record(value).items()}
         except (*UNDECODABLE, ArithmeticError, KeyError):
             return self._cells_by_text(value, declared)
-        if inexact := {
+        # SQLite has no type for some values, such as lists and huge numbers. Those are taken from the JSON's text.
+        inexact = {
             column
-            for column, one in cells.items()
-            if type(one) not in _AS_DECODED and not (type(one) is int and one.bit_length() < 64)
-        }:
+            for column, cell in cells.items()
+            if type(cell) not in _AS_DECODED and not (type(cell) is int and cell.bit_length() < 64)
+        }
+        if inexact:
             for field, raw in members_of(value).items():
-                if (column := self.columns[field]) in inexact:
+                column = self.columns[field]
+                if column in inexact:
                     cells[column] = self.cell(bytes(raw), field)
         return cells
 
@@ -147,7 +163,9 @@ class _Table:
                 cells[column] = self.cell(bytes(raw), field)
             else:
                 rest[field] = raw
-        return cells | {"_rest": msgspec.json.encode(rest).decode()} if rest else cells
+        if rest:
+            cells["_rest"] = msgspec.json.encode(rest).decode()
+        return cells
 
     def cell(self, raw: bytes, *steps: str) -> _Cell:
         """The cell of a field, or of the whole value."""
@@ -173,7 +191,8 @@ class _Table:
 
     def note(self, cells: dict[str, _Cell]) -> None:
         """Learn the types of a row."""
-        if (form := (*cells, *map(type, cells.values()))) != self._last_form:
+        form = (*cells, *map(type, cells.values()))
+        if form != self._last_form:
             self._last_form = form
             for column, cell in cells.items():
                 self._types.setdefault(column, set()).add(type(cell))
@@ -183,8 +202,8 @@ class _Table:
         if self._is_int == [False] or (self._is_int == [True] and _NARROW_INT_KEY(key)):
             return
         parts = key.split("#")
-        self._has_wide_keys |= any(type(_key_cell(one, is_int=True)) is str for one in filter(_INT_KEY, parts))
-        self.declare_key([bool(_INT_KEY(one)) for one in parts])
+        self._has_wide_keys |= any(type(_key_cell(part, is_int=True)) is str for part in filter(_INT_KEY, parts))
+        self.declare_key([bool(_INT_KEY(part)) for part in parts])
 
     def declare_key(self, is_int: list[bool]) -> None:
         """Learn which parts of a key are ints. Where keys or shapes disagree, keys stay text."""
@@ -198,21 +217,27 @@ class _Table:
         if len(is_int) == 1:
             return {"_key": _key_cell(key, is_int=is_int[0])}
         parts = zip(_KEY_COLUMNS, key.split("#"), is_int, strict=False)
-        return {"_key": key} | {column: _key_cell(unquote(part), is_int=one) for column, part, one in parts}
+        return {"_key": key} | {
+            column: _key_cell(unquote(part), is_int=is_int_part) for column, part, is_int_part in parts
+        }
 
     def create(self, database: sqlite3.Connection) -> None:
         """Only a column of one type declares it. SQLite would convert the values of another, and round large ones."""
         if self._is_int:
             self._types["_key"] = {str}
-            for column, is_int in zip(_KEY_COLUMNS if self._is_int[1:] else ["_key"], self._is_int, strict=False):
-                self._types[column] = {str} if not is_int else {int, str} if self._has_wide_keys else {int}
+            int_types = {int, str} if self._has_wide_keys else {int}
+            key_columns = _KEY_COLUMNS if len(self._is_int) > 1 else ["_key"]
+            for column, is_int in zip(key_columns, self._is_int, strict=False):
+                self._types[column] = {*int_types} if is_int else {str}
         absent = (self._locate(steps) for steps, pitfall in self.notes.pitfalls if pitfall == "absent")
         self._ambiguous = sorted(column for column, rest in absent if not rest and NoneType in self._types[column])
-        self.note({"_absent": ""} if self._ambiguous else {})
+        if self._ambiguous:
+            self.note({"_absent": ""})
+        # Our own columns come first, in a fixed order.
         self._types = {own: self._types[own] for own in _OWN_COLUMNS if own in self._types} | self._types
         columns = []
         for column, types in self._types.items():
-            names = [_TYPES[one] for one in types if one in _TYPES]
+            names = [_TYPES[kind] for kind in types if kind in _TYPES]
             columns.append(f"{_quoted(column)} {names[0]}" if len(names) == 1 else _quoted(column))
         database.execute(f"CREATE TABLE {_quoted(self.name)} ({', '.join(columns)})")
         self._insert = f"INSERT INTO {_quoted(self.name)} VALUES ({', '.join('?' * len(columns))})"
@@ -228,7 +253,7 @@ class _Table:
     def warnings(self) -> list[str]:
         """A line for each place where plain SQL would not answer as the application does."""
         found = {(*self._locate(steps), pitfall) for steps, pitfall in self.notes.pitfalls}
-        found |= {(one, (), "number") for one in ("_key", *_KEY_COLUMNS) if self._types.get(one) == {int, str}}
+        found |= {(column, (), "number") for column in ("_key", *_KEY_COLUMNS) if self._types.get(column) == {int, str}}
         return sorted(starmap(self._warning, found))
 
     def _warning(self, column: str, steps: Steps, pitfall: Pitfall) -> str:
@@ -280,12 +305,15 @@ class Database:
                 table.note_instance(cells)
         for converter in filter(None, self._converters.values()):
             converter.end_survey()
+        # A table that has no rows gets its columns from the shape.
         for name, field, declared in self._shapes.tables_within(prefixes):
             table = self._table(name, field)
-            for one in declared.fields:
-                table.column(one)
-            table.note({} if declared.fields else {"_value": None})
-            table.note({"_state": None} if declared.is_queue else {})
+            for member in declared.fields:
+                table.column(member)
+            if not declared.fields:
+                table.note({"_value": None})
+            if declared.is_queue:
+                table.note({"_state": None})
             if declared.int_keys:
                 table.declare_key(declared.int_keys)
 
@@ -363,7 +391,8 @@ class Database:
         convert, instance, skip = self._conversion(key_path, table), unquote(key_path.instance), len(key_path.table)
         may_be_job = key_path.state or self._shapes.may_be_queue(key_path)
         for key, value, deadline in rows:
-            name, cells = key_path.row if key_path.state else key[skip:], table.cells(convert(value), declared)
+            name = key_path.row if key_path.state else key[skip:]
+            cells = table.cells(convert(value), declared)
             if table.notes.offsets:
                 cells = _with_offsets(cells | table.take_offsets())
             cells["_instance"] = instance
@@ -374,6 +403,7 @@ class Database:
             yield table, name, cells
 
     def _keyless(self, key_path: KeyPath | None, row: ExportRow) -> tuple[_Table, None, dict[str, _Cell]]:
+        """A plain field as a cell of its class's table, or any other key as a row of `_keys`."""
         expiry: dict[str, _Cell] = {"_expires": time_text(row.deadline)} if row.deadline else {}
         if key_path and key_path.row is None and not expiry:
             table = self._table(key_path.name, "")

@@ -15,7 +15,7 @@ from commands.backups.backup_source import ProgressLine
 from commands.backups.locations import backups_at, lease_at, scratch_file, why_latest_is_gone
 from commands.common.instance_names import SeenInstances
 from commands.common.printing import say
-from commands.exports.rows import Shapes, is_passing, is_schema
+from commands.exports.rows import Shapes, is_schema, is_transient_key
 from storage.backup.chain import moment_text
 from storage.backup.file_format import BackupError, BackupReader, BackupWriter, Head
 from storage.backup.overlay import Overlaid
@@ -59,13 +59,13 @@ def deleted_rows(
         try:
             with closing(sqlite3.connect("")) as database:
                 with closing(ProgressLine("read")) as progress:
-                    ledger = _LastDeletions(database, prefixes, shapes, progress)
-                    timeline = Timeline(target, scratch_file, ledger, until, lease.shipped if lease else 0)
+                    deletions = _LastDeletions(database, prefixes, shapes, progress)
+                    timeline = Timeline(target, scratch_file, deletions, until, lease.shipped if lease else 0)
                     head = asyncio.run(timeline.run(since))
-                ledger.seen.check(instances, "that span of the backups")
-                ledger.write(file, head)
+                deletions.seen.check(instances, "that span of the backups")
+                deletions.write(file, head)
                 say(f"read the changes up to {moment_text(head.made_at)} at {escaped(str(target))}", err=True)
-                for warning in (*map(_gap_text, timeline.gaps), *ledger.warnings()):
+                for warning in (*map(_gap_text, timeline.gaps), *deletions.warnings()):
                     say(f"warning: {warning}", err=True)
         except sqlite3.OperationalError as error:
             raise OSError(str(error)) from None
@@ -101,7 +101,9 @@ class _LastDeletions:
         self._database, self._prefixes, self._shapes, self._progress = database, prefixes, shapes, progress
         self._run = database.execute
         self.seen = SeenInstances(prefixes)
-        self._loads = self._bytes = 0
+        self._loads = 0
+        """How many whole states it has taken. Each live key has the number of the last one, in its column `load`."""
+        self._bytes = 0
 
     async def load(self, state: BackupReader | Overlaid) -> None:
         """Take a whole state. The keys that it lacks were deleted."""
@@ -138,7 +140,7 @@ class _LastDeletions:
             elif is_wanted and not self._delete(frame.at, "key = ?", key):
                 is_news = not any(start <= key < end for start, end in repeated)
                 # A key outside of classes may have been a lock.
-                if is_news and key_path_of(text) and self._comes_back(text):
+                if is_news and key_path_of(text) and self._is_exported(text):
                     self._run("REPLACE INTO unseen VALUES (?)", (text,))
         for sweep in frame.sweeps:
             self._delete(frame.at, "key >= ? AND key < ? AND revision <= ?", *sweep)
@@ -155,17 +157,17 @@ class _LastDeletions:
         self._run(f"REPLACE INTO deleted {unexpired}", (*arguments, round(at * 1000)))
         return self._run(f"DELETE FROM live WHERE {where}", arguments).rowcount
 
-    def _comes_back(self, key: str) -> bool:
+    def _is_exported(self, key: str) -> bool:
         """A deleted job looks like a finished one. A dropped index must stay away, and programs define their own."""
         if key_path := key_path_of(key):
             return not self._shapes.is_job(key_path)
-        return not is_passing(key) and (not is_schema(key) or "/~shape" in key)
+        return not is_transient_key(key) and (not is_schema(key) or "/~shape" in key)
 
     def write(self, file: BinaryIO, head: Head) -> None:
         """Write the deleted rows as a backup."""
         writer = BackupWriter(file, head)
         for key, value, deadline in self._run("SELECT * FROM deleted ORDER BY key"):
-            if self._comes_back(text := key_text(key)):
+            if self._is_exported(text := key_text(key)):
                 writer.add([(text, value)], deadlines={text: deadline} if deadline else None)
         writer.end()
         file.flush()

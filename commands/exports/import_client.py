@@ -78,8 +78,10 @@ class ImportClient:
         """The first rows of each range. Raises IndexUnready."""
         pages: list[Rows] = []
         while left := ranges[len(pages) : len(pages) + RANGES_MAX]:
-            some = self._fetch(IndexFetch([], [(*one, False, limit) for one in left], [])).pages
-            pages += some[:-1] if len(some) > 1 and some[-1][1] else some  # the answer's size may have cut the last
+            fetched = self._fetch(IndexFetch([], [(*span, False, limit) for span in left], [])).pages
+            _, last_has_more = fetched[-1]
+            # The size of the answer may have cut the last page short, so we ask for that one again.
+            pages += fetched[:-1] if len(fetched) > 1 and last_has_more else fetched
         return pages
 
     def scan(self, folders: Iterable[str]) -> Iterator[tuple[str, bytes]]:

@@ -51,21 +51,28 @@ def check_scalar(kind: str, limits: Mapping[str, str], tree: Any, matches: Match
         raise ValueError(f"Expected {expected}")
     if kind == "str" and isinstance(tree, str):
         # The config may have Pydantic strip a text first.
-        if _why_not_text(tree.strip(_SPACES), limits, matches) and (why := _why_not_text(tree, limits, matches)):
+        if not _why_not_text(tree.strip(_SPACES), limits, matches):
+            return
+        if why := _why_not_text(tree, limits, matches):
             raise ValueError(why)
-    elif limits and kind in ("int", "float", "Decimal") and (number := _number(tree)) is not None:
-        _check_number(kind, number, limits)
+    elif limits and kind in ("int", "float", "Decimal"):
+        number = _number(tree)
+        if number is not None:
+            _check_number(kind, number, limits)
 
 
 def check_own_text(limits: Mapping[str, str], matches: Matches, tree: Any) -> None:
     """Check that a text with a pattern is as a usual model writes it. msgspec would match the pattern with `re`."""
-    if why := _why_not_text(tree, limits, matches) if isinstance(tree, str) else "Expected a text":
+    if not isinstance(tree, str):
+        raise ValueError("Expected a text")
+    if why := _why_not_text(tree, limits, matches):
         raise ValueError(why)
 
 
 def check_own_decimal(limits: Mapping[str, str], tree: Any) -> None:
     """Check that a Decimal is as a usual model writes it. msgspec knows no constraints on Decimals, and takes NaN."""
-    if isinstance(tree, bool) or (number := _number(tree)) is None or not number.is_finite():
+    number = _number(tree)
+    if isinstance(tree, bool) or number is None or not number.is_finite():
         raise ValueError(f"Expected {KINDS['Decimal'][1]}")
     _check_number("Decimal", number, limits)
 
@@ -74,7 +81,7 @@ def check_member(members: Collection[str | int], tree: Any) -> None:
     """Check a value of an enum or a Literal. "1", 1.0 and true may all stand for 1."""
     number = _number(tree)
     is_number = number is not None and not number.is_nan()
-    if not any(one == tree or (is_number and one == number) for one in members):
+    if not any(member == tree or (is_number and member == number) for member in members):
         raise ValueError(f"Expected one of {', '.join(map(repr, members))}")
 
 
@@ -107,8 +114,9 @@ def _is_uuid(tree: Any) -> bool:
 
 
 def _is_moment(tree: Any, *, is_date: bool = False) -> bool:
-    if not (found := isinstance(tree, str) and _DATE(tree)):
-        return _is_number(tree)
+    found = _DATE(tree) if isinstance(tree, str) else None
+    if not found:
+        return _is_number(tree)  # It may be a Unix time.
     try:
         date.fromisoformat(found[1])
     except ValueError:
@@ -137,7 +145,8 @@ def _check_number(kind: str, number: Decimal, limits: Mapping[str, str]) -> None
     if not number.is_finite() or abs(number.adjusted()) > _DIGITS_MAX:
         return
     for name, text in limits.items():
-        if (limit := _number(text)) is None or not limit.is_finite():
+        limit = _number(text)
+        if limit is None or not limit.is_finite():
             continue
         if name in _BOUNDS:
             holds, sign = _BOUNDS[name]

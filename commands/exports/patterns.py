@@ -3,6 +3,10 @@
 Pydantic uses Rust's engine unless a model asks for Python's. Python's `re` cannot stand in for Rust's engine, because
 it reads some patterns differently, and because it can take years for one text. So if Pydantic is not installed, or if
 the shape does not name the engine, this file matches the syntax that both engines read alike, in linear time.
+
+It does that by following all ways through the pattern at once. A *state* is the set of the rests of the pattern that
+may come next. For `ab?c` after the text "a", it has the rests `bc` and `c`. Each character turns one state into the
+next, and the text matches if the last state has the empty rest.
 """
 
 from __future__ import annotations
@@ -33,12 +37,15 @@ def rust_matches(pattern: str, text: str) -> bool | None:
 
 def any_engine_matches(pattern: str, text: str) -> bool | None:
     """What a model says, whichever engine it uses; None if that cannot be told."""
-    if (start := _parsed(pattern)) is None:
-        return bool(compiled.search(text)) if (compiled := _if_only_for_python(pattern)) else None
+    start = _parsed(pattern)
+    if start is None:
+        compiled = _if_only_for_python(pattern)
+        return bool(compiled.search(text)) if compiled else None
     # Only Python's `$` also matches before a final newline.
     if text.endswith("\n") or (_NEEDS_UNICODE_TABLES(pattern) and not (text.isascii() and text.isprintable())):
         return None
-    return () in _expanded(reduce(_after, text, _expanded(start, "^")), "$" if text else "^$")
+    at_end = reduce(_after, text, _expanded(start, "^"))
+    return () in _expanded(at_end, "$" if text else "^$")
 
 
 @cache
@@ -85,11 +92,12 @@ def _parsed(pattern: str) -> frozenset[_Rest] | None:
         re.compile(pattern)
     except re.error:
         return None
+    # Each open group is a list of alternatives, so `open_groups[-1][-1]` is the one that the next token belongs to.
     open_groups: list[list[_Rest]] = [[()]]
     for sign, atom, repeat in (token.groups() for token in tokens):
         if atom:
             options = tuple(open_groups.pop()) if atom == ")" else ((flag + atom,),)
-            counts = _COUNTS.get(repeat) or [float(one or inf) for one in repeat[1:-1].split(",")]
+            counts = _COUNTS.get(repeat) or [float(bound or inf) for bound in repeat[1:-1].split(",")]
             open_groups[-1][-1] += (_Group(options, counts[0], counts[-1]),)
         elif sign == "|":
             open_groups[-1].append(())
@@ -105,14 +113,16 @@ def _expanded(state: frozenset[_Rest], anchors: str) -> frozenset[_Rest]:
     """All that a state leads to without taking a character. anchors: those that hold at this position."""
     found, waiting = set[_Rest](), [*state]
     while waiting:
-        if (rest := waiting.pop()) in found:
+        rest = waiting.pop()
+        if rest in found:
             continue
         found.add(rest)
         match rest:
             case (_Group(options, least, most), *later):
                 again = _Group(options, max(least - 1, 0), most - 1)
                 waiting += [(*option, again, *later) for option in options if most]
-                waiting += [] if least else [rest[1:]]
+                if not least:
+                    waiting.append(rest[1:])
             case (str(anchor), *_) if anchor in anchors:
                 waiting.append(rest[1:])
     return frozenset(rest for rest in found if not rest or isinstance(rest[0], str))

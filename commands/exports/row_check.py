@@ -51,7 +51,8 @@ class RowCheck:
         """None if nothing says what a key has to hold. A job may have failed because it cannot be read."""
         if key_path.name not in self._shapes.versions or key_path.state in ("failed", "errors"):
             return None
-        if (key := (key_path.name, key_path.field, key_path.row is None)) not in self._fields:
+        key = key_path.name, key_path.field, key_path.row is None
+        if key not in self._fields:
             kinds = ("value", "Counter") if key_path.row is None else ("Table", "Queue", "Topic")
             versions = [
                 shape
@@ -63,7 +64,9 @@ class RowCheck:
 
     def is_unreadable(self, row: ExportRow) -> bool:
         """Whether an import may refuse the row. By then the cluster may know more about the class's constraints."""
-        if not (key_path := key_path_of(row.key)) or not (field := self.of(key_path)):
+        key_path = key_path_of(row.key)
+        field = self.of(key_path) if key_path else None
+        if not key_path or not field:
             return False
         misfit = field.misfit(key_path.row or "", row.value, Strictness.WITHIN_ALL_LIMITS)
         if misfit and misfit.doubt:
@@ -87,27 +90,33 @@ class RowCheck:
                 found.setdefault(name, set()).update(field.unchecked)
         hint = ". Install Pydantic beside Quorate to check more" if found and not find_spec("pydantic") else ""
         return {
-            name: f"did not check {', '.join(sorted(some))} in the class {name}{hint}" for name, some in found.items()
+            name: f"did not check {', '.join(sorted(fields))} in the class {name}{hint}"
+            for name, fields in found.items()
         }
 
 
 class FieldCheck:
-    """The check of one field of a class. versions: the shapes that have it, latest first. leeway: None if unknown."""
+    """The check of one field of a class.
 
-    def __init__(self, versions: list[Shape], field: str, leeway: Set[CoercionNote] | None) -> None:
-        if leeway is None:
-            leeway = {(field, KEY, CONVERTED), (field, ROW, CONVERTED), (field, ROW, LAX)}
-        self._versions, self._field, self._leeway = versions, field, leeway
-        self._latest = ShapeReader(versions[0], field, leeway, Strictness.WRITTEN) if versions else None
+    versions: the shapes that have it, latest first. coercions: None if unknown.
+    """
+
+    def __init__(self, versions: list[Shape], field: str, coercions: Set[CoercionNote] | None) -> None:
+        if coercions is None:
+            coercions = {(field, KEY, CONVERTED), (field, ROW, CONVERTED), (field, ROW, LAX)}
+        self._versions, self._field, self._coercions = versions, field, coercions
+        self._latest = ShapeReader(versions[0], field, coercions, Strictness.WRITTEN) if versions else None
         self.unchecked = self._latest.unchecked if self._latest else set()
-        self.unread = UnreadMembers(versions, field, leeway)
+        self.unread = UnreadMembers(versions, field, coercions)
         self._lenient: dict[Strictness, list[ShapeReader]] = {}
         self._has_decimals = b'"Decimal"' in msgspec.json.encode(versions[:1])
 
-    def _readers(self, takes: Strictness) -> list[ShapeReader]:
-        if takes not in self._lenient:
-            self._lenient[takes] = [ShapeReader(shape, self._field, self._leeway, takes) for shape in self._versions]
-        return self._lenient[takes]
+    def _readers(self, strictness: Strictness) -> list[ShapeReader]:
+        if strictness not in self._lenient:
+            self._lenient[strictness] = [
+                ShapeReader(shape, self._field, self._coercions, strictness) for shape in self._versions
+            ]
+        return self._lenient[strictness]
 
     def has_key(self, key: str) -> bool:
         """Whether some release of the class spells a key so."""
@@ -119,14 +128,17 @@ class FieldCheck:
             return typed
         return self._latest.stored_key(typed) or typed
 
-    def misfit(self, key: str, value: bytes, takes: Strictness = Strictness.CONVERTIBLE) -> Misfit | None:
-        """None for a row that fits. key: what follows the table's prefix. takes: which rows are only doubted."""
+    def misfit(self, key: str, value: bytes, strictness: Strictness = Strictness.CONVERTIBLE) -> Misfit | None:
+        """None for a row that fits. key: what follows the table's prefix. strictness: what is only doubted."""
         if self._latest is None:
             return Misfit("The class has no such field", "an earlier or a later release may have it")
-        if not (why := self._latest.why_not(key, value)):
+        # We first read the row strictly, then with all that the class may convert, and then as its earlier releases.
+        why = self._latest.why_not(key, value)
+        if not why:
             return None
-        latest, *earlier = self._readers(takes)
-        if not (surely := latest.why_not(key, value)):
+        latest, *earlier = self._readers(strictness)
+        surely = latest.why_not(key, value)
+        if not surely:
             return Misfit(why, "the class may convert it")
         # The first error has the plainer words, but may be about a part that the class converts.
         if not path_in(why) or path_in(why) != path_in(surely):
@@ -135,18 +147,20 @@ class FieldCheck:
         return Misfit(why, "it fits another release of the class" if is_earlier else "")
 
     def passed_in_0_6(self, key: str, value: bytes) -> bool:
-        """Whether the `export` of release 0.6.0 would have left a row unmarked."""
-        return any(not reader.why_not(key, value) for reader in self._readers(Strictness.UNMARKED_BY_0_6))
+        """Whether the `export` of release 0.6.0 would have taken a row for readable."""
+        return any(not reader.why_not(key, value) for reader in self._readers(Strictness.AS_IN_0_6))
 
     def passed_without_pydantic(self, key: str, value: bytes) -> bool:
-        """Whether an `export` that did not ask Pydantic, such as that of 0.7.0, may have left a row unmarked."""
+        """Whether an `export` that did not ask Pydantic, such as that of 0.7.0, may have taken a row for readable."""
         misfit = self._without_pydantic.misfit(key, value)
         return not misfit or bool(misfit.doubt)
 
     @cached_property
     def _without_pydantic(self) -> FieldCheck:
-        proofs = {note for note in self._leeway if note[1].endswith(KEYS) or note[2].startswith((SCHEMA, RUST_ENGINE))}
-        return FieldCheck(self._versions, self._field, self._leeway - proofs)
+        proofs = {
+            note for note in self._coercions if note[1].endswith(KEYS) or note[2].startswith((SCHEMA, RUST_ENGINE))
+        }
+        return FieldCheck(self._versions, self._field, self._coercions - proofs)
 
     def with_exact_decimals(self, value: bytes) -> bytes:
         """The value with "19.90" for a Decimal's 19.90, which Pydantic would read through a float."""
@@ -156,18 +170,20 @@ class FieldCheck:
         return msgspec.json.encode(self._quoted(_decode_exactly(value), [row]))
 
     def _quoted(self, tree: Any, types: list[Type]) -> Any:
-        options = [option for one in types for option in one.options()]
+        options = [option for kind in types for option in kind.options()]
         if isinstance(tree, msgspec.Raw):
-            kinds = {one.kind for one in options}
+            kinds = {option.kind for option in options}
             return bytes(tree).decode() if "Decimal" in kinds and not kinds & {"float", "str"} else tree
         if options and isinstance(tree, dict):
             return {name: self._quoted(item, self._parts(options, name)) for name, item in tree.items()}
         if options and isinstance(tree, list):
-            return [self._quoted(item, self._parts(options, str(at))) for at, item in enumerate(tree)]
+            return [self._quoted(item, self._parts(options, str(index))) for index, item in enumerate(tree)]
         return tree
 
     def _parts(self, holders: list[Type], step: str) -> list[Type]:
-        records = [self._versions[0].records[one.name].fields for one in holders if one.kind == "record"]
-        records += [{str(at): part for at, part in enumerate(one.of)} for one in holders if one.kind == "tuple"]
-        items = [one.of[-1] for one in holders if one.kind in ("list", "set", "dict")]
+        records = [self._versions[0].records[holder.name].fields for holder in holders if holder.kind == "record"]
+        records += [
+            {str(index): part for index, part in enumerate(holder.of)} for holder in holders if holder.kind == "tuple"
+        ]
+        items = [holder.of[-1] for holder in holders if holder.kind in ("list", "set", "dict")]
         return items + [fields[step] for fields in records if step in fields]

@@ -1,6 +1,11 @@
 """Reads rows by a stored shape, in place of the class.
 
 The shape becomes a type of msgspec. So a row costs one pass in C, and its error is the one that the class would give.
+
+The class may accept more than its shape says, and has stored notes on where (quorate/replicated/schema/coercions.py).
+A strict reader takes only what the class writes, so for `age: int` it refuses "7". A lenient one follows the notes. If
+they say that Pydantic reads the field, which we call *lax*, it takes "7" and refuses only "seven". Where msgspec has no
+type for a rule, `_checked` makes a class that stands for a function.
 """
 
 from __future__ import annotations
@@ -74,17 +79,18 @@ class Strictness(Enum):
     """Also those that the class may convert, unless they break a constraint that a model may enforce."""
     CONVERTIBLE = auto()
     """All that the class may read."""
-    UNMARKED_BY_0_6 = auto()
+    AS_IN_0_6 = auto()
     """All that the `export` of release 0.6.0 took for readable. It knew less about Pydantic."""
 
 
 class ShapeReader:
     """Reads one field of a class."""
 
-    def __init__(self, shape: Shape, field: str, leeway: Set[CoercionNote], takes: Strictness) -> None:
-        self._shape, self._field, self._leeway, self._takes = shape, field, leeway, takes
-        self._is_lenient = takes is not Strictness.WRITTEN
-        self._follows_models = takes in (Strictness.WITHIN_ALL_LIMITS, Strictness.CONVERTIBLE)
+    def __init__(self, shape: Shape, field: str, coercions: Set[CoercionNote], strictness: Strictness) -> None:
+        self._shape, self._field, self._coercions, self._strictness = shape, field, coercions, strictness
+        self._is_lenient = strictness is not Strictness.WRITTEN
+        self._follows_models = strictness in (Strictness.WITHIN_ALL_LIMITS, Strictness.CONVERTIBLE)
+        """Whether it imitates Pydantic closely, instead of going by the rough bounds of _LAX_SCALARS."""
         self._records: dict[Any, Any] = {}
         self.unchecked: set[str] = set()
         """The fields in which the reader has met a value that it could not check."""
@@ -126,41 +132,45 @@ class ShapeReader:
         except (TypeError, ValueError):
             return None
 
-    def _is(self, how: str, place: str) -> bool:
-        return (self._field, place, how) in self._leeway
+    def _has_note(self, how: str, place: str) -> bool:
+        return (self._field, place, how) in self._coercions
 
     def _key_type(self, kind: Type) -> Any:
         if kind.kind == "tuple":
             return GenericAlias(tuple, tuple(map(self._key_type, kind.of)))
         if not (members := _members(kind)):
             return _SCALARS.get(kind.kind)
-        if self._is(FLAG, KEY) or (self._is_lenient and self._is(CONVERTED, KEY)):
+        if self._has_note(FLAG, KEY) or (self._is_lenient and self._has_note(CONVERTED, KEY)):
             return type(members[0])
-        return Enum("Key", {f"m{at}": one for at, one in enumerate(members)})
+        return Enum("Key", {f"m{number}": member for number, member in enumerate(members)})
 
     def _type(self, kind: Type, place: str, *, is_lax: bool) -> Any:
-        if self._is_lenient and self._is(CONVERTED, place) and not self._has_only_model_types(kind, place):
+        """The type of msgspec for a type of the shape. is_lax: whether it is inside a Pydantic model."""
+        if self._is_lenient and self._has_note(CONVERTED, place) and not self._has_only_model_types(kind, place):
             return Any
-        is_lax |= self._is(LAX, place)
-        records = [one.name for one in kind.options() if one.kind == "record"]
+        is_lax |= self._has_note(LAX, place)
+        records = [option.name for option in kind.options() if option.kind == "record"]
         tags = [{*self._shape.records[name].tags()} for name in records]
         # msgspec needs the tag of a record only in a union.
         shared = set.intersection(*tags) if len(tags) > 1 and not is_lax else set()
         options = [self._record(name, shared if len(shared) == 1 else (), is_lax=is_lax) for name in records]
-        options += [
-            self._of_name(one, place)
-            or (is_lax and self._of_model(one, place))
-            or self._limited(self._plain(one, place, is_lax=is_lax), one, place, is_lax=is_lax)
-            for one in kind.options()
-            if one.kind not in ("record", "member")
-        ]
+        others = [option for option in kind.options() if option.kind not in ("record", "member")]
+        options += [self._other_type(option, place, is_lax=is_lax) for option in others]
         if members := _members(kind):
             options.append(self._choice(members, place, is_lax=is_lax))
         return _union(options)
 
+    def _other_type(self, kind: Type, place: str, *, is_lax: bool) -> Any:
+        """The type for a scalar or a collection."""
+        if named := self._of_name(kind, place):
+            return named
+        if is_lax and (of_model := self._of_model(kind, place)):
+            return of_model
+        return self._limited(self._plain(kind, place, is_lax=is_lax), kind, place, is_lax=is_lax)
+
     def _schemas(self, place: str) -> set[str]:
         return {
-            how for field, at, how in self._leeway if (field, at) == (self._field, place) and how.startswith(SCHEMA)
+            how for field, at, how in self._coercions if (field, at) == (self._field, place) and how.startswith(SCHEMA)
         }
 
     def _has_only_model_types(self, kind: Type, place: str) -> bool:
@@ -193,7 +203,7 @@ class ShapeReader:
     def _matches(self, place: str, pattern: str, text: str) -> bool | None:
         # Rust's engine is the usual one, so its verdict is enough for a warning. Only a refusal needs proof.
         needs_proof = self._is_lenient
-        trusts_rust = not self._is(PYTHON_ENGINE, ROW) and (self._is(RUST_ENGINE, ROW) or not needs_proof)
+        trusts_rust = not self._has_note(PYTHON_ENGINE, ROW) and (self._has_note(RUST_ENGINE, ROW) or not needs_proof)
         if trusts_rust and (found := rust_matches(pattern, text)) is not None:
             return found
         if (found := any_engine_matches(pattern, text)) is None:
@@ -202,23 +212,27 @@ class ShapeReader:
 
     def _model_key(self, kind: Type, place: str) -> Any:
         """The type for the keys of a dict in a Pydantic model, which reads them from their texts."""
-        if self._is_lenient and not (self._follows_models and self._is(LAX, place)):
+        if self._is_lenient and not (self._follows_models and self._has_note(LAX, place)):
             return str
         members = _members(kind)
         is_choice = len(members) == len(kind.options()) and {*map(type, members)} in ({str}, {int})
         if not self._is_lenient and kind.kind in ("bool", "float", "timedelta"):
             return _checked(partial(model_values.check_scalar, kind.kind, kind.limits))
-        if (is_choice and not self._is(FLAG, place)) or not (kind.of or members or kind.kind in ("record", "None")):
+        if (is_choice and not self._has_note(FLAG, place)) or not (
+            kind.of or members or kind.kind in ("record", "None")
+        ):
             return self._type(kind, place, is_lax=True)
         return _checked(lambda _: self._note_unchecked(place, "its keys"))
 
     def _choice(self, members: list[Any], place: str, *, is_lax: bool) -> Any:
         kinds = {*map(type, members)}
-        if kinds == {int} and self._is(FLAG, place):
-            return Annotated[int, Meta(ge=0, le=every)] if 0 <= (every := reduce(or_, members)) < 1 << 63 else int
+        if kinds == {int} and self._has_note(FLAG, place):
+            all_bits = reduce(or_, members)
+            return Annotated[int, Meta(ge=0, le=all_bits)] if 0 <= all_bits < 1 << 63 else int
         if is_lax and self._follows_models and int in kinds and kinds <= {str, int}:
             return _checked(partial(model_values.check_member, members))
-        return Literal[tuple(members)] if kinds <= ({str} if is_lax and self._is_lenient else {str, int}) else Any
+        exact_kinds = {str} if is_lax and self._is_lenient else {str, int}  # Pydantic may convert "1" to the member 1.
+        return Literal[tuple(members)] if kinds <= exact_kinds else Any
 
     def _of_model(self, kind: Type, place: str) -> Any:
         """The type for a scalar in a Pydantic model, if no type of msgspec can stand for it; else None."""
@@ -234,11 +248,12 @@ class ShapeReader:
         return {
             name: text
             for name, text in kind.limits.items()
-            if self._takes is Strictness.WITHIN_ALL_LIMITS or self._is(enforced(kind.kind, name, text), place)
+            if self._strictness is Strictness.WITHIN_ALL_LIMITS
+            or self._has_note(enforced(kind.kind, name, text), place)
         }
 
     def _plain(self, kind: Type, place: str, *, is_lax: bool) -> Any:
-        parts = tuple(self._type(one, place, is_lax=is_lax) for one in kind.of)
+        parts = tuple(self._type(part, place, is_lax=is_lax) for part in kind.of)
         if kind.kind == "dict":
             return GenericAlias(dict, (self._model_key(kind.of[0], place + KEYS) if is_lax else parts[0], parts[1]))
         if kind.kind in ("list", "set", "tuple"):
@@ -252,11 +267,11 @@ class ShapeReader:
             texts = self._enforced(kind, place)
             if kind.kind != "list":  # Pydantic counts after it has merged equal items.
                 texts.pop("max_length", None)
-        elif self._is_lenient and (is_lax or not self._is(LIMITED, place)):
+        elif self._is_lenient and (is_lax or not self._has_note(LIMITED, place)):
             texts = {}
         if not texts:
             return plain
-        if "pattern" in texts and plain is str and (is_lax or not self._is(LIMITED, place)):
+        if "pattern" in texts and plain is str and (is_lax or not self._has_note(LIMITED, place)):
             return _checked(partial(model_values.check_own_text, texts, partial(self._matches, place)))
         try:
             limits = {
@@ -267,38 +282,40 @@ class ShapeReader:
             return plain
 
     def _record(self, name: str, tags: Collection[str], *, is_lax: bool) -> Any:
-        if (key := (name, is_lax, *tags)) not in self._records:
-            record = self._shape.records[name]
-            itself: list[Any] = []
-            self._records[key] = _either(itself)
-            names, required = record.positions or [*record.fields], {*record.required, *tags}
-            fields = [
-                (
-                    f"f{at}",
-                    self._type(record.fields[record.place_of(one)], one, is_lax=is_lax),
-                    msgspec.field(name=one, default=msgspec.NODEFAULT if record.place_of(one) in required else None),
-                )
-                for at, one in enumerate(names)
-            ]
-            has_dropped = any(holder == name for holder, _ in self._shape.dropped_in(self._field))
-            self._records[key] = msgspec.defstruct(
-                "Record",
-                fields,
-                kw_only=True,
-                array_like=record.positions is not None,
-                forbid_unknown_fields=record.forbids_unknown and not has_dropped,
-            )
-            itself.append(self._records[key])
+        """A Struct for a record. tags: the fields that it must have, to tell it from the others in its union."""
+        key = name, is_lax, *tags
+        if key in self._records:
+            return self._records[key]
+        record = self._shape.records[name]
+        # A record may hold itself. Its fields then get this stand-in, whose list we fill when the Struct exists.
+        itself: list[Any] = []
+        self._records[key] = _either(itself)
+        required = {*record.required, *tags}
+        fields = []
+        for number, field in enumerate(record.positions or record.fields):
+            place = record.place_of(field)
+            kind = self._type(record.fields[place], field, is_lax=is_lax)
+            default = msgspec.NODEFAULT if place in required else None
+            fields.append((f"f{number}", kind, msgspec.field(name=field, default=default)))
+        has_dropped = any(holder == name for holder, _ in self._shape.dropped_in(self._field))
+        self._records[key] = msgspec.defstruct(
+            "Record",
+            fields,
+            kw_only=True,
+            array_like=record.positions is not None,
+            forbid_unknown_fields=record.forbids_unknown and not has_dropped,
+        )
+        itself.append(self._records[key])
         return self._records[key]
 
 
 def _members(kind: Type) -> list[Any]:
-    return [msgspec.json.decode(one.name) for one in kind.options() if one.kind == "member"]
+    return [msgspec.json.decode(option.name) for option in kind.options() if option.kind == "member"]
 
 
 def _notes_of_model_types(kind: Type) -> set[str]:
     known = None if kind.of or kind.kind in _KNOWN_KINDS else model_type(kind.kind)
-    return known.notes if known else {note for one in kind.of for note in _notes_of_model_types(one)}
+    return known.notes if known else {note for part in kind.of for note in _notes_of_model_types(part)}
 
 
 def _key_example(kind: Type) -> str:

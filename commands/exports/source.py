@@ -41,14 +41,14 @@ class PrefixSource(SourceCluster):
 
     def __init__(self, remote: Remote, prefixes: Iterable[str], *, is_limited: bool) -> None:
         super().__init__(remote)
-        self._pages = _ranged if is_limited else _viewed
+        self._pages = _pages_of_ranges if is_limited else _pages_of_view
         self._prefixes = tuple(prefixes)
         # A view has to show whether a table's instance is being restored. With a limited key, a fetch tells that.
         instances = [] if is_limited else [instance_of(key_bytes(prefix)) for prefix in self._prefixes]
         markers = [instance + BEING_RESTORED.encode() for instance in instances if instance]
         self._spans: list[Span] = []
         for span in sorted(map(prefix_span, [*map(key_bytes, self._prefixes), *markers])):
-            if not self._spans or span[0] >= self._spans[-1][1]:
+            if not self._spans or span[0] >= self._spans[-1][1]:  # Otherwise it is inside the previous prefix.
                 self._spans.append(span)
 
     def _copy(self, client: OneServerClient, file: BinaryIO, progress: ProgressLine) -> BackupWriter:
@@ -75,7 +75,7 @@ class PrefixSource(SourceCluster):
         return writer
 
 
-def _viewed(client: OneServerClient, spans: list[Span]) -> Iterator[_SourcePage]:
+def _pages_of_view(client: OneServerClient, spans: list[Span]) -> Iterator[_SourcePage]:
     """Pages of a backup's view, which jump from span to span. They may have other keys too."""
     view, start = secrets.randbits(63), ""
     while True:
@@ -90,29 +90,32 @@ def _viewed(client: OneServerClient, spans: list[Span]) -> Iterator[_SourcePage]
         start = key_text(max(following, wanted))
 
 
-def _ranged(client: OneServerClient, spans: list[Span]) -> Iterator[_SourcePage]:
+def _pages_of_ranges(client: OneServerClient, spans: list[Span]) -> Iterator[_SourcePage]:
     """Pages of ranges, which a limited key may read.
 
     A server keeps a view while a range of several pages is unfinished. So one is left unfinished until all is read.
     """
     for span in spans:
         pin = RangeRequest(*span, keys_only=True)
-        if (pinned := _ask(client, RangeFrom(pin))).next:
+        pinned = _ask(client, RangeFrom(pin))
+        if pinned.next:
             break
     revision = pinned.revision
     # Unlike a range, a fetch refuses to show a part of an instance that is being deleted.
     probe = Fetch([], [], [(key_text(start), key_text(end)) for start, end in spans], revision)
-    if isinstance(answer := decode_result(client.read(encode(probe))), Failed):
+    answer = decode_result(client.read(encode(probe)))
+    if isinstance(answer, Failed):
         raise NotFound(answer.message)
     requests = [RangeRequest(*span, revision=revision) for span in spans]
     firsts = [_ask(client, RangeFrom(request)) for request in requests]  # while the history has the revision
     for request, first in zip(requests, firsts, strict=True):
-        yield _with_deadlines(client, page := first, revision)
+        page = first
+        yield _with_deadlines(client, page, revision)
         while page.next:
             page = _ask(client, RangeFrom(request, page.next, revision))
             yield _with_deadlines(client, page, revision)
     if pinned.next:
-        _ask(client, RangeFrom(pin, pin.range_end, revision))
+        _ask(client, RangeFrom(pin, pin.range_end, revision))  # Finish that range, so that the server drops its view.
 
 
 def _with_deadlines(client: OneServerClient, page: RangePage, revision: int) -> _SourcePage:

@@ -80,11 +80,13 @@ class Converter:
         self._shape, self._defaults, self._notes, self._steps = shape, defaults, notes, steps
         self._depth = len(steps) if depth is None else depth
         self._has_filled = self._has_rewritten_time = False
-        self._options = [option for one in types for option in one.options()]
-        self._text_kinds = {one.kind for one in self._options} - _NEVER_TEXT
+        self._options = [option for kind in types for option in kind.options()]
+        self._text_kinds = {option.kind for option in self._options} - _NEVER_TEXT
+        """What a JSON text here may stand for. We convert it only if that is certain."""
         self._is_needed = any(map(_needs_care, self._options))
-        self._objects = [one for one in self._options if one.kind in _HOLDERS and not self._is_array(one)]
-        self._arrays = [one for one in self._options if one.kind in _HOLDERS and self._is_array(one)]
+        """Whether a value here may have to be converted or noted. If not, it is not even parsed."""
+        self._objects = [option for option in self._options if option.kind in _HOLDERS and not self._is_array(option)]
+        self._arrays = [option for option in self._options if option.kind in _HOLDERS and self._is_array(option)]
         self._plans: dict[Hashable, _Plan] = {}
 
     def convert(self, raw: bytes, field: str | int = "") -> bytes:
@@ -93,10 +95,11 @@ class Converter:
         try:
             if first == b'"':
                 return self._convert_text(json.decode(raw), field) or raw
-            if first == b"{" and self._convert_parts(members := members_of(raw), self._objects):
-                return json.encode(members)
+            if first == b"{":
+                members = members_of(raw)
+                return json.encode(members) if self._convert_parts(members, self._objects) else raw
             if first == b"[":
-                items = {str(at): one for at, one in enumerate(items_of(raw))}
+                items = {str(index): item for index, item in enumerate(items_of(raw))}
                 return json.encode([*items.values()]) if self._convert_parts(items, self._arrays) else raw
         except (*UNDECODABLE, ArithmeticError):
             pass
@@ -108,9 +111,9 @@ class Converter:
             self._has_filled or self._has_rewritten_time or bool(self._text_kinds & {"Decimal", "timedelta"})
         )
         for converters, _ in self._plans.values():
-            for one in converters.values():
-                one.end_survey()
-                self._is_needed |= one._is_needed
+            for inner in converters.values():
+                inner.end_survey()
+                self._is_needed |= inner._is_needed
 
     def _convert_text(self, text: str, field: str | int) -> bytes | None:
         is_column = self._depth <= 1
@@ -141,8 +144,8 @@ class Converter:
         is_array = holders is self._arrays
         key: Hashable = is_array
         if len(holders) > 1:
-            holders = [one for one in holders if self._fits(one, parts)]
-            key = tuple((one.kind, one.name) for one in holders)
+            holders = [holder for holder in holders if self._fits(holder, parts)]
+            key = tuple((holder.kind, holder.name) for holder in holders)
         if key not in self._plans:
             self._plans[key] = self._plan(holders)
         converters, expected = self._plans[key]
@@ -159,7 +162,7 @@ class Converter:
         """Add the defaults of missing fields, and note those that are not known. Returns whether it has added any."""
         before = len(parts)
         for name in [name for name in expected if name not in parts]:
-            default, *others = {self._defaults.get(f"{one.name}.{name}") for one in holders}
+            default, *others = {self._defaults.get(f"{holder.name}.{name}") for holder in holders}
             # An array cannot skip a position.
             if default is None or others or (self._is_array(holders[0]) and name != str(len(parts))):
                 self._notes.pitfalls.add((expected[name], "absent"))
@@ -171,11 +174,11 @@ class Converter:
         types: defaultdict[str | None, list[Type]] = defaultdict(list)
         for holder in holders:
             if holder.kind == "record":
-                for field, one in self._shape.records[holder.name].fields.items():
-                    types[field].append(one)
+                for field, kind in self._shape.records[holder.name].fields.items():
+                    types[field].append(kind)
             elif holder.kind == "tuple":
-                for at, one in enumerate(holder.of):
-                    types[str(at)].append(one)
+                for index, kind in enumerate(holder.of):
+                    types[str(index)].append(kind)
             else:
                 types[None].append(holder.of[-1])
         converters, expected = {}, {}
@@ -240,5 +243,5 @@ def _in_utc(text: str) -> tuple[str, str] | None:
     return f"{whole if day else whole.removeprefix(_ANY_DAY)}.{fraction:0<6}Z", offset
 
 
-def _needs_care(one: Type) -> bool:
-    return one.kind in _TIMES or one.kind in ("Decimal", "timedelta", "record") or any(map(_needs_care, one.of))
+def _needs_care(kind: Type) -> bool:
+    return kind.kind in _TIMES or kind.kind in ("Decimal", "timedelta", "record") or any(map(_needs_care, kind.of))

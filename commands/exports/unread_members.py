@@ -1,6 +1,8 @@
 """Finds the members of a row's JSON objects that no release of its class reads, such as a misspelled optional field.
 
-Such a row is readable, so the application would get the field's default without any error.
+Somebody edits an export, and writes `"emial": "a@b.org"`. That row is readable, so the application would get the
+default of `email` without any error. An import warns of each such member. It refuses the row if the member resembles a
+field that the row lacks, and nothing in the class could read it.
 """
 
 from __future__ import annotations
@@ -41,10 +43,12 @@ _Member = tuple[str, str]
 class UnreadMembers:
     """Counts such members in the rows of one field. versions: the shapes that have the field, latest first."""
 
-    def __init__(self, versions: list[Shape], field: str, leeway: Set[CoercionNote]) -> None:
-        self._root = _Node(field, leeway, (ROW,), [_Option(one, one.fields[field].of[-1]) for one in versions])
+    def __init__(self, versions: list[Shape], field: str, coercions: Set[CoercionNote]) -> None:
+        self._root = _Node(field, coercions, (ROW,), [_Option(shape, shape.fields[field].of[-1]) for shape in versions])
         self._texts: dict[_Member, str] = {}
+        """The warning for each unread member, with the first row that has had it."""
         self._meant: dict[_Member, str] = {}
+        """The field that each one was probably meant to be; "" if there is none, or if the class may read it."""
         self._counts = Counter[_Member]()
 
     def note(self, key: str, value: bytes, line: int | None = None) -> str:
@@ -105,12 +109,16 @@ class _Node:
     Inner nodes are made when a row first needs them, because a record can contain itself.
     """
 
-    def __init__(self, field: str, leeway: Set[CoercionNote], path: tuple[str, ...], types: list[_Option]) -> None:
-        self._field, self._leeway, self._path = field, leeway, path
-        options = {(id(shape), repr(one)): _Option(shape, one) for shape, kind in types for one in kind.options()}
+    def __init__(self, field: str, coercions: Set[CoercionNote], path: tuple[str, ...], types: list[_Option]) -> None:
+        self._field, self._coercions, self._path = field, coercions, path
+        options = {
+            (id(shape), repr(option)): _Option(shape, option) for shape, kind in types for option in kind.options()
+        }
         self._options = [*options.values()]
-        self.has_records = any(any(one.declared.record_names()) for one in self._options)
-        self._objects = [(one, one.record) for one in self._options if one.record and one.record.positions is None]
+        self.has_records = any(any(option.declared.record_names()) for option in self._options)
+        self._objects = [
+            (option, option.record) for option in self._options if option.record and option.record.positions is None
+        ]
         self._inner: dict[type, tuple[dict[str, _Node], _Node]] = {}
 
     def search(self, tree: Any, found: dict[_Member, tuple[_Node, Container[str]]]) -> None:
@@ -157,7 +165,7 @@ class _Node:
         return ", unless it has a validator for it" if CONVERTED in on_the_way else ""
 
     def _notes(self, *places: str) -> set[str]:
-        return {how for field, place, how in self._leeway if field == self._field and place in places}
+        return {how for field, place, how in self._coercions if field == self._field and place in places}
 
     def _names_in_notes(self, place: str, prefix: str) -> set[str]:
         return {how.removeprefix(prefix) for how in self._notes(place) if how.startswith(prefix)}
@@ -168,7 +176,7 @@ class _Node:
     @cached_property
     def _latest_names(self) -> list[str]:
         latest = self._objects[0][0].shape
-        return sorted({name for one, record in self._objects if one.shape is latest for name in record.fields})
+        return sorted({name for option, record in self._objects if option.shape is latest for name in record.fields})
 
     @cached_property
     def _renamed(self) -> dict[str, str]:
@@ -178,7 +186,7 @@ class _Node:
     @cached_property
     def _known(self) -> set[str] | None:
         """The names that an object may have here; None if it may have any."""
-        takes_any = self._extra_notes() == {EXTRA_ALLOWED} or any(one.item_type(dict) for one in self._options)
+        takes_any = self._extra_notes() == {EXTRA_ALLOWED} or any(option.item_type(dict) for option in self._options)
         if takes_any or not self._objects:
             return None
         # A release that forgot `stored_as=` has stored the new name in its shape. That must not excuse the name.
@@ -192,7 +200,9 @@ class _Node:
         """For a tagged union: the name and value of each tag, and a node without the records that it rules out."""
         variants = []
         for tag, text in sorted({pair for _, record in self._objects for pair in record.tags().items()}):
-            left = [one for one in self._options if not one.record or one.record.tags().get(tag, text) == text]
+            left = [
+                option for option in self._options if not option.record or option.record.tags().get(tag, text) == text
+            ]
             if len(left) < len(self._options):
                 variants.append((tag, _decode(text), self._node(None, left)))
         return variants
@@ -200,7 +210,7 @@ class _Node:
     def _inner_nodes(self, form: type) -> tuple[dict[str, _Node], _Node]:
         """The nodes for those names or positions that can hold records, and the node for all others."""
         if form not in self._inner:
-            items = [_Option(one.shape, item) for one in self._options if (item := one.item_type(form))]
+            items = [_Option(option.shape, item) for option in self._options if (item := option.item_type(form))]
             places: dict[str, str | None] = {}
             types: dict[str, list[_Option]] = {}
             for option in self._options:
@@ -208,8 +218,11 @@ class _Node:
                     places.setdefault(step, place)
                     types.setdefault(step, []).append(_Option(option.shape, part))
             named = {step: self._node(places[step], types[step] + items) for step in types}
-            self._inner[form] = {step: one for step, one in named.items() if one.has_records}, self._node(None, items)
+            self._inner[form] = (
+                {step: node for step, node in named.items() if node.has_records},
+                self._node(None, items),
+            )
         return self._inner[form]
 
     def _node(self, place: str | None, types: list[_Option]) -> _Node:
-        return _Node(self._field, self._leeway, self._path if place is None else (*self._path, place), types)
+        return _Node(self._field, self._coercions, self._path if place is None else (*self._path, place), types)

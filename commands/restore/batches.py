@@ -113,8 +113,8 @@ async def _restore(
         with suppress(Refused):  # by a key file for some prefixes
             await _raise_revision(client, _reader(wanted).head)
         leased: defaultdict[int, list[_RestoredRow]] = defaultdict(list)
-        deleted, put = 0, await _way_to_put(client, survey)
-        put = partial(_put_but_higher_counters, client, put)
+        deleted = 0
+        put = partial(_put_but_higher_counters, client, await _choose_put(client, survey))
         # The rows arrive in batches, so two of them may share a unique value for a while, or even in the backup.
         await stack.enter_async_context(_unique_indexes_paused(client, wanted))
         if force or present:
@@ -123,10 +123,10 @@ async def _restore(
             await _write(survey, partial(_to_restore, wanted, survey, leased), partial(put, force=force))
         else:
             deleted = await _replace(client, put, survey, wanted, present, leased)
-        for ttl_ms, some in leased.items():
-            await _send("restored", some, partial(_put_leased, client, put, ttl_ms))
-        marked = (_RestoredRow(key, b"") for key, is_unique in survey.marks.items() if is_unique)
-        await _send("restored", marked, partial(put, force=True))
+        for ttl_ms, rows in leased.items():
+            await _send("restored", rows, partial(_put_leased, client, put, ttl_ms))
+        unique_flags = (_RestoredRow(key, b"") for key, is_unique in survey.marks.items() if is_unique)
+        await _send("restored", unique_flags, partial(put, force=True))
     return deleted
 
 
@@ -158,7 +158,8 @@ def _instances_in(file: BinaryIO) -> list[str]:
         for key, _ in pairs:
             if key.startswith(ROOT) and not (instances and key.startswith(instances[-1])):
                 path = key_path_of(key)
-                instances += [path.folder] if path and path.is_row else []
+                if path and path.is_row:
+                    instances.append(path.folder)
     return instances
 
 
@@ -186,11 +187,14 @@ async def _replace(
     present: BinaryIO,
     leased: defaultdict[int, list[_RestoredRow]],
 ) -> int:
-    """Make the keys without a lease equal those of the backup.  Returns how many were deleted."""
+    """Make the keys without a lease equal those of the backup.  Returns how many were deleted.
+
+    wanted: the backup. present: a copy of the store. For each key, `then` is its row in the one and `now` in the other.
+    """
 
     async def delete(goes: Callable[[_RestoredRow, _RestoredRow | None], bool]) -> int:
         rows = _merge_join(
-            (one for one in _permanent(present) if not (is_counter(key_bytes(one.key)) or one.key in survey.marks)),
+            (row for row in _permanent(present) if not (is_counter(key_bytes(row.key)) or row.key in survey.marks)),
             _to_restore(wanted, survey),
         )
         return await _send(
@@ -227,11 +231,11 @@ async def _write(
     if not survey.has_keyed_jobs:
         await _send("restored", read(), put)
         return
-    for turn in range(3):
-        await _send("restored", (row for row in read() if _turn_of(row.key) == turn), put)
+    for number in range(3):
+        await _send("restored", (row for row in read() if _pass_of(row.key) == number), put)
 
 
-def _turn_of(key: str) -> int:
+def _pass_of(key: str) -> int:
     """Locators go first, because the store updates a locator as soon as a restored job is due.
 
     Claims go last, because a claim that expires must find the newer job with its key.
@@ -265,9 +269,10 @@ def _permanent(file: BinaryIO, leased: defaultdict[int, list[_RestoredRow]] | No
 def _to_restore(
     file: BinaryIO, survey: BackupSummary, leased: defaultdict[int, list[_RestoredRow]] | None = None
 ) -> Iterator[_RestoredRow]:
-    """The marks of unique indexes are left out, because they come last."""
+    """The rows to write. The flags of unique indexes are left out, because they come last."""
     for row in _permanent(file, leased):
-        if (key := key_bytes(row.key)) in survey.jumps:
+        key = key_bytes(row.key)
+        if key in survey.jumps:
             yield row._replace(value=value_of(survey.jumps[key]))
         elif not (is_block(key) or is_unique_flag(row.key)):
             yield row
@@ -325,20 +330,20 @@ async def _send(
 ) -> int:
     """Send pairs in batches; returns how many there were."""
     progress, keys, size = ProgressLine(verb), 0, 0
-    on_way: set[asyncio.Task[None]] = set()
+    in_flight: set[asyncio.Task[None]] = set()
     try:
         batches = _batches(pairs)
         # The next difference may be a million keys away, and the calls under way have deadlines.
-        while some := await asyncio.to_thread(lambda: [*islice(batches, 8)]):
-            await asyncio.gather(*on_way)
-            on_way = {asyncio.create_task(send(batch)) for batch in some}
-            keys += sum(map(len, some))
-            size += sum(len(key) + len(value) for batch in some for key, value, _ in batch)
+        while ready := await asyncio.to_thread(lambda: [*islice(batches, 8)]):
+            await asyncio.gather(*in_flight)
+            in_flight = {asyncio.create_task(send(batch)) for batch in ready}
+            keys += sum(map(len, ready))
+            size += sum(len(key) + len(value) for batch in ready for key, value, _ in batch)
             progress.show(keys, size)
-        await asyncio.gather(*on_way)
+        await asyncio.gather(*in_flight)
     finally:
         progress.close()
-        for task in on_way:
+        for task in in_flight:
             task.cancel()
     return keys
 
@@ -375,7 +380,7 @@ async def _grant(client: Client, ttl_ms: int) -> int:
     return await client.kv.grant(min(ttl_ms, TTL_MAX_MS) / 1000)
 
 
-async def _way_to_put(client: Client, survey: BackupSummary) -> _PutBatch:
+async def _choose_put(client: Client, survey: BackupSummary) -> _PutBatch:
     """`_put`, or `_commit` if deadlines have to be set or ended."""
     if not survey.has_deadlines:
         try:
@@ -412,11 +417,13 @@ async def _try_commit(client: Client, wall_ms: Callable[[], int], batch: list[_R
     if not force:
         commit = TimedCommit((await _deadlines(client)).header.revision, absent=[row.key for row in batch])
     for key, value, deadline in batch:
-        left_ms = deadline if deadline <= TIME_LEFT_MAX_MS and is_claim(key_bytes(key)) else deadline - wall_ms()
+        is_time_left = deadline <= TIME_LEFT_MAX_MS and is_claim(key_bytes(key))  # Any other deadline is a time of day.
+        left_ms = deadline if is_time_left else deadline - wall_ms()
         if deadline and left_ms <= 0 and not is_waiting_item(key_bytes(key)):
             commit.writes[key] = None
         else:
-            commit.writes[key], commit.expiries[key] = value, deadline and min(max(left_ms, 1), EXPIRY_MAX_MS)
+            commit.writes[key] = value
+            commit.expiries[key] = min(max(left_ms, 1), EXPIRY_MAX_MS) if deadline else 0
     return decoded(await client.propose(ForStore(encode(commit))), Changed | CommitConflict)
 
 

@@ -1,4 +1,9 @@
-"""`restore --instance`: check one instance of a backup against today's class, upload it, and have it put in place."""
+"""`restore --instance`: check one instance of a backup against today's class, upload it, and have it put in place.
+
+The instance keeps serving while its old rows are uploaded in parts beside it. Then its writes are *held* for a moment,
+so that the backups get its very last state, which is what an undo needs. One command finally has the servers replace
+its rows (storage/kv/tables/restores.py). Until that command, a failure changes nothing.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +102,8 @@ def _checked_rows(
     kept = {*shape_keys(prefix), *_returning_indexes(old_indexes, indexes.values(), releases)}
     for row in backup.rows():
         if path := key_path_of(row.key):
-            if path.state or not 0 < row.deadline <= backup.head.made_at * 1000:
+            has_expired = not path.state and 0 < row.deadline <= backup.head.made_at * 1000
+            if not has_expired:
                 misread.add(row.key, path, row.value)
                 duplicates.add(row.key, path, row.value)
             yield row
@@ -117,7 +123,7 @@ def _checked_rows(
 def _returning_indexes(
     then: dict[str, StoredDefinition], now: Iterable[StoredDefinition], releases: list[SchemaVersion]
 ) -> Iterator[str]:
-    """The keys of the definitions and marks that the instance has lost, and that the class still declares."""
+    """The keys of the definitions and unique flags that the instance has lost, and that the class still declares."""
     present = {(index.table, parts_of(index.definition)) for index in now}
     for key, (table, definition, _) in then.items():
         parts = parts_of(definition)
@@ -225,7 +231,8 @@ class _InstanceUpload:
             if before is None or before.why_not:
                 return before, has_data
             before = self._cluster.ship(base_s=0.0, slow_s=0.0)
-            if time.monotonic() - held_at < HOLD_MS / 2_000:
+            # The hold ends by itself, so at least half of it must be left for the commit.
+            if time.monotonic() - held_at < HOLD_MS / 1000 / 2:
                 return before, has_data
         return ShipAnswer("the target is too slow"), has_data
 

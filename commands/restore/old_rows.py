@@ -45,8 +45,11 @@ class OldRowCheck:
 
     def __init__(self, then: Registry, now: Registry, accepted: Collection[str]) -> None:
         self._waiting: defaultdict[str, list[_Risk]] = defaultdict(list)
+        """By field of the class, the risks that no value has confirmed or ruled out so far."""
         self._found: dict[SchemaFinding, str] = {}
-        for today in latest_releases(now) if then.entries else ():
+        if not then.entries:
+            return  # The backup does not say which class has written it.
+        for today in latest_releases(now):
             old = then.last_release(today)
             since = [entry for entry in now.releases_of(today) if not any(map(partial(_is_same, entry), then.entries))]
             for risk in _risks(old, since, today):
@@ -107,8 +110,8 @@ def _of_types(old: SchemaVersion, today: SchemaVersion) -> Iterator[_Risk]:
         elif finding.harm is Harm.HIDES:
             yield _Risk(finding, any_row)
         else:
-            leeway = None if today.leeway is None else {*today.leeway}
-            yield _Risk(finding, partial(_misfits, FieldCheck([today.shape], field, leeway)))
+            coercions = None if today.leeway is None else {*today.leeway}
+            yield _Risk(finding, partial(_misfits, FieldCheck([today.shape], field, coercions)))
 
 
 def _misfits(check: FieldCheck, key: str | None, value: bytes) -> bool:
@@ -136,9 +139,9 @@ def _of_moved_values(old: SchemaVersion, since: list[SchemaVersion], today: Sche
             if not all(declares(entry.shape, after.path) for entry in since):
                 yield _risk(after.path, "the field was removed, and its name has been used again", has_values)
             continue
-        heirs = sorted(new.path for gone, new in places if not gone.type and new.table == after.table)
-        if heirs:
-            change = f"the field is gone, and its values may have moved to {', '.join(heirs)}"
+        added = sorted(new.path for gone, new in places if not gone.type and new.table == after.table)
+        if added:
+            change = f"the field is gone, and its values may have moved to {', '.join(added)}"
             yield _risk(before.path, change, has_values, Harm.HIDES)
         elif before.record:
             # The backup may be from the middle of a migration, when only some rows had the new field.

@@ -41,7 +41,9 @@ def advise(error: QuorateError, config: NodeConfig) -> str:
 
 def as_variables(text: str) -> str:
     """The text with QUORATE_BIND for --bind, and so for all options of a server."""
-    options = {name: one for one in SERVER.params if isinstance(one, click.Option) for name in one.opts}
+    options = {
+        name: parameter for parameter in SERVER.params if isinstance(parameter, click.Option) for name in parameter.opts
+    }
 
     def replace(match: re.Match[str]) -> str:
         option = options.get(match[1])
@@ -57,7 +59,8 @@ def as_variables(text: str) -> str:
 def _port_holder(addresses: list[str | None]) -> str:
     """A sentence that names the process on the port of one of these addresses; "" if all are free."""
     for port in (parse_address(address).port for address in addresses if address):
-        if (holder := port_holder(port)) is None:
+        holder = port_holder(port)
+        if holder is None:
             continue
         if not holder.pid:
             return f"Port {port} is held by a process of another user"
@@ -75,7 +78,8 @@ def _file_owner(config: NodeConfig) -> str:
     """A sentence that names another user's file which the server needs and cannot use; "" if there is none."""
     for path, access in _needed_files(config):
         with suppress(OSError):
-            if (owner := path.stat().st_uid) != os.geteuid() and not os.access(path, access, effective_ids=True):
+            owner = path.stat().st_uid
+            if owner != os.geteuid() and not os.access(path, access, effective_ids=True):
                 return (
                     f"{path} belongs to the user {user_name(owner)}, but this program runs as "
                     f"{user_name(os.geteuid())}. Run the program as the owner, or give its user access"

@@ -69,8 +69,10 @@ def refuse_stray_store(config: NodeConfig) -> None:
     database = config.data_dir / RAFT_DB
     if config.peers or config.data_dir != DEFAULTS.data_dir or os.environ.get(VARIABLE) == "":
         return
+    if os.path.exists(database):
+        return
     with suppress(AddressError, SpellingError):  # Such a text names no server.
-        for address in () if os.path.exists(database) else given_addresses():
+        for address in given_addresses():
             # Another worker may have started this folder's server meanwhile, and that one may have answered.
             if is_server_at(parse_address(address)) and not os.path.exists(database):
                 raise ConfigError(

@@ -110,8 +110,9 @@ def _note_beside(own: NodeConfig | str | PathLike[str] | None) -> str:
 
 def _compare_settings(own: NodeConfig, given: set[str]) -> None:
     """Raise ConfigError for settings that the program has and `run` lacks, because they would have no effect."""
-    names = [one.name for one in fields(NodeConfig) if one.name not in given]
-    if missing := [name for name in names if getattr(own, name) != getattr(DEFAULTS, name)]:
+    names = [field.name for field in fields(NodeConfig) if field.name not in given]
+    missing = [name for name in names if getattr(own, name) != getattr(DEFAULTS, name)]
+    if missing:
         raise ConfigError(
             f"hosted() was given settings that the server of `quorate run` does not have ({', '.join(missing)}). "
             f"{_PASS_TO_RUN}"

@@ -17,7 +17,7 @@ from actors.server.node import Node
 
 _ANSWER_S: Final = 8.0
 _DOUBT_S: Final = 30.0
-"""A return counts as under way for so long without evidence: the target fails, or the server catches up."""
+"""A restore counts as under way for so long without evidence: the target fails, or the server catches up."""
 _FRESH_S: Final = 10.0
 """An application may take so long to end after a call that has failed just before the server was ready."""
 
@@ -28,16 +28,19 @@ class RestoreWatch:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._ready_at = inf
+        """When the server was first ready; infinity until then."""
         self._returning_at = -inf
+        """When there was last evidence of a restore; minus infinity if there has been none."""
         self._owner_version: str | None = None
         self._owner_changes = 0
+        """How often we have seen the ownership lease at the target change, which its owner does to renew it."""
 
     def note_ready(self) -> None:
         """Record that the server is ready."""
         self._ready_at = min(self._ready_at, time.monotonic())
 
     async def look(self) -> Literal["returning", "back", "no"]:
-        """How the return stands.  "back": it has just ended.  "no": there is none, or it needs a person."""
+        """How the restore stands.  "back": it has just ended.  "no": there is none, or it needs a person."""
         dry_run = DryRun()
         with suppress(AskError):
             actor = self._node.system.ref("mark", owner="node")
@@ -48,9 +51,11 @@ class RestoreWatch:
                 self._returning_at = time.monotonic()  # The restore has ended before the application's first failure.
         now = time.monotonic()
         if self._ready_at < inf:
-            return "back" if self._returning_at > -inf and now < self._ready_at + _FRESH_S else "no"
+            was_restored = self._returning_at > -inf
+            return "back" if was_restored and now < self._ready_at + _FRESH_S else "no"
         if dry_run.owner_version:
-            self._owner_changes += self._owner_version not in (None, dry_run.owner_version)
+            if self._owner_version not in (None, dry_run.owner_version):
+                self._owner_changes += 1
             self._owner_version = dry_run.owner_version
         # One change may be a dead owner's last put.  A living owner never frees the ownership lease.
         if dry_run.is_refused or self._owner_changes > 1:

@@ -1,8 +1,11 @@
-"""SIGTERM in a program that has no handler for it.  While consumers run, it waits for their jobs.
+"""SIGTERM in a program that has no handler for it.
 
-Then such a program dies, and its server notices that and hands over.  In a container the server would die with it,
-and process 1 does not even get a signal that it has no handler for.  So there, and only there, a handler stops the
-server first, and then lets the signal end the program as it would have.
+Such a program normally dies at once. Its server notices that, and hands its leadership over before it stops. There are
+two cases in which we set a handler, which then lets the signal end the program as it would have:
+
+- While consumers run, the program first waits for their jobs (`delay_sigterm`).
+- In a container, the server would die together with the program, and process 1 does not even get a signal that it has
+  no handler for. So there the handler first stops the server (`call_at_sigterm`).
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ from quorate.internals import method_counts_of
 from quorate.replicated.calls.statistics import names_of
 from quorate.replicated.methods import is_method_running
 from quorate.replicated.workers.failures import UNLIMITED, is_from_exit
-from quorate.replicated.workers.handlers import causes_of, outside_time_limit
+from quorate.replicated.workers.jobs import causes_of, outside_time_limit
 from quorate.replicated.workers.stops import is_exiting
 from quorate.watch import is_transient
 from transport.client.errors import ClientError

@@ -7,7 +7,7 @@ the background: at its first use, and again after every `AT_ONCE_ROWS` written k
 - It counts the rows of the tables with indexes, and defines the indexes that a large table lacks. A small table gets no
   definition, because its index is ready as soon as a lookup defines it, and a scan of it costs little.
 - It makes the servers enforce the unique indexes (storage/kv/tables/unique.py). They do that for an index that has a
-  *unique mark*, which is a key beside its definition. A *rule* is a key of the class that gives the index to all other
+  *unique flag*, which is a key beside its definition. A *rule* is a key of the class that gives the index to all other
   instances.
 
 A process with thousands of instances would make too many requests. So most checks wait for a *round*, which checks many
@@ -201,7 +201,7 @@ class _Builder:
             stored = {key for key, (value, _) in zip(keys, answer.rows, strict=True) if value is not None}
 
             defined = [index for index in unique if index.key in stored]
-            await _add_marks(client, [index for index in defined if index.mark not in stored], answer)
+            await _add_unique_flags(client, [index for index in defined if index.mark not in stored], answer)
             # A query must leave no key, and a late check must not bring back a rule that has been dropped.
             if defined or (self._has_written and not self._has_seen_rules):
                 await add_rules(client, [index for key, index in rules.items() if key not in stored])
@@ -255,11 +255,11 @@ async def add_rules(client: Client, indexes: Iterable[StoredIndex]) -> None:
                 await plain_store(client).put(key, index.definition.value)
 
 
-async def _add_marks(client: Client, unmarked: list[StoredIndex], answer: Fetched) -> None:
-    """Have the servers keep these indexes unique, which another program has defined without their marks."""
-    if unmarked:
-        definitions = [index.key for index in unmarked]  # The commit loses if one of them has gone meanwhile.
-        commit = Commit(answer.revision, definitions, writes={index.mark: b"" for index in unmarked})
+async def _add_unique_flags(client: Client, unflagged: list[StoredIndex], answer: Fetched) -> None:
+    """Have the servers keep these indexes unique, which another program has defined without their flags."""
+    if unflagged:
+        definitions = [index.key for index in unflagged]  # The commit loses if one of them has gone meanwhile.
+        commit = Commit(answer.revision, definitions, writes={index.mark: b"" for index in unflagged})
         with suppress(StoreFull):
             decoded(await Client.propose(client, ForStore(encode(commit))), Changed | CommitConflict)
 

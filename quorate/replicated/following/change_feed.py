@@ -1,13 +1,16 @@
 """Tells the watched queries of a client when something that they have read changes.
 
-They share long polls (quorate/watch.py), and an index finds the readers of a changed key.
+After each run of a watched query, the backend calls `until_changed` with that run's transaction. The run becomes a
+*reader* of some *targets*, each of which is a key or a prefix. A *poll* is a long poll on the store (quorate/watch.py),
+which serves all readers whose targets it covers. So a thousand queries over one room need one poll, and an index finds
+the readers of each changed key.
 
-1. One poll serves an instance. It asks for the longest prefix that all watched keys share.
-2. A poll that keeps bringing changes which nobody has read is split: each watched key or range gets a poll of its own.
-   Only a field with more than `FIELD_POLLS_MAX` of them keeps one poll for all.
+1. At first, one poll serves an instance. It asks for the longest prefix that all targets share.
+2. A poll that keeps bringing changes which nobody has read is split, and each target gets a poll of its own. Only a
+   field with more than `FIELD_POLLS_MAX` targets keeps one poll for all.
 3. Such a poll pauses while it brings only unread changes, so that they come in batches.
-4. A reader comes with the revision of its run, which the poll may have passed. So a poll remembers its latest keys,
-   and goes back if those are too few. A reader that is far behind gets polls of its own, and holds up no other.
+4. A reader comes with the revision of its run, which the poll may have passed. So a poll remembers its latest keys, and
+   goes back if those are too few. A reader that is far behind gets polls of its own, and holds up no other.
 
 All of this runs on the client's loop.
 """
@@ -97,6 +100,7 @@ def _feed_for(client: Client, scope: str, revision: int) -> _ScopeFeed:
 
 
 def _targets(read: Transaction) -> set[_WatchedKeys]:
+    """What a run has read, as keys and prefixes. A lookup in an index counts as a read of its whole table."""
     spans = {(key_bytes(start), key_bytes(end)) for start, end in read.read_spans + read.counted if start < end}
     tables = {_WatchedKeys(reads.index.table, True) for reads in read.indexes.values()}
     prefixes = tables | {_WatchedKeys(key_text(_whole_characters(shared_prefix(span))), True) for span in spans}
@@ -104,6 +108,7 @@ def _targets(read: Transaction) -> set[_WatchedKeys]:
 
 
 def _whole_characters(prefix: bytes) -> bytes:
+    """A prefix without an incomplete character at its end. Two keys may share only the first byte of one."""
     try:
         prefix.decode()
     except UnicodeDecodeError as error:
@@ -124,6 +129,7 @@ def _scope(client: Client, key: str) -> str:
 
 
 def _field(target: _WatchedKeys) -> list[str]:
+    """The name of the target's field, in a list that is empty if the target is wider than a field."""
     return target.key.split("/", 4)[3:4]
 
 
@@ -140,24 +146,31 @@ class _ScopeFeed:
         """Whether a poll might have to go back too far for a reader with this revision."""
         return any(poll.recent_after > revision + REWIND_MAX for poll in self._polls)
 
-    def add(self, place: _Subscription) -> None:
+    def add(self, subscription: _Subscription) -> None:
         """Find a poll for a reader, or make one."""
-        poll = next((poll for poll in self._polls if poll.target.covers(place.target)), None)
-        (poll or self._make_poll(place)).add(place)
+        poll = next((poll for poll in self._polls if poll.target.covers(subscription.target)), None)
+        (poll or self._make_poll(subscription)).add(subscription)
 
-    def _make_poll(self, place: _Subscription) -> _Poll:
+    def _make_poll(self, subscription: _Subscription) -> _Poll:
         """A poll for the target alone, or one that replaces its siblings if they are too many."""
-        siblings = [poll for poll in self._polls if not self._is_split or _field(poll.target) == _field(place.target)]
-        moved = []
-        if len(siblings) >= (FIELD_POLLS_MAX if self._is_split else 1):
-            moved = [one for poll in siblings for one in self._end(poll)]
-        targets = {place.target, *(one.target for one in moved)}
+        if self._is_split:
+            siblings = [poll for poll in self._polls if _field(poll.target) == _field(subscription.target)]
+            siblings_max = FIELD_POLLS_MAX
+        else:
+            siblings, siblings_max = [*self._polls], 1
+        moved: list[_Subscription] = []
+        if len(siblings) >= siblings_max:
+            for sibling in siblings:
+                moved += self._end(sibling)
+
+        targets = {subscription.target, *(other.target for other in moved)}
         prefix = commonprefix([target.key for target in targets])  # noqa: RUF071 - keys, not paths
-        after = min((one.revision for one in moved), default=place.revision)
-        poll = _Poll(self, _WatchedKeys(prefix, len(targets) > 1 or place.target.is_prefix), after)
+        is_prefix = len(targets) > 1 or subscription.target.is_prefix
+        after = min((other.revision for other in moved), default=subscription.revision)
+        poll = _Poll(self, _WatchedKeys(prefix, is_prefix), after)
         self._polls.append(poll)
-        for one in moved:
-            poll.add(one)
+        for other in moved:
+            poll.add(other)
         return poll
 
     def split(self, poll: _Poll) -> None:
@@ -165,13 +178,13 @@ class _ScopeFeed:
         is_narrowest = poll.target in poll.readers or (self._is_split and len(poll.readers) > FIELD_POLLS_MAX)
         if not is_narrowest:
             self._is_split = True
-            for place in sorted(self._end(poll), key=lambda place: place.revision):
-                self.add(place)
+            for subscription in sorted(self._end(poll), key=lambda subscription: subscription.revision):
+                self.add(subscription)
 
     def close(self, poll: _Poll, error: BaseException | None = None) -> None:
         """End a poll. Its readers run again, or raise the error."""
-        for place in self._end(poll):
-            place.reader.wake(error)
+        for subscription in self._end(poll):
+            subscription.reader.wake(error)
         self.sweep_later()
 
     def _end(self, poll: _Poll) -> list[_Subscription]:
@@ -206,6 +219,7 @@ class _Poll:
         self._prefix_lengths: Counter[int] = Counter()
         """How many of the prefixes in `readers` have each length."""
         self._unread = 0
+        """How many changes without a reader it has brought since it last tried to split."""
         self._has_new_reader = asyncio.Event()
         self._start(after)
 
@@ -226,22 +240,22 @@ class _Poll:
             task.cancel()
 
     def stop(self) -> list[_Subscription]:
-        """Ask no more; returns the places of its readers."""
+        """Ask no more; return the subscriptions of its readers."""
         self._cancel()
         readers, self.readers = self.readers, {}
         return [
-            _Subscription(max(one.revision, self._revision), target, one)
+            _Subscription(max(reader.revision, self._revision), target, reader)
             for target in readers
-            for one in readers[target]
+            for reader in readers[target]
         ]
 
-    def add(self, place: _Subscription) -> None:
+    def add(self, subscription: _Subscription) -> None:
         """Take a reader, and wake it if it has missed a change already."""
-        revision, target, reader = place
-        if revision < self.recent_after:
+        revision, target, reader = subscription
+        if revision < self.recent_after:  # The poll does not remember that far, so it goes back.
             self._cancel()
             self._start(revision)
-        elif self._has_missed(place):
+        elif self._has_missed(subscription):
             reader.wake()
         if target not in self.readers and target.is_prefix:
             self._prefix_lengths[len(target.key)] += 1
@@ -249,11 +263,12 @@ class _Poll:
         reader.polls[target] = self
         self._has_new_reader.set()
 
-    def _has_missed(self, place: _Subscription) -> bool:
-        if not place.target.is_prefix:
-            return self._recent.get(place.target.key, 0) > place.revision
-        later = takewhile(lambda key: self._recent[key] > place.revision, reversed(self._recent))
-        read, values = place.reader.read, self._values
+    def _has_missed(self, subscription: _Subscription) -> bool:
+        if not subscription.target.is_prefix:
+            return self._recent.get(subscription.target.key, 0) > subscription.revision
+        later = takewhile(lambda key: self._recent[key] > subscription.revision, reversed(self._recent))
+        read, values = subscription.reader.read, self._values
+        # Without the value, it cannot tell whether a lookup would show the row, so any read of the key counts.
         return any(read.is_changed_by(key, values[key]) if key in values else read.has_read(key) for key in later)
 
     def remove(self, target: _WatchedKeys, reader: _WaitingQuery) -> None:
@@ -280,9 +295,13 @@ class _Poll:
             if self._unread >= UNREAD_MAX:
                 self._unread = 0
                 self._feed.split(self)
-            unread_answers = unread_answers + 1 if 0 < unread == len(answer.changes) else 0
+            is_all_unread = 0 < unread == len(answer.changes)
+            unread_answers = unread_answers + 1 if is_all_unread else 0
             # The readers that were woken leave first. If none is left, no further request is needed.
-            await (self._gather() if unread_answers > 1 else asyncio.sleep(0))
+            if unread_answers > 1:
+                await self._gather()
+            else:
+                await asyncio.sleep(0)
 
     async def _gather(self) -> None:
         """Pause so that changes come in batches. A new reader ends the pause, since it may wait for its own write."""
@@ -314,11 +333,11 @@ class _Poll:
         yield from self.readers.get(_WatchedKeys(key, False), ())
         for length in self._prefix_lengths:
             readers = self.readers.get(_WatchedKeys(key[:length], True), ())
-            yield from (one for one in readers if one.read.is_changed_by(key, value))
+            yield from (reader for reader in readers if reader.read.is_changed_by(key, value))
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()
-        if task is not self._task:
+        if task is not self._task:  # The poll has been stopped, or has begun anew.
             return
         if error is None and not task.cancelled() and self.readers:
             self._start(self._revision)  # A reader came just as the task ended.

@@ -1,10 +1,13 @@
-"""`LocalCopy`, an excerpt of one replicated object that follows the store.
+"""`LocalCopy`: keeps a partial copy of one instance up to date, for `stale` queries (stale.py).
 
-It begins with the object's first rows, and keeps what queries fetch later.  It asks for changes by stale reads, since
-their answers tell the server's own age: a silent watch cannot tell a quiet store from a server that is cut off.  A
-watch only wakes it.
+It begins with the instance's first rows, and adds what queries fetch later. Its loop `_follow` asks for the changes
+since its revision, applies them to a new `PartialCopy`, and publishes that as `view`, together with the time at which
+it was current. That time gives a query's `age_s`.
 
-All of this runs on the client's loop.  Other threads read `view`, and call `keep`.
+It asks for changes by stale reads, since their answers tell the server's own age. A watch alone would not do, because a
+silent watch cannot tell a quiet store from a server that is cut off. A watch only wakes the loop.
+
+All of this runs on the client's loop. Other threads read `view`, and call `keep`.
 """
 
 from __future__ import annotations
@@ -57,7 +60,7 @@ _decode_changes: Decode[KeyChanges | Failed] = decoder(KeyChanges | Failed)
 class CopyView(NamedTuple):
     """What a query reads.  fresh_at: the `boot_time` at which it was up to date, -inf if that is unknown."""
 
-    excerpt: PartialCopy
+    rows: PartialCopy
     fresh_at: float
 
 
@@ -67,14 +70,16 @@ class LocalCopy:
     def __init__(self, client: Client, prefix: str, view: CopyView) -> None:
         self.view = view
         self.is_used = True
+        """Each query sets this, and `_follow` clears it. That is cheaper for the query than reading a clock."""
         self._client = client
         self._prefix = prefix
         self._copies = copies_of(client)
         self._recent: deque[tuple[KeyChanges, int]] = deque()
         """The latest changes, with their sizes.  They update what a query has fetched while the copy moved on."""
         self._recent_bytes = 0
-        self._recent_after = view.excerpt.revision
+        self._recent_after = view.rows.revision
         self._fetched: deque[tuple[Fetch, Fetched, int]] = deque()
+        """The answers that queries have got, with their sizes, until they are added to the rows."""
         self._fetched_bytes = 0
         self._grown = 0
         """The bytes that changes have added, as opposed to queries."""
@@ -89,7 +94,7 @@ class LocalCopy:
         if not isinstance(request, IndexFetch) and all(key.startswith(self._prefix) for key in starts):
             self._fetched.append((request, fetched, size))
         self._fetched_bytes += size
-        is_late = fetched.revision != self.view.excerpt.revision  # The present excerpt does not have this answer.
+        is_late = fetched.revision != self.view.rows.revision  # The present view lacks this answer.
         if is_late or self._fetched_bytes >= min(ANSWERED_BYTES_MAX, self._share // 8):
             self._fetched_bytes = 0
             with suppress(RuntimeError):  # The loop has ended.
@@ -99,28 +104,34 @@ class LocalCopy:
         self._publish(self._with_fetched(), self.view.fresh_at)
 
     def _with_fetched(self) -> PartialCopy:
-        """A successor of the excerpt with what queries have fetched, unless the changes since then are unknown."""
-        excerpt, self._fetched_bytes = self.view.excerpt.copy(), 0
+        """A successor of the view's rows, with what queries have fetched.
+
+        An answer from an earlier revision is first brought up to date with the recent changes. If those do not reach
+        back far enough, it is dropped.
+        """
+        rows, self._fetched_bytes = self.view.rows.copy(), 0
         earlier: dict[int, PartialCopy] = {}
         for _ in range(len(self._fetched)):
             request, fetched, size = self._fetched.popleft()
-            if size > self._share or not self._recent_after <= (revision := fetched.revision) <= excerpt.revision:
+            revision = fetched.revision
+            if size > self._share or not self._recent_after <= revision <= rows.revision:
                 continue
-            if revision < excerpt.revision and revision not in earlier:
+            if revision < rows.revision and revision not in earlier:
                 earlier[revision] = PartialCopy(revision)
-            earlier.get(revision, excerpt).learn(request, fetched)
+            earlier.get(revision, rows).learn(request, fetched)
         for old in earlier.values():
-            old.advance(chain.from_iterable(batch.changes for batch, _ in self._recent), excerpt.revision)
-            excerpt.merge(old)
-        return excerpt
+            old.advance(chain.from_iterable(batch.changes for batch, _ in self._recent), rows.revision)
+            rows.merge(old)
+        return rows
 
     @property
     def _share(self) -> int:
+        """How many bytes this copy may take. A client's copies share their memory equally."""
         return COPIES_BYTES_MAX // max(1, len(self._copies))
 
-    def _publish(self, excerpt: PartialCopy, fresh_at: float) -> None:
-        excerpt.shrink(max(0, self._share - self._recent_bytes))
-        self.view = CopyView(excerpt, fresh_at)
+    def _publish(self, rows: PartialCopy, fresh_at: float) -> None:
+        rows.shrink(max(0, self._share - self._recent_bytes))
+        self.view = CopyView(rows, fresh_at)
 
     async def _follow(self) -> None:
         used_at = boot_time()
@@ -136,7 +147,8 @@ class LocalCopy:
                 await asyncio.sleep(HEARTBEAT_S)
                 continue
             # The leader tells of a change before this host's server has it, and would tell a new watch at once.
-            if was_woken := self._watch is not None and self._watch.done():
+            was_woken = self._watch is not None and self._watch.done()
+            if was_woken:
                 self._watch = None
             if has_changed or was_woken:
                 await asyncio.sleep(GATHER_S)
@@ -151,7 +163,7 @@ class LocalCopy:
             self._watch.cancel()
 
     async def _until_changed(self) -> None:
-        query = watch(self._prefix, self.view.excerpt.revision, is_prefix=True)
+        query = watch(self._prefix, self.view.rows.revision, is_prefix=True)
         try:
             await self._client.call(WATCH, query, timeout_s=TIMEOUT_MAX_S)
         except ClientError:
@@ -160,7 +172,7 @@ class LocalCopy:
     async def _catch_up(self) -> bool:
         """Apply the next changes; returns whether there were any."""
         asked_at = boot_time()
-        query = ChangesIn(prefix_span(key_bytes(self._prefix)), self.view.excerpt.revision)
+        query = ChangesIn(prefix_span(key_bytes(self._prefix)), self.view.rows.revision)
         stale = await self._client.read_stale(ForStore(encode(query)))
         answer = _decode_changes(stale.answer)
         if isinstance(answer, Failed):
@@ -172,22 +184,22 @@ class LocalCopy:
         if any(change.key == marker for change in answer.changes):
             await self._begin_anew()  # Until the restore is complete, queries read the state before it.
             return True
-        excerpt, fresh_at = self._with_fetched(), self.view.fresh_at
-        size_before = excerpt.size
+        rows, fresh_at = self._with_fetched(), self.view.fresh_at
+        size_before = rows.size
         size = len(stale.answer) + CHANGE_BYTES * len(answer.changes)
         if size < LIST_BYTES_MAX:
             fresh_at = max(fresh_at, _fresh_at(asked_at, stale.age_s))
         else:
             # The server may have more, and may have left out the earlier records that tell an insert from an update.
-            excerpt.forget_counts()
-        excerpt.advance(answer.changes, answer.revision)
-        self._grown = max(0, self._grown + excerpt.size - size_before)
-        if self._grown > max(_GROWTH_BYTES, excerpt.size // 2):
+            rows.forget_counts()
+        rows.advance(answer.changes, answer.revision)
+        self._grown = max(0, self._grown + rows.size - size_before)
+        if self._grown > max(_GROWTH_BYTES, rows.size // 2):
             # Otherwise a table that began small would be copied whole, though queries read only a few rows.
-            excerpt.forget_spans()
+            rows.forget_spans()
             self._grown = 0
         self._remember(answer, size)
-        self._publish(excerpt, fresh_at)
+        self._publish(rows, fresh_at)
         return bool(answer.changes)
 
     def _remember(self, answer: KeyChanges, size: int) -> None:
@@ -201,9 +213,9 @@ class LocalCopy:
 
     async def _begin_anew(self) -> None:
         """Load the copy again when changes are missing, as after a compaction or a restore."""
-        view = await load(self._client, self._prefix, FIRST_ROWS, self.view.excerpt.revision)
+        view = await load(self._client, self._prefix, FIRST_ROWS, self.view.rows.revision)
         self._recent.clear()
-        self._recent_bytes, self._recent_after = 0, view.excerpt.revision
+        self._recent_bytes, self._recent_after = 0, view.rows.revision
         self._publish(*view)
 
 
@@ -213,7 +225,9 @@ async def open_view(client: Client, prefix: str) -> CopyView:
         view = await load(client, prefix, FIRST_ROWS if len(copies_of(client)) < COPIES_MAX else 1)
         if prefix not in copies_of(client) and len(copies_of(client)) < COPIES_MAX:
             LocalCopy(client, prefix, view)
-    return copies_of(client)[prefix].view if prefix in copies_of(client) else view
+    if prefix in copies_of(client):
+        view = copies_of(client)[prefix].view
+    return view  # If there is no room for another copy, the loaded view serves only one query.
 
 
 async def load(client: Client, prefix: str, limit: int, seen: int = 0) -> CopyView:
@@ -234,11 +248,11 @@ async def _load_unless_mixed(client: Client, prefix: str, limit: int, seen: int)
     page, (start, end) = stale.answer, prefix_span(key_bytes(prefix))
     if any(row.key == prefix + BEING_RESTORED for row in page.items):
         return None
-    excerpt = PartialCopy(page.revision)
-    excerpt.set_span((start, key_bytes(page.next) or end))
+    rows = PartialCopy(page.revision)
+    rows.set_span((start, key_bytes(page.next) or end))
     for row in page.items:
-        excerpt.set_row(key_bytes(row.key), row.value)
-    return CopyView(excerpt, _fresh_at(asked_at, stale.age_s))
+        rows.set_row(key_bytes(row.key), row.value)
+    return CopyView(rows, _fresh_at(asked_at, stale.age_s))
 
 
 async def ask_quorum_instead(client: Client, behind: Stale[T], read: Callable[..., Awaitable[T]]) -> Stale[T]:

@@ -1,8 +1,12 @@
-"""`PartialCopy`, the part of the store that a local copy knows, at one revision.
+"""`PartialCopy`: the part of the store that a local copy knows, at one revision.
 
-It knows rows, absent keys, whole spans and counts, and keeps them true as changes are applied.  For anything else it
-raises `Miss`.  An excerpt that queries can see only gains `answers`, which hold at its revision.  Its successor is
-made from a `copy`, which shares most of its memory.  So queries need no lock.
+A `stale` query runs on it (stale.py), and a `LocalCopy` keeps it up to date (local_copy.py). It can know four things:
+that a key has a value, that a key is absent, that it has *all* rows of a span of keys, and how many rows a span has. If
+it has all of the span from "a" to "m", then a key "c" that it lacks is absent, and a new row "d" is taken in. For
+anything that it does not know, it raises `Miss`.
+
+A partial copy that queries can see only gains `answers`, which hold at its revision. Its successor is made from a
+`copy`, which shares most of its memory. So queries need no lock.
 """
 
 from __future__ import annotations
@@ -31,10 +35,10 @@ _COUNTS_KEPT: Final = 64
 
 
 class Miss(BaseException):
-    """The excerpt does not know the answer.  It is no Exception, so that a query's own `except` lets it pass."""
+    """The partial copy does not know the answer.  It is no Exception, so that a query's own `except` lets it pass."""
 
-    def __init__(self, question: ReadRequest) -> None:
-        self.question = question
+    def __init__(self, request: ReadRequest) -> None:
+        self.request = request
 
 
 class PartialCopy:
@@ -49,15 +53,18 @@ class PartialCopy:
         self._rows = HotMap()
         self._absent = HotMap()
         self._edges: list[bytes] = []
-        """Start, end, start, end, ... of the spans in which every row is known, in order."""
+        """Start, end, start, end, ... of the spans in which every row is known, in order.
+
+        So a key is in such a span if an odd number of edges are at or before it.
+        """
         self._counts: dict[Span, int] = {}
         self._sort_keys: dict[str, list[tuple[str, bytes]]] = {}
         """The indexes that queries have made of tables which it knows whole, by their keys."""
-        self._hand = b""
-        """Eviction goes round the keys, and goes on here."""
+        self._evict_from = b""
+        """Eviction goes round the keys in order, and continues at this one."""
 
     def copy(self) -> PartialCopy:
-        """An equal excerpt that can be changed."""
+        """An equal partial copy that can be changed."""
         made = copy(self)
         made._rows, made._absent = self._rows.copy(), self._absent.copy()
         made._edges, made._counts = self._edges.copy(), self._counts.copy()
@@ -81,7 +88,8 @@ class PartialCopy:
     def page(self, start: str, end: str, reverse: bool, limit: int, /) -> tuple[list[tuple[str, bytes]], bool]:
         """The first rows of a span, and whether there may be more."""
         span = key_bytes(start), key_bytes(end)
-        known = None if (start, end, reverse, limit) in self.answers else self._known_part(span, reverse=reverse)
+        is_answered = (start, end, reverse, limit) in self.answers
+        known = None if is_answered else self._known_part(span, reverse=reverse)
         pairs = self._rows.pairs(*known, reverse=reverse) if known else ()
         rows = [(key_text(key), value) for key, value in islice(pairs, limit + 1)]
         if not rows and known != span:
@@ -99,7 +107,8 @@ class PartialCopy:
 
     def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows:
         """A page of an index's sort keys, if it knows the whole table."""
-        sort_keys, (start, end, reverse, limit) = self._sort_keys_of(index), page
+        start, end, reverse, limit = page
+        sort_keys = self._sort_keys_of(index)
         if sort_keys is None:
             rows: Rows = self._answer(page)
             return rows
@@ -115,13 +124,15 @@ class PartialCopy:
         return bisect_left(sort_keys, span[1:]) - bisect_left(sort_keys, span[:1])
 
     def page_at(self, index: StoredIndex | None, page: OffsetPage, /) -> Rows:
-        """A page that begins at an offset, if the excerpt also has the rows before that page."""
+        """A page that begins at an offset, if it also has the rows before that page."""
         start, end, reverse, limit, offset = page
         span = key_bytes(start), key_bytes(end)
         if index and (sort_keys := self._sort_keys_of(index)) is not None:
             places = range(bisect_left(sort_keys, (start,)), bisect_left(sort_keys, (end,)))
-            places = places[:: -1 if reverse else 1][offset:]
-            return [sort_keys[at] for at in places[:limit]], len(places) > limit
+            if reverse:
+                places = places[::-1]
+            places = places[offset:]
+            return [sort_keys[place] for place in places[:limit]], len(places) > limit
         known = None if index else self._known_part(span, reverse=reverse)
         if known and (known == span or self._rows.count(*known) > offset):
             low, high = self._rows.skip(*span, offset, reverse=reverse)
@@ -129,12 +140,13 @@ class PartialCopy:
         rows: Rows = self._answer(page)
         return rows
 
-    def _answer(self, question: ReadRequest) -> Any:
-        if (answer := self.answers.get(question)) is None:
-            raise Miss(question)
+    def _answer(self, request: ReadRequest) -> Any:
+        if (answer := self.answers.get(request)) is None:
+            raise Miss(request)
         return answer
 
     def _sort_keys_of(self, index: StoredIndex) -> list[tuple[str, bytes]] | None:
+        """The sorted entries of an index, each with its row's value, or None unless it knows the whole table."""
         if (sort_keys := self._sort_keys.get(index.key)) is None:
             span = key_bytes(index.table), key_bytes(prefix_end(index.table))
             if self._known_part(span) != span:
@@ -158,10 +170,10 @@ class PartialCopy:
         start, end = span
         if start >= end:
             return span
-        sort_key = bisect_left(self._edges, end) if reverse else bisect_right(self._edges, start)
-        if sort_key % 2 == 0:
+        edges_before = bisect_left(self._edges, end) if reverse else bisect_right(self._edges, start)
+        if edges_before % 2 == 0:
             return None
-        return max(start, self._edges[sort_key - 1]), min(end, self._edges[sort_key])
+        return max(start, self._edges[edges_before - 1]), min(end, self._edges[edges_before])
 
     # --- learning -----------------------------------------------------------------------------------------------------
 
@@ -182,7 +194,14 @@ class PartialCopy:
         """Note whether all rows of a span are here."""
         start, end = span
         first, last = bisect_left(self._edges, start), bisect_right(self._edges, end)
-        self._edges[first:last] = [edge for edge, sort_key in ((start, first), (end, last)) if sort_key % 2 != is_known]
+        # All edges inside the span go. Each of its ends becomes an edge if the keys just outside have the other state.
+        is_known_before, is_known_after = first % 2 == 1, last % 2 == 1
+        edges = []
+        if is_known_before != is_known:
+            edges.append(start)
+        if is_known_after != is_known:
+            edges.append(end)
+        self._edges[first:last] = edges
 
     def set_count(self, span: Span, count: int) -> None:
         """Note the number of rows in a span."""
@@ -213,7 +232,7 @@ class PartialCopy:
             self.set_count((key_bytes(start), key_bytes(end)), count)
 
     def merge(self, other: PartialCopy) -> None:
-        """Learn what another excerpt of the same revision knows."""
+        """Learn what another partial copy of the same revision knows."""
         assert other.revision == self.revision, "rows of two revisions would make a state that never was"
         for key, value in other._rows.pairs(*ALL_KEYS):
             self.set_row(key, value)
@@ -258,15 +277,15 @@ class PartialCopy:
             self._evict(1 + (len(self._rows) + len(self._absent)) // 128)
 
     def _evict(self, count: int) -> None:
-        ahead = (islice(keys.pairs(self._hand, ALL_KEYS[1]), count) for keys in (self._rows, self._absent))
+        ahead = (islice(keys.pairs(self._evict_from, ALL_KEYS[1]), count) for keys in (self._rows, self._absent))
         doomed = sorted(key for key, _ in chain(*ahead))[:count]
         if not doomed:
-            self._hand = b""
+            self._evict_from = b""
             return
         for key in doomed:
             self._drop(key)
-        self._hand = doomed[-1] + b"\0"
-        self.set_span((doomed[0], self._hand), is_known=False)
+        self._evict_from = doomed[-1] + b"\0"
+        self.set_span((doomed[0], self._evict_from), is_known=False)
 
     def _drop(self, key: bytes) -> None:
         for keys in (self._rows, self._absent):

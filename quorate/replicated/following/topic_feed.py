@@ -1,8 +1,12 @@
-"""Makes the requests for all of a client's listeners to one topic.
+"""Makes the requests for all of a client's listeners to one topic (quorate/replicated/listeners.py).
 
-A feed watches the topic, and keeps its latest messages for a few seconds. It has no queue for each listener. A listener
-takes what follows its own id, and fetches a page from the store if the feed does not have that. So a slow listener
-delays nobody, and nothing depends on the servers' history, which can shrink at any time.
+Each stored message names the id that it follows, so the messages form a chain. A feed watches the topic, and keeps the
+latest part of that chain for a few seconds. Its `head` is the topic's last id. Listeners wait until the head is
+outdated, and then take what follows their own ids.
+
+So a feed has no queue for each listener. A listener that has fallen behind the feed's part of the chain fetches a page
+from the store. A slow listener thus delays nobody, and nothing depends on the servers' history, which can shrink at any
+time.
 
 The requests run on the client's loop. Listeners read `head` and call `messages_after` from any thread.
 """
@@ -65,7 +69,7 @@ class TopicHead:
         self._loops: dict[asyncio.AbstractEventLoop, asyncio.Event] = {}
 
     def outdate(self) -> None:
-        """Wake everyone who waits for a later tip. All tasks of an event loop cost only one wake-up."""
+        """Wake everyone who waits for a later head. All tasks of an event loop cost only one wake-up."""
         self.is_outdated = True
         for loop, event in self._loops.copy().items():
             call_soon(loop, event.set)
@@ -74,18 +78,19 @@ class TopicHead:
                 future.set_result(None)
 
     async def wait_in_task(self) -> None:
-        """Wait until the tip is outdated."""
+        """Wait until the head is outdated."""
         loop = asyncio.get_running_loop()
         if loop not in self._loops:
-            for other in filter(lambda one: one.is_closed(), self._loops.copy()):
+            for other in filter(lambda known: known.is_closed(), self._loops.copy()):
                 self._loops.pop(other, None)
             self._loops[loop] = asyncio.Event()
         if not self.is_outdated:
             await self._loops[loop].wait()
 
     def wait_in_thread(self) -> None:
-        """Block until the tip is outdated."""
-        self._threads.add(future := make_future())
+        """Block until the head is outdated."""
+        future = make_future()
+        self._threads.add(future)
         try:
             if not self.is_outdated:
                 wait_while_held(future)
@@ -98,8 +103,9 @@ def feed_of(client: Client, topic: str) -> TopicFeed:
     feeds = feeds_of(client)
     feed: TopicFeed | None = feeds.get((TopicFeed, topic))
     if feed is None:
-        feed = feeds.setdefault((TopicFeed, topic), new := TopicFeed(client, topic))
-        if feed is new:
+        new = TopicFeed(client, topic)
+        feed = feeds.setdefault((TopicFeed, topic), new)
+        if feed is new:  # Otherwise another thread was quicker.
             new.start()
     return feed
 
@@ -116,6 +122,7 @@ class TopicFeed:
         """The latest messages, each under the id that it follows."""
         self._recent_bytes = self._added_since_sweep = 0
         self._fetches: dict[str, asyncio.Task[MessagePage]] = {}
+        """The fetches that are under way, by the id that they begin after. Listeners at the same id share one."""
 
     def start(self) -> None:
         """Begin to follow the topic."""
@@ -126,7 +133,7 @@ class TopicFeed:
             raise
 
     def messages_after(self, position: str, head: TopicHead) -> list[Message]:
-        """The next messages up to a tip, as far as the feed has them."""
+        """The next messages up to a head, as far as the feed has them."""
         return _chain(self._recent, position, head.last_id, _PAGE_MESSAGES)
 
     def fetch(self, position: str) -> Future[MessagePage]:
@@ -162,22 +169,26 @@ class TopicFeed:
             except Compacted:  # The instance is being deleted or restored.
                 await asyncio.sleep(RETRY_S)
         last_id = last_id_in(fetched.rows[0][0])
-        links = self._links(row for rows, _ in fetched.pages for row in rows)
-        messages = _chain(links, position, last_id, _PAGE_MESSAGES)
+        successors = self._by_predecessor(row for rows, _ in fetched.pages for row in rows)
+        messages = _chain(successors, position, last_id, _PAGE_MESSAGES)
         if messages and messages[-1].id != last_id and number_of(messages[-1].id) >= number_of(last_id):
             messages = []  # They do not lead to the last id, so a restore or an import has undone them.
         return MessagePage(messages, last_id, fetched.revision)
 
-    def _links(self, rows: Iterable[tuple[str, bytes | None]]) -> dict[str, Message | None]:
+    def _by_predecessor(self, rows: Iterable[tuple[str, bytes | None]]) -> dict[str, Message | None]:
         """The messages among these rows, each under the id that it follows.
 
         If a backup was restored on top of later data, two messages can follow one id. That counts as a gap.
         """
-        links: dict[str, Message | None] = {}
+        successors: dict[str, Message | None] = {}
         for key, value in rows:
-            if value is not None and (ids := ids_in(key[len(self._topic) :])):
-                links[ids[0]] = None if ids[0] in links else Message(ids[1], value)
-        return links
+            if value is None:
+                continue
+            ids = ids_in(key[len(self._topic) :])
+            if ids:
+                previous_id, own_id = ids
+                successors[previous_id] = None if previous_id in successors else Message(own_id, value)
+        return successors
 
     async def _follow(self) -> None:
         with suppress(TimeoutError):
@@ -201,6 +212,7 @@ class TopicFeed:
             self._recent, self._recent_bytes = OrderedDict(), 0
 
     async def _watch_until_gap(self) -> None:
+        """Add new messages to the chain. Returns after a restore, or if a message does not continue the chain."""
         _, last_id, revision = await self._fetch("")
         self._move(last_id, revision)
         restored = self._topic + TOPIC_RESTORED
@@ -210,12 +222,15 @@ class TopicFeed:
             watch.revision = max(watch.revision, answer.revision)
             if any(change.key == restored for change in answer.changes):
                 return
-            if not (links := self._links((change.key, change.value) for change in answer.changes)):
+            successors = self._by_predecessor((change.key, change.value) for change in answer.changes)
+            if not successors:
                 continue
-            if len(messages := _chain(links, last_id, "", len(links))) < len(links):
+            messages = _chain(successors, last_id, "", len(successors))
+            if len(messages) < len(successors):
                 return
             for message in messages:
-                self._recent[last_id], last_id = message, message.id
+                self._recent[last_id] = message
+                last_id = message.id
                 self._recent_bytes += _MESSAGE_BYTES + len(message.value)
             self._added_since_sweep += len(messages)
             while self._recent_bytes > _RECENT_BYTES:
@@ -228,7 +243,8 @@ class TopicFeed:
         earlier.outdate()
 
     def _forget_oldest(self) -> None:
-        self._recent_bytes -= _MESSAGE_BYTES + len(self._recent.popitem(last=False)[1].value)
+        _, oldest = self._recent.popitem(last=False)
+        self._recent_bytes -= _MESSAGE_BYTES + len(oldest.value)
 
     def _sweep(self, lifetime: asyncio.Timeout) -> None:
         """Forget the messages from before the previous sweep, and end the feed if nobody listens."""
@@ -250,10 +266,10 @@ class TopicFeed:
         self.head.outdate()
 
 
-def _chain(links: Mapping[str, Message | None], position: str, last_id: str, most: int) -> list[Message]:
+def _chain(successors: Mapping[str, Message | None], position: str, last_id: str, most: int) -> list[Message]:
     """The messages that follow each other from one id on, up to the last id or to a gap."""
     messages: list[Message] = []
-    while position != last_id and len(messages) < most and (message := links.get(position)):
+    while position != last_id and len(messages) < most and (message := successors.get(position)):
         messages.append(message)
         position = message.id
     return messages

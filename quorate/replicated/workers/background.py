@@ -1,4 +1,9 @@
-"""`BackgroundTask`: how `singleton`, `consume` and `schedule` start and stop their task on a client's loop."""
+"""`BackgroundTask`: how `singleton`, `consume` and `schedule` start and stop their task on a client's loop.
+
+A subclass only implements `_submit`, which starts its coroutine. That coroutine gets an event called `stopping`, and
+waits for it with `until_stop`. The event is set when the program leaves the `with` block or calls `stop`, or shortly
+before `quorate run` kills the process.
+"""
 
 from __future__ import annotations
 

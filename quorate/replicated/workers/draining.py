@@ -1,7 +1,12 @@
-"""Which jobs a consumer takes while `run` stops and the program still serves requests.
+"""Which jobs a consumer still takes while `quorate run` is stopping, and the program still serves its last requests.
 
-Such a job may be cut, so it is best left to another replica. But an open request may wait for it, and there may be no
-other replica. So the consumer takes only what no other one takes, and only while its recent jobs would still fit.
+The process will be killed at the end of the grace period, so a new job may be cut off, and is best left to another
+replica. But an open request may wait for that job, and there may be no other replica. So the consumer (consumers.py)
+asks `may_take` before each claim:
+
+1. The policy first *offers* the oldest item to others, by leaving it alone for OFFER_S.
+2. If the item is still there, nobody else takes items, so this consumer is *needed*.
+3. A needed consumer takes items for as long as its recent jobs would still fit into the remaining time.
 """
 
 from __future__ import annotations
@@ -29,14 +34,18 @@ class DrainPolicy:
         self._claims = claims
         self._lengths_s: deque[float] = deque(maxlen=_RECENT)
         self._has_backlog = True
-        self._has_others = self._is_needed = False
+        """True until the queue has been empty during the stop. Later items probably come from open requests."""
+        self._has_others = False
+        """Whether another consumer has been seen to take an item."""
+        self._is_needed = False
+        """Whether nobody took the last item that was offered."""
 
     def note_length(self, seconds: float) -> None:
         """Remember how long a job has taken."""
         self._lengths_s.append(seconds)
 
     async def may_take(self, *, was_empty: bool) -> bool:
-        """Whether to take items now. was_empty: whether they have come since the last look."""
+        """Whether to take items now. was_empty: whether the queue has been empty since the last call."""
         if was_empty:
             self._has_backlog = self._is_needed = False
         if not self._is_needed and self._has_time():
@@ -60,10 +69,11 @@ class DrainPolicy:
             found = await self._claims.client.kv.list(queue, limit=1)
             if found.items:
                 return found.items[0].key
-            queues.note_look(queue, found.revision, is_drained=True)
+            queues.note_queue_state(queue, found.revision, is_drained=True)
         return None
 
     def _has_time(self) -> bool:
+        """Whether a new job would end in time. That is judged by the slowest job, unless a request depends on it."""
         if self._has_backlog or self._has_others:
             running_s = [monotonic() - job.began_at for job in self._claims.jobs() if not job.is_over]
             return _MARGIN * max([0, *self._lengths_s, *running_s]) < time_for_jobs_s()

@@ -1,11 +1,16 @@
 """Whose fault a job's failure is, and what it costs the item.
 
-A full store, an outage, a stop and `Retry` cost nothing. The end of a recycled worker costs an attempt, or a job that
-outlasts every worker would begin again without end.
+When a handler raises, its consumer asks `RetryPolicy` how the claim ends. Normally the failure uses up an attempt, so
+the item is retried after a pause, or is dead-lettered after its last attempt. A full store, an outage, a stop and
+`Retry` cost nothing. The end of a recycled worker costs an attempt, or a job that outlasts every worker would begin
+again without end.
 
-A claim that ran out does not say which job has killed the process. So the first such loss is a plain failure, and an
-item that is lost again is a *suspect*: it runs alone in its process. A loss dead-letters an item only if a poison flag
-in the store (claims.py) proves that it was alone.
+A claim that ran out is harder to judge. Suppose that a process dies with ten jobs, because one of them has used up its
+memory. All ten are *lost*, and nothing says which one is to blame. So:
+
+1. The first such loss is a plain failure.
+2. An item that is lost again is a *suspect*. `JobQuarantine` lets it run alone in its process.
+3. A loss dead-letters an item only if a poison flag in the store (claims.py) proves that it was alone.
 """
 
 from __future__ import annotations
@@ -25,7 +30,7 @@ from quorate.errors import LeaseLost, StoreFull
 from quorate.replicated.queues import Retry
 from quorate.replicated.workers.claim_sender import log
 from quorate.replicated.workers.claims import LOOK_S, Claims
-from quorate.replicated.workers.handlers import ClaimedJob, causes_of, drop_frames
+from quorate.replicated.workers.jobs import ClaimedJob, causes_of, drop_frames
 from quorate.watch import is_transient
 from storage.kv.messages.claim_protocol import ERROR_CHARS_MAX, ClaimOutcome
 from storage.kv.messages.job_keys import tag_in
@@ -56,6 +61,7 @@ class RetryPolicy:
             if job.state == "timed_out" and not (job.may_have_committed or self._claims.has_seen_outage()):
                 limit_s = job.deadline - job.began_at
                 return self.failure(job, f"TimeoutError: it ran for longer than time_limit_s={limit_s:g}")
+            # The job has lost its item, or its own earlier commit has ended the claim. Neither is a failure.
             if job.is_over or (isinstance(error, LeaseLost) and job.may_have_committed):
                 return ClaimOutcome(job.claim, "give_back")
             if delay_ms := _requested_delay_ms(error):
@@ -78,7 +84,10 @@ class RetryPolicy:
     def failure(self, job: ClaimedJob, why: BaseException | str, *, stored: str = "") -> ClaimOutcome:
         """Count an attempt. stored: the error for `failed()`, if it may show the item, which the log must not."""
         failures = job.item_name.failures + 1
-        error, text = (None, why) if isinstance(why, str) else (why, text_of(why))
+        if isinstance(why, str):
+            error, text = None, why
+        else:
+            error, text = why, text_of(why)
         limit = "" if self._attempts == UNLIMITED else f" of {self._attempts}"
         what = f"{self._claims.label(job)} has failed attempt {failures}{limit}"
         cause = "" if error else f": {text}{job.hung_at}"
@@ -90,12 +99,13 @@ class RetryPolicy:
         return ClaimOutcome(job.claim, "retry", ceil(pause_s * 1_000))
 
     def pause_s(self, job: ClaimedJob) -> float:
-        """The pause before its next attempt. Chance parts the items that have failed together."""
-        pause_s = min(self._retry_s * 2.0 ** min(job.item_name.failures, 32), max(PAUSE_MAX_S, self._retry_s))
+        """The pause before its next attempt. It has jitter, so that items which have failed together come apart."""
+        doubled_s = self._retry_s * 2.0 ** min(job.item_name.failures, 32)
+        pause_s = min(doubled_s, max(PAUSE_MAX_S, self._retry_s))
         return pause_s * (1 + random.random() / 2)
 
     def is_suspect(self, job: ClaimedJob) -> bool:
-        """Whether a lost item runs alone next."""
+        """Whether a lost item runs alone next. With one or two attempts, it cannot afford a plain failure first."""
         return job.item_name.failures > 0 or self._attempts <= 2
 
     def is_last(self, job: ClaimedJob) -> bool:
@@ -113,6 +123,7 @@ class JobQuarantine:
         """Begin without consumers, as a forked child does."""
         self.consumers: set[Claims] = set()
         self._line: list[ClaimedJob] = []
+        """The suspects that wait for their turn or have it, in order."""
         self._closed_until = -inf
 
     def is_closed(self) -> bool:
@@ -136,11 +147,15 @@ class JobQuarantine:
             self._line.remove(job)
 
     def _is_first(self, job: ClaimedJob) -> bool:
-        return next(one for one in self._line.copy() if monotonic() < one.began_at + _TURN_MAX_S) is job
+        """Whether no suspect is ahead of this one, except for those that hang."""
+        not_hung = (suspect for suspect in self._line.copy() if monotonic() < suspect.began_at + _TURN_MAX_S)
+        return next(not_hung) is job
 
     def _has_company(self) -> bool:
+        """Whether another job runs or is about to. One that has run for longer than ALONE_S is not waited for."""
         since = monotonic() - ALONE_S
         jobs = (job for claims in self.consumers.copy() for job in claims.tokens.copy().values())
+        # None stands for a token whose request is under way, and may bring an item.
         return any(job is None or (job.state != "parked" and job.began_at > since) for job in jobs)
 
 

@@ -1,6 +1,7 @@
 """Parks the jobs that a full store has refused.
 
-If such an item were given back at once, it would be claimed again at once, ahead of the items that could free room.
+If such an item were given back at once, it would be claimed again at once, ahead of the items that could free room. So
+the consumer (consumers.py) keeps its claim, goes on with other items, and gives all refused items back after a pause.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Any, Final
 
 from quorate.replicated.workers.claim_sender import log
 from quorate.replicated.workers.claims import Claims
-from quorate.replicated.workers.handlers import ClaimedJob
+from quorate.replicated.workers.jobs import ClaimedJob
 from storage.kv.messages.claim_protocol import CLAIMS_MAX
 
 _PARKED_MAX: Final = 2_000
@@ -56,5 +57,5 @@ class RefusedJobs:
         while (left_s := min(self._refused_at + self._pause_s, latest) - monotonic()) > 0:  # noqa: ASYNC110 - it moves
             await asyncio.sleep(left_s)
         jobs, self._jobs, self._pause_s = self._jobs, [], min(2 * self._pause_s, _FULL_MAX_S)
-        for at in range(0, len(jobs), CLAIMS_MAX):
-            await self._claims.exchange(jobs[at : at + CLAIMS_MAX])
+        for first in range(0, len(jobs), CLAIMS_MAX):
+            await self._claims.exchange(jobs[first : first + CLAIMS_MAX])

@@ -11,7 +11,7 @@ from typing import Final
 
 from quorate.internals import may_share_store
 from quorate.replicated.workers.claim_sender import log
-from quorate.replicated.workers.handlers import ClaimedJob, timed_runs
+from quorate.replicated.workers.jobs import ClaimedJob, timed_runs
 
 HUNG_LIMITS: Final = 8
 """A handler counts as hung when it has run for so many time limits."""

@@ -26,7 +26,7 @@ from quorate.errors import Conflict
 from quorate.internals import loop_of, second_client
 from quorate.replicated.workers.claim_sender import RESEND_MAX_S, log
 from quorate.replicated.workers.claims import LOOK_S, Claims
-from quorate.replicated.workers.handlers import ClaimedJob
+from quorate.replicated.workers.jobs import ClaimedJob
 from quorate.replicated.workers.stops import is_exiting
 from quorate.results import result_of
 from quorate.sync_client import SyncClient
@@ -72,6 +72,7 @@ class Renewer:
         return monotonic() <= job.renewed_at + claims.ttl_s / 2 and job.item_name.place not in claims.longer_ttls_s
 
     def _unrenewed_for(self, age_s: float) -> list[ClaimedJob]:
+        """The jobs whose claims are at least so old. One that is over counts until the store has got its ending."""
         since = monotonic() - age_s
         return [job for job in self._claims.jobs() if job.renewed_at <= since and (job.ending or not job.is_over)]
 
@@ -80,8 +81,8 @@ class Renewer:
         for job in jobs:
             groups[job.ttl_s, job.queue].append(job)
         for (ttl_s, queue), alike in sorted(groups.items()):
-            for at in range(0, len(alike), CLAIMS_MAX):
-                yield _Renewal(queue, ttl_s, alike[at : at + CLAIMS_MAX])
+            for first in range(0, len(alike), CLAIMS_MAX):
+                yield _Renewal(queue, ttl_s, alike[first : first + CLAIMS_MAX])
 
     def _log_long_jobs(self) -> None:
         for job in self._claims.jobs():

@@ -1,4 +1,14 @@
-"""What a stopping consumer does with the jobs that it still has. stops.py decides how much time they get."""
+"""What a stopping consumer does with the jobs that it still has. stops.py decides how much time they get.
+
+`Shutdown.run` goes through these steps:
+
+1. It gives back the items that have not begun, so that other consumers can take them at once.
+2. It waits for the running jobs until their time is over.
+3. It cancels the coroutines and fences the commands. A plain function cannot be interrupted, so it keeps its item, or
+   else that item would run twice at once. The program may go on meanwhile.
+4. When the client or the process ends, it gives back what is left. If the process lives on with such a function, a
+   thread keeps renewing its claim (renewals.py).
+"""
 
 from __future__ import annotations
 
@@ -13,8 +23,10 @@ from quorate.memory import AsyncMemoryClient
 from quorate.replicated.calls.client_loop import make_future
 from quorate.replicated.workers.claim_sender import log
 from quorate.replicated.workers.claims import LOOK_S, Claims
+from quorate.replicated.workers.executors import HandlerExecutor
 from quorate.replicated.workers.failures import RECYCLED, RetryPolicy
-from quorate.replicated.workers.handlers import ClaimedJob, HandlerExecutor, JobHandler
+from quorate.replicated.workers.handlers import JobHandler
+from quorate.replicated.workers.jobs import ClaimedJob
 from quorate.replicated.workers.renewals import Renewer
 from quorate.replicated.workers.stops import ConsumerStop, hold_exit
 from transport.util.text import counted
@@ -51,26 +63,26 @@ class Shutdown:
             await asyncio.wait(self._slots, timeout=min(left_s, LOOK_S))
         stop.is_waiting = False
 
-        # A function cannot be interrupted, so its item would run twice at once. A command's commit is fenced.
-        kept = [] if self._handler.is_command else self._functions()
-        self._cut([job for job in claims.jobs() if job not in kept])
-        if kept and not stop.ends_process():
+        # A command needs no waiting, even on a thread, because its commit is fenced.
+        running_on = [] if self._handler.is_command else self._functions()
+        self._cut([job for job in claims.jobs() if job not in running_on])
+        if running_on and not stop.ends_process():
             log.warning(
                 "a consumer of %s has stopped, but cannot interrupt its running functions (%d), which keep their items",
                 self._claims.queue,
-                len(kept),
+                len(running_on),
             )
             if not stop.is_closing:
                 stop.release()
-        while kept and self._slots and not stop.is_last_call():
+        while running_on and self._slots and not stop.is_last_call():
             await asyncio.wait(self._slots, timeout=LOOK_S)
 
         # The server of `hosted` may end with its client.
         may_outlive = not (stop.ends_process() or isinstance(self._claims.client, HostedClient | AsyncMemoryClient))
-        kept = self._functions() if kept and may_outlive else []
-        self._cut([job for job in claims.jobs() if job not in kept])
-        await self._give_back_all_but(kept)
-        if kept:
+        running_on = self._functions() if running_on and may_outlive else []
+        self._cut([job for job in claims.jobs() if job not in running_on])
+        await self._give_back_all_but(running_on)
+        if running_on:
             hold_exit(ended := make_future())
             self._executor.start_thread(
                 partial(self._renewer.run_after_close, second_client(self._claims.client), ended)
@@ -86,6 +98,7 @@ class Shutdown:
         return [job for job in self._claims.jobs() if job.state in ("on_thread", "returned") and not job.is_over]
 
     def _cut(self, jobs: list[ClaimedJob]) -> None:
+        """End these jobs before their time. In a recycled worker, that costs each an attempt."""
         running = [job for job in jobs if job.began_at < inf and not (job.is_over or job.ending)]
         if self._stop.is_recycled:
             for job in running:
@@ -99,12 +112,12 @@ class Shutdown:
         for job in jobs:
             job.cancel()
 
-    async def _give_back_all_but(self, kept: list[ClaimedJob]) -> None:
+    async def _give_back_all_but(self, running_on: list[ClaimedJob]) -> None:
         for task in (*self._slots, *self._chores):
             task.cancel()
         if self._claims.client.is_open:
             await self._executor.wait_for_tasks(min(_CANCEL_S, self._stop.cleanup_s() / 2))
-            tokens = [token for token, job in self._claims.tokens.items() if job not in kept]
+            tokens = [token for token, job in self._claims.tokens.items() if job not in running_on]
             await self._claims.give_back(tokens, self._request_s())
 
     def _request_s(self) -> float:

@@ -195,7 +195,10 @@ class _WorkThread:
             result = call_as_request(work)
             if inspect.isawaitable(result):
                 rest = await_as_request(partial(self._await, result))
-                asyncio.run(rest) if home is None else wait_for(asyncio.run_coroutine_threadsafe(rest, home))
+                if home is None:
+                    asyncio.run(rest)
+                else:
+                    wait_for(asyncio.run_coroutine_threadsafe(rest, home))
         except BaseException as error:
             if not (self._fence.is_over and isinstance(error, _ENDINGS)):
                 _log.exception("singleton %r failed, and will be restarted", self._fence.name)

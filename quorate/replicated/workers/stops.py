@@ -1,8 +1,14 @@
-"""When a consumer stops, and how long its jobs may then go on.
+"""When a consumer stops, and how long its jobs may then go on. shutdown.py then deals with those jobs.
 
-A consumer stops when the program says so, when its client is closed, when the interpreter exits, at a SIGTERM that
-has no handler, and just before `run` kills the process. This module knows all consumers of the process, since they
-share the time that the process has left.
+A consumer stops when the program says so, when its client is closed, when the interpreter exits, at a SIGTERM that has
+no handler, and just before `quorate run` kills the process. The functions at the end of this file are the hooks for
+those events. The module knows all consumers of the process, since they share the time that the process has left.
+
+Unless the program has passed `stop_s`, the jobs get:
+
+- the rest of the *grace period* if `run` is stopping, apart from a reserve for giving items back
+- RECYCLED_S in a worker that its web server *recycles*, because the worker has served its limit of requests
+- STOP_S otherwise
 """
 
 from __future__ import annotations
@@ -39,6 +45,7 @@ _IN_A_ROW_S: Final = 0.25
 """A stop that follows another so soon, as in nested blocks, has only the rest of that one's time."""
 
 _stops: dict[ConsumerStop, None] = {}
+"""The stops of all consumers that have not ended."""
 _holding: dict[Future[None], int] = {}
 """What the exit of each process waits for."""
 _exiting_pid = 0
@@ -64,7 +71,13 @@ class ConsumerStop:
         """What `consume.stop` waits for. An interrupt cancels it, which ends the jobs' time."""
         self.ended: Future[None]
         """Done once the consumer has no claim left."""
-        self.is_closing = self.is_hurried = self.is_waiting = self.is_recycled = False
+        self.is_closing = False
+        """Whether the consumer stops because its client is being closed."""
+        self.is_hurried = False
+        """Whether the jobs get no time at all, because the close was cancelled or would block them."""
+        self.is_waiting = False
+        """Whether the consumer is waiting for its jobs, within their time."""
+        self.is_recycled = False
         self.is_announced = grace_left_s() is not None
         """Whether `run` has begun to stop."""
         self._asked, self._stop_s = asked, stop_s
@@ -72,6 +85,7 @@ class ConsumerStop:
         self._previous = -inf, -inf
         """When the stop of another consumer began and ended."""
         self._killed_at, self._reserve_s = inf, 0.0
+        """When `run` will kill the process, or inf if it is not stopping, and how long before that the jobs end."""
 
     def register(self, ended: Future[None]) -> None:
         """Stop with the client and with the process. Call it in the program's thread."""
@@ -97,9 +111,10 @@ class ConsumerStop:
     async def until_asked(self) -> None:
         """Wait for the stop, and start its clock."""
         await until_stop(self._asked, self._announce)
-        (began_at, ended_at), now = self._previous, monotonic()
-        self._began_at = began_at if now < ended_at + _IN_A_ROW_S else now
-        self._look_at_grace()
+        previous_began_at, previous_ended_at = self._previous
+        now = monotonic()
+        self._began_at = previous_began_at if now < previous_ended_at + _IN_A_ROW_S else now
+        self._check_grace()
         self.is_recycled = self._killed_at == inf and _has_served_its_requests()
 
     def _announce(self) -> None:
@@ -114,15 +129,24 @@ class ConsumerStop:
             if other._made_at <= self._began_at < inf:
                 other._previous = times
         with suppress(InvalidStateError):  # it has just been cancelled
-            self.released.set_exception(error) if error else self.released.set_result(None)
+            if error:
+                self.released.set_exception(error)
+            else:
+                self.released.set_result(None)
 
     def left_s(self, *, has_last_attempt: bool) -> float:
         """How much longer jobs may go on. Ask again soon: `run` may begin to stop after the consumer."""
-        self._look_at_grace()
+        self._check_grace()
         if self.is_hurried or self.released.cancelled():
             return 0
-        default_s = RECYCLED_S if self.is_recycled and not has_last_attempt else STOP_S
-        stop_s = self._stop_s if self._stop_s is not None else default_s if self._killed_at == inf else inf
+        if self._stop_s is not None:
+            stop_s = self._stop_s
+        elif self._killed_at < inf:
+            stop_s = inf  # Only the grace period limits them.
+        elif self.is_recycled and not has_last_attempt:  # Cutting a last attempt would dead-letter its item.
+            stop_s = RECYCLED_S
+        else:
+            stop_s = STOP_S
         return min(self._began_at + stop_s, self._killed_at - self._reserve_s) - monotonic()
 
     def cleanup_s(self) -> float:
@@ -131,7 +155,7 @@ class ConsumerStop:
 
     def ends_process(self) -> bool:
         """Whether the process is known to be ending."""
-        self._look_at_grace()
+        self._check_grace()
         return is_exiting() or self.is_recycled or self._killed_at < inf
 
     def is_last_call(self) -> bool:
@@ -140,13 +164,18 @@ class ConsumerStop:
             return not any(other.is_waiting for other in _running())
         return self.is_closing
 
-    def _look_at_grace(self) -> None:
-        if self._killed_at == inf and (left_s := grace_left_s()) is not None:
-            # The others would go on taking jobs until their turn came, and have no time left for them.
-            for stop in (self, *_running()):
-                stop._reserve_s, stop._killed_at = _reserve_of(left_s), monotonic() + left_s
-                stop.is_recycled = False
-                stop.ask()
+    def _check_grace(self) -> None:
+        """Find out whether `run` has begun to stop. If so, all consumers of the process stop now."""
+        if self._killed_at < inf:
+            return
+        left_s = grace_left_s()
+        if left_s is None:
+            return
+        # The others would go on taking jobs until their turn came, and have no time left for them.
+        for stop in (self, *_running()):
+            stop._reserve_s, stop._killed_at = _reserve_of(left_s), monotonic() + left_s
+            stop.is_recycled = False
+            stop.ask()
 
 
 def time_for_jobs_s() -> float:
@@ -246,6 +275,7 @@ def _terminate() -> bool:
         if all(future.done() for future in futures):
             os.kill(os.getpid(), signal.SIGTERM)
 
-    for future in (futures := _ask_to_exit()):
+    futures = _ask_to_exit()
+    for future in futures:
         future.add_done_callback(send_again)
     return bool(futures)

@@ -1,7 +1,11 @@
-"""When a schedule appends. This is a pure core: the stored records and the cluster's time in, a commit out.
+"""When a schedule appends. This is a pure core, which turns the stored records and the time into a commit.
 
     replicated/NAME/INSTANCE/~schedule/QUEUE/DIGEST         the last due time, or the first start, in seconds since 1970
     replicated/NAME/INSTANCE/~schedule/QUEUE/DIGEST.last    the `LastRun` of an item, whichever schedule has appended it
+
+Take a daily job at 03:00, whose record has yesterday's 03:00. From 03:00 today, `Timetable.plan` returns a commit that
+appends the item, and sets the record to today's 03:00. That commit is valid only if the records are unchanged, so only
+one process succeeds.
 
 The first digest is of the item with its `cron` and `tz`, and the second of the item alone. Both are stored formats,
 because releases that differed in them would each append during a deploy.
@@ -62,12 +66,14 @@ class LastRun(msgspec.Struct, frozen=True):
 
     def is_of_another(self, cron: Cron, siblings: Collection[Cron]) -> bool:
         """Whether it belongs to a sibling of a schedule. If a release has moved several, that is the nearest one."""
-        if cron.text in self.siblings or any(one.text == self.cron for one in siblings):
+        if cron.text in self.siblings or any(sibling.text == self.cron for sibling in siblings):
             return True
-        own, *others = (
-            abs(one.nearest(self.due_s) - self.due_s) for one in (cron, *siblings) if one.text not in self.siblings
-        )
-        return any(one < own for one in others)
+
+        def distance_s(schedule: Cron) -> int:
+            return abs(schedule.nearest(self.due_s) - self.due_s)
+
+        own_s = distance_s(cron)
+        return any(distance_s(sibling) < own_s for sibling in siblings if sibling.text not in self.siblings)
 
     def has_followed(self, cron: Cron, recorded_s: int | None) -> bool:
         """Whether it is of another schedule, which has taken over since this one has last recorded a time."""
@@ -120,9 +126,10 @@ class Timetable:
         """Which due time the latest planned commit skips, and why; "" if it skips none."""
 
     def recall(self, record: bytes | None) -> None:
-        """Take note of a record that was written since the last look, and has been deleted with its instance."""
+        """Take note of a record that was written since the last `plan`, and has been deleted with its instance."""
         if record and record.isdigit():
-            self.idle = range(last_s := max(self.idle.start, int(record)), last_s)
+            last_s = max(self.idle.start, int(record))
+            self.idle = range(last_s, last_s)
 
     def plan(self, fetched: Fetched, now_s: int, siblings: Collection[Cron] = ()) -> Commit | None:
         """The commit to try before the next call; None once the records are up to date, which also sets `idle`.
@@ -132,31 +139,25 @@ class Timetable:
         """
         (record, _), (stored_run, _) = fetched.rows
         previous = self._previous(stored_run, now_s, siblings)
-        not_before_s = previous.next_due(self.cron) if previous else 0
-        is_first_look = not self.idle.start
-        # This process's last look stands in for a record that was deleted, or that a full store has refused.
-        last_s = min(self.idle.start or now_s, now_s)
-        self.idle = range(last_s, last_s)
-        recorded_s = int(record) if record and record.isdigit() and int(record) <= now_s + SET_BACK_S else None
-        has_missed_run = previous is not None and previous.next_s <= now_s
-        is_brought_back = is_first_look and previous is not None and previous.has_followed(self.cron, recorded_s)
-        if recorded_s is not None and (has_missed_run or not is_brought_back):
-            last_s = recorded_s
-        elif record is None and previous and has_missed_run:
-            last_s = min(last_s, previous.planned(self.cron) - 1)
-        due_s, self.skipped = self.cron.last_between(last_s, now_s), ""
-        is_outdated = is_brought_back and last_s != recorded_s
+        last_s, is_outdated = self._last_handled(record, previous, now_s)
+        due_s = self.cron.last_between(last_s, now_s)
+        self.skipped = ""
         if due_s is None and record is not None and not is_outdated:
             self.idle = range(now_s, self.cron.next_after(max(last_s, now_s)))
             return None
+
         # A skipped time is recorded too, so that no other process makes it up later.
         writes: dict[str, Write] = {self.key: b"%d" % (due_s or last_s)}
-        if due_s and due_s >= not_before_s:
-            run = LastRun(due_s, self.cron.next_after(due_s), self.cron.text, frozenset(one.text for one in siblings))
-            writes[self.last_run_key] = _sorted_json(run)
-        self.skipped = self._why_skipped(due_s, not_before_s, now_s) if due_s else ""
+        if due_s:
+            not_before_s = previous.next_due(self.cron) if previous else 0
+            if due_s >= not_before_s:
+                sibling_texts = frozenset(sibling.text for sibling in siblings)
+                run = LastRun(due_s, self.cron.next_after(due_s), self.cron.text, sibling_texts)
+                writes[self.last_run_key] = _sorted_json(run)
+            self.skipped = self._why_skipped(due_s, not_before_s, now_s)
         read = {self.key: record, self.last_run_key: stored_run}
-        commit = (KeyedCommit if self._locator else Commit)(
+        kind = KeyedCommit if self._locator else Commit
+        commit = kind(
             fetched.revision,
             present=[key for key, value in read.items() if value is not None],
             absent=[key for key, value in read.items() if value is None],
@@ -166,6 +167,27 @@ class Timetable:
         if isinstance(commit, KeyedCommit) and commit.appends:
             commit.jobs[self._locator] = 0
         return commit
+
+    def _last_handled(self, record: bytes | None, previous: LastRun | None, now_s: int) -> tuple[int, bool]:
+        """The time up to which nothing is due any more, and whether the record must be rewritten even if nothing is."""
+        is_first_plan = not self.idle.start
+        # What this process has seen stands in for a record that was deleted, or that a full store has refused.
+        seen_s = min(self.idle.start or now_s, now_s)
+        self.idle = range(seen_s, seen_s)
+        recorded_s = None
+        if record and record.isdigit() and int(record) <= now_s + SET_BACK_S:
+            recorded_s = int(record)
+        has_missed_run = previous is not None and previous.next_s <= now_s
+        # After a rollback, the record is old only because another schedule has run the item meanwhile.
+        is_brought_back = is_first_plan and previous is not None and previous.has_followed(self.cron, recorded_s)
+
+        if recorded_s is not None and (has_missed_run or not is_brought_back):
+            last_s = recorded_s
+        elif record is None and previous and has_missed_run:  # A new schedule makes up what the old one has missed.
+            last_s = min(seen_s, previous.planned(self.cron) - 1)
+        else:
+            last_s = seen_s
+        return last_s, is_brought_back and last_s != recorded_s
 
     def _previous(self, stored_run: bytes | None, now_s: int, siblings: Collection[Cron]) -> LastRun | None:
         """The item's last run, if it matters to this schedule."""
@@ -202,7 +224,9 @@ def _identity(codec: ValueCodec, raw: bytes) -> bytes:
     tree = msgspec.json.decode(codec.encode(item))
 
     def try_as(part: Any, simpler: Any) -> bool:
-        before, fill = part.copy(), part.update if isinstance(part, dict) else part.extend
+        """Replace the contents of a dict or a list, and undo that unless the item still reads back."""
+        before = part.copy()
+        fill = part.update if isinstance(part, dict) else part.extend
         part.clear()
         fill(simpler)
         with suppress(Exception):  # The record's own validators may raise anything.

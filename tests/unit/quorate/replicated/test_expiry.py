@@ -311,13 +311,13 @@ def test_seconds_in_place_of_the_declaration_are_refused():
 @pytest.mark.parametrize("before", [with_deadline(first_head(1), 99), LEFT_OUT], ids=["whole", "left out"])
 def test_a_stale_count_does_not_lose_an_expired_row_twice(before: bytes) -> None:
     """It was fetched while the row was overdue, and not yet deleted."""
-    excerpt = PartialCopy(5)
-    excerpt.set_count((b"a", b"b"), 0)
-    excerpt.set_count((b"b", b"c"), 7)
-    excerpt.advance([KeyChange(6, b"a1", before, None)], 6)
-    assert excerpt.count("b", "c") == 7
+    known = PartialCopy(5)
+    known.set_count((b"a", b"b"), 0)
+    known.set_count((b"b", b"c"), 7)
+    known.advance([KeyChange(6, b"a1", before, None)], 6)
+    assert known.count("b", "c") == 7
     with pytest.raises(Miss):
-        excerpt.count("a", "b")
+        known.count("a", "b")
 
 
 def of_manual(heading: str, name: str, client: MemoryClient) -> Any:

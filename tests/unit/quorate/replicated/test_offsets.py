@@ -91,15 +91,15 @@ def test_an_offset_from_a_url_may_be_anything(way):
 
 
 def test_a_local_copy_does_not_count_across_a_gap():
-    excerpt = PartialCopy(1)
+    known = PartialCopy(1)
     for key in b"a", b"b", b"m", b"x", b"y":
-        excerpt.set_row(key, b"")
-    excerpt.set_span((b"a", b"c"))
-    excerpt.set_span((b"w", b"z"))
+        known.set_row(key, b"")
+    known.set_span((b"a", b"c"))
+    known.set_span((b"w", b"z"))
     for reverse, second in (False, "b"), (True, "x"):
-        assert excerpt.page_at(None, OffsetPage("a", "z", reverse, 5, 1)) == ([(second, b"")], True)
+        assert known.page_at(None, OffsetPage("a", "z", reverse, 5, 1)) == ([(second, b"")], True)
         with pytest.raises(Miss):
-            excerpt.page_at(None, OffsetPage("a", "z", reverse, 5, 2))
+            known.page_at(None, OffsetPage("a", "z", reverse, 5, 2))
 
 
 @pytest.mark.parametrize("way", WAYS)

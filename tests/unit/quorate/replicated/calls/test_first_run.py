@@ -189,7 +189,7 @@ def test_a_function_cannot_catch_an_error_of_the_cluster(shop, monkeypatch):
 
 
 @pytest.mark.parametrize("bookmark", [nullcontext, Bookmark])
-def test_a_query_that_outgrows_its_short_path_goes_on_in_the_same_state(server, shop, bookmark):
+def test_a_query_that_outgrows_its_fast_path_goes_on_in_the_same_state(server, shop, bookmark):
     def read(keys, interfere):
         return run_query(shop, lambda shop: [(shop.stock.get(keys.pop(), 0), interfere())[0] for _ in keys[:]])
 

@@ -75,10 +75,10 @@ QUERIES = [
 
 
 class World:
-    """A store, a client's kept answers, and the clock between them."""
+    """A store, a client's read cache, and the clock between them."""
 
     def __init__(self, monkeypatch):
-        self.store, self.kept, self.now, self.requests = KeyValueStore(), ReadCache(), 1.0, 0
+        self.store, self.cache, self.now, self.requests = KeyValueStore(), ReadCache(), 1.0, 0
         self.source, self.client = StoreSource(self.store), SimpleNamespace(_key=None)
         self.store.has_scheduler = True
         self.store.advance_wall(1_000)
@@ -97,7 +97,7 @@ class World:
     def ask(self, method, *arguments, at_least=0, read=None):
         call = call_of(method, arguments, {})
         call.at_least = at_least
-        return CachedQuery(call, read or self.read, os.getpid(), self.kept, self.client).run()
+        return CachedQuery(call, read or self.read, os.getpid(), self.cache, self.client).run()
 
 
 @pytest.fixture
@@ -180,7 +180,7 @@ def tell(world, monkeypatch, seed, steps):
 def test_every_answer_is_that_of_its_revision(world, monkeypatch, seed, room):
     monkeypatch.setattr(read_cache, "CACHE_BYTES_MAX", room)
     assert tell(world, monkeypatch, seed, 2_000).hits > 20
-    assert world.kept.generation.size <= room
+    assert world.cache.generation.size <= room
 
 
 def ignore_ranges(generation, changed, revision):
@@ -241,12 +241,12 @@ def test_a_write_outdates_only_the_pages_that_reach_its_key(world):
     assert [bool(world.ask(STALL.page, *page, read=lambda *_: None)) for page in pages] == [True, False]
 
 
-def test_a_full_shelf_keeps_only_what_is_asked_for_again(world, monkeypatch):
+def test_a_full_cache_keeps_only_what_is_asked_for_again(world, monkeypatch):
     def is_kept(key):
         return bool(world.ask(STALL.rows, key, read=lambda *_: None))
 
     world.ask(STALL.rows, 0)
-    monkeypatch.setattr(read_cache, "CACHE_BYTES_MAX", 2 * world.kept.generation.size)
+    monkeypatch.setattr(read_cache, "CACHE_BYTES_MAX", 2 * world.cache.generation.size)
     for key in range(1, KEYS):
         world.ask(STALL.rows, key)
     world.ask(STALL.rows, 5)
@@ -285,7 +285,7 @@ def test_a_client_hears_only_of_the_keys_that_it_needs_a_right_to(world):
     assert [*keys_in(request)] == ["mine/2", "mine/", "ours/"]
 
 
-def test_other_rights_begin_a_new_shelf(world):
+def test_other_rights_begin_a_new_generation(world):
     world.ask(STALL.rows, 0)
     world.client._key = SimpleNamespace(grant=SimpleNamespace(prefixes=("other/",)))
     world.ask(STALL.rows, 1)
@@ -311,4 +311,4 @@ def test_an_interrupt_in_the_middle_of_an_update_leaves_nothing_wrong(world, mon
         patch.setattr(CacheGeneration, "_drop", interrupted)
         world.ask(STALL.rows, 5, at_least=revision)
     assert world.ask(STALL.rows, 5, 0, 1, at_least=revision).value == [Fruit(1), Fruit(2), Fruit(2)]
-    assert world.kept.generation.revision == revision
+    assert world.cache.generation.revision == revision

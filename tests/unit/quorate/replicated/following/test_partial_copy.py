@@ -1,4 +1,4 @@
-"""An excerpt gives the store's answer or none, whatever it learns, follows and forgets."""
+"""A partial copy gives the store's answer or none, whatever it learns, follows and forgets."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from storage.levels import LEVEL
 KEYS = [letter + tail for letter in "abcdeé" for tail in ("", "\0", "x")]
 
 
-def test_an_excerpt_never_contradicts_the_store(seed: int) -> None:
-    """Each step fetches, changes a row and evicts. The excerpt of the step before must stay as it was."""
-    random, store, excerpt = Random(seed), KeyValueStore(), PartialCopy(0)
+def test_a_partial_copy_never_contradicts_the_store(seed: int) -> None:
+    """Each step fetches, changes a row and evicts. The copy of the step before must stay as it was."""
+    random, store, partial_copy = Random(seed), KeyValueStore(), PartialCopy(0)
     store.at_cluster_level(LEVEL)
     rows: dict[str, bytes] = {}
     answers = 0
     for step in range(1_000):
-        earlier, earlier_rows, excerpt = excerpt, dict(rows), excerpt.copy()
+        earlier, earlier_rows, partial_copy = partial_copy, dict(rows), partial_copy.copy()
         key, (start, end) = random.choice(KEYS), sorted(random.sample(KEYS, 2))
         request = Fetch([random.choice(KEYS)], [(start, end, step % 2 == 0, random.randint(1, 4))], [(start, end)])
         answer = msgpack.decode(store.read(encode(request)), type=Fetched)
@@ -38,30 +38,30 @@ def test_an_excerpt_never_contradicts_the_store(seed: int) -> None:
         elif rows.pop(key, None):
             store.apply(delete(key))
         changed = msgpack.decode(store.read(encode(ChangesIn(ALL_KEYS, max(0, store.revision - 3)))), type=KeyChanges)
-        for one in (excerpt, fetched):
+        for one in (partial_copy, fetched):
             one.advance(changed.changes, changed.revision)
-        excerpt.merge(fetched)
-        excerpt.shrink(room := random.randrange(5_000))
+        partial_copy.merge(fetched)
+        partial_copy.shrink(room := random.randrange(5_000))
 
-        assert excerpt.size <= room
-        answers += check(excerpt, rows, random) + check(earlier, earlier_rows, random)
+        assert partial_copy.size <= room
+        answers += check(partial_copy, rows, random) + check(earlier, earlier_rows, random)
 
     assert answers > 2_000
 
 
-def check(excerpt: PartialCopy, rows: dict[str, bytes], random: Random) -> int:
+def check(partial_copy: PartialCopy, rows: dict[str, bytes], random: Random) -> int:
     """Ask four questions; returns how many were answered."""
     start, end = sorted(random.sample(KEYS, 2))
     within = [row for row in rows.items() if start <= row[0] < end]
     answers = 0
     with suppress(Miss):
-        assert excerpt.get(start) == rows.get(start)
+        assert partial_copy.get(start) == rows.get(start)
         answers += 1
     with suppress(Miss):
-        assert excerpt.count(start, end) == len(within)
+        assert partial_copy.count(start, end) == len(within)
         answers += 1
     for reverse in (False, True):
         with suppress(Miss):
-            assert list(Transaction(excerpt).scan(start, end, reverse)) == sorted(within, reverse=reverse)
+            assert list(Transaction(partial_copy).scan(start, end, reverse)) == sorted(within, reverse=reverse)
             answers += 1
     return answers

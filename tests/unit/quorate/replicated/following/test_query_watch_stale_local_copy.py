@@ -103,7 +103,7 @@ def test_a_row_that_is_fetched_late_fits_the_query_and_the_copy(
 
     assert bank.slowly.stale().answer == [10, 0, 3]
     (copy,) = (one for prefix, one in copies_of(async_client(client)).items() if "overtaken" in prefix)
-    wait_until("the copy has taken the late answers", lambda: copy.view.excerpt._counts)
+    wait_until("the copy has taken the late answers", lambda: copy.view.rows._counts)
     monkeypatch.delattr(stale, "_read_fetching")
     assert (bank.balances.stale(1, 9).answer, bank.count.stale().answer) == ([0, 10], 4)
 
@@ -141,7 +141,7 @@ def test_copies_stay_within_their_limits(client: SyncClient, monkeypatch: pytest
 
     copies = copies_of(async_client(client)).values()
     assert len(copies) == 2
-    wait_until("they share the room", lambda: sum(copy.view.excerpt.size for copy in copies) <= 20_000)
+    wait_until("they share the room", lambda: sum(copy.view.rows.size for copy in copies) <= 20_000)
     monkeypatch.setattr(local_copy, "IDLE_S", 0)
     wait_until("unused copies are dropped", lambda: not copies)
 
@@ -157,7 +157,7 @@ def test_a_copy_does_not_grow_with_a_table(client: SyncClient, monkeypatch: pyte
     wait_until("the copy counts 300", lambda: bank.count.stale().answer == 300)
 
     (copy,) = copies_of(async_client(client)).values()
-    assert copy.view.excerpt.size < 3_000
+    assert copy.view.rows.size < 3_000
 
 
 def test_a_stale_lookup_leaves_no_key_in_an_empty_instance(client: SyncClient) -> None:

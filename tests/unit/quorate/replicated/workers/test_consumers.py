@@ -30,7 +30,7 @@ from quorate import (
 )
 from quorate.replicated.calls import batch
 from quorate.replicated.workers import claims, consumers, handlers, renewals, stops
-from quorate.replicated.workers.handlers import ClaimedJob
+from quorate.replicated.workers.jobs import ClaimedJob
 from quorate.testing import MemoryClient, Servers
 from storage.kv.messages.claim_protocol import Claim
 from storage.kv.messages.protocol import decode_command

@@ -13,7 +13,8 @@ from contextlib import AsyncExitStack, ExitStack
 import pytest
 
 from quorate import Client, LeaseLost, NoLeader, StoreFull, SyncClient, command, consume
-from quorate.replicated.workers import claims, consumers, failures, full_store, handlers, renewals, stops
+from quorate.replicated.calls.fence import FENCE
+from quorate.replicated.workers import claims, consumers, executors, failures, full_store, renewals, stops
 from quorate.testing import MemoryClient
 from tests.support.command import ROOT, environment
 from tests.support.consumer import Tally
@@ -225,7 +226,7 @@ def test_a_stop_or_an_error_among_quick_functions_meets_the_right_item(client, m
         raise OSError
 
     def handle(job):
-        fences.append(handlers.FENCE.get())
+        fences.append(FENCE.get())
         open_fences.append([at for at, one in enumerate(fences) if not one.is_over])
         if job == 10 and event == "stop":
             consumer.stop()
@@ -435,7 +436,7 @@ def test_an_item_that_was_lost_while_the_process_stood_still_gets_a_longer_claim
         monkeypatch.setattr(module, "monotonic", lambda: now_s[0])
 
     def handle(job):
-        ttls_s.append((fence := handlers.FENCE.get()).ttl_s)
+        ttls_s.append((fence := FENCE.get()).ttl_s)
         if len(ttls_s) == 1:
             now_s[0] += 700
             put(memory, job, "~lost")
@@ -480,7 +481,7 @@ async def test_idle_consumers_of_an_async_client_need_one_thread(quorate_servers
 
 
 def test_the_threads_of_a_burst_end(memory, monkeypatch):
-    monkeypatch.setattr(handlers, "_IDLE_S", 0.01)
+    monkeypatch.setattr(executors, "_IDLE_S", 0.01)
     tally, threads, together = Tally.on(memory), [], threading.Barrier(24, timeout=DEADLINE_S)
     tally.add(*range(24))
     with consume(tally.jobs, lambda _: threads.append(threading.current_thread()) or together.wait(), concurrency=24):
@@ -497,7 +498,7 @@ def test_what_a_job_has_held_is_freed_without_the_garbage_collector(memory, monk
     def handle(_):
         held.append(weakref.ref(large := set()))
         if end == "is late":
-            wait_until("it is fenced", lambda: handlers.FENCE.get().is_over)
+            wait_until("it is fenced", lambda: FENCE.get().is_over)
         if end != "returns":
             raise ValueError(large)
         return large

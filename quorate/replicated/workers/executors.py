@@ -1,0 +1,278 @@
+"""Where the code of a handler runs: on a thread, a greenlet or an event loop.
+
+A consumer lives on its client's loop, which a handler must not block. So a `JobHandler` (handlers.py) passes each call
+to its consumer's `HandlerExecutor`, and awaits the result:
+
+- `on_thread` runs a function on a thread of the pool, or under gevent on a new greenlet.
+- `on_loop` runs a coroutine on the program's loop. A program without a loop gets one on a thread.
+
+`HandlerThreads` is that pool, and the consumers of one client share it. Each thread takes its calls from an *inbox* of
+its own, so that a consumer can go back to the same thread, where its handler may keep a connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import queue
+import threading
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from contextvars import Context
+from functools import partial
+from math import inf
+from time import monotonic
+from typing import Any, Final, TypeAlias
+
+from quorate.replicated.calls.client_loop import call_soon
+from quorate.replicated.workers.jobs import ClaimedJob, Result, drop_frames, timed_runs
+from transport.system.greenlets import hub_of_caller, thread_starter
+
+Inbox: TypeAlias = queue.SimpleQueue[Callable[[], None] | None]
+"""The calls for one thread. None ends it."""
+OwnLoop: TypeAlias = asyncio.Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]]
+"""A loop on a thread, once it runs, and the event that ends it."""
+Starter: TypeAlias = Callable[[Callable[[], object]], object]
+ThreadCall: TypeAlias = tuple[ClaimedJob, Context, Callable[[], object]]
+_LOOPS_MAX: Final = 8
+"""A coroutine that blocks its loop holds up other consumers only if the client has more of them than this."""
+_IDLE_THREADS: Final = 16
+_IDLE_S: Final = 5.0
+"""A client keeps `_IDLE_THREADS` without work. Further ones end when they have had none for so long."""
+
+
+class HandlerThreads:
+    """The threads of a client's consumers, and their loops if the program has none. Use it on the client's loop."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._idle: dict[Inbox, float] = {}
+        """Since when each has had no work, oldest first."""
+        self._trimming: asyncio.TimerHandle | None = None
+        self._all: set[Inbox] = set()
+        self._users: dict[OwnLoop, int] = {}
+        """How many consumers use each of the loops that it has started."""
+
+    def take(self, preferred: Inbox | None, start_thread: Starter) -> Inbox:
+        """A thread for one call. Raises RuntimeError if none is to be had."""
+        if preferred is not None and self._idle.pop(preferred, None) is not None:
+            return preferred
+        if self._idle:
+            return self._idle.popitem()[0]
+        inbox: Inbox = queue.SimpleQueue()  # Eventlet may have replaced it since the import.
+        start_thread(partial(_serve_calls, inbox))
+        self._all.add(inbox)
+        return inbox
+
+    def put_back(self, inbox: Inbox) -> None:
+        """Keep a thread, and with it what a handler keeps there, such as a connection."""
+        self._idle[inbox] = monotonic()
+        if len(self._idle) > _IDLE_THREADS and not self._trimming:
+            self._trim()
+
+    def _trim(self) -> None:
+        for inbox, since in [*self._idle.items()][:-_IDLE_THREADS]:
+            if monotonic() >= since + _IDLE_S:
+                del self._idle[inbox]
+                self._all.remove(inbox)
+                inbox.put(None)
+        self._trimming = None
+        if len(self._idle) > _IDLE_THREADS:
+            self._trimming = self._loop.call_later(_IDLE_S / 4, self._trim)
+
+    def join_loop(self, start_thread: Starter) -> OwnLoop:
+        """A loop for a consumer's coroutines. It keeps that one, since what they open is bound to it."""
+
+        async def serve(started: asyncio.Future[Any]) -> None:
+            closing = asyncio.Event()
+            call_soon(self._loop, partial(started.set_result, (asyncio.get_running_loop(), closing)))
+            await closing.wait()
+
+        if len(self._users) < _LOOPS_MAX:
+            started = self._loop.create_future()
+            start_thread(lambda: _run_loop(serve(started)))
+            self._users[started] = 0
+        own = min(self._users, key=self._users.__getitem__)
+        self._users[own] += 1
+        return own
+
+    def leave_loop(self, own: OwnLoop) -> None:
+        """A loop ends with its last consumer."""
+
+        def end(_: object) -> None:
+            loop, closing = own.result()
+            call_soon(loop, closing.set)
+
+        self._users[own] -= 1
+        if not self._users[own]:
+            del self._users[own]
+            if own.done():
+                end(own)
+            else:
+                own.add_done_callback(end)
+
+    def close(self) -> None:
+        """Let the threads end, once their handlers have."""
+        for inbox in self._all:
+            inbox.put(None)
+
+
+class HandlerExecutor:
+    """Runs the handlers of one consumer. Make it in the program's thread, and use it on `loop`.
+
+    home: the program's loop, if it has one.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, home: asyncio.AbstractEventLoop | None) -> None:
+        self.threads: HandlerThreads
+        self.start_thread, self._is_green = thread_starter(), hub_of_caller() is not None
+        self._loop, self._home = loop, home
+        self._own_loop: OwnLoop | None = None
+        self._last: Inbox | None = None
+        self._tasks: set[asyncio.Future[Result]] = set()
+
+    async def on_thread(
+        self,
+        job: ClaimedJob,
+        context: Context,
+        function: Callable[[], object],
+        next_call: Callable[[], ThreadCall | None] = lambda: None,
+    ) -> Result:
+        """Call a function and those that follow it, on the thread of the last call if that is free."""
+        done: asyncio.Future[Result] = self._loop.create_future()
+
+        def call() -> None:
+            nonlocal job, context, function
+            result: Result
+            try:
+                while True:
+                    job.thread_id = threading.get_ident()
+                    result = context.run(function), None
+                    if result[0] is not None and inspect.isawaitable(result[0]):  # The rest of the job needs a loop.
+                        break
+                    job.note("return")
+                    # A greenlet must not wait for a lock that the loop's thread holds.
+                    following = None if self._is_green else next_call()
+                    if following is None:
+                        break
+                    job, context, function = following
+            except BaseException as error:
+                result = None, error
+            job.note("leave_thread")
+            timed_runs.discard(job)
+            call_soon(self._loop, partial(end, result))
+
+        def end(result: Result) -> None:
+            if inbox:
+                self.threads.put_back(inbox)
+            if not done.done():
+                done.set_result(result)
+            elif result[1] is not None:  # Nobody waits for this error any more.
+                drop_frames(result[1])
+
+        try:
+            inbox = self._last = None if self._is_green else self.threads.take(self._last, self.start_thread)
+        except RuntimeError as error:
+            return None, error
+        if job.deadline < inf:
+            timed_runs.add(job)
+        job.note("enter_thread")
+        hand_over = inbox.put if inbox else self.start_thread
+        hand_over(call)
+        return await done
+
+    async def on_loop(
+        self, job: ClaimedJob, context: Context, function: Callable[[], Any], *, is_cancellable: bool = True
+    ) -> Result:
+        """Await what a function returns."""
+        try:
+            home = self._home or await self._join_loop()
+        except RuntimeError as error:  # no thread is to be had
+            return None, error
+        done: asyncio.Future[Result] = self._loop.create_future()
+        # The wait for the loop is not the job's time.
+        deadline, job.deadline, asked_at = job.deadline, inf, monotonic()
+
+        def begin() -> None:
+            waited_s = monotonic() - asked_at
+            job.began_at, job.deadline = job.began_at + waited_s, deadline + waited_s
+            if job.deadline < inf:
+                timed_runs.add(job)
+            task = home.create_task(_result_of(function), context=context)
+            task.add_done_callback(end)
+            if is_cancellable:
+                job.task, job.thread_id = task, threading.get_ident()
+                if job.is_over:
+                    job.cancel()
+
+        def end(task: asyncio.Task[Result]) -> None:
+            timed_runs.discard(job)
+            result: Result
+            if task.cancelled():
+                result = None, asyncio.CancelledError()
+            elif error := task.exception():
+                result = None, error
+            else:
+                result = task.result()
+            if home is self._loop:
+                _resolve(done, result)
+            else:
+                call_soon(self._loop, partial(_resolve, done, result))
+
+        self._tasks.add(done)
+        done.add_done_callback(self._tasks.discard)
+        if home is self._loop:
+            begin()
+        else:
+            call_soon(home, begin)
+        return await asyncio.shield(done)
+
+    async def _join_loop(self) -> asyncio.AbstractEventLoop:
+        self._own_loop = self._own_loop or self.threads.join_loop(self.start_thread)
+        self._home, _ = await asyncio.shield(self._own_loop)
+        return self._home
+
+    def close(self) -> None:
+        """Give up the loop that it has joined."""
+        if self._own_loop:
+            self.threads.leave_loop(self._own_loop)
+
+    def needs_caller(self) -> bool:
+        """Whether coroutines run on the loop that the caller is about to block."""
+        with suppress(RuntimeError):  # it has none
+            return bool(self._tasks) and not self._is_green and asyncio.get_running_loop() is self._home
+        return False
+
+    async def wait_for_tasks(self, timeout_s: float) -> None:
+        """Let cancelled coroutines clean up."""
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=timeout_s)
+
+
+def _serve_calls(inbox: Inbox) -> None:
+    while call := inbox.get():
+        call()
+        del call  # An idle thread must not keep its last item.
+
+
+def _run_loop(main: Coroutine[Any, Any, None]) -> None:
+    """Like `asyncio.run`, but a task that raises SystemExit or KeyboardInterrupt does not end the others' loop."""
+    # A greenlet shares the main thread, where these exceptions may come from a signal.
+    exits = (SystemExit, KeyboardInterrupt) if hub_of_caller() is None else ()
+    with asyncio.Runner() as runner:
+        task = runner.get_loop().create_task(main)
+        while not task.done():
+            with suppress(*exits):
+                runner.get_loop().run_until_complete(task)
+
+
+async def _result_of(function: Callable[[], Awaitable[object]]) -> Result:
+    try:
+        return await function(), None
+    except (Exception, SystemExit) as error:
+        return None, error
+
+
+def _resolve(done: asyncio.Future[Result], result: Result) -> None:
+    if not done.done():
+        done.set_result(result)

@@ -1,0 +1,238 @@
+"""`ClaimedJob`: an item of a queue, from when this process claims it until its claim ends.
+
+claims.py makes a job for each item that the store hands out, and a slot (consumers.py) takes it through the states in
+job_states.py. The job is also the fence of its handler (quorate/replicated/calls/fence.py): once the job is over, the
+handler's calls raise LeaseLost.
+
+Three texts name a job:
+
+- Its `token` is the random text with which the consumer has asked for an item.
+- Its `claim` is the token and the item's name, as in `TOKEN/NAME`. It is different for each attempt.
+- Its `item_id` is the same for all attempts, so it shows whether an earlier attempt still runs (overdue.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import Context
+from math import inf
+from time import monotonic
+from traceback import walk_stack
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from quorate.client import Client
+from quorate.replicated.calls.client_loop import call_soon
+from quorate.replicated.calls.fence import FENCE, ClaimFence
+from quorate.replicated.workers.job_states import NEXT_STATE, Event, State
+from storage.kv.messages.claim_protocol import ClaimOutcome
+from storage.kv.messages.job_keys import (
+    TAG_START,
+    tag_in,
+)
+from storage.kv.state.claims import ItemName
+from transport.system.greenlets import original
+from transport.telemetry import tracing
+
+if TYPE_CHECKING:
+    from opentelemetry.trace import Span
+
+Result: TypeAlias = tuple[Any, BaseException | None]
+"""What a call has returned, or what it has raised."""
+
+
+class TimedRuns:
+    """The jobs with a time limit whose handlers run in this process, by the item that each is at (overdue.py)."""
+
+    def __init__(self) -> None:
+        self.clear()
+
+    def __contains__(self, job: ClaimedJob) -> bool:
+        return job in self._items
+
+    def clear(self) -> None:
+        """Begin anew. In a forked child, a thread of the parent may have held the lock."""
+        self._lock = original("_thread", "RLock")()
+        self._items: dict[ClaimedJob, str] = {}
+        """The id of the item that each job's handler is at. `_jobs` is the same the other way round."""
+        self._jobs: dict[str, tuple[ClaimedJob, ...]] = {}
+
+    def at(self, item_id: str) -> tuple[ClaimedJob, ...]:
+        """The jobs whose handlers are at this item."""
+        return self._jobs.get(item_id, ())
+
+    def add(self, job: ClaimedJob) -> None:
+        """Note that a handler begins."""
+        with self._lock:
+            self._place(job, job.item_id)
+
+    def move(self, job: ClaimedJob, item_id: str) -> None:
+        """Note that a command goes on to another item of its commit."""
+        with self._lock:
+            if job in self._items:
+                self._place(job, item_id)
+
+    def discard(self, job: ClaimedJob) -> None:
+        """Note that a handler has ended."""
+        with self._lock:
+            if job in self._items:
+                self._leave(job, self._items.pop(job))
+
+    def _place(self, job: ClaimedJob, item_id: str) -> None:
+        before = self._items.get(job)
+        if before == item_id:
+            return
+        self._items[job] = item_id
+        self._jobs[item_id] = (*self.at(item_id), job)  # A new tuple, so that `at` needs no lock.
+        if before is not None:
+            self._leave(job, before)
+
+    def _leave(self, job: ClaimedJob, item_id: str) -> None:
+        others = tuple(other for other in self._jobs[item_id] if other is not job)
+        if others:
+            self._jobs[item_id] = others
+        else:
+            del self._jobs[item_id]
+
+
+timed_runs: Final = TimedRuns()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=timed_runs.clear)
+
+
+class ClaimedJob(ClaimFence):
+    """A claimed item in this process. prefix: that of its queue's claims."""
+
+    client: Client
+    queue: str
+    """The prefix of its queue's ready items."""
+    ttl_s: float
+    state: State = "claimed"
+    began_at = deadline = lost_at = inf
+    """When its handler was called, when its time limit passes, and when its claim was found to be lost."""
+    logged_s = 0.0
+    """How long it had run when the log last said so."""
+    poison_flag = ""
+    """The key which says in the store that the job runs alone, if there may be such a key."""
+    hung_at = ""
+    """Where its handler was when it timed out."""
+    thread_id = 0
+    _span: Span | None = None
+
+    def __init__(self, client: Client, prefix: str, claim: str, value: bytes) -> None:
+        super().__init__(client, prefix + claim)
+        self.claim, self.value = claim, value
+        self.item_json = value
+        """The value as the class reads it, once it is decoded: without dropped fields, and with today's names."""
+        self.token, self.item_name = claim.partition("/")[0], ItemName.of_claim(claim)
+        tag = tag_in(claim) if TAG_START in claim else ""
+        self.item_id = prefix + (tag or self.item_name.place)
+        """It is the same at each attempt, and for all jobs with one key."""
+        self.item: Any = None
+        """The value, once it is decoded."""
+        self.renewed_at = monotonic()
+        """When the request was sent that has last begun the claim's TTL."""
+        self.ending: ClaimOutcome | None = None
+        """What the store is being told about it."""
+        self.may_have_committed = False
+        """Whether a commit of its command had an unknown outcome."""
+        self.task: asyncio.Task[Result] | None = None
+        """The task of its coroutine, while that can be cancelled."""
+
+    def note(self, event: Event) -> None:
+        """Move to the state that follows an event. Any thread may call this."""
+        self.state = NEXT_STATE[self.state][event]
+
+    def new_context(self) -> Context:
+        """An empty context with this fence and a new span. The job does not keep it, since that would be a cycle."""
+        context = Context()
+        context.run(FENCE.set, self)
+        if tracing.is_on():
+            from transport.telemetry.spans import begin_job
+
+            _, class_name, _instance, _, queue_name, _ = self.item_id.split("/", 5)
+            self._span = context.run(begin_job, f"{class_name}.{queue_name}", self.item_name.failures + 1)
+        return context
+
+    def end_span(self, outcome: object = None) -> None:
+        """End its span, if it has one. outcome: what the handler has returned or raised."""
+        span, self._span = self._span, None
+        if span is not None:
+            from transport.telemetry.spans import end_method
+
+            end_method(span, {}, outcome if isinstance(outcome, BaseException) else None)
+
+    def unload(self) -> None:
+        """Free the item, which may be large."""
+        self.item, self.value, self.item_json, self.task = None, b"", b"", None
+
+    def whereabouts(self) -> str:
+        """For the log: the calls that its handler is in, innermost first. Empty if unknown, as for a greenlet."""
+        task = self.task
+        awaited: Any = task.get_coro() if task else None
+        calls = []
+        if self.state == "on_thread" or getattr(awaited, "cr_running", False):
+            if frame := sys._current_frames().get(self.thread_id):
+                calls = [*walk_stack(frame)]
+        else:  # A suspended coroutine is on no thread's stack, so follow the chain of what it awaits.
+            while frame := getattr(awaited, "cr_frame", None):
+                calls.insert(0, (frame, frame.f_lineno))
+                awaited = awaited.cr_await
+        places = []
+        for caller, line in calls:
+            if caller.f_globals.get("__package__") == __package__:  # From here on, the frames are the consumer's.
+                break
+            places.append(f"{caller.f_code.co_name} ({caller.f_code.co_filename}:{line})")
+        return f"; it was in {', called by '.join(places)}" if places else ""
+
+    def time_out(self) -> None:
+        """End it at its time limit. Any thread may call this."""
+        self.hung_at = self.hung_at or self.whereabouts()
+        self.note("time_out")
+        self.end_span(TimeoutError())
+        self.cancel()
+
+    def cancel(self) -> None:
+        """Refuse the handler's further calls, and cancel it if it is a coroutine. Any thread may call this."""
+        self.end()
+        self.end_span(asyncio.CancelledError())
+        task, self.task = self.task, None
+        if task is not None:
+            call_soon(task.get_loop(), task.cancel)
+
+
+@contextmanager
+def outside_time_limit() -> Iterator[None]:
+    """In a handler, stop the clock of `time_limit_s` for the length of the block."""
+    job = FENCE.get()
+    assert isinstance(job, ClaimedJob)
+    deadline, job.deadline, stopped_at = job.deadline, inf, monotonic()
+    try:
+        yield
+    finally:
+        stopped_s = monotonic() - stopped_at
+        job.began_at, job.deadline = job.began_at + stopped_s, deadline + stopped_s
+
+
+def drop_frames(error: BaseException) -> None:
+    """Free a handler's variables now. They are in cycles with its error, and a full collection may be hours away."""
+    for cause in causes_of(error):
+        cause.__traceback__ = None
+
+
+def causes_of(error: BaseException) -> list[BaseException]:
+    """An error with all that it wraps or has followed."""
+    found: dict[int, BaseException] = {}
+    unseen: list[BaseException | None] = [error]
+    while unseen:
+        cause = unseen.pop()
+        if cause is None or id(cause) in found:
+            continue
+        found[id(cause)] = cause
+        unseen += cause.__cause__, cause.__context__
+        if isinstance(cause, BaseExceptionGroup):
+            unseen += cause.exceptions
+    return [*found.values()]

@@ -80,6 +80,7 @@ def _attest_at(query: Query, core: RaftCore, applier: Applier, index: int) -> No
 
 
 NOTICED_S: Final = 0.01
+"""A smaller difference between the two clocks does not count as a sleep."""
 
 
 class Suspensions:
@@ -175,7 +176,8 @@ class LogClock:
         self._stamped_at = now
         if self._stalls_at == inf:
             self._stalls_at = now + STALLED_S
-        return encode_commands(commands, now_ms, 0 if self._wall_clock is None else self._wall_clock.stamp(now))
+        wall_ms = 0 if self._wall_clock is None else self._wall_clock.stamp(now)
+        return encode_commands(commands, now_ms, wall_ms)
 
     def next_deadline(self, now: float, end_ms: float, not_before: float) -> float:
         """Return when a leader has to write the time into the log, or infinity while the time stands still.
@@ -183,7 +185,10 @@ class LogClock:
         Call this in each turn while a deadline, `end_ms`, is pending. The entry for it waits until `not_before`.
         """
         end_at = max(now + (end_ms - self._now_ms(now)) / 1000, not_before)
-        return inf if now >= self._stalls_at else min(end_at, max(now, self._stamped_at + STAMP_S))
+        if now >= self._stalls_at:
+            return inf
+        stamp_at = max(now, self._stamped_at + STAMP_S)
+        return min(end_at, stamp_at)
 
     def follow(self, now: float) -> None:
         """Count how long a follower has heard from its leader. Call this in each turn while a deadline is pending."""
@@ -191,7 +196,8 @@ class LogClock:
         tail = state.journal.last_index, state.journal.last_term
         if tail != self._tail:
             self._tail, self._led_s, self._counted_to = tail, 0.0, now
-        elif (gap_s := state.leader_heard_at - self._counted_to) > 0:
+        elif state.leader_heard_at > self._counted_to:
+            gap_s = state.leader_heard_at - self._counted_to
             # In a longer silence there may have been no leader.
             if gap_s < state.timing.election_min_s:
                 is_committed = state.engine.commit >= state.journal.last_index
@@ -205,10 +211,14 @@ class LogClock:
         return int(self._led_s * 1000) if is_last else 0
 
     def _now_ms(self, now: float) -> int:
+        """The log's time at the leader."""
         term = self._core.state.engine.term
-        if term != self._term:
-            self._term, self._base_ms, self._since = term, self._last_ms() + self._led_ms(), now
-            self._stamped_at, self._looked_at, self._stalls_at, self._turn_due_at = -inf, now, inf, inf
+        if term != self._term:  # This leader has just taken over.
+            self._term = term
+            self._base_ms = self._last_ms() + self._led_ms()
+            self._since = self._looked_at = now
+            self._stamped_at = -inf
+            self._stalls_at = self._turn_due_at = inf
         self._leave_out_pauses(now)
         now_ms = self._base_ms + int((now - self._since) * 1000)
         if now_ms < self._applier.time_ms:  # a restored backup has brought its time along
@@ -221,9 +231,9 @@ class LogClock:
         core, state = self._core, self._core.state
         commit, is_timed = state.engine.commit, self._applier.next_end_ms is not None
         has_committed, self._commit = commit != self._commit, commit
-        if is_timed and now > self._turn_due_at:
+        if is_timed and now > self._turn_due_at:  # rule 3
             self._pause(min(self._turn_due_at, self._stalls_at), now)
-        elif now > self._stalls_at:
+        elif now > self._stalls_at:  # rule 2
             self._pause(self._stalls_at, core.committed_at if has_committed else now)
         if commit >= state.journal.last_index:
             self._stalls_at = inf

@@ -1,5 +1,12 @@
-"""The client's side of the local socket (transport/local_socket.py): a thread asks its host's server, and waits itself.
-A task uses the socket only for local reads, and its event loop waits.
+"""The client's side of the local socket (transport/local_socket.py), a short cut to the server on the client's own
+host.
+
+An ordinary call from a thread is handed to the client's event loop, and travels through ZeroMQ to the server's port. On
+the local socket, the calling thread sends the request and waits for the answer by itself. A task uses the socket only
+for local reads, and lets its event loop do the waiting.
+
+To use the socket, `LocalRoute` first asks the server's port for a *ticket*, which has the socket's name and a secret.
+`ConnectionPool` then opens connections as threads need them. On each, both sides prove that they know the secret.
 
 A request is sent only once. If it gets no result, it goes to the port, and a command keeps its number in the session.
 own_server.py then decides when the socket is used again.
@@ -58,7 +65,9 @@ _GRACE_S: Final = 0.1
 """A gateway refuses a request up to a tick after its deadline, and may then know that nothing was applied."""
 _TIMES_KEPT: Final = 8
 _TRIAL_EVERY: Final = 32
+"""One commit in so many takes the slower way, in case that has become quicker."""
 _CLEAR_GAIN: Final = 0.85
+"""The way through the follower is preferred only if it takes less than this fraction of the time."""
 _NO_ANSWER: Final = Response(0, Code.OUTCOME_UNKNOWN, b"")
 _OK: Final = Code.OK.value
 _NO_QUERIES: Final = encode_payload([[], LINEARIZABLE])
@@ -80,15 +89,18 @@ class ConnectionPool:
         self._ticket = ticket
         self._idle: list[UnixSocket] = []
         self._open: set[ref[UnixSocket]] = set()
+        """All connections, whether idle or in use."""
         self._is_closed = False
         self._grows_from = 0.0
+        """After a failure to send, no new connection is opened before this time."""
         tell_forks(self)
 
     def ask(self, body: bytes, until: float) -> Response:
         """The answer to a request, or _NO_ANSWER.  Raises NotSentError, with a cause if the socket does not work."""
         socket, is_sent = None, False
         try:
-            if (socket := self._take_idle()) is None:
+            socket = self._take_idle()
+            if socket is None:
                 socket = self._new_socket()
                 expected = self._greet(socket, _receive(socket, until), until)
                 _check_proof(_receive(socket, until), expected)
@@ -106,7 +118,8 @@ class ConnectionPool:
         """`ask` without blocking the running loop."""
         socket, is_sent = None, False
         try:
-            if (socket := self._take_idle()) is None:
+            socket = self._take_idle()
+            if socket is None:
                 socket = self._new_socket()
                 expected = self._greet(socket, await _receive_in_task(socket, until), 0.0)
                 _check_proof(await _receive_in_task(socket, until), expected)
@@ -130,6 +143,7 @@ class ConnectionPool:
         if is_sent:
             return True
         self._grows_from = monotonic() + own_server.PROBE_S
+        # While other connections work, the socket as such is not to blame, so the error gets no cause.
         raise NotSentError from (None if self._open else error)
 
     def _take_idle(self) -> UnixSocket | None:
@@ -186,7 +200,8 @@ class ConnectionPool:
         self._open.clear()
 
     def _sockets(self) -> list[UnixSocket]:
-        return [socket for one in self._open.copy() if (socket := one())]
+        sockets = [reference() for reference in self._open.copy()]
+        return [socket for socket in sockets if socket]
 
 
 def _socket_error(number: int) -> OSError:
@@ -206,11 +221,13 @@ def _send(socket: UnixSocket, body: bytes, until: float) -> None:
 
 
 def _receive(socket: UnixSocket, until: float) -> bytes:
+    """Read one frame, which is a length followed by so many bytes, and return those bytes."""
     data = _receive_some(socket, until)
     while len(data) < LENGTH.size:
         data += _receive_some(socket, until)
     first = data[LENGTH.size :]
-    if (missing := LENGTH.unpack_from(data)[0] - len(first)) <= 0:
+    missing = LENGTH.unpack_from(data)[0] - len(first)
+    if missing <= 0:
         return first
     parts = [first]
     while missing > 0:
@@ -222,7 +239,8 @@ def _receive(socket: UnixSocket, until: float) -> bytes:
 def _receive_some(socket: UnixSocket, until: float) -> bytes:
     if not socket.wait(until - monotonic()):
         raise _socket_error(ETIMEDOUT)
-    if not (data := socket.recv(READ_BYTES)):
+    data = socket.recv(READ_BYTES)
+    if not data:
         raise _socket_error(ECONNRESET)
     return data
 
@@ -240,7 +258,7 @@ async def _receive_in_task(socket: UnixSocket, until: float) -> bytes:
             loop.remove_reader(number)
         try:
             part = socket.recv(READ_BYTES)
-        except BlockingIOError:
+        except BlockingIOError:  # So it was the timer that has ended the wait.
             raise _socket_error(ETIMEDOUT) from None
         if not part:
             raise _socket_error(ECONNRESET)
@@ -265,10 +283,13 @@ class CommitTimes:
         self._by_leader = deque([inf], _TIMES_KEPT)
 
     def tries_follower(self) -> bool:
-        """The way of the next commit: the quicker one, and now and then the other."""
+        """Whether the next commit should go through the follower. It takes the quicker way, except for a trial."""
         self._count += 1
-        is_trial = self._count % (2 if self._count <= _TIMES_KEPT else _TRIAL_EVERY) == 0
-        return (min(self._by_follower) < _CLEAR_GAIN * min(self._by_leader)) != is_trial
+        trial_every = 2 if self._count <= _TIMES_KEPT else _TRIAL_EVERY  # At first, neither way has been timed.
+        is_follower_quicker = min(self._by_follower) < _CLEAR_GAIN * min(self._by_leader)
+        if self._count % trial_every == 0:
+            return not is_follower_quicker
+        return is_follower_quicker
 
     def note(self, seconds: float, *, by_follower: bool) -> None:
         """Note how long a commit took."""
@@ -289,6 +310,7 @@ class LocalRoute:
         self.breaker = CircuitBreaker(is_usable=False, probe_at=inf)
         """Until the client has a ticket, its probes ask for a ticket."""
         self._is_wanted = False
+        """Whether a caller has ever tried this route. Until then, the client asks for no ticket."""
         self._asked_at = 0.0
         self._trip_s = 0.0
         """How long the latest linearizable read took."""
@@ -317,13 +339,14 @@ class LocalRoute:
 
     def answered(self, response: Response) -> None:
         """Take the answer to `question`."""
-        if self._pool is not None:
+        if self._pool is not None:  # It is the answer to a probe.
             if response.code == _OK:
                 self._trip_s = monotonic() - self._asked_at
                 self.breaker.worked()
         elif response.code == _OK and self.link is not None:
             with suppress(ValueError):
-                if (ticket := _decode_ticket(response.payload)) is None:
+                ticket = _decode_ticket(response.payload)
+                if ticket is None:
                     return
                 # Behind a proxy or a tunnel the server only seems to be here.
                 if ticket.port == self.link.where.port:
@@ -345,8 +368,10 @@ class LocalRoute:
     def read(self, query: bytes, consistency: str, timeout_s: float, traces: Parents = ()) -> bytes | None:
         """The answer to a query for the store; None if the server gives none soon.  Raises NotSentError."""
         began, is_linearizable = monotonic(), consistency == LINEARIZABLE
-        # Most of a short timeout is left for the leader.
-        wait_s = min(own_server.PATIENCE_S + 2 * self._trip_s * is_linearizable, timeout_s / 4)
+        patience_s = own_server.PATIENCE_S
+        if is_linearizable:
+            patience_s += 2 * self._trip_s  # The server has to ask the leader.
+        wait_s = min(patience_s, timeout_s / 4)  # Most of a short timeout is left for asking the leader instead.
         request = Request(0, "read", encode_payload((query[:], consistency)), int(wait_s * 1000), traces, "", True)
         response = self._exchange(request, began + wait_s)
         if response.code != _OK:

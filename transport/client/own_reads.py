@@ -56,7 +56,9 @@ class OwnReads:
         query, consistency = decode_payload(bytes(call.body))
         if self._breaker.is_usable:
             is_linearizable = consistency == LINEARIZABLE
-            patience_s = own_server.PATIENCE_S + 2 * self._trip_s * is_linearizable
+            patience_s = own_server.PATIENCE_S
+            if is_linearizable:
+                patience_s += 2 * self._trip_s  # The server has to ask the leader.
             # Most of a short timeout is left for the leader.
             ends = now + min(patience_s, (call.deadline - now) / 4)
             if self._send(bytes(call.body), _SentRead(call, is_linearizable, now, ends, now + patience_s), patience_s):
@@ -91,8 +93,10 @@ class OwnReads:
     def expire(self, now: float) -> None:
         """End the reads that have waited too long, and leave out a server that is overdue."""
         for number, asked in [*self.asked.items()]:
-            if asked.due <= now and self.asked.pop(number).call:
-                self._breaker.timed_out(now)
+            if asked.due <= now:
+                del self.asked[number]
+                if asked.call:  # A server that is being probed is left out already.
+                    self._breaker.timed_out(now)
             if asked.ends <= now:
                 _finish(asked.call, None)
 

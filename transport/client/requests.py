@@ -1,6 +1,13 @@
-"""A client's calls that have no answer yet: numbered, sent in batches, sent again, and ended at their deadline.
+"""Keeps a client's calls until they are answered: it numbers them, batches them, retries them, and times them out.
 
-A call is one command, one query, or one question by the name of its operation. Calls of a kind share requests.
+A *call* is one command, one query, or one *question*, which is any other operation, such as `status` or a watch. A
+*request* is one frame to a server, and may carry many commands or many queries. Each sending of a call is an *attempt*.
+
+This module has no socket and reads no clock. client.py drives `PendingCalls`: it `add`s each call, calls `flush` to
+send what is queued, passes each response to `answered`, and calls `expire` from a timer. For example, if a program puts
+three keys at once, `flush` gives them the sequences 7, 8 and 9 of the client's session, and sends them as one request.
+If that server dies, `lost` queues them again, and the next `flush` sends them to another server with the same
+sequences. The cluster applies each sequence only once (storage/sessions.py).
 
 1. A call is under way on one server at a time, in a request whose number is used once. If the server keeps quiet, the
    call is sent to another one. The first answer counts, whichever server gives it.
@@ -92,15 +99,18 @@ _READS: Final = frozenset({LINEARIZABLE, STALE})
 """The call kind of a query is its consistency level."""
 _BATCHED: Final = _READS | {COMMANDS, SESSION_COMMANDS}
 """Calls of these kinds share requests."""
-_HARMLESS: Final = _READS | {name for name, row in OPERATIONS.items() if row.is_repeatable}
+_HARMLESS: Final = _READS | {name for name, operation in OPERATIONS.items() if operation.is_repeatable}
+"""The call kinds that may be carried out any number of times."""
 _REPEATED: Final = _HARMLESS | {SESSION_COMMANDS}
 """The call kinds that are safe to retry after an unknown outcome."""
 _IN_ATTEMPTS: Final = _READS | {SESSION_COMMANDS, SESSION_OPEN}
+"""A server gets only a part of the time of these calls, so that another server can be tried before their deadline."""
 
 _BATCH_BYTES_MAX: Final = 960 * 1024
 """Whatever `CallLimits` says: every server takes a session's batch of this size, with its framing, as one entry."""
 
 _NOT_DONE: Final = frozenset({Code.NO_LEADER, Code.DIVERGED, Code.OVERLOADED, NO_GATEWAY})
+"""The refusals after which a request has certainly had no effect, and may succeed later or at another server."""
 
 # --- times ------------------------------------------------------------------------------------------------------------
 
@@ -160,7 +170,9 @@ class ClientSession:
         self._id = session_id
         self._next = 1
         self._first_open = 1
+        """The lowest sequence whose answer is still awaited. The cluster may forget the answers below it."""
         self._done: set[int] = set()
+        """The sequences above `_first_open` that are finished already."""
 
     @property
     def room(self) -> int:
@@ -283,6 +295,7 @@ _body, _deadline, _silences = attrgetter("body"), attrgetter("deadline"), attrge
 
 
 def _urgency(call: Call) -> tuple[bool, bool, int, float]:
+    """A sort key that puts calls for leases first, then numbered commands in their order, and then the oldest calls."""
     return not call.body.startswith(RENEW_OR_REVOKE), call.session is None, call.sequence, call.deadline
 
 
@@ -290,7 +303,9 @@ def _can_follow(before: Call, call: Call) -> bool:
     """Whether a call can share the request of the one before it in its queue."""
     if before.for_store is not call.for_store or before.session is not call.session:
         return False
-    return before.op in _BATCHED if call.session is None else call.sequence == before.sequence + 1
+    if call.session is None:
+        return before.op in _BATCHED
+    return call.sequence == before.sequence + 1  # A request names only its first sequence.
 
 
 def _encode_calls(calls: Sequence[Call]) -> tuple[str, bytes]:
@@ -378,8 +393,10 @@ class PendingCalls:
     _queues: dict[str, deque[Call]] = field(init=False)
     """The calls that share requests, by kind."""
     _questions: deque[Call] = field(factory=deque, init=False)
+    """The calls that need a request of their own."""
     _all_queues: tuple[deque[Call], ...] = field(init=False)
     _sent: dict[int, _Sent] = field(factory=dict, init=False)
+    """The requests that await an answer, by their id. A request is in only one of `_sent`, `_watches` and `_late`."""
     _watches: dict[int, _Sent] = field(factory=dict, init=False)
     """The watches under way. They are not in `_sent`, because there may be thousands that need no attention."""
     _watches_end: float = field(default=inf, init=False)
@@ -391,6 +408,7 @@ class PendingCalls:
     _sizes: defaultdict[str, int] = field(factory=lambda: defaultdict(int), init=False)
     """The unanswered bytes, by server."""
     _under_way: int = field(default=0, init=False)
+    """How many commands and queries the requests in `_sent` carry."""
     _bytes_under_way: dict[str, int] = field(factory=lambda: dict.fromkeys(_BATCHED, 0), init=False)
     """By kind, so that reads go past large writes."""
     _batch_bytes_max: int = field(init=False)
@@ -402,7 +420,9 @@ class PendingCalls:
     _last_reads: int = field(default=1, init=False)
     """How many calls the latest request of linearizable reads had."""
     _refusals: int = field(default=0, init=False)
+    """How many pauses there have been since the last successful answer."""
     _is_over_rate: bool = field(default=False, init=False)
+    """Whether a server's rate limit has refused a request since the queues were last sorted."""
     _paused_until: float = field(default=0.0, init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -485,7 +505,10 @@ class PendingCalls:
         if self._is_over_rate:
             self._sort_queues()
         for queue in self._all_queues:
-            while queue and (calls := self._next_batch(queue)):
+            while queue:
+                calls = self._next_batch(queue)
+                if not calls:
+                    break
                 if not self.send_to(now, address, calls, leads=leads):
                     queue.extendleft(reversed(calls))
                     return
@@ -518,11 +541,14 @@ class PendingCalls:
         self._last_id += 1
         op, payload = _encode_calls(calls)
         size = self._sizes[address] + len(payload)
+        # The answer cannot come before all bytes that are on their way to this server have arrived (rule 5).
         travel_s = _PACE_FACTOR * self.pace_s + _LEGS * size / SLOW_BYTES_PER_S
         first = calls[0]
         ends, silences = first.deadline, first.silences
         if len(calls) > 1:
             ends, silences = max(map(_deadline, calls)), max(map(_silences, calls))
+        # The server is told `timeout_s`, and this client waits until `ends`. That is a little longer, so that the
+        # server's own answer to a timeout still arrives. It may know that nothing was applied.
         timeout_s = ends - now
         if first.op in _IN_ATTEMPTS:
             attempt_s = travel_s + self.limits.attempt_s * 2.0**silences
@@ -532,7 +558,7 @@ class PendingCalls:
             ends = min(ends, now + travel_s + WATCH_S * 2.0 ** min(silences, _WATCH_DOUBLINGS_MAX))
             timeout_s = min(timeout_s, WATCH_S)
             timeout_s = max(timeout_s - _WATCH_MARGIN_S, timeout_s / 2)
-        traces = tracing.chosen(tuple(one for call in calls for one in call.traces)) if first.traces else ()
+        traces = tracing.chosen(tuple(parent for call in calls for parent in call.traces)) if first.traces else ()
         request = Request(self._last_id, op, payload, max(1, round(timeout_s * 1000)), traces, "", first.for_store)
         if not self.send(address, encode_request(request, origin or self.origin, self.grant)):
             return False
@@ -567,7 +593,7 @@ class PendingCalls:
         room, size_max = self._room(queue), self._batch_bytes_max
         while queue and len(batch) < room:
             call = queue[0]
-            if not call.promise.done():
+            if not call.promise.done():  # Otherwise its caller has given up, or a late answer has come.
                 size += len(call.body)
                 if batch:
                     if size > size_max or not _can_follow(batch[-1], call):
@@ -579,6 +605,7 @@ class PendingCalls:
                         break
                 batch.append(call)
             queue.popleft()
+        # A command gets its sequence only now that it is sent for the first time, and keeps it in every retry.
         if batch and batch[0].op == SESSION_COMMANDS and batch[0].session is None:
             session = self.session
             assert session is not None, "there was room in it"
@@ -590,7 +617,7 @@ class PendingCalls:
     # --- answers ------------------------------------------------------------------------------------------------------
 
     def answered(self, now: float, response: Response) -> str:
-        """Take an answer. Returns the server if it would not do what was asked."""
+        """Handle a response. Returns the address of its server if the client should try another one, and else ""."""
         sent = self._take_sent(response.id)
         if sent is None:
             if response.id in self._late and response.code == Code.OK:
@@ -604,6 +631,7 @@ class PendingCalls:
             self._retry_later(now, sent.calls, lambda: error_of(response))
             if response.payload != OVER_RATE:
                 return sent.address
+            # The server works, and only wants fewer calls.
             self._is_over_rate, self._paused_until = True, now + _OVER_RATE_PAUSE_S
             return ""
         if response.code == Code.OUTCOME_UNKNOWN and sent.calls[0].op in _REPEATED:
@@ -630,7 +658,8 @@ class PendingCalls:
         """Remove and return a request in flight; None if there is no such request."""
         sent = self._sent.pop(number, None) or self._watches.pop(number, None)
         if sent is not None:
-            if (op := sent.calls[0].op) in _BATCHED:
+            op = sent.calls[0].op
+            if op in _BATCHED:
                 self._under_way -= len(sent.calls)
                 self._bytes_under_way[op] -= sent.size
             elif op == ATTESTED:
@@ -678,6 +707,7 @@ class PendingCalls:
             self.pace_s = max(min(now - sent.started, _PACE_MAX_S), self.pace_s * _PACE_KEPT)
 
     def _session_expired(self, calls: Sequence[Call]) -> None:
+        """Queue the commands for the next session, or fail those that may have been applied (rule 6)."""
         if calls[0].session is self.session:
             self.session = None
         for call in calls:
@@ -697,6 +727,7 @@ class PendingCalls:
         self._retry_sent(address, lambda _: True)
         for number in [number for number, sent in self._late.items() if sent.address == address]:
             del self._late[number]
+        # What is left must not be sent twice.
         for number, sent in (self._sent | self._watches).items():
             if sent.address == address:
                 self._take_sent(number)
@@ -715,16 +746,9 @@ class PendingCalls:
 
         Returns the servers that let a deadline or an attempt pass.
         """
+        if self.has_queued:
+            self._expire_queued(now, why_unsent)
         silent: set[str] = set()
-        for queue in self._all_queues:
-            over = [call for call in queue if call.deadline <= now]
-            if over:
-                kept = [call for call in queue if call.deadline > now]
-                queue.clear()
-                queue.extend(kept)
-                for call in over:
-                    known = call.last_error or (self.session_error if call.op == SESSION_COMMANDS else None)
-                    call.refuse(_copy(known) if known else Unreachable(why_unsent))
         watches = {}
         if now >= self._watches_end:
             watches = {number: sent for number, sent in self._watches.items() if sent.ends <= now}
@@ -733,7 +757,7 @@ class PendingCalls:
             over = [call for call in sent.calls if call.deadline <= now]
             for call in over:
                 call.give_up(f"no answer from {sent.address} in time")
-            if sent.ends <= now:
+            if sent.ends <= now:  # The attempt is over, but its calls may have time for another.
                 self._take_sent(number)
                 self._late[number] = sent
                 for call in sent.calls:
@@ -745,6 +769,20 @@ class PendingCalls:
             if all(call.promise.done() for call in sent.calls):
                 del self._late[number]
         return silent
+
+    def _expire_queued(self, now: float, why_unsent: str) -> None:
+        for queue in self._all_queues:
+            over = [call for call in queue if call.deadline <= now]
+            if not over:
+                continue
+            kept = [call for call in queue if call.deadline > now]
+            queue.clear()
+            queue.extend(kept)
+            for call in over:
+                cause = call.last_error
+                if not cause and call.op == SESSION_COMMANDS:
+                    cause = self.session_error
+                call.refuse(_copy(cause) if cause else Unreachable(why_unsent))
 
     def end(self, why: ClientError) -> None:
         """End all calls: the client is closed, or no server lets it in."""

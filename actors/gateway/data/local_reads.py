@@ -43,7 +43,8 @@ class SocketReads:
         if isinstance(admitted, Request):
             call = calls.begin(context.boot_now(), client, admitted, is_leader=is_leader)
             if not isinstance(call, Response):
-                self._next_key = key = call.base = self._next_key - 1
+                self._next_key -= 1
+                key = call.base = self._next_key
                 self.open[key] = call
                 return Read([(key, call.commands[0], call.consistency)])
             admitted = call

@@ -41,7 +41,7 @@ class Forward(Struct, frozen=True, array_like=True):
 
 @message("gateway.forwarded", retry=False)
 class Forwarded(Struct, frozen=True, array_like=True):
-    """The answer to `Forward`: (key, code, result) of each command, with the codes of `Results`."""
+    """The answer to `Forward`: (key, code, result) of each command, with the codes of `RaftResults`."""
 
     epoch: int
     results: list[tuple[int, str, bytes]]

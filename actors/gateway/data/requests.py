@@ -1,6 +1,12 @@
-"""Clients' requests about data: which server is asked, what is sent again, and what the client is told.
+"""Routes the reads and writes of clients: it decides which server is asked, what is retried, and what clients are told.
 
-`GatewayCore` is a pure core: events and the time go in, effects come out.
+`GatewayCore` is a pure core. The gateway actor (actors/gateway/actor.py) passes it each event together with the time,
+and calls `flush` at the end of its turn to get the messages that it has to send.
+
+Each command or query travels with a *key*, which is a number by which its answer finds the request again. It has
+nothing to do with the keys of the store. For example, a follower's gateway gets a put, gives it the key 41, and sends
+it to the leader in a `Forward`. The leader's gateway makes a `PeerCall` of that, and proposes the put to Raft under a
+key of its own. When Raft has applied the put, the result goes back under the key 41, and the follower answers.
 
 1. Every request is answered once, at the latest one tick after its deadline.  Thousands may reach theirs together: a
    turn ends `ends_per_turn` of them, and other actors have a turn before the next ones.
@@ -172,6 +178,7 @@ class GatewayCore:
         self._epoch = epoch
         self._next_key = first_key
         self._by_key: dict[int, ClientCall | PeerCall] = {}
+        """The request of each command or query whose present attempt has no answer yet."""
         self.open: dict[ClientCall | PeerCall, bytes | str] = {}
         """Requests without an answer, and their clients."""
         self._is_first = False
@@ -179,7 +186,9 @@ class GatewayCore:
         self._answered_here: set[int] = set()
         """Keys for which the leader's answer is still to come, and will not be late."""
         self._ready: list[ClientCall] = []
+        """The requests that the next flush sends."""
         self._waiting: dict[ClientCall, None] = {}
+        """The requests that wait for a leader or for `_retry_at`, in the order in which they came."""
         self._pending = Slots()
         self._pending_bytes = Slots()
         self.leader = LeaderChanged(term=0, leader="", address="", is_me=False, ready=False)
@@ -190,6 +199,7 @@ class GatewayCore:
         """Whether more requests are to be given up than one turn may: the next `tick` goes on with them."""
         self._proposals: list[tuple[int, bytes]] = []
         self._forwarders: tuple[str, ...] = ()
+        """The servers that have forwarded some of `_proposals`."""
         self._queries: list[tuple[int, bytes, str]] = []
         self._effects: list[Effect] = []
         """Answers and forwards for the next flush."""
@@ -198,6 +208,7 @@ class GatewayCore:
         self._held_results: list[tuple[PeerCall, _Result]] = []
         """Those that wait for the next tick (rule 7)."""
         self._watermark = (0, 0)
+        """The applied index, and the age in milliseconds, of the state that gave the latest results."""
         self._settling_s = 2 * limits.tick_s
         """How long to wait for answers of a server or an actor that is gone: some may be in the mailbox already."""
 
@@ -261,7 +272,9 @@ class GatewayCore:
         for key, code, result in msg.batch:
             call = self._by_key.pop(key, None)
             if call is None:
-                self.stats.late_answers += code != APPLIED_HERE and key not in self._answered_here
+                # Under rule 7 a command has two answers, and the second of those does not count as late.
+                if code != APPLIED_HERE and key not in self._answered_here:
+                    self.stats.late_answers += 1
                 self._answered_here.discard(key)
             elif isinstance(call, PeerCall):
                 answer = call.keys[key - call.base], code, result
@@ -307,6 +320,7 @@ class GatewayCore:
         """
         self.leader = msg
         for call in [*self._sent_calls()]:
+            # Queries and the commands of sessions can safely go to the new leader too (rule 3).
             may_move = call.phase is Phase.FORWARDED and call.kind not in (RequestKind.RAW, RequestKind.RESTORE)
             if call.leader == msg.leader:
                 call.give_up_at = None
@@ -393,9 +407,14 @@ class GatewayCore:
             if call not in self.open or now >= call.deadline:
                 # The next tick ends it.  Sleep of the machine can make that tick come later than news of a leader.
                 continue
-            is_local = leader.is_me or (
-                call.reads and (call.consistency != LINEARIZABLE or (leader.leader and not call.is_retry))
-            )
+            if leader.is_me:
+                is_local = True
+            elif not call.reads:
+                is_local = False
+            elif call.consistency != LINEARIZABLE:
+                is_local = True  # This server's own copy answers it.
+            else:
+                is_local = leader.leader != "" and not call.is_retry  # rule 2
             if not is_local and not leader.leader:
                 self._wait(now, call)
                 continue
@@ -443,6 +462,7 @@ class GatewayCore:
                 batches[-1].append((key, command))
                 room -= len(command) + _BYTES_PER_COMMAND
         timeout_ms = max(1, int((max(call.deadline for call in calls) - now) * 1000))
+        # This server's Raft looks out for the commands, in order to answer them before the leader does (rule 7).
         # Not for etcd's API: its clients come in crowds, and early commits cost the leader a message for each entry.
         expected = [_expected(call) for call in calls if call.kind is RequestKind.SESSION and call.sender.routing_id]
         may_wait = self._is_first and len(expected) == len(calls)
@@ -467,6 +487,7 @@ class GatewayCore:
             self._by_key.pop(key, None)
 
     def _wait(self, now: float, call: ClientCall) -> None:
+        """Keep a request for the next retry. All waiting requests share one pause, which doubles each time."""
         if now >= self._retry_at:
             self._retry_at = now + self._pause_s
             self._pause_s = min(2 * self._pause_s, self._limits.retry_max_s)
@@ -487,7 +508,7 @@ class GatewayCore:
             self._finish(now, call)
             return
         self.stats.retried += 1
-        if call.reads and not was_retry:
+        if call.reads and not was_retry:  # This server's Raft could not answer it, so ask the leader at once.
             self._ready.append(call)
         else:
             self._wait(now, call)
@@ -498,6 +519,7 @@ class GatewayCore:
         self._end_attempt(now, call)
 
     def _expire(self, now: float, call: ClientCall) -> None:
+        """Answer a request whose deadline has come. Its outcome is unknown only if an attempt is under way."""
         if call.phase is Phase.WAITING:
             self._waiting.pop(call, None)
             is_queued = self._long_reads.is_waiting(call) or (self.leader.leader and self._window.is_waiting(call))
@@ -538,6 +560,7 @@ class GatewayCore:
 
 
 def _expected(call: ClientCall) -> tuple[int, bytes, int, int]:
+    """The first key, the session, the first sequence and the number of a request's commands."""
     numbers = numbers_of(memoryview(call.commands[0])[1:])
     return call.base, numbers.session, numbers.first, call.count
 

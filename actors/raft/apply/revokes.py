@@ -1,6 +1,8 @@
 """Holds back the answer to a revoke until the last key of its lease is gone.
 
-A large lease ends in steps (storage/kv/store.py). Its result is made at the first step, and waits here.
+A client that has revoked a lease expects its keys to be gone. But a lease with many keys ends in several steps, each an
+entry of the log, and the store returns the result at the first step (storage/kv/store.py). So the applier offers every
+answer to `hold`, and calls `take_finished` after later entries.
 """
 
 from collections.abc import Iterator
@@ -29,16 +31,21 @@ class Revokes:
         """Keep the answer to an envelope if it has to wait."""
         # The store is looked up each time, because a restore replaces the instance of a program's subclass.
         store = None if self._sessions is None else self._sessions.any_store
-        # Every answer comes here, and usually no lease is ending.
-        if store is None or (first := store.keyspace.leases.next) is None or first.ends_ms > store.time_ms:
+        if store is None:
             return False
-        if ending := [*filter(self._is_ending, _revoked_in(envelope))]:
+        # Every answer comes here, and usually no lease is ending. So the commands are decoded only if one is.
+        next_to_end = store.keyspace.leases.next
+        if next_to_end is None or next_to_end.ends_ms > store.time_ms:
+            return False
+        ending = [*filter(self._is_ending, _revoked_in(envelope))]
+        if ending:
             self.held.append((ending, answer))
         return bool(ending)
 
     def take_finished(self) -> list[_Answer]:
         """The answers that wait no longer."""
-        held, self.held, finished = self.held, [], []
+        held, self.held = self.held, []
+        finished = []
         for leases, answer in held:
             if any(map(self._is_ending, leases)):
                 self.held.append((leases, answer))
@@ -47,10 +54,12 @@ class Revokes:
         return finished
 
     def _is_ending(self, lease_id: int) -> bool:
+        """Whether a lease has ended, but still has keys."""
         store = None if self._sessions is None else self._sessions.any_store
-        if store is None or (lease := store.keyspace.leases.get(lease_id)) is None:
+        if store is None:
             return False
-        return lease.ends_ms <= store.time_ms
+        lease = store.keyspace.leases.get(lease_id)
+        return lease is not None and lease.ends_ms <= store.time_ms
 
 
 def _revoked_in(envelope: bytes) -> Iterator[int]:
@@ -64,7 +73,8 @@ def store_commands_in(envelope: bytes) -> Iterator[object]:
     """The decoded commands of an envelope, without their clients' rights. Malformed commands are left out."""
     commands: list[bytes] = []
     with suppress(*UNDECODABLE):
-        commands = decode_commands(envelope[1:]).commands if envelope[:1] == SESSION else [envelope[1:]]
+        content = envelope[1:]
+        commands = decode_commands(content).commands if envelope[:1] == SESSION else [content]
     for command in commands:
         with suppress(*UNDECODABLE):
             decoded = decode_command(command)

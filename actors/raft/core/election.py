@@ -38,6 +38,7 @@ class Election:
         self._state = state
         self._stage: Literal["none", "pre", "real"] = "none"
         self._voters: set[str] = set()
+        """The other voters that have granted their vote in the present stage."""
         self.is_transfer = False
         """Whether a leader asked for the latest candidacy."""
         self.campaigns = 0
@@ -92,6 +93,7 @@ class Election:
             self._asked_at = state.now
         self.reset()
         state.leader = None
+        # Rule 7: a server that is loading, or whose links are broken, lets the others go first.
         is_unfit = state.loads_until or state.now < state.holds_back_until
         gives_way = is_unfit and state.now < state.leader_heard_at + 2 * state.timing.election_max_s
         if gives_way or not state.may_lead:
@@ -126,7 +128,7 @@ class Election:
             granted = request.term > self._state.engine.term and not self._state.hears_leader()
             granted = granted and self._is_up_to_date(request)
             if granted and self._stage == "pre" and self._is_behind(sender, request):
-                self.reset()
+                self.reset()  # This server gives way to the better candidate (rule 5).
             self._answer(sender, request, granted)
         else:
             self._answer(sender, request, self._vote(sender, request))
@@ -156,7 +158,7 @@ class Election:
         if request.term != engine.term or engine.role != "follower":
             return False
         if engine.voted_for == sender:
-            return True
+            return True  # The candidate may have missed the first answer.
         granted = engine.vote(sender, request.last_index, request.last_term)
         if granted:
             self.reset()
@@ -168,7 +170,9 @@ class Election:
 
     def _request(self, *, pre: bool) -> VoteRequest:
         journal, term = self._state.journal, self._state.engine.term
-        return VoteRequest(term + pre, journal.last_index, journal.last_term, pre, self.is_transfer and not pre)
+        if pre:
+            term += 1  # A pre-vote asks about the term that a campaign would begin.
+        return VoteRequest(term, journal.last_index, journal.last_term, pre, self.is_transfer and not pre)
 
     def _is_up_to_date(self, request: VoteRequest) -> bool:
         journal = self._state.journal

@@ -50,7 +50,8 @@ class Follower:
     def hear_commit(self, index: int) -> None:
         """This term's leader says that everything up to ``index`` is committed (rule 3)."""
         state = self._state
-        if (heard := (state.engine.term, index)) > self._heard_commit:
+        heard = state.engine.term, index
+        if heard > self._heard_commit:
             self._heard_commit = heard
         if self._heard_commit[1] > state.engine.commit:
             state.engine.learn_commit(min(self._heard_commit[1], state.verified_index))

@@ -1,7 +1,10 @@
 """The messages of optimistic transactions, which replicated classes use.
 
 A client fetches what it needs at one revision and computes its writes. The store commits them if all that was read
-still holds. A range is the keys from its start up to, but without, its end.
+still holds (storage/kv/tables/commits.py). A range is the keys from its start up to, but not including, its end.
+
+A message never gains a field once it is released, because servers of two releases apply the same log. So each new
+feature has brought a subclass with a tag of its own, and each subclass can do everything that its base can.
 """
 
 from __future__ import annotations
@@ -139,7 +142,7 @@ class Fetched(Struct, tag="fetched", array_like=True, frozen=True):
 
 
 class CacheFetch(Struct, tag="kept_list", array_like=True, frozen=True, forbid_unknown_fields=True):
-    """A fetch of the present by a client that keeps answers, which it knows to be true at the revision `since`.
+    """A fetch of the present by a client with a read cache, which it knows to be valid at the revision `since`.
 
     history: the id of the history that has told it so. prefixes: of the keys whose changes it wants to know.
     """
@@ -153,8 +156,8 @@ class CacheFetch(Struct, tag="kept_list", array_like=True, frozen=True, forbid_u
 class CacheFetched(Struct, tag="kept", array_like=True, frozen=True):
     """The answer to a `CacheFetch`.
 
-    history: the id of this server's history, or 0 if the answer must not be kept.
-    changed: the keys that have changed since the client's revision, or None if it has to drop all that it has kept.
+    history: the id of this server's history, or 0 if the answer must not be cached.
+    changed: the keys that have changed since the client's revision, or None if it has to drop its whole cache.
     """
 
     fetched: Fetched
@@ -215,7 +218,7 @@ class Commit(Struct, tag="commit_txn", array_like=True, frozen=True, forbid_unkn
     @property
     def named_spans(self) -> list[Range]:
         """The ranges that it needs a right to."""
-        return [one[:2] for one in self.scans + self.counts]
+        return [(start, end) for start, end, _ in self.scans + self.counts]
 
 
 class TimedCommit(Commit, tag="commit_timed", array_like=True, frozen=True, forbid_unknown_fields=True):

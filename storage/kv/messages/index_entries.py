@@ -8,6 +8,14 @@ No virtual key is stored: servers derive them from the rows (storage/kv/state/in
 writes. An entry has one text for each part of the definition, and each ends in "#". So entries sort as tuples of the
 values do. A row has one entry, or one for each different item if a part is a list.
 
+For example, in an index on `city` and `age`, the row `{"city": "Oslo", "age": 42}` has the entry `sOslo#i0242#`. The
+first letter of each text gives the type, and so orders values of different types:
+
+    a#   None       b#  False       c#  True       h988#  -2       i0242#  42       sOslo#  "Oslo"
+
+A *tree* is a row's decoded JSON. A function named `_..._text` returns the text of one value, or None if the value is of
+a type that its kind cannot index.
+
 Commits are validated against entries, so every server must get the same ones from any bytes, whatever its version of
 Python and msgspec.
 """
@@ -67,6 +75,7 @@ each:KIND (level 6, or that of KIND): a list, whose items are of that kind.
 TIME_KIND: Final = "time:"
 EACH_KIND: Final = "each:"
 
+_NONE_TEXT: Final = "a#"
 _INT_END: Final[int] = 10**INT_DIGITS_MAX
 _INT_HEADS: Final = tuple(f"i{digits:02}" for digits in range(INT_DIGITS_MAX + 1))
 _ESCAPES: Final = {code: f"%{code:02X}" for code in range(ord("&"))} | {0xFFFD: "\ufffd!"}
@@ -97,6 +106,7 @@ _MICROSECOND: Final = timedelta(microseconds=1)
 _NO_BRACKETS: Final = bytes(set(range(256)) - set(b"[]{}"))
 _STEPS: Final = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
 _ABSENT: Final = object()
+"""Stands for a missing attribute, or a row that is not JSON. No kind has a text for it."""
 
 
 class IndexPart(NamedTuple):
@@ -131,7 +141,8 @@ class IndexDefinition:
         self._defaults = [tree_of(part.default or b"") for part in parts]
         readers = [(name, _reader(kind.removeprefix(EACH_KIND)), default) for name, kind, default in parts]
         self._readers = [(name, text_of, text_of(tree_of(default or b""))) for name, text_of, default in readers]
-        # Else a small row could cost every server much work and memory.
+        """For each part: its name, the function that makes the text of a value, and the text of its default."""
+        # Without the following limits, a small row could cost every server much work and memory.
         if len({part.name for part in parts}) < len(parts):
             raise ValueError("an index names an attribute twice")
         if len(lists) > 1:
@@ -152,12 +163,17 @@ class IndexDefinition:
     def entries_of_tree(self, tree: Any) -> list[str] | None:
         """The same of a row that `tree_of` has decoded."""
         if not self.has_list:
-            return [entry] if (entry := self.entry_of_tree(tree)) else None
+            entry = self.entry_of_tree(tree)
+            return [entry] if entry else None
+        # Each part extends every entry by its text. The list has several texts, and so multiplies the entries.
         entries = [""]
         for at, (_, text_of, _) in enumerate(self._readers):
             value = self._value_in(tree, at)
             items = value if at == self.list_at and value is not None else [value]
-            if type(items) is not list or len(items) > ROW_ITEMS_MAX or None in (texts := {*map(text_of, items)}):
+            if type(items) is not list or len(items) > ROW_ITEMS_MAX:
+                return None
+            texts = {*map(text_of, items)}
+            if None in texts:
                 return None
             entries = [f"{entry}{text}" for entry in entries for text in texts]
         return sorted(entries)
@@ -196,7 +212,8 @@ class IndexDefinition:
                 value = tree[name] if 0 <= name < len(tree) else _ABSENT
             else:
                 return None
-            if (text := default if value is _ABSENT else text_of(value)) is None:
+            text = default if value is _ABSENT else text_of(value)
+            if text is None:
                 return None
             entry += text
         return entry
@@ -293,7 +310,9 @@ def trees_of(rows: list[bytes]) -> list[Any]:
 def _is_too_deep(row: bytes) -> bool:
     if row.count(b"[") + row.count(b"{") <= ROW_DEPTH_MAX:
         return False
-    outside_strings = b"".join(row.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"')[::2])
+    # Once the escaped quotes are gone, every second piece between quotes lies outside the strings.
+    unescaped = row.replace(b"\\\\", b"").replace(b'\\"', b"")
+    outside_strings = b"".join(unescaped.split(b'"')[::2])
     brackets = outside_strings.translate(None, _NO_BRACKETS)
     return max(accumulate(map(_STEPS.__getitem__, brackets)), default=0) > ROW_DEPTH_MAX
 
@@ -308,7 +327,7 @@ def _plain_text(value: Any) -> str | None:
         return _int_text(value) + "#" if abs(value) < _INT_END else None
     if type(value) is bool:
         return "c#" if value else "b#"
-    return "a#" if value is None else None
+    return _NONE_TEXT if value is None else None
 
 
 def _str_text(value: str) -> str | None:
@@ -316,7 +335,7 @@ def _str_text(value: str) -> str | None:
         try:
             raw = value.encode()
         except UnicodeEncodeError:
-            return None
+            return None  # It has a lone surrogate, which no key can hold.
         if len(value) > TEXT_CHARS_MAX:
             value = value[:TEXT_CHARS_MAX] + sha256(raw).hexdigest()
     if value.isalnum():
@@ -337,14 +356,18 @@ def _int_text(value: int) -> str:
 
 def _uuid_text(value: Any) -> str | None:
     if type(value) is not str:
-        return "a#" if value is None else None
-    return f"u{digits.lower()}#" if _UUID(digits := value.replace("-", "")) else None
+        return _NONE_TEXT if value is None else None
+    digits = value.replace("-", "")
+    return f"u{digits.lower()}#" if _UUID(digits) else None
 
 
 def _datetime_text(value: Any) -> str | None:
     """The instant. A time without a zone sorts as if it were UTC, and equals none with a zone."""
-    if type(value) is not str or not (found := _DATETIME(value)):
-        return "a#" if value is None else None
+    if type(value) is not str:
+        return _NONE_TEXT if value is None else None
+    found = _DATETIME(value)
+    if not found:
+        return None
     local, utc, sign, hours, minutes = found.groups()
     try:
         since = datetime.fromisoformat(local) - datetime.min
@@ -380,28 +403,44 @@ def _binary_text(value: Any) -> str | None:
     if type(value) in (int, Decimal):
         value = float(Decimal(value))  # Unlike an int, it overflows to infinity.
     elif type(value) is Fraction:
-        near = float(value) if abs(value) <= sys.float_info.max else math.inf if value > 0 else -math.inf
-        value, rest = math.nextafter(near, -math.inf) if near > value else near, "" if near == value else "+"
+        nearest = _nearest_float(value)
+        if nearest != value:
+            rest = "+"  # The text then sorts between those of the two floats around the value.
+        value = math.nextafter(nearest, -math.inf) if nearest > value else nearest
     elif type(value) is not float:
-        return "a#" if value is None else None
+        return _NONE_TEXT if value is None else None
     if math.isnan(value):
         return "n#"
     bits = int.from_bytes(struct.pack(">d", abs(value)))
     return f"f{(1 << 63) + (-bits if value < 0 else bits):016x}{rest}#"
 
 
+def _nearest_float(value: Fraction) -> float:
+    if abs(value) <= sys.float_info.max:
+        return float(value)
+    return math.inf if value > 0 else -math.inf
+
+
 def _decimal_text(value: Any) -> str | None:
     """The sign, the exponent and the significant digits, with NaN last. No exponent is ever multiplied out."""
     if type(value) in (int, float, Decimal):
         value = str(Decimal(value) if type(value) is int else value)
-    if type(value) is not str or not (found := _DECIMAL(value.strip(" \t\r\n").replace("_", ""))):
-        return "a#" if value is None else None
+    if type(value) is not str:
+        return _NONE_TEXT if value is None else None
+    found = _DECIMAL(value.strip(" \t\r\n").replace("_", ""))
+    if not found:
+        return None
+    # The first letters sort as: d for minus infinity, e negative, f zero, g positive, m infinity, and n for NaN.
     sign, infinity, nan, whole, fraction, power = found.groups("")
-    if nan or infinity:
-        return "n#" if nan else "d#" if sign == "-" else "m#"
-    if not (digits := (whole + fraction).lstrip("0")):
+    if nan:
+        return "n#"
+    if infinity:
+        return "d#" if sign == "-" else "m#"
+    digits = (whole + fraction).lstrip("0")
+    if not digits:
         return "f#"
-    exponent, digits = int(power or 0) + len(digits) - len(fraction), digits.rstrip("0")
+    exponent = int(power or 0) + len(digits) - len(fraction)
+    digits = digits.rstrip("0")
     if len(digits) > TEXT_CHARS_MAX:
         digits = digits[:TEXT_CHARS_MAX] + sha256(digits.encode()).hexdigest()
     if sign == "-":  # "z" puts -1.2 after -1.23.
@@ -412,35 +451,48 @@ def _decimal_text(value: Any) -> str | None:
 def _json_text(value: Any) -> str | None:
     """A list sorts by its items, and an object by its sorted pairs. Within them "$" ends a value, as no text has it."""
     text, end, room = "", object(), JSON_VALUES_MAX
-    left = [value]  # Recursion would depend on the caller's stack.
-    while left:
-        one = left.pop()
-        if one is end:
+    stack = [value]  # The limit of a recursion would depend on the caller's stack.
+    while stack:
+        item = stack.pop()
+        if item is end:
             text += "$"
-        elif type(one) in (list, dict):
-            if (room := room - len(one)) < 0:
+        elif type(item) in (list, dict):
+            room -= len(item)
+            if room < 0:
                 return None
-            items = one if type(one) is list else [part for name in sorted(one) for part in (name, one[name])]
-            text += "t" if type(one) is list else "v"
-            left += [end, *reversed(items)]
-        elif scalar := _float_text(one) if type(one) is float else _plain_text(one):
-            text += scalar[:-1] + "$"
+            if type(item) is list:
+                text += "t"
+                children = item
+            else:
+                text += "v"
+                children = [part for name in sorted(item) for part in (name, item[name])]
+            stack += [end, *reversed(children)]
         else:
-            return None
+            scalar = _float_text(item) if type(item) is float else _plain_text(item)
+            if not scalar:
+                return None
+            text += scalar[:-1] + "$"
     if len(text) > TEXT_CHARS_MAX and type(value) in (list, dict):
         return f"{text[:TEXT_CHARS_MAX]}!{sha256(text.encode()).hexdigest()}#"  # The cut may follow a U+FFFD.
     return text[:-1] + "#"
 
 
 def _formatted_time_text(pattern: re.Pattern[str], value: Any) -> str | None:
-    if type(value) is not str or not (found := pattern.fullmatch(value)):
+    """The text of a time in a custom format. It is rewritten in the ISO format, and then indexed as a datetime."""
+    found = pattern.fullmatch(value) if type(value) is str else None
+    if not found:
         return _json_text(value)
     fields = found.groupdict()
-    year, short_year, month, day, hour, short_hour, minute, second = (int(fields.get(one, 0)) for one in "YymdHIMS")
-    year = year or short_year + (2000 if short_year < 69 else 1900)
-    month = _MONTHS.index(fields["b"]) + 1 if "b" in fields else month
-    hour = hour or short_hour % 12 + 12 * (fields.get("p") == "PM")
-    zone = "" if fields.get("z") is None else fields["z"] or "Z"
+    year, short_year, month, day, hour, short_hour, minute, second = (int(fields.get(name, 0)) for name in "YymdHIMS")
+    if not year:
+        year = short_year + (2000 if short_year < 69 else 1900)  # as `strptime` does
+    if "b" in fields:
+        month = _MONTHS.index(fields["b"]) + 1
+    if not hour:
+        hour = short_hour % 12 + (12 if fields.get("p") == "PM" else 0)
+    zone = ""
+    if fields.get("z") is not None:
+        zone = fields["z"] or "Z"  # The group is empty after "UTC", "GMT" or "Z".
     usual = f"{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{fields.get('f', 0)}{zone}"
     return _datetime_text(usual) or _json_text(value)
 
@@ -483,7 +535,8 @@ def _reader(kind: Kind) -> Callable[[Any], str | None]:
     # Each directive comes once at most, so a match takes little time.
     if not kind.startswith(TIME_KIND) or len(_DIRECTIVES.keys() & directives) < len(directives):
         raise ValueError(f"an index has no values of the kind {kind!r:.80}")
-    return partial(_formatted_time_text, re.compile("".join(_DIRECTIVES.get(one) or re.escape(one) for one in pieces)))
+    pattern = "".join(_DIRECTIVES.get(piece) or re.escape(piece) for piece in pieces)
+    return partial(_formatted_time_text, re.compile(pattern))
 
 
 _TEXTS: Final[dict[str, Callable[[Any], str | None]]] = {

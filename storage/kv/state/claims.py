@@ -1,6 +1,11 @@
-"""The items of a queue that are not ready, and the claims of consumers (storage/kv/messages/claim_protocol.py).
+"""Moves the items of a queue between their states: ready, delayed, claimed and dead-lettered.
 
-This is a stored format. An item's value is the same plain JSON in every state, and all else is in its key:
+A consumer sends a `Claim` (storage/kv/messages/claim_protocol.py) to take items, to renew its claims, or to say how its
+jobs have ended. The store passes that command to `apply_claim`. When the deadline of a delayed or claimed item comes,
+the keyspace removes its key and calls `make_ready`.
+
+An item changes its state by moving to another key. Its value is the same plain JSON in every state, and everything else
+is in the key. This is a stored format:
 
     …/outbox/NAME                          ready
     …/~queue/outbox/delayed/TOKEN/NAME     has a deadline, at which it becomes ready
@@ -39,10 +44,7 @@ from storage.kv.messages.claim_protocol import (
     ClaimOutcome,
 )
 from storage.kv.messages.commit_protocol import appended_key, stem_after
-from storage.kv.messages.job_keys import (
-    tag_in,
-    without_tag,
-)
+from storage.kv.messages.job_keys import tag_in, without_tag
 from storage.kv.messages.keys import KEY_BYTES_MAX, key_bytes, key_text, prefix_span
 from storage.kv.messages.layout import QUEUES, WAITING_KEY, instance_of, is_queue, side_prefix
 from storage.kv.messages.protocol import LIST_BYTES_MAX, Failed, shown
@@ -63,8 +65,9 @@ MayTake: TypeAlias = Callable[["Keyspace", Claim], bool]
 ReservedMs: TypeAlias = Callable[["Keyspace", str], int]
 """Says for how much longer a call has reserved a queue; 0 if none has."""
 
-_SUFFIXES: Final = re.compile(r"(.*?)(?:~failures=([1-9][0-9]{0,17}))?(~lost)?", re.DOTALL)
+_NAME_PARTS: Final = re.compile(r"(.*?)(?:~failures=([1-9][0-9]{0,17}))?(~lost)?", re.DOTALL)
 _APPENDED: Final = re.compile("(.*)([0-9]{19})([0-9]{5})", re.DOTALL)
+"""The place of an appended item: a stem, a revision, and the item's position among the appends of that revision."""
 _TOKEN: Final = re.compile("[0-9A-Za-z]{1,64}")
 _PLACE_BYTES_MAX: Final = 256
 """An item with a longer key, which only a put by hand gives it, loses its place when it is claimed."""
@@ -76,29 +79,35 @@ _QUEUES_MAX: Final = 128
 
 
 class ItemName(NamedTuple):
-    """What the end of an item's key says."""
+    """The last part of an item's key, such as `000000000000000004200000~failures=2~lost`."""
 
     place: str
+    """Where the item sorts in its queue. It keeps its place through claims and retries."""
     failures: int = 0
     is_lost: bool = False
     """Whether its last claim ran out. `failures` does not count that yet."""
 
     @classmethod
     def of(cls, text: str) -> ItemName:
-        """Read any text."""
+        """Parse a name. Any text is a valid name, because anybody can put a key into a queue."""
         if "~" not in text:
             return cls(text)
-        found = _SUFFIXES.fullmatch(text)
-        assert found is not None
-        return cls(found[1], int(found[2] or 0), bool(found[3]))
+        parts = _NAME_PARTS.fullmatch(text)
+        assert parts is not None
+        return cls(parts[1], int(parts[2] or 0), bool(parts[3]))
 
     @classmethod
     def of_claim(cls, claim: str) -> ItemName:
-        """Read what follows the token."""
+        """Parse the name in a claim's `TOKEN/NAME`."""
         return cls.of(claim.partition("/")[2])
 
     def __str__(self) -> str:
-        return self.place + (f"~failures={self.failures}" if self.failures else "") + "~lost" * self.is_lost
+        text = self.place
+        if self.failures:
+            text += f"~failures={self.failures}"
+        if self.is_lost:
+            text += "~lost"
+        return text
 
 
 class DeadLetterReason(Struct, frozen=True):
@@ -122,7 +131,7 @@ def state_prefix(queue: str, state: State) -> str:
 
 
 def apply_claim(keys: Keyspace, claim: Claim, may_take: MayTake) -> Claimed | Failed:
-    """Carry out a claim that comes alone."""
+    """Carry out a `Claim` that is a command of its own, and not part of a commit."""
     if error := claims_error([claim]):
         return error
     if keys.sweeps and any(_is_being_deleted(keys, prefix.encode()) for prefix in claim.named_keys):
@@ -135,20 +144,24 @@ def apply_claim(keys: Keyspace, claim: Claim, may_take: MayTake) -> Claimed | Fa
         return apply_claims(keys, [claim], may_take)
     is_free = may_take(keys, claim)
     claimed = apply_claims(keys, [claim], lambda *_: is_free)
-    # Consumers of every release pause after a refusal. Without items they would ask again at once.
-    return claimed if is_free or claimed.items or claimed.drained else Failed("conflict", frozen_texts.QUEUE_RESERVED)
+    if is_free or claimed.items or claimed.drained:
+        return claimed
+    # A call has reserved the items. A consumer pauses after a refusal, but would ask again at once after an empty
+    # answer.
+    return Failed("conflict", frozen_texts.QUEUE_RESERVED)
 
 
 def apply_claims(keys: Keyspace, claims: Sequence[Claim], may_take: MayTake, revision: int | None = None) -> Claimed:
-    """Carry out claims that have no error. revision: the one to answer with, if not the last."""
+    """Carry out claims that `claims_error` has accepted. The result names `revision`, or else the store's latest."""
     items: dict[str, tuple[str, bytes]] = {}
     lost, room = list[str](), LIST_BYTES_MAX
     for claim in claims:
         lost += _end_and_renew(keys, claim)
-        if (is_free := may_take(keys, claim)) and claim.tokens and keys.reserved_ms:
-            let_in(keys, keys.revision + 1, claim.queue)  # some may belong at the head
+        is_free = may_take(keys, claim)
+        if is_free and claim.tokens and keys.reserved_ms:
+            release_held_back(keys, keys.revision + 1, claim.queue)  # Some of them may belong at the head.
         room = _take(keys, claim, items, room, is_free=is_free)
-    drained = [queue for queue in dict.fromkeys(one.queue for one in claims) if not _first(keys, queue)]
+    drained = [queue for queue in dict.fromkeys(claim.queue for claim in claims) if not _first(keys, queue)]
     return Claimed(keys.revision if revision is None else revision, items, lost, drained)
 
 
@@ -163,23 +176,30 @@ def claims_error(claims: Sequence[Claim]) -> Failed | None:
 
 def make_ready(keys: Keyspace, revision: int, key: bytes, record: bytes) -> None:
     """Put a delayed or claimed item, which was due and has been removed, into its queue."""
-    found = WAITING_KEY.match(key)
-    assert found is not None
-    if any(sweep.takes(key, record) for sweep in keys.sweeps):
-        return
-    plan = restores_of(keys).replacing.get(found[1])
-    if plan and plan.phase == "rows":  # The item is of the state that is being replaced.
-        return
-    name = _name_in(keys, key[found.end() :])
-    if found[3] == b"claimed":
+    parts = WAITING_KEY.match(key)
+    assert parts is not None
+    instance, field, state = parts.groups()
+    if any(delete.takes(key, record) for delete in keys.sweeps):
+        return  # Under a new key and revision, the item would escape the large delete.
+    plan = restores_of(keys).replacing.get(instance)
+    if plan and plan.phase == "rows":
+        return  # The item belongs to the state that a restore is replacing.
+    was_claimed = state == b"claimed"
+    name = _name_in(keys, key[parts.end() :])
+    if was_claimed:
         name = name._replace(is_lost=True)
-    queue = key_text(found[1] + found[2])
-    if TAG_BYTE in key and _drop_if_cancelled(keys, revision, queue, key):
+    queue = key_text(instance + field)
+    may_have_job_key = TAG_BYTE in key
+    if may_have_job_key and _drop_if_cancelled(keys, revision, queue, key):
         return
-    put = _put_ready if key.startswith(_held_back_prefix(queue)) else _arrive
-    put(keys, revision, queue, name, value_of(record))
-    if TAG_BYTE in key and found[3] == b"claimed" and (jobs := JobsOfKey.of(keys, queue, key)):
-        jobs.note_return(revision, key, 0, 0, is_lost=True)
+    if key.startswith(_held_back_prefix(queue)):
+        _put_ready(keys, revision, queue, name, value_of(record))  # No item is held back twice in a row.
+    else:
+        _enqueue(keys, revision, queue, name, value_of(record))
+    if may_have_job_key and was_claimed:
+        jobs = JobsOfKey.of(keys, queue, key)
+        if jobs:
+            jobs.note_return(revision, key, failed_attempt=0, pause_ms=0, is_lost=True)
 
 
 def _drop_if_cancelled(keys: Keyspace, revision: int, queue: str, claim: bytes) -> bool:
@@ -193,17 +213,21 @@ def _drop_if_cancelled(keys: Keyspace, revision: int, queue: str, claim: bytes) 
 
 def queues_holding_back(keys: Keyspace, instance: str) -> Iterator[str]:
     """The queues of the instance with this prefix that have items held back."""
-    start, end = prefix_span(side := key_bytes(f"{instance}{QUEUES}"))
+    folder = key_bytes(f"{instance}{QUEUES}")
+    start, end = prefix_span(folder)
+    # Each round finds the next queue by its first key, and then skips the rest of that queue's keys.
     for _ in range(_QUEUES_MAX):
-        if (first := next(keys.records.pairs(start, end), None)) is None:
+        first_key, _ = next(keys.records.pairs(start, end), (None, None))
+        if first_key is None:
             return
-        name = first[0][len(side) :].partition(b"/")[0] + b"/"
-        if any(keys.visible.pairs(*prefix_span(_held_back_prefix(queue := instance + key_text(name))))):
+        field = first_key[len(folder) :].partition(b"/")[0] + b"/"
+        queue = instance + key_text(field)
+        if any(keys.visible.pairs(*prefix_span(_held_back_prefix(queue)))):
             yield queue
-        start = prefix_span(side + name)[1]
+        _, start = prefix_span(folder + field)
 
 
-def let_in(keys: Keyspace, revision: int, queue: str) -> None:
+def release_held_back(keys: Keyspace, revision: int, queue: str) -> None:
     """Have the items that were held back join their queue, in the order in which they came."""
     for key, _ in [*islice(keys.visible.pairs(*prefix_span(_held_back_prefix(queue))), HELD_BACK_MAX)]:
         if is_waiting_item(key):
@@ -215,19 +239,28 @@ def _held_back_prefix(queue: str) -> bytes:
     return key_bytes(state_prefix(queue, "delayed") + "~")
 
 
-def _arrive(keys: Keyspace, revision: int, queue: str, name: ItemName, value: bytes) -> None:
-    """Put an item into its queue, or hold it back."""
-    if keys.reserved_ms:
-        if left_ms := keys.reserved_ms(keys, queue):
-            span = prefix_span(prefix := _held_back_prefix(queue))
-            _, last = next(keys.records.pairs(*span, reverse=True), (b"", None))
-            number = keys.records.count(*span)
-            key = b"%s%019d%05d/%s" % (prefix, revision, number, str(name).encode())
-            if number < HELD_BACK_MAX and len(key) <= KEY_BYTES_MAX and not keys.records.get(key):
-                _put_waiting(keys, revision, queue, key, value, max(keys.wall_ms + left_ms, deadline_of(last)))
-                return
-        let_in(keys, revision, queue)  # it must not overtake them
+def _enqueue(keys: Keyspace, revision: int, queue: str, name: ItemName, value: bytes) -> None:
+    """Make an item ready, or hold it back if a call has reserved its queue."""
+    if keys.reserved_ms:  # This is None below level 5.
+        reserved_ms = keys.reserved_ms(keys, queue)
+        if reserved_ms and _hold_back(keys, revision, queue, name, value, keys.wall_ms + reserved_ms):
+            return
+        release_held_back(keys, revision, queue)  # The item must not overtake those that were held back before.
     _put_ready(keys, revision, queue, name, value)
+
+
+def _hold_back(keys: Keyspace, revision: int, queue: str, name: ItemName, value: bytes, until_ms: int) -> bool:
+    """Store an item after those that are held back already. Returns False if there is no room for it."""
+    prefix = _held_back_prefix(queue)
+    span = prefix_span(prefix)
+    _, last_record = next(keys.records.pairs(*span, reverse=True), (b"", None))
+    held_count = keys.records.count(*span)
+    key = b"%s%019d%05d/%s" % (prefix, revision, held_count, str(name).encode())
+    if held_count >= HELD_BACK_MAX or len(key) > KEY_BYTES_MAX or keys.records.get(key):
+        return False
+    # The item must not become due before those that are ahead of it.
+    _put_waiting(keys, revision, queue, key, value, max(until_ms, deadline_of(last_record)))
+    return True
 
 
 def _is_valid(claim: Claim) -> bool:
@@ -236,91 +269,119 @@ def _is_valid(claim: Claim) -> bool:
         and len(claim.queue.encode()) <= QUEUE_BYTES_MAX
         and 0 < claim.ttl_ms <= EXPIRY_MAX_MS
         and all(map(_TOKEN.fullmatch, claim.tokens))
-        and all(0 <= one.delay_ms <= EXPIRY_MAX_MS and len(one.error) <= ERROR_CHARS_MAX for one in claim.endings)
+        and all(0 <= end.delay_ms <= EXPIRY_MAX_MS and len(end.error) <= ERROR_CHARS_MAX for end in claim.endings)
     )
 
 
 def _is_being_deleted(keys: Keyspace, prefix: bytes) -> bool:
     start, end = prefix_span(prefix)
-    return any(sweep.start < end and start < sweep.end for sweep in keys.sweeps)
+    return any(delete.start < end and start < delete.end for delete in keys.sweeps)
 
 
 def _end_and_renew(keys: Keyspace, claim: Claim) -> list[str]:
-    """Returns the claims that did not hold."""
-    prefix, revision, lost = state_prefix(claim.queue, "claimed"), keys.revision + 1, []
+    """Carry out the endings and renewals of a `Claim`. Returns the names of the claims that no longer held."""
+    prefix, revision = state_prefix(claim.queue, "claimed"), keys.revision + 1
+    lost = []
     for ending in claim.endings:
-        held = _held(keys, prefix, ending.claim, may_be_token=ending.how == "give_back")
+        held = _find_claim(keys, prefix, ending.claim, may_be_token=ending.how == "give_back")
         if held is None:
             lost.append(ending.claim)
             continue
-        keys.remove(revision, held[0])
-        is_keyed, returns = TAG_BYTE in held[0], ending.how in ("retry", "give_back")
-        if is_keyed and returns and _drop_if_cancelled(keys, revision, claim.queue, held[0]):
+        key, record = held
+        keys.remove(revision, key)
+        may_have_job_key = TAG_BYTE in key
+        runs_again = ending.how in ("retry", "give_back")
+        if may_have_job_key and runs_again and _drop_if_cancelled(keys, revision, claim.queue, key):
             continue
-        kept = None
+        new_name = None
         if ending.how != "done":
-            token, _, name = held[0][len(prefix.encode()) :].partition(b"/")
-            kept = _keep(keys, revision, claim.queue, ending, (token, _name_in(keys, name), value_of(held[1])))
-        if is_keyed and (jobs := JobsOfKey.of(keys, claim.queue, held[0])):
-            if kept and returns:
-                failed_attempt = kept.failures if ending.how == "retry" else 0
-                jobs.note_return(revision, held[0], failed_attempt, ending.delay_ms, is_lost=kept.is_lost)
-            else:
-                jobs.note_removal(revision, held[0])
-    renewed = {one: _held(keys, prefix, one, may_be_token=True) for one in claim.renewals}
-    for key, record in dict(filter(None, renewed.values())).items():
+            token, _, name = key[len(prefix.encode()) :].partition(b"/")
+            new_name = _put_unfinished(
+                keys, revision, claim.queue, ending, (token, _name_in(keys, name), value_of(record))
+            )
+        jobs = JobsOfKey.of(keys, claim.queue, key) if may_have_job_key else None
+        if jobs and new_name and runs_again:
+            failed_attempt = new_name.failures if ending.how == "retry" else 0
+            jobs.note_return(revision, key, failed_attempt, ending.delay_ms, is_lost=new_name.is_lost)
+        elif jobs:
+            jobs.note_removal(revision, key)
+
+    # A claim may be named both by its token and by its full name, but it is written only once.
+    renewed: dict[bytes, bytes] = {}
+    for renewal in dict.fromkeys(claim.renewals):
+        held = _find_claim(keys, prefix, renewal, may_be_token=True)
+        if held is None:
+            lost.append(renewal)
+        else:
+            key, record = held
+            renewed[key] = record
+    for key, record in renewed.items():
         keys.put(revision, key, value_of(record), deadline=keys.claim_deadline(claim.ttl_ms))
-    return lost + [one for one, held in renewed.items() if held is None]
+    return lost
 
 
-def _held(keys: Keyspace, prefix: str, claim: str, *, may_be_token: bool) -> tuple[bytes, bytes] | None:
-    """The key and the record of a claim that holds."""
+def _find_claim(keys: Keyspace, prefix: str, claim: str, *, may_be_token: bool) -> tuple[bytes, bytes] | None:
+    """The key and the record of a claim, or None if it no longer holds.
+
+    A consumer that never got the answer to its `Claim` knows only the token, and not the full `TOKEN/NAME`.
+    """
     if may_be_token and "/" not in claim:
         return _first(keys, f"{prefix}{claim}/")
     key = key_bytes(prefix + claim)
-    return (key, record) if (record := keys.record(key)) else None
+    record = keys.record(key)
+    return (key, record) if record else None
 
 
-def _keep(
+def _put_unfinished(
     keys: Keyspace, revision: int, queue: str, ending: ClaimOutcome, item: tuple[bytes, ItemName, bytes]
 ) -> ItemName:
-    """Find a place for an item that is not done, and return its new name. item: its token, name and value."""
+    """Store an item whose job has not succeeded as dead-lettered, delayed or ready. Returns its new name."""
     token, name, value = item
     is_delayed = ending.delay_ms and (ending.how == "retry" or keys.level >= JOB_KEYS_LEVEL)
     if ending.how != "give_back":
         name = ItemName(name.place, min(name.failures + 1, _FAILURES_MAX))
     elif is_delayed:
-        name = name._replace(is_lost=False)  # Its handler has run since then.
-    delayed = b"%s%s/%s" % (state_prefix(queue, "delayed").encode(), token, str(name).encode())
+        name = name._replace(is_lost=False)  # Its handler has run since the claim that was lost.
+    delayed_key = b"%s%s/%s" % (state_prefix(queue, "delayed").encode(), token, str(name).encode())
     if ending.how == "set_aside":
-        prefix = state_prefix(queue, "failed")
-        key = _last_key(keys, revision, prefix, suffix=_tag_of(keys, name))
-        keys.put(revision, key_bytes(key), value)
-        why = key_bytes(state_prefix(queue, "errors") + key[len(prefix) :])
-        if keys.records.get(why) == keys.record(why):  # else it is overdue, and cannot be written
-            keys.put(revision, why, json.encode(DeadLetterReason(ending.error, name.failures)))
-    elif is_delayed and len(delayed) <= KEY_BYTES_MAX and not keys.records.get(delayed):
-        _put_waiting(keys, revision, queue, delayed, value, keys.wall_ms + ending.delay_ms)
+        _dead_letter(keys, revision, queue, name, value, ending.error)
+    elif is_delayed and len(delayed_key) <= KEY_BYTES_MAX and not keys.records.get(delayed_key):
+        _put_waiting(keys, revision, queue, delayed_key, value, keys.wall_ms + ending.delay_ms)
     else:
-        _arrive(keys, revision, queue, name, value)
+        _enqueue(keys, revision, queue, name, value)
     return name
 
 
+def _dead_letter(keys: Keyspace, revision: int, queue: str, name: ItemName, value: bytes, error: str) -> None:
+    prefix = state_prefix(queue, "failed")
+    key = _key_at_end(keys, revision, prefix, suffix=_tag_of(keys, name))
+    keys.put(revision, key_bytes(key), value)
+    reason_key = key_bytes(state_prefix(queue, "errors") + key[len(prefix) :])
+    # Only an overdue key has a record that reads do not show, and such a key must not be written.
+    is_overdue = keys.records.get(reason_key) != keys.record(reason_key)
+    if not is_overdue:
+        keys.put(revision, reason_key, json.encode(DeadLetterReason(error, name.failures)))
+
+
 def _take(keys: Keyspace, claim: Claim, items: dict[str, tuple[str, bytes]], room: int, *, is_free: bool) -> int:
-    """Add the item of each token, while the answer has room; returns the room that is left."""
+    """Claim an item for each token and add it to `items`, while the answer has room. Returns the room that is left.
+
+    is_free: whether the consumer may take ready items, which it may not while a call has reserved them.
+    """
     prefix, revision = state_prefix(claim.queue, "claimed").encode(), keys.revision + 1
     for token in dict.fromkeys(claim.tokens):
         if room <= 0:
             break
         start = b"%s%s/" % (prefix, token.encode())
-        if held := next(keys.records.pairs(*prefix_span(start)), None):
-            key, record = held
-            if keys.record(key) is None:
-                continue  # its claim has run out, and the item is about to return
-        elif is_free and (taken := _pop_ready(keys, revision, claim.queue, start)):
-            key, record = taken
-        else:
+        # If the command was sent twice, the token has an item already, and gets the same one again.
+        item = next(keys.records.pairs(*prefix_span(start)), None)
+        if item and keys.record(item[0]) is None:
+            continue  # Its claim has run out, and the item is about to return to the queue.
+        if not item and is_free:
+            item = _pop_ready(keys, revision, claim.queue, start)
+        if not item:
             continue
+        key, record = item
         value = value_of(record)
         keys.put(revision, key, value, deadline=keys.claim_deadline(claim.ttl_ms))
         items[token] = key[len(prefix) :].decode(errors="replace"), value
@@ -332,14 +393,19 @@ def _pop_ready(keys: Keyspace, revision: int, queue: str, start: bytes) -> tuple
     """Remove the first item that may be claimed; returns the key of its claim, which has this start, and its record."""
     while ready := next(keys.visible.pairs(*prefix_span(key_bytes(queue))), None):
         key, record = ready
-        own = _name_in(keys, key[len(queue.encode()) :])
-        name = str(own).encode()
+        ready_name = _name_in(keys, key[len(queue.encode()) :])
+        name = str(ready_name).encode()
         keys.remove(revision, key)
         jobs = JobsOfKey.of(keys, queue, name) if TAG_BYTE in name else None
-        if jobs:
-            failures, is_lost = jobs.inherited()
-            name = str(ItemName(own.place, max(own.failures, failures), own.is_lost or is_lost)).encode()
-        if jobs is None or jobs.claim_or_block(revision, key, start + name, name, value_of(record)):
+        if jobs is None:
+            return start + name, record
+        # A job with a key inherits the failures of the jobs that it has replaced. If another job of that key is
+        # running, this one is blocked, and the loop tries the next item.
+        failures, is_lost = jobs.inherited()
+        name = str(
+            ItemName(ready_name.place, max(ready_name.failures, failures), ready_name.is_lost or is_lost)
+        ).encode()
+        if jobs.claim_or_block(revision, key, start + name, name, value_of(record)):
             return start + name, record
     return None
 
@@ -349,7 +415,7 @@ def _first(keys: Keyspace, prefix: str) -> tuple[bytes, bytes] | None:
 
 
 def _name_in(keys: Keyspace, end_of_key: bytes) -> ItemName:
-    """Without a place that would not fit into the keys of claims."""
+    """Parse the end of an item's key. A place that would not fit into the key of a claim is dropped, except its tag."""
     name = ItemName.of(end_of_key.decode(errors="replace"))
     fits = "\ufffd" not in name.place and len(name.place.encode()) <= _PLACE_BYTES_MAX
     return name if fits else name._replace(place=_tag_of(keys, name))
@@ -365,21 +431,25 @@ def untagged(keys: Keyspace, item: bytes) -> bytes:
 
 
 def _put_ready(keys: Keyspace, revision: int, queue: str, name: ItemName, value: bytes) -> None:
-    key = queue + (text := str(name))
+    """Put an item back into its place, or at the end of the queue if it has no place or that place is taken."""
+    text = str(name)
+    key = queue + text
     place = name.place and name.place.removesuffix(_tag_of(keys, name))
     if not place or keys.records.get(key_bytes(key)):
-        key = _last_key(keys, revision, queue, suffix=text[len(place) :])
+        key = _key_at_end(keys, revision, queue, suffix=text[len(place) :])
     _put_waiting(keys, revision, queue, key_bytes(key), value, None)
 
 
 def _put_waiting(keys: Keyspace, revision: int, queue: str, key: bytes, value: bytes, deadline: int | None) -> None:
-    if TAG_BYTE in key and (jobs := JobsOfKey.of(keys, queue, key)):
+    """Store a ready or delayed item. A job with a key is dropped instead if another job of that key is waiting."""
+    jobs = JobsOfKey.of(keys, queue, key) if TAG_BYTE in key else None
+    if jobs:
         jobs.put_waiting(revision, key, value, deadline)
     else:
         keys.put(revision, key, value, deadline=deadline)
 
 
-def _last_key(keys: Keyspace, revision: int, prefix: str, suffix: str = "") -> str:
+def _key_at_end(keys: Keyspace, revision: int, prefix: str, suffix: str = "") -> str:
     """A free key after all others of a prefix, numbered as an append is. If none fits there, any free one."""
     first, end = key_bytes(appended_key(prefix, revision, 0)), prefix_span(key_bytes(prefix))[1]
     last = next(keys.records.pairs(first, end, reverse=True), (b"",))[0]
@@ -387,11 +457,12 @@ def _last_key(keys: Keyspace, revision: int, prefix: str, suffix: str = "") -> s
     if last:
         last = untagged(keys, last)
         place = ItemName.of(key_text(last)[len(prefix) :]).place
-        if (appended := _APPENDED.fullmatch(place)) and int(appended[2]) == revision:
+        appended = _APPENDED.fullmatch(place)
+        if appended and int(appended[2]) == revision:  # This revision has added items already, so count on from them.
             stem, position = prefix + appended[1], int(appended[3]) + 1
         else:
             stem = stem_after(last, prefix, revision) or prefix
     if len((appended_key(stem, revision, position) + suffix).encode()) > KEY_BYTES_MAX:
         stem = prefix
-    names = (appended_key(stem, revision, at) + suffix for at in count(position))
-    return next(key for key in names if not keys.records.get(key_bytes(key)))
+    candidates = (appended_key(stem, revision, number) + suffix for number in count(position))
+    return next(key for key in candidates if not keys.records.get(key_bytes(key)))

@@ -1,4 +1,19 @@
-"""The state of the key-value store, on which Quorate's own commands and etcd's work."""
+"""The data of the key-value store, and the few operations by which every command changes it.
+
+A `Keyspace` maps each key to its *record*, which holds the value with its revisions, lease and deadline (records.py).
+`put` and `remove` change a record, and keep the history, the indexes and the leases in step with it. The handlers in
+storage/kv/ decide what to write, and this class checks nothing.
+
+A read sees the present records, or those at a past revision, which it works out by undoing the changes in the history.
+
+Two kinds of removal can be too large for one entry of the log, so they go in steps:
+
+- Keys whose deadline has passed are *overdue* until a step removes them. Reads skip them meanwhile (overdue.py), and a
+  writer has to `settle` such a key before it writes that key again.
+- A delete of a large range leaves a `PendingDelete` behind, and each later step, a *sweep*, removes more of its keys.
+
+Fields with `eq=False` are not part of the data on which the servers have to agree.
+"""
 
 from __future__ import annotations
 
@@ -84,9 +99,9 @@ class Keyspace:
     level: int = field(default=1, eq=False)
     """The level of the cluster (storage/levels.py)."""
     has_versions: bool = False
-    """Whether the cluster is at level 2 or above."""
+    """Whether the cluster is at level 2 or above, where a record has the version and creation that etcd's API shows."""
     has_wide_records: bool = False
-    """Whether the cluster is at level 3 or above."""
+    """Whether the cluster is at level 3 or above, where a record can have the wide format (records.py)."""
     finishes_steps: bool = False
     """Whether it is at level 3 or above, where a large delete goes on by itself and a lease's locks go last."""
     has_log_time_claims: bool = False
@@ -128,6 +143,7 @@ class Keyspace:
 
     def may_have_items_due(self, span: Span) -> bool:
         """Whether such items may be in a range. A delete does not see them, and only a sweep keeps them away."""
+        # Only the instances of replicated classes have queues.
         is_of_instances = max(span[0], _INSTANCES[0]) < min(span[1], _INSTANCES[1])
         return self.has_items_due and is_of_instances and not is_one_key(span)
 
@@ -163,10 +179,12 @@ class Keyspace:
         block[key] = record
         self.records.grew(len(record) - len(before or b""))
         if deadline is not None:
-            self.records.put(key, record := with_deadline(record, deadline))
+            record = with_deadline(record, deadline)
+            self.records.put(key, record)
         self.revision = revision
         self.history.add(revision, key, before, record)
-        if self.indexes.of_table or 126 in key:  # the "~" of RAW_INDEX_FOLDER, which is much quicker to find
+        # The key may define the store's first index. 126 is the "~" of RAW_INDEX_FOLDER, which is much quicker to find.
+        if self.indexes.of_table or 126 in key:
             self.indexes.note(self.records, key, before, record)
         if lease or key in self.leases.of_key:
             self.leases.attach(key, lease)
@@ -258,17 +276,19 @@ class Keyspace:
         self.revision = revision
         self.history.add(revision, key, before, None)
         self.leases.detach(key)
-        if self.indexes.of_table or 126 in key:
+        if self.indexes.of_table or 126 in key:  # as in `put`
             self.indexes.note(self.records, key, before, None)
         return True
 
     def advance_wall(self, wall_ms: int, most: int = maxsize) -> None:
-        """Set the wall time, and remove at most so many overdue keys."""
+        """Set the wall time, remove at most `most` overdue keys, and end the claims that have run out."""
+        # The time must not go back while overdue keys are left, because they would reappear.
         self.wall_ms = wall_ms = max(wall_ms, self.overdue_ms)
         first = self.records.timers.next_deadline() if self.records.timed_count else None
         if first is not None and first <= wall_ms:
             self.expire_due(most)
-        # Here, and not where the log's time is set: a sealed cluster takes no wall time, and must end no claim.
+        # Claims end by the log's time, but that is checked here because a sealed cluster must end no claim. Such a
+        # cluster still advances the log's time, but not the wall time.
         if (
             self.records.timers.claim_count
             and self.has_log_time_claims
@@ -291,7 +311,10 @@ class Keyspace:
     def wall_deadline(self, record: bytes | None) -> int:
         """At what wall time a key is expected to end; 0 for never."""
         deadline = deadline_of(record)
-        return deadline if deadline < LOG_TIME_BASE else max(1, self.wall_ms + deadline - LOG_TIME_BASE - self.time_ms)
+        if deadline < LOG_TIME_BASE:
+            return deadline
+        left_ms = deadline - LOG_TIME_BASE - self.time_ms  # It is a claim, which ends by the log's time.
+        return max(1, self.wall_ms + left_ms)
 
     def convert_claims(self) -> None:
         """Have the claims of level 4 last by the log's time, for as long as they have left."""
@@ -303,7 +326,8 @@ class Keyspace:
         """Give the claims of a backup that was just restored the time that they had left."""
         if self.has_log_time_claims:
             for key, record in self.records.claims_between(0, TIME_LEFT_MAX_MS):
-                self.records.put(key, resumed := with_deadline(record, self.claim_deadline(deadline_of(record))))
+                resumed = with_deadline(record, self.claim_deadline(deadline_of(record)))
+                self.records.put(key, resumed)
                 self.indexes.note_row(key, record, resumed)
 
     def settle(self, keys: Iterable[bytes]) -> None:
@@ -331,6 +355,7 @@ class Keyspace:
             make_ready(self, revision, key, record)
 
     def _note_overdue(self) -> None:
+        """Bring `overdue_ms` up to date, and record from which revision on its new value holds."""
         first = self.records.timers.next_deadline()
         overdue_ms = self.wall_ms if first is not None and first <= self.wall_ms else 0
         if overdue_ms != self.overdue_ms:
@@ -387,13 +412,16 @@ class Keyspace:
         start, end = prefix_span(ROOT.encode())
         # It leaps from one instance to the next, so that the pages with rows stay packed.
         while first := next(self.records.pairs(start, end), None):
-            if not (instance := instance_of(first[0])):
+            instance = instance_of(first[0])
+            if not instance:
                 start = first[0] + b"\0"
                 continue
             for key, record in self.records.pairs(*prefix_span(instance + KEY_COUNTERS.encode())):
                 if is_counter(key):
-                    changed.append(counter := key_value(key, record))
+                    counter = key_value(key, record)
                     counter.value = after_gap(counter.value)
+                    changed.append(counter)
+            # `load` removes a key that has no version.
             changed += [KeyValue(key) for key, _ in self.records.pairs(*prefix_span(instance + KEY_BLOCKS.encode()))]
             start = prefix_span(instance)[1]
         self.load(self.revision, changed)
@@ -402,16 +430,17 @@ class Keyspace:
         """Note a step of a large delete. The oldest ones are joined: a frozen view may be older than all of them."""
         self.swept.append((step, self.revision))
         if len(self.swept) > _STEPS_NOTED:
-            (one, _), (other, done) = self.swept.popleft(), self.swept.popleft()
+            oldest, _ = self.swept.popleft()
+            second, done = self.swept.popleft()
             both = PendingDelete(
-                min(one.start, other.start), max(one.end, other.end), min(one.revision, other.revision)
+                min(oldest.start, second.start), max(oldest.end, second.end), min(oldest.revision, second.revision)
             )
             self.swept.appendleft((both, done))
 
     def doomed(self, revision: int) -> list[Span]:
         """The spans that large deletes had yet to get to at a revision."""
         left = [*self.sweeps, *(step for step, done in self.swept if revision < done)]
-        return [(one.start, one.end) for one in left if one.revision <= revision]
+        return [(delete.start, delete.end) for delete in left if delete.revision <= revision]
 
     def is_doomed_exact(self, revision: int) -> bool:
         """False if `doomed` may include joined steps, whose span also covers the live keys between them."""
@@ -443,11 +472,13 @@ class Keyspace:
             return iter(() if record is None else ((span[0], record),))
         if not 0 < revision < self.revision:
             return self.visible.pairs(*span, reverse=reverse)
-        if cutoff_ms := self.cutoffs.at(revision):
+        cutoff_ms = self.cutoffs.at(revision)
+        if cutoff_ms:
             return self._unexpired_pairs(span, revision, cutoff_ms, reverse=reverse)
         pairs = self.records.pairs(*span, reverse=reverse)
         if self.history.is_surely_unchanged(span, revision):
             return pairs
+        # A key of that revision is either still in the store, or has been removed since.
         gone = self.history.removed(span, revision, reverse=reverse)
         removed = ((key, None) for key in gone if self.records.get(key) is None)
         return self._as_of(revision, merge(pairs, removed, key=itemgetter(0), reverse=reverse))
@@ -458,18 +489,20 @@ class Keyspace:
         for key, record in pairs:
             if key in created:
                 continue
-            if (then := self.history.then(key, revision, record)) is not None:
-                yield key, then
-            elif (passed := passed + 1) == _SEARCHED_KEYS:
+            past_record = self.history.then(key, revision, record)
+            if past_record is not None:
+                yield key, past_record
+                continue
+            passed += 1
+            if passed == _SEARCHED_KEYS:
                 created = self.history.created_after(revision)
 
     def _unexpired_pairs(
         self, span: Span, revision: int, cutoff_ms: int, *, reverse: bool
     ) -> Iterator[tuple[bytes, bytes]]:
-        """`pairs` at a past revision at which keys were left over."""
-        changed = {
-            one.key for one in self._changes_above(span, revision, cutoff_ms) if unless_overdue(one.before, cutoff_ms)
-        }
+        """`pairs` at a past revision at which some keys were overdue."""
+        changes = self._changes_above(span, revision, cutoff_ms)
+        changed = {change.key for change in changes if unless_overdue(change.before, cutoff_ms)}
         present = map(itemgetter(0), view_of(self.records, cutoff_ms).pairs(*span, reverse=reverse))
         for key, _ in groupby(merge(present, sorted(changed, reverse=reverse), reverse=reverse)):
             if record := self.record(key, revision):
@@ -496,7 +529,8 @@ class Keyspace:
     def call_view(self, reader: int, revision: int) -> View | None:
         """A long call's frozen view of a revision, which is opened if need be; None if it cannot have one."""
         views = self.history.call_views
-        if (view := views.read(reader, revision)) is not None:
+        view = views.read(reader, revision)
+        if view is not None:
             return view
         views.close(reader)
         if len(views) >= CALL_VIEWS_MAX or not self.history.floor <= revision <= self.revision:
@@ -534,11 +568,12 @@ class Keyspace:
             return int(self.record(span[0], revision) is not None)
         if revision <= 0:
             return self.visible.count(*span)
-        if not (cutoff_ms := self.cutoffs.at(revision)):
+        cutoff_ms = self.cutoffs.at(revision)
+        if not cutoff_ms:
             return self.records.count(*span) - self.history.growth(span, revision)
         growth = sum(
-            bool(unless_overdue(one.after, cutoff_ms)) - bool(unless_overdue(one.before, cutoff_ms))
-            for one in self._changes_above(span, revision, cutoff_ms)
+            bool(unless_overdue(change.after, cutoff_ms)) - bool(unless_overdue(change.before, cutoff_ms))
+            for change in self._changes_above(span, revision, cutoff_ms)
         )
         return view_of(self.records, cutoff_ms).count(*span) - growth
 

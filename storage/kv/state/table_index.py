@@ -1,4 +1,12 @@
-"""One index of one table: the entries that a row has in it, and how they change. indexes.py keeps all of them."""
+"""One index of one table: which entries a row has in it, and how they change. indexes.py keeps all indexes.
+
+An index is a sorted map from *sort keys* to *stubs*. A sort key is a row's entry followed by the row's name, such as
+`sOslo#ann` for the row `ann` in an index on `city`. A stub holds only the row's deadline, so that a read can skip the
+entries of overdue rows without looking the rows up.
+
+While an index is being built, its entries come from a `Sorter` in rising order. A write changes the entries below the
+sorter's position directly, and passes the others to the sorter.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +82,8 @@ class TableIndex(Struct, eq=False, gc=False):
         name = key[len(self.table) :]
         if self.definition.has_list:
             return [entry.encode() + name for entry in self.definition.entries_of_tree(tree) or ()]
-        return [only.encode() + name] if (only := self.definition.entry_of_tree(tree)) else []
+        entry = self.definition.entry_of_tree(tree)
+        return [entry.encode() + name] if entry else []
 
     def sort_keys(self, rows: Iterable[tuple[bytes, bytes | None]]) -> Iterator[tuple[bytes, bytes]]:
         """Each sort key of these rows, with the row's record."""
@@ -105,7 +114,9 @@ class TableIndex(Struct, eq=False, gc=False):
         """The sort keys of many rows, and the stubs of those sort keys whose rows have a deadline."""
         entries, names = self.definition.entries_of_trees(rows.trees, rows.names)
         sort_keys = [*map(add, map(str.encode, entries), names)]
-        named = zip(sort_keys, names, strict=True) if rows.stubs else ()
+        if not rows.stubs:
+            return sort_keys, {}
+        named = zip(sort_keys, names, strict=True)
         return sort_keys, {sort_key: rows.stubs[name] for sort_key, name in named if name in rows.stubs}
 
     def entries_of(self, rows: DecodedRows) -> dict[bytes, bytes]:
@@ -116,9 +127,10 @@ class TableIndex(Struct, eq=False, gc=False):
     def exchange(self, old: dict[bytes, bytes], new: dict[bytes, bytes]) -> None:
         """Replace the entries that some rows had by those that they have now."""
         if old and not old.keys().isdisjoint(new):
-            kept = {sort_key for sort_key, _ in old.items() & new.items()}
-            old, new = ({key: stub for key, stub in some.items() if key not in kept} for some in (old, new))
-        if self.sorter:
+            unchanged = {sort_key for sort_key, _ in old.items() & new.items()}
+            old = {key: stub for key, stub in old.items() if key not in unchanged}
+            new = {key: stub for key, stub in new.items() if key not in unchanged}
+        if self.sorter:  # The build has not merged these sort keys yet.
             for sort_key in [key for key in old | new if key >= self.sorter.next_key]:
                 old.pop(sort_key, None)
                 self.sorter.change(sort_key, new.pop(sort_key, None))

@@ -1,7 +1,11 @@
-"""Tells a client which of the answers that it has kept are outdated (quorate/replicated/calls/read_cache.py).
+"""Tells a client which entries of its read cache are outdated (quorate/replicated/calls/read_cache.py).
+
+A client sends the revision of its cache along with a fetch, and the answer lists the keys that have changed since. For
+example, if the cache is at revision 40 and the store at 43, the client drops the keys that revisions 41 to 43 have
+written. The rest of its cache is then valid at revision 43.
 
 The history has every change of a record. But overdue keys and large deletes hide records before they remove them, so
-while there are any, clients may keep nothing. Between two revisions without them, the history is the whole difference.
+while there are any, clients may cache nothing. Between two revisions without them, the history is the whole difference.
 """
 
 from __future__ import annotations
@@ -21,9 +25,9 @@ def with_changes(keys: Keyspace, query: CacheFetch, answer: Fetched) -> CacheFet
     """Add the keys that have changed since the client's revision to an answer."""
     history = keys.history
     if keys.overdue_ms or keys.sweeps or answer.revision != keys.revision:
-        return CacheFetched(answer, 0, None)
+        return CacheFetched(answer, 0, None)  # This answer must not be cached.
     if query.history != history.id or not history.floor <= query.since <= keys.revision:
-        return CacheFetched(answer, history.id, None)
+        return CacheFetched(answer, history.id, None)  # This history cannot tell what has changed, so all may have.
     if query.since == keys.revision:
         return CacheFetched(answer, history.id, [])
     changed = history.keys_after(query.since, CHANGED_KEYS_MAX)

@@ -48,7 +48,7 @@ def _is_valid(commit: KeyedCommit, locator: str, job: str | int | None) -> bool:
 
 def replaced_jobs(keys: Keyspace, commit: KeyedCommit) -> list[bytes]:
     """The items that a commit replaces."""
-    return [key_bytes(read_locator(keys, queue_of(one), key_bytes(one)).waiting) for one in commit.jobs]
+    return [key_bytes(read_locator(keys, queue_of(locator), key_bytes(locator)).waiting) for locator in commit.jobs]
 
 
 def plain_writes(keys: Keyspace, commit: KeyedCommit, stems: dict[str, str], revision: int) -> dict[str, Write]:
@@ -58,18 +58,20 @@ def plain_writes(keys: Keyspace, commit: KeyedCommit, stems: dict[str, str], rev
     for locator, job in sorted(commit.jobs.items()):
         queue, tag = queue_of(locator), TAG_START + locator.rpartition("/")[2]
         old = read_locator(keys, queue, key_bytes(locator))
-        is_waiting = tag in old.waiting and writes.get(old.waiting, b"") is not None
-        if isinstance(job, int):
+        is_deleted = old.waiting in writes and writes[old.waiting] is None
+        is_waiting = tag in old.waiting and not is_deleted
+        if isinstance(job, int):  # The new job is the append at this position.
             # A job that went to the end each time would never run in a backlog, if its key is appended often.
             keeps_place = is_waiting and old.waiting.startswith(queue) and keys.record(key_bytes(old.waiting))
-            new = places[job] = (without_tag(old.waiting) if keeps_place else places[job]) + tag
+            place = without_tag(old.waiting) if keeps_place else places[job]
+            new = places[job] = place + tag
         else:
             new = job or ""
         if is_waiting and old.waiting != new:
             writes[old.waiting] = None
-        notes = (
-            _notes_after(keys, old, new, commit.expiries.get(new, 0)) if keys.level >= JOB_NOTES_LEVEL else old.notes
-        )
+        notes = old.notes
+        if keys.level >= JOB_NOTES_LEVEL:
+            notes = _notes_after(keys, old, new, delay_ms=commit.expiries.get(new, 0))
         writes[locator] = Locator(new, old.claimed, notes).encode(queue)
     return writes | {place: value for place, (_, value) in zip(places, commit.appends, strict=True)}
 

@@ -1,6 +1,11 @@
-"""Reads of indexes: the rows of a range of virtual keys at a revision, and their validation.
+"""Reads ranges of indexes for fetches, and validates such reads for commits (commits.py).
 
-An index has only its present entries. For an earlier revision, the history tells which rows have changed since.
+A client reads an index as if it were a range of keys. Such a *virtual key* is stored nowhere. It consists of the key of
+the index's definition, a slash and a *sort key*. The sort key is a row's entry (storage/kv/messages/index_entries.py)
+followed by the row's name. An index holds only sort keys, and a read looks up each row's record in the store.
+
+An index has only its present entries. To read it at an earlier revision, `Lookups` asks the history which rows have
+changed since. It leaves out the entries that those rows have now, and merges in the entries that they had then.
 """
 
 from __future__ import annotations
@@ -34,26 +39,28 @@ _Pairs: TypeAlias = list[tuple[bytes, bytes]]
 
 
 class _AtRevision(NamedTuple):
-    """An index at one revision."""
+    """An index as it was at one revision: its entries at a later revision, and what undoes the changes since."""
 
     source: TableIndex
     entries: View
-    """Of this or a later revision."""
+    """The entries at the later revision, which may also be the same one."""
     changed: set[bytes]
-    """Among them, the sort keys of the rows that have changed between the two."""
+    """The later sort keys of the rows that have changed between the two revisions."""
     before: list[tuple[bytes, bytes]]
-    """The sort keys and records that those rows had, in order."""
+    """The earlier sort keys and records of those rows, in order."""
     after: list[bytes]
-    """Those of `changed` that `entries` shows, in order."""
+    """Those of `changed` that `entries` shows, in order. It hides the entries of overdue rows."""
 
     def size(self, start: bytes, end: bytes) -> int:
+        """How many sort keys a range had."""
         if start >= end:
             return 0
-        left = bisect_left(self.before, (end,)) - bisect_left(self.before, (start,))
-        came = bisect_left(self.after, end) - bisect_left(self.after, start)
-        return self.entries.count(start, end) + left - came
+        removed_since = bisect_left(self.before, (end,)) - bisect_left(self.before, (start,))
+        added_since = bisect_left(self.after, end) - bisect_left(self.after, start)
+        return self.entries.count(start, end) + removed_since - added_since
 
     def skip(self, span: Span, offset: int, *, reverse: bool) -> Span:
+        """The part of a range that is left after its first `offset` sort keys."""
         if self.changed or self.before:
             return skip_near(self.entries, self.size, self.sort_keys, span, offset, reverse=reverse)
         return skip(self.entries, span, offset, reverse=reverse)
@@ -65,9 +72,11 @@ class _AtRevision(NamedTuple):
         return iter(merge(kept, reversed(before) if reverse else before, reverse=reverse))
 
     def first(self, records: View, start: bytes, end: bytes, limit: int, *, reverse: bool) -> tuple[_Pairs, bool]:
-        """Each row may lie in a page of its own, so no row is read only to see that more follow."""
+        """The first sort keys of a range with the records of their rows, and whether more follow."""
         entries = self.entries.pairs(start, end, reverse=reverse)
         if not (self.changed or self.before):
+            # This is the usual case. Each row may lie in a compressed page of its own, so the rows are read together,
+            # and none is read only to see that more follow.
             sort_keys = [sort_key for sort_key, _ in islice(entries, limit)]
             found = records.get_all(self.source.row_keys(sort_keys))
             if all(found):
@@ -109,8 +118,11 @@ class Lookups:
 
     def count(self, start: str, end: str) -> int | Unindexed | Failed:
         """How many virtual keys a range has."""
-        index = self._index(name := index_of(start))
-        return index.size(*_span(key_bytes(name), start, end)) if isinstance(index, _AtRevision) else index
+        name = index_of(start)
+        index = self._index(name)
+        if not isinstance(index, _AtRevision):
+            return index
+        return index.size(*_span(key_bytes(name), start, end))
 
     def _index(self, name: str) -> _AtRevision | Unindexed | Failed:
         key = key_bytes(name)
@@ -118,13 +130,15 @@ class Lookups:
             index = _ready(self._keys, name)
             if isinstance(index, Unindexed):
                 return index
-            if (then := self._then(index)) is None:
+            at_revision = self._rewind(index)
+            if at_revision is None:
                 now = self._keys.revision
                 return Failed("compacted", f"the index is not known as of revision {self._revision} any more", now)
-            self._read[key] = then
+            self._read[key] = at_revision
         return self._read[key]
 
-    def _then(self, index: TableIndex) -> _AtRevision | None:
+    def _rewind(self, index: TableIndex) -> _AtRevision | None:
+        """The index at the fetch's revision, or None if the history lacks that revision or has too much to undo."""
         keys, revision = self._keys, self._revision
         entries = index.entries.copy() if self._is_frozen else index.entries
         if revision == keys.revision:
@@ -132,12 +146,13 @@ class Lookups:
         if revision < keys.history.floor:
             return None
         changes = [*islice(keys.history.within(prefix_span(index.table), revision), UNDONE_ROWS_MAX + 1)]
+        # The oldest change of a row comes last here, so `olds` has each row's record at the revision.
         olds = {change.key: change.before for change in reversed(changes)}
         news = keys.records.get_all(olds)
         records = [*filter(None, chain(olds.values(), news))]
         if len(changes) > UNDONE_ROWS_MAX or sum(map(len, records)) > UNDONE_BYTES_MAX:
             return None
-        if index.definition.has_list and sum(index.items_in(value_of(one)) for one in records) > _UNDONE_ITEMS_MAX:
+        if index.definition.has_list and sum(map(index.items_in, map(value_of, records))) > _UNDONE_ITEMS_MAX:
             return None
         cutoff_ms = keys.cutoffs.at(revision)
         shown = ((key, old) for key, old in olds.items() if old and unless_overdue(old, cutoff_ms))
@@ -162,15 +177,20 @@ def holds(keys: Keyspace, start: str, end: str, count: int, revision: int) -> bo
 
 def touched(keys: Keyspace, writes: Mapping[str, Write]) -> list[str]:
     """The virtual keys that these writes would add, change or remove."""
+    if not keys.indexes.of_table:
+        return []
     found = []
-    for text, write in writes.items() if keys.indexes.of_table else ():
-        if indexes := keys.indexes.of_row(key := key_bytes(text)):
-            record = keys.records.get(key)
-            trees = [tree_of(value) for value in (record and value_of(record), write) if isinstance(value, bytes)]
-            sort_keys = (
-                (index, sort_key) for index in indexes for tree in trees for sort_key in index.sort_keys_of(key, tree)
-            )
-            found += [key_text(index.key + b"/" + sort_key) for index, sort_key in sort_keys]
+    for text, write in writes.items():
+        key = key_bytes(text)
+        indexes = keys.indexes.of_row(key)
+        if not indexes:
+            continue
+        record = keys.records.get(key)
+        old_value = record and value_of(record)
+        trees = [tree_of(value) for value in (old_value, write) if isinstance(value, bytes)]
+        for index in indexes:
+            for tree in trees:
+                found += [key_text(index.key + b"/" + sort_key) for sort_key in index.sort_keys_of(key, tree)]
     return found
 
 
@@ -194,7 +214,8 @@ def first_duplicates(keys: Keyspace, query: DuplicateFetch) -> Fetched | Unindex
     pairs = view_of(index.entries, keys.overdue_ms).pairs(*_span(index.key, start, end))
     parts, previous, found = len(index.definition.parts), b"", list[tuple[bytes, bytes]]()
     for sort_key, stub in islice(pairs, max(2, min(limit, ROWS_READ_MAX))):
-        entry = sort_key.removesuffix(sort_key.split(b"#", parts)[-1])
+        row_name = sort_key.split(b"#", parts)[-1]  # Each part of the entry ends with "#".
+        entry = sort_key.removesuffix(row_name)
         if entry == previous and not has_none(entry.decode()):
             found.append((sort_key, stub))
             break
@@ -213,6 +234,7 @@ def _with_records(
 
 
 def _ready(keys: Keyspace, name: str) -> TableIndex | Unindexed:
+    """The index with this definition's key, or why it cannot be read."""
     index = keys.indexes.get(key_bytes(name))
     if index is None:
         can_have = keys.indexes.is_on and keys.record(key_bytes(name)) is None
@@ -229,4 +251,5 @@ def _span(key: bytes, start: str, end: str) -> Span:
     prefix, first, last = key + b"/", spell(start), spell(end)
     if last.startswith(prefix):
         return first[len(prefix) :], last[len(prefix) :]
+    # The range ends outside the index: after it, or before it if the range is empty.
     return first[len(prefix) :], b"\xff" if last > prefix else b""

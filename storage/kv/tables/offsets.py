@@ -33,15 +33,21 @@ def skip_near(
     if isinstance(similar, Unexpired):
         border = similar.border_near(start, end, offset, reverse=reverse)
     else:
-        border = similar.skip(start, end, offset, reverse=reverse)[1 if reverse else 0]
-    passed, ahead = ((border, end), (start, border)) if reverse else ((start, border), (border, end))
-    missing = offset - (count(*passed) if passed[0] < passed[1] else 0)
+        rest_start, rest_end = similar.skip(start, end, offset, reverse=reverse)
+        border = rest_end if reverse else rest_start
+    if reverse:
+        passed, ahead = (border, end), (start, border)
+    else:
+        passed, ahead = (start, border), (border, end)
+    passed_count = count(*passed) if passed[0] < passed[1] else 0
+    missing = offset - passed_count
     if missing == 0:
         return ahead
-    if missing > 0:
-        first = next(islice(pairs(*ahead, reverse=reverse), missing, None), None)
-    else:
-        first = next(islice(pairs(*passed, reverse=not reverse), -missing - 1, None))
-    if first is None:
+    if missing > 0:  # The estimate falls short, so walk on.
+        first_row = next(islice(pairs(*ahead, reverse=reverse), missing, None), None)
+    else:  # The estimate has gone too far, so walk back.
+        first_row = next(islice(pairs(*passed, reverse=not reverse), -missing - 1, None))
+    if first_row is None:
         return end, end
-    return (start, first[0] + b"\0") if reverse else (first[0], end)
+    first_key, _ = first_row
+    return (start, first_key + b"\0") if reverse else (first_key, end)

@@ -5,7 +5,14 @@ write those rows have to wait, unless they reserved earlier. A reservation ends 
 commit, or by the log's time if the owner has died. Reservations of the same keys begin a little apart, so each winner
 gets a short run of commits while the others sleep.
 
-They are stored as JSON in an ordinary key, which exists only while there are some. Correctness never depends on them.
+The reservations of an instance form a queue. It is stored as JSON in an ordinary key, which exists only while there are
+some. A commit brings a `Ticket`, which names that key and the commit's owner. `apply_commit` (commits.py) then calls
+`blocker` to see whether the commit has to wait, `book` if it has to wait or has lost, and `leave` if it has won.
+Correctness never depends on reservations, because the commit's reads are validated in any case.
+
+Old logs are replayed by their own rules, so there is a class for the rules of each level, and each extends the one
+before: `SpanReservations` (level 3), `Reservations` (level 4) and `FairReservations` (level 5 until today).
+`WideReservations` combines the queues of a commit that spans several instances.
 """
 
 from __future__ import annotations
@@ -39,10 +46,13 @@ HOLD_MAX_MS: Final = 10_000
 
 _APART_MS: Final = 20
 _RUN_COMMITS: Final = 12
+"""An owner should have time for so many commits, and at least _APART_MS, before the next reservation begins."""
 _HANDOVER_COMMITS: Final = 4
+"""However long the queue is, two reservations begin at least so many commits apart."""
 _CYCLE_MS: Final = 250
 """Many reservations begin closer together, so that all of them come in about this time."""
 _POLL_MS: Final = 5
+"""The shortest wait of a commit that is blocked."""
 _FULL_MS: Final = 500
 """How long a client waits that finds the queue full, and at most one that is blocked."""
 _CONSUMERS: Final = -1
@@ -109,7 +119,8 @@ class SpanReservations:
             self._stored = value_of(record)
             # A reservation far ahead is from another cluster's clock, and came with a restore.
             now, horizon = keys.time_ms, keys.time_ms + 2 * HOLD_MAX_MS
-            self._queue = [one for one in self.decoded(self._stored) if max(now, one.from_ms) < one.until_ms <= horizon]
+            stored = self.decoded(self._stored)
+            self._queue = [held for held in stored if max(now, held.from_ms) < held.until_ms <= horizon]
 
     @classmethod
     def decoded(cls, value: bytes) -> list[SpanReservation]:
@@ -126,37 +137,44 @@ class SpanReservations:
 
     def own(self) -> SpanReservation | None:
         """The ticket's reservation."""
-        return next((one for one in self._queue if one.owner == self._ticket.owner), None)
+        return next((held for held in self._queue if held.owner == self._ticket.owner), None)
 
     def blocker(self, written: Collection[str]) -> SpanReservation | None:
         """An earlier reservation that has begun and claims one of these keys."""
-        for one in self._queue:
-            if one.owner == self._ticket.owner:
+        for reservation in self._queue:
+            if reservation.owner == self._ticket.owner:
                 break
-            if one.from_ms <= self._keys.time_ms:
-                claimed = self._claimed(one)
+            if reservation.from_ms <= self._keys.time_ms:
+                claimed = self._claimed(reservation)
                 if any(overlaps(claimed, key, key + "\0") for key in written):
-                    return one
+                    return reservation
         return None
 
     def book(self, lost: list[Range], reads: list[Range], blocker: SpanReservation | None) -> int:
         """Reserve the reads that were lost, or widen and renew the ticket's reservation; returns the ms to wait."""
         now, ticket = self._keys.time_ms, self._ticket
-        wait_ms = _POLL_MS + min((now - blocker.from_ms) // 4, _FULL_MS) if blocker else 0
+        wait_ms = 0
+        if blocker:
+            # The longer the blocker has lasted, the less often the client asks again.
+            wait_ms = _POLL_MS + min((now - blocker.from_ms) // 4, _FULL_MS)
         if ticket.hold_ms <= 0:
-            return wait_ms
+            return wait_ms  # The client wants no reservation.
         own = self.own()
         if own and own.end:
             lost = self._widened(own, lost, reads)
         if blocker:
+            # The blocker is about to change what it has reserved, so reads of those keys are as good as lost.
             claimed = self._claimed(blocker)
-            lost = lost + [one for one in reads if overlaps(claimed, *one)]
+            lost = lost + [read for read in reads if overlaps(claimed, *read)]
         if own is None:
             if len(self._queue) >= RESERVATIONS_MAX:
                 return _FULL_MS
             own = self._kind(ticket.owner, "", "", now, 0)
             self._claim(own, lost)
-            if rivals := [one.from_ms for one in self._queue if any(overlaps(own.ranges, *its) for its in one.ranges)]:
+            rivals = [
+                other.from_ms for other in self._queue if any(overlaps(own.ranges, *part) for part in other.ranges)
+            ]
+            if rivals:
                 own.from_ms = max(now, min(self._begin_ms(rivals), now + HOLD_MAX_MS // 2))
             self._queue.append(own)
         else:
@@ -169,19 +187,24 @@ class SpanReservations:
     def leave(self, revision: int) -> None:
         """End the ticket's reservation, and drop those that have run out."""
         if self._stored is not None:
-            self._queue = [one for one in self._queue if one.owner != self._ticket.owner]
+            self._queue = [held for held in self._queue if held.owner != self._ticket.owner]
             self._save(revision)
 
     def _claimed(self, reservation: SpanReservation) -> list[Range]:
+        """The keys that others must not write while this reservation lasts."""
         return reservation.ranges
 
     def _widened(self, own: SpanReservation, lost: list[Range], _reads: list[Range], /) -> list[Range]:
+        """What an owner that has lost again reserves next."""
         return lost + own.ranges
 
     def _claim(self, own: Any, ranges: list[Range]) -> None:
-        own.start, own.end = min((one[0] for one in ranges), default=""), max((one[1] for one in ranges), default="")
+        """Make the ticket's reservation cover these ranges."""
+        own.start = min((start for start, _ in ranges), default="")
+        own.end = max((end for _, end in ranges), default="")
 
     def _begin_ms(self, rivals: list[int]) -> int:
+        """When a new reservation begins, given the beginnings of those that overlap it."""
         commit_ms = self._ticket.commit_ms
         # Not the constants above: those may be tuned for a new level.
         return max(rivals) + max(min(max(20, 12 * commit_ms), 500 // len(rivals)), 4 * commit_ms)
@@ -189,7 +212,9 @@ class SpanReservations:
     def _save(self, revision: int) -> None:
         if not self._queue:
             self._keys.remove(revision, self._key)
-        elif (value := json.encode(self._queue)) != self._stored and len(value) <= VALUE_BYTES_MAX:
+            return
+        value = json.encode(self._queue)
+        if value != self._stored and len(value) <= VALUE_BYTES_MAX:
             self._keys.put(revision, self._key, value)
             self._stored = value
 
@@ -205,12 +230,13 @@ class Reservations(SpanReservations):
         if own := self.own():
             own.until_ms = self._keys.time_ms + wait_ms + min(self._ticket.hold_ms, HOLD_MAX_MS)
             if goes_last:
-                self._queue.sort(key=lambda one: one is own)
+                self._queue.sort(key=lambda held: held is own)
             self._save(self._keys.revision + 1)
 
     def _claimed(self, reservation: SpanReservation) -> list[Range]:
         ranges = reservation.ranges
-        return joined(ranges + [row for one in ranges if (row := self._next_row(*one))])
+        next_rows = [self._next_row(start, end) for start, end in ranges]
+        return joined([*ranges, *filter(None, next_rows)])
 
     def _next_row(self, start: str, end: str) -> Range | None:
         """The row that has moved up to the head or tail of a prefix, if the rows that were reserved there are gone.
@@ -220,9 +246,10 @@ class Reservations(SpanReservations):
         if end == start + "\0" or not start:
             return None
         first, last = key_bytes(start), key_bytes(end)
-        if last.startswith(first):
+        prefix = first[: len(last)]
+        if last.startswith(first):  # A rising scan has read from the start of a prefix up to one of its rows.
             pairs = self._keys.records.pairs(first, prefix_span(first)[1])
-        elif prefix_span(prefix := first[: len(last)])[1] == last:
+        elif prefix_span(prefix)[1] == last:  # A falling scan has read from the end of a prefix.
             pairs = self._keys.records.pairs(prefix, last, reverse=True)
         else:
             return None
@@ -230,7 +257,7 @@ class Reservations(SpanReservations):
 
     def _widened(self, own: SpanReservation, lost: list[Range], reads: list[Range], /) -> list[Range]:
         """A call that reads many busy rows loses on other ones each time. It would starve without all of them."""
-        is_elsewhere = not all(overlaps(own.ranges, *one) for one in lost)
+        is_elsewhere = not all(overlaps(own.ranges, start, end) for start, end in lost)
         return (reads if is_elsewhere else lost) + own.ranges
 
     def _claim(self, own: Reservation, ranges: list[Range]) -> None:
@@ -253,20 +280,22 @@ class FairReservations(Reservations):
     """The same queue by the rules of level 5: a reservation moves on with any scan, and consumers take turns with it.
 
     Consumers take no item while a call has reserved some of their items. Many calls could so shut them out for ever.
-    So they keep a place. After the calls ahead they get a *turn* as long as their wait, in which none holds them up.
+    So together they keep one *place* in the queue of reservations, with the owner _CONSUMERS.
+
+    After the calls ahead they get a *turn* as long as their wait, in which none holds them up.
     A place has the items' prefix as its start. A turn also has their end, so waiting clients see it as a rival.
     """
 
     def holder(self, queue: str) -> SpanReservation | None:
         """The first reservation that keeps a queue's consumers waiting."""
-        ahead = takewhile(lambda one: (one.owner, one.start) != (_CONSUMERS, queue), self._queue)
+        ahead = takewhile(lambda held: (held.owner, held.start) != (_CONSUMERS, queue), self._queue)
         now, span = self._keys.time_ms, _all_of(queue)
-        return next((one for one in ahead if one.from_ms <= now and overlaps(one.ranges, *span)), None)
+        return next((held for held in ahead if held.from_ms <= now and overlaps(held.ranges, *span)), None)
 
     def admit(self, claim: Claim) -> bool:
         """Whether a consumer may take items now. If not, it gets a place."""
         now, span = self._keys.time_ms, _all_of(claim.queue)
-        place = next((one for one in self._consumers() if one.start == claim.queue), None)
+        place = next((place for place in self._consumers() if place.start == claim.queue), None)
         is_free = self.holder(claim.queue) is None
         ready = self._keys.visible.count(*map(key_bytes, span))
         if not is_free:
@@ -294,16 +323,16 @@ class FairReservations(Reservations):
         return wait_ms
 
     def _consumers(self) -> list[SpanReservation]:
-        return [one for one in self._queue if one.owner == _CONSUMERS]
+        return [held for held in self._queue if held.owner == _CONSUMERS]
 
     def _begin_turn(self, place: SpanReservation) -> None:
         now = self._keys.time_ms
         place.end, place.until_ms = _all_of(place.start)[1], now + min(now - place.from_ms, _CYCLE_MS)
-        self._queue.sort(key=lambda one: one is not place)
+        self._queue.sort(key=lambda held: held is not place)  # It moves to the front.
 
     def _save(self, revision: int) -> None:
-        if all(one.owner == _CONSUMERS for one in self._queue):
-            self._queue = []
+        if all(held.owner == _CONSUMERS for held in self._queue):
+            self._queue = []  # Consumers need no place while no call has a reservation.
         super()._save(revision)
 
     def _claimed(self, reservation: SpanReservation) -> list[Range]:
@@ -311,13 +340,14 @@ class FairReservations(Reservations):
 
     def _next_row(self, start: str, end: str) -> Range | None:
         """The row of a table or an index at which a scan would stop now, if the one at which it has stopped is gone."""
-        parts = start.split("/", 4)
+        parts = start.split("/", 4)  # replicated/CLASS/INSTANCE/FIELD/ROW
         if len(parts) < 5:
             return super()._next_row(start, end)
-        first, last = _all_of((index_of(start) if is_lookup(start) else "/".join(parts[:4])) + "/")
+        table_or_index = index_of(start) if is_lookup(start) else "/".join(parts[:4])
+        first, last = _all_of(table_or_index + "/")
         if end == start + "\0" or end > last or key_bytes(end) == prefix_span(key_bytes(start))[1]:
             return None  # a key, several tables, or a whole prefix
-        if end.endswith("\0"):
+        if end.endswith("\0"):  # A rising scan has stopped at the row `end[:-1]`.
             row = self._first_row(max(start, end[:-1]), last, reverse=False)
         else:
             # Between two bounds, a falling scan looks like one that has read all. It moves on only if no row is left.
@@ -355,15 +385,24 @@ class WideReservations:
     def blocker(self, written: Collection[str]) -> SpanReservation | None:
         """An earlier reservation that has begun and claims one of these keys."""
         parts = self._by_instance((key, "") for key in written)
-        self._blockers = {at: self._queues[at].blocker([key for key, _ in part]) for at, part in parts.items()}
+        self._blockers = {
+            instance: self._queues[instance].blocker([key for key, _ in part]) for instance, part in parts.items()
+        }
         return next(filter(None, self._blockers.values()), None)
 
     def book(self, lost: list[Range], reads: list[Range], _: SpanReservation | None) -> int:
         """Reserve in each queue in which the commit has lost, is blocked or has a place; returns the ms to wait."""
         lost_in, reads_in, blockers = self._by_instance(lost), self._by_instance(reads), self._blockers
-        queues = {at: one for at, one in self._queues.items() if one.own() or at in lost_in or blockers.get(at)}
+        queues = {
+            instance: queue
+            for instance, queue in self._queues.items()
+            if queue.own() or instance in lost_in or blockers.get(instance)
+        }
         is_entering = not all(queue.own() for queue in queues.values())
-        waits = [one.book(lost_in.get(at, []), reads_in.get(at, []), blockers.get(at)) for at, one in queues.items()]
+        waits = [
+            queue.book(lost_in.get(instance, []), reads_in.get(instance, []), blockers.get(instance))
+            for instance, queue in queues.items()
+        ]
         wait_ms = max(waits, default=0)
         if len(queues) > 1 and self._ticket.hold_ms > 0:
             for queue in queues.values():
@@ -376,11 +415,12 @@ class WideReservations:
             queue.leave(revision)
 
     def _by_instance(self, ranges: Iterable[Range]) -> dict[str, list[Range]]:
-        """A range of no other instance, such as a lock's key, counts for the first."""
+        """Group ranges by their instance. A range of no other instance, such as a lock's key, counts for the first."""
         first, parts = next(iter(self._queues)), dict[str, list[Range]]()
-        for one in ranges:
-            prefix = "/".join(one[0].split("/", 3)[:3]) + "/"
-            parts.setdefault(prefix if prefix in self._queues else first, []).append(one)
+        for start, end in ranges:
+            prefix = "/".join(start.split("/", 3)[:3]) + "/"
+            instance = prefix if prefix in self._queues else first
+            parts.setdefault(instance, []).append((start, end))
         return parts
 
 
@@ -392,7 +432,9 @@ def reservations_of(keys: Keyspace, ticket: Ticket, level: int) -> SpanReservati
         if ticket.hold_ms <= 0 and not any(keys.records.get_all(all_key_bytes(ticket.keys))):
             return None
         return WideReservations(keys, ticket, kind)
-    return (kind if level >= ROW_RESERVATIONS_LEVEL else SpanReservations)(keys, ticket)
+    if level < ROW_RESERVATIONS_LEVEL:
+        return SpanReservations(keys, ticket)
+    return kind(keys, ticket)
 
 
 def may_take_at(level: int) -> MayTake:
@@ -437,7 +479,8 @@ def _fewer(ranges: list[Range]) -> list[Range]:
     """As many ranges as a reservation may have. The closest neighbours are joined first, so tables stay apart."""
     if len(ranges) <= RESERVED_RANGES_MAX:
         return ranges
-    shared = [len(commonprefix([one[1], other[0]])) for one, other in pairwise(ranges)]  # noqa: RUF071 - no paths
+    # The longer the prefix that two neighbours share, the smaller the gap between them. The widest gaps are kept.
+    shared = [len(commonprefix([end, start])) for (_, end), (start, _) in pairwise(ranges)]  # noqa: RUF071 - no paths
     gaps = sorted(range(1, len(ranges)), key=lambda at: shared[at - 1])
     cuts = [0, *sorted(gaps[: RESERVED_RANGES_MAX - 1]), len(ranges)]
     return [(ranges[first][0], ranges[after - 1][1]) for first, after in pairwise(cuts)]

@@ -1,14 +1,14 @@
 """Keeps unique indexes unique, whoever writes. These rules hold from level 10 on.
 
-1. An index is unique if its *mark* exists, which is a key beside its definition (storage/kv/messages/layout.py). To a
-   lower level the mark is an ordinary key, so a program can store it before the level rises.
+1. An index is unique if its *flag* exists, which is a key beside its definition (storage/kv/messages/layout.py). To a
+   lower level the flag is an ordinary key, so a program can store it before the level rises.
 2. A command is refused if it gives a row a value that the row did not have, and that another row has after the command.
    So two rows may swap their values, and rows that already share a value may keep it.
 3. As in SQL, any number of rows may have a value with None in it. An expired row has no value.
 4. The rule applies once the index is ready, because until then the servers have built different parts of it.
 5. From level 11 on, nothing is refused in an instance that a restore has paused, because its rows arrive in batches.
 
-Duplicates can be older than the mark, or come with a restore. `DuplicateSearch` finds those for `health`.
+Duplicates can be older than the flag, or come with a restore. `DuplicateSearch` finds those for `health`.
 """
 
 from __future__ import annotations
@@ -43,25 +43,34 @@ def why_duplicate(
     """
     if keys.level < UNIQUE_LEVEL:
         return ""
-    taken: set[str] = set()
+    taken: set[str] = set()  # the entries that earlier writes of this command have taken, as virtual keys
     indexes = keys.indexes
     for key, value in writes.items():
+        if value is None:
+            continue
         row = None
-        for index in () if value is None else indexes.of_row(key):
+        for index in indexes.of_row(key):
             if index.next_row is not None or keys.records.get(index.key + RAW_UNIQUE_FLAG) is None:
-                continue
-            row = indexes.checked_row = row or (value, tree_of(value or b""), {})
-            entries = row[2][index] = index.definition.entries_of_tree(row[1]) or ()
+                continue  # The index is not ready, or not unique.
+            if row is None:
+                # The indexes reuse the decoded row and its entries when the command writes it.
+                row = indexes.checked_row = (value, tree_of(value), {})
+            _, tree, entries_by_index = row
+            entries = entries_by_index[index] = index.definition.entries_of_tree(tree) or ()
             for entry in entries:
-                virtual = f"{index.key.decode('ascii', 'surrogateescape')}/{entry}"  # Any other key is never free.
-                is_free = (virtual, virtual[:-1] + "$", 0) in lookups
-                if (not is_free or virtual in taken) and (has_none(entry) or _has(keys, index, entry, key)):
-                    continue
-                if virtual in taken or not (is_free or _is_given_up(keys, index, entry, writes)):
-                    if _is_paused(keys, key):
-                        continue
+                # If the command has just looked this entry up and found no row, the index need not be searched again.
+                # For an index whose key is not ASCII, this text matches no lookup, which only costs that search.
+                virtual = f"{index.key.decode('ascii', 'surrogateescape')}/{entry}"
+                is_known_free = (virtual, virtual[:-1] + "$", 0) in lookups
+                is_taken = virtual in taken
+                if is_known_free and not is_taken:
+                    taken.add(virtual)
+                elif has_none(entry) or _row_has_entry(keys, index, entry, key):
+                    continue  # rules 3 and 2
+                elif not is_taken and _is_given_up(keys, index, entry, writes):
+                    taken.add(virtual)
+                elif not _is_paused(keys, key):
                     return frozen_texts.DUPLICATE.format(shown(key_text(key)), attributes_of(index))
-                taken.add(virtual)
     return ""
 
 
@@ -69,7 +78,7 @@ def _is_paused(keys: Keyspace, key: bytes) -> bool:
     return keys.level >= UNIQUE_RULES_LEVEL and keys.record(instance_of(key) + RAW_UNIQUE_PAUSE) is not None
 
 
-def _has(keys: Keyspace, index: TableIndex, entry: str, key: bytes) -> bool:
+def _row_has_entry(keys: Keyspace, index: TableIndex, entry: str, key: bytes) -> bool:
     keys.indexes.get(index.key)  # The index may have yet to follow a large change.
     return index.entries.get(entry.encode() + key[len(index.table) :]) is not None
 

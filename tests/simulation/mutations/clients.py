@@ -32,13 +32,13 @@ def a_failing_command_stops_the_server() -> Patch:
 @MUTATIONS.row(19, seed=46)
 def answers_are_keyed_by_index_alone() -> Patch:
     """the proposer of an entry takes the answer of another term's at its index"""
-    original = Applier._claim
+    original = Applier._take_waiting_keys
 
     def claim(self: Applier, index: int, term: int) -> Sequence[int]:
         is_next = bool(self._pending) and self._pending[0][0] == index
         return original(self, index, self._pending[0][1] if is_next else term)
 
-    return patch.object(Applier, "_claim", claim)
+    return patch.object(Applier, "_take_waiting_keys", claim)
 
 
 @MUTATIONS.row(20, scenario="deposing")

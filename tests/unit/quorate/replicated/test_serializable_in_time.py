@@ -77,14 +77,14 @@ MUTANTS = {
     "rows expire early": Mutant("expiry", commits._put_all, "wall_ms + in_ms", "wall_ms + in_ms // 2"),
     "rows expire late": Mutant("expiry", commits._put_all, "wall_ms + in_ms", "wall_ms + 2 * in_ms"),
     "a deleted row's expiry stays": Mutant("expiry", Transaction.delete, "self.expire(key, 0)", "pass"),
-    "lookups are not validated": Mutant("indexes", commits._changed, ":= _lookups(commit)", ":= ()"),
+    "lookups are not validated": Mutant("indexes", commits._changed, "= _lookups(commit)", "= ()"),
     "a free value is not validated": Mutant("indexes", commits._changed, "if not holds(", "if count and not holds("),
     "counts are not validated": Mutant("counts", commits._changed, "if Lookups(", "if False and Lookups("),
     "a lost claim commits": Mutant(
         "consumers", MethodCall._check_guard, "held = guard.key", "held = ''", "twice|two claims"
     ),
     "a lapsed claim is dropped": Mutant(
-        "consumers", claims.make_ready, "if any(", "if found[3] == b'claimed' or any(", "never handled"
+        "consumers", claims.make_ready, "if any(", "if state == b'claimed' or any(", "never handled"
     ),
     "a delay is cut short": Mutant("consumers", Queue.append, "expire(job, delay_ms)", "expire(job, 1)", "of its time"),
     "another instance is not validated": Mutant(

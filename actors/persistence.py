@@ -8,6 +8,8 @@ There are some exceptions. The Raft actor writes the file `applying` itself, bec
 never synced (actors/raft/apply/own_machine.py). The backups' actors write the hint `watched`, and temporary files. And
 the node opens the directory before the actors start, and changes it for a recovery, but only while they are stopped.
 
+A *job* is a generator. Each function that it yields runs in the disk's thread, and the job goes on once that returns.
+
 The actor follows these rules:
 
 1. A write is answered only after it is on the disk.
@@ -224,7 +226,7 @@ class PersistenceActor(Actor):
                 RaftWritten(msg.incarnation, msg.sequence, f"an earlier write ({self._refused}) was refused")
             )
             return
-        if msg.sequence <= self._written:
+        if msg.sequence <= self._written:  # It was sent again, although it is on the disk already.
             self._tell_raft(RaftWritten(msg.incarnation, msg.sequence))
             return
         try:
@@ -237,6 +239,7 @@ class PersistenceActor(Actor):
             self._tell_raft(RaftWritten(msg.incarnation, msg.sequence, str(error)))
             return
         self._written, self._refused = msg.sequence, None
+        # A snapshot from the leader replaces the store that differed.
         if msg.snapshot is not None and msg.snapshot.received and self._data_dir.quarantine():
             yield partial(end_quarantine, self._data_dir.path)
         self._tell_raft(RaftWritten(msg.incarnation, msg.sequence))
@@ -244,6 +247,7 @@ class PersistenceActor(Actor):
             yield from self._fold_log()
 
     def _prepare_write(self, write: RaftWrite) -> Commit:
+        """Run a write's statements, and return its commit. A large write goes to the thread as a whole instead."""
         size = sum(len(data) for data, _, _ in write.append) + sum(len(chunk) for _, chunk in write.stage)
         return partial(self._raft.write, write) if size > LARGE_WRITE_BYTES else self._raft.prepare_write(write)
 
@@ -304,7 +308,7 @@ class PersistenceActor(Actor):
 
     @handles(QuarantineStore)
     def quarantine_store(self, msg: QuarantineStore, sender: Sender) -> None:
-        """Mark the store, and start anew.  The raft actor asks until that has happened."""
+        """Write the quarantine flag, and restart (rule 8).  The raft actor asks until that has happened."""
         if not self._is_quarantine_begun:
             self._is_quarantine_begun = True
             self._jobs.add(self._quarantine_store(msg.why))
@@ -358,6 +362,7 @@ class PersistenceActor(Actor):
             if str(error) != self._serf_error:
                 _log.error("%s", error)
             self._serf_error = str(error)
+            # The refused write is kept for the next try, together with those that have come meanwhile.
             self._serf_write = merged(*filter(None, (write, self._serf_write)))
         else:
             if self._serf_error:
@@ -410,7 +415,7 @@ class PersistenceActor(Actor):
 
     def _check_files(self) -> Job:
         if self._full is None:
-            self._look()
+            self._check_intact()
             yield from self._try_again()
         self._is_check_due = False
         error = str(self._full or "") or self._raft.fold_error or self._serf.fold_error or self._serf_error
@@ -418,7 +423,7 @@ class PersistenceActor(Actor):
         if (error or self._told_error) and self._tell_raft(DiskErrorReport(error)):
             self._told_error = error
 
-    def _look(self) -> None:
+    def _check_intact(self) -> None:
         try:
             try:
                 self._data_dir.check_intact()

@@ -3,6 +3,9 @@
 A block of a sorted map that lies within one table is counted from the sizes of its pages, which stay packed. The other
 blocks have to be read, so they are sampled if there are many. The store may change between the steps of a survey,
 because a frozen view would make writes copy their blocks.
+
+A sampled pair or page stands for all those that were not read. For example, if it had a chance of 1 in 20 to be read,
+it counts 20 times. A key's *place* is the match of `match_place`, whose groups name its class, table and folder.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ TABLES_MAX: Final = 2_000
 """A survey that has found so many tables forgets the smaller half."""
 
 _STRATA: Final = 256
+"""Pages are sampled in so many groups, and the name of a page's first table chooses its group."""
 _ITEM_STATES: Final = b"/delayed/", b"/claimed/", b"/failed/"
 
 Kind = Literal["table", "queue", "topic", "fields", "keys"]
@@ -102,17 +106,22 @@ class SizeEstimate:
                 yield
 
     def _add(self, key: bytes, size: float, *, pairs: float = 0, is_index: bool = False) -> None:
-        if (place := match_place(key)) is None:
+        place = match_place(key)
+        if place is None:
             return
-        if (table := self._tables.get(name := _name_of(place))) is None:
+        name = _name_of(place)
+        table = self._tables.get(name)
+        if table is None:
             if len(self._tables) == TABLES_MAX:
-                self._tables = {(one.prefix, one.field): one for one in self.largest()[: TABLES_MAX // 2]}
+                self._tables = {(kept.prefix, kept.field): kept for kept in self.largest()[: TABLES_MAX // 2]}
             table = self._tables[name] = TableSize(*name, "table")
         if pairs and not table.rows and table.kind == "table":
             table.kind = _kind_of(place)
-        table.rows += pairs if _is_row(place) else 0
+        if _is_row(place):
+            table.rows += pairs
         table.size += size
-        table.index_size += size if is_index else 0
+        if is_index:
+            table.index_size += size
 
 
 class MapWalk:
@@ -121,17 +130,20 @@ class MapWalk:
     def __init__(self, pairs: SortedMap, *, for_quota: bool = False, key_at: int = 0) -> None:
         self._pairs, self._for_quota, self._key_at = pairs, for_quota, key_at
         self._ratio, self._unpacked_share = (1.0, 0.0) if for_quota else pairs.packing()
-        self._chance_per_byte = SAMPLED_PAIRS / max(1, pairs.size() if for_quota else pairs.memory())
+        total_bytes = pairs.size() if for_quota else pairs.memory()
+        self._chance_per_byte = SAMPLED_PAIRS / max(1, total_bytes)
         """Large pairs are more likely to be read, so that a table with a few large rows is not missed."""
         self._random = Random(0).random
         self._credits = [self._random() for _ in range(_STRATA)]
+        """For each group of pages, their chances added up. A page is read when that sum passes 1."""
 
     def __iter__(self) -> Iterator[Iterable[Piece]]:
         """The pieces of each block, after a first pass that counts the pairs from which the sample is drawn."""
         mixed = 1
         for start, end, block in self._pairs.walk_blocks():
-            mixed += 0 if self._is_one_table(start, end) else len(block.hot) + PAGE_RECORDS * len(block.pages)
-            yield ()
+            if not self._is_one_table(start, end):
+                mixed += len(block.hot) + PAGE_RECORDS * len(block.pages)
+            yield ()  # so that the caller can do other work
         chance = min(1, SAMPLED_PAIRS / mixed)
         for start, end, block in self._pairs.walk_blocks():
             yield [self._whole(start, block)] if self._is_one_table(start, end) else self._sampled(block, chance)
@@ -141,8 +153,10 @@ class MapWalk:
         return place is not None and place[0].endswith(b"/") and end.startswith(place[0])
 
     def _whole(self, start: bytes, block: MapBlock) -> Piece:
+        """The piece for a block that lies within one table. No page is unpacked for it."""
         unpacked: float = sum(map(len, block.hot)) + sum(map(len, block.hot.values()))
-        if block.stale and (pages := [page for page in block.pages if not page.is_large]):
+        pages = [page for page in block.pages if not page.is_large] if block.stale else []
+        if pages:  # The pages still hold the pairs that were replaced or deleted, so subtract those at the mean size.
             mean = sum(page.content_bytes() for page in pages) / sum(page.count for page in pages)
             unpacked -= len(block.stale) * mean
         memory, content = sum(page.memory() for page in block.pages), sum(page.content_bytes() for page in block.pages)
@@ -157,9 +171,13 @@ class MapWalk:
         for page in block.pages:
             size = page.content_bytes() if self._for_quota else page.memory()
             chance = size * self._chance_per_byte / PAGE_RECORDS
-            chance = least_chance if chance < least_chance else 1 if chance > 1 else chance  # quicker than min and max
+            if chance < least_chance:
+                chance = least_chance
+            elif chance > 1:
+                chance = 1
             if self._is_drawn(page, chance):
-                yield from (Piece(one.key, one.pairs / chance, one.size / chance) for one in self._parts(page, block))
+                for piece in self._parts(page, block):
+                    yield Piece(piece.key, piece.pairs / chance, piece.size / chance)
 
     def _is_drawn(self, page: CompressedPage, chance: float) -> bool:
         """Draw every nth of the pages that begin with the same table. Random pages would need a much larger sample."""
@@ -172,7 +190,8 @@ class MapWalk:
         """Divide a page among its tables. Each part is compressed again, because some may compress much better."""
         parts: defaultdict[object, dict[bytes, bytes]] = defaultdict(dict)
         # A large page has one pair, and unpacking it would compute the checksum of megabytes.
-        for key, value in ({page.first: b""} if page.is_large else page.unpack()).items():
+        pairs = {page.first: b""} if page.is_large else page.unpack()
+        for key, value in pairs.items():
             place = match_place(key, self._key_at)
             parts[place and (_name_of(place), _is_row(place))][key] = value
         contents = [b"".join([*part, *part.values()]) for part in parts.values()]

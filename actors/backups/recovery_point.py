@@ -1,4 +1,9 @@
-"""Finds out how much of a cluster's history the target has, so that `recover` knows whether it would drop writes."""
+"""Finds out how much of a cluster's history the backup target has, so that `recover` drops no writes unknowingly.
+
+A survivor may be behind the target, because the lost leader may have shipped writes that never reached the survivor.
+The answer is a `RecoveryPoint` (shipping.py), which the caller compares with the end of the survivor's Raft log. It
+comes from the cluster's last segments in the target's log, or from its latest base if the log has none.
+"""
 
 from __future__ import annotations
 
@@ -19,37 +24,46 @@ from storage.backup.target import Target, hedged, in_thread
 LOOK_BACK: Final = 64
 """So many of the log's last objects are searched for a segment that names its entry of Raft's log."""
 
-OUTRUN: Final = "the backup target has later writes than this server"
+TARGET_AHEAD: Final = "the backup target has later writes than this server"
 WAYS_ON: Final = (
     "Keep its data directory, and start the servers on empty directories so that they restore those writes. To give "
     "up the writes instead, add --force"
 )
-GIVEN_UP: Final = f"{OUTRUN}, and the recovery gives them up"
-MAY_BE_OUTRUN: Final = "the backup target may have later writes"
+GIVEN_UP: Final = f"{TARGET_AHEAD}, and the recovery gives them up"
+TARGET_MAY_BE_AHEAD: Final = "the backup target may have later writes"
 WAYS_TO_KNOW: Final = "If the target fails, repair it or raise --timeout. To give up any such writes, add --force"
 NOT_COMPARABLE: Final = "the target's last changes do not record their position in this server's log"
 
 _Scratch: TypeAlias = Callable[[], AbstractAsyncContextManager[BinaryIO]]
 
 
-async def reach_of(target: Target, cluster_id: str, scratch: _Scratch, patience_s: float) -> RecoveryPoint:
+async def recovery_point_of(target: Target, cluster_id: str, scratch: _Scratch, patience_s: float) -> RecoveryPoint:
     """Ask the target. Raises BackupError. patience_s: for its first answer; a target that answers is waited for."""
     async with target.within(patience_s):
         entries, stored = await asyncio.gather(
             hedged(partial(recent_entries, target)), hedged(partial(target.read, LEASE_NAME))
         )
     backups, folder = backups_in(entries), target.below(FOLDER)
-    own = [one for one in backups if one.is_good and one.number and one.is_of(cluster_id)]
-    number = max((one.log_from for one in backups), default=0)
-    with suppress(LeaseRefusedError):  # It only shortens the listing.
-        number = max(number, decode(stored.data, str(target)).shipped if stored else 0)
-    parts = parts_in(await hedged(partial(folder.entries, after=part_name(max(number - LOOK_BACK, 0)))))
-    reach = await _of_log(folder, cover(parts)[-LOOK_BACK:], cluster_id, own[-1].log_from if own else 0)
-    return reach or (await _of_base(target, own[-1], scratch) if own else RecoveryPoint())
+    own = [backup for backup in backups if backup.is_good and backup.number and backup.is_of(cluster_id)]
+    # The log has reached at least this segment, so the listing can begin shortly before it.
+    reached = max((backup.log_from for backup in backups), default=0)
+    if stored:
+        with suppress(LeaseRefusedError):  # A damaged ownership lease only makes the listing longer.
+            reached = max(reached, decode(stored.data, str(target)).shipped)
+    parts = parts_in(await hedged(partial(folder.entries, after=part_name(max(reached - LOOK_BACK, 0)))))
+    point = await _of_log(folder, cover(parts)[-LOOK_BACK:], cluster_id, own[-1].log_from if own else 0)
+    if point:
+        return point
+    if own:
+        return await _of_base(target, own[-1], scratch)
+    return RecoveryPoint()
 
 
 async def _of_log(folder: Target, parts: Sequence[Part], cluster_id: str, log_from: int) -> RecoveryPoint | None:
-    """None if the log has nothing of this cluster. log_from: of its latest base."""
+    """Go back through the log to the last segment that names its entry of Raft's log.
+
+    Returns None if the log has nothing of this cluster. `log_from` is that of the cluster's latest base.
+    """
     revision, has_more = None, False
     for part in reversed(parts):
         for segment in reversed(await _segments(folder, part)):
@@ -57,10 +71,11 @@ async def _of_log(folder: Target, parts: Sequence[Part], cluster_id: str, log_fr
                 return None if revision is None else RecoveryPoint(revision, has_more=has_more)
             if segment.awaits_base > log_from or not segment.frames:
                 continue  # Nothing after a gap can be restored without its base.
-            revision = segment.frames[-1].revision if revision is None else revision
+            if revision is None:
+                revision = segment.frames[-1].revision
             if segment.index or segment.frames[-1].kind == "takeover":
                 return RecoveryPoint(revision, segment.term, segment.index, has_more)
-            has_more = True
+            has_more = True  # This segment has changes, but does not say from which entries.
     return RecoveryPoint(revision, has_more=True) if parts else None
 
 

@@ -33,7 +33,7 @@ def why_no_plan(lease: OwnershipLease, backups: Sequence[Backup], log: Log) -> s
     if backups and not (backups[-1].log_from or lease.ships):
         return ""  # The log is that of an earlier cluster, and no base of this one would lead past it.
     parts, hole = route(log.chain, tail_number(backups), last_number(log.chain, backups, lease.shipped))
-    damages = (log.contents[one.name].damage for one in parts if one.name in log.contents)
+    damages = (log.contents[part.name].damage for part in parts if part.name in log.contents)
     return next(filter(None, damages), str(hole or ""))
 
 
@@ -60,9 +60,9 @@ async def why_not_restorable(target: Target, scratch: Scratch, state: tuple[str,
     cluster_id, revision = state
     if found.head.cluster_id != cluster_id:
         return "its latest state belongs to another cluster"
-    return (
-        f"it has only reached revision {found.head.revision}, not {revision}" if found.head.revision < revision else ""
-    )
+    if found.head.revision < revision:
+        return f"it has only reached revision {found.head.revision}, not {revision}"
+    return ""
 
 
 def _why_no_base(lease: OwnershipLease | None, backups: Sequence[Backup]) -> str:
@@ -74,7 +74,9 @@ def _why_no_base(lease: OwnershipLease | None, backups: Sequence[Backup]) -> str
 
 
 def _read_through(found: ReplayedBackup) -> None:
-    if isinstance(state := found.read(), BackupReader):
+    """Read every byte of a backup, which verifies it."""
+    state = found.read()
+    if isinstance(state, BackupReader):
         state.check()
     else:
         for _ in state.pairs():

@@ -61,12 +61,13 @@ class SelfFence:
         if now < self.until:
             self.counted &= peers.keys()
         self.counted |= self._present(raft)
-        silent_s = max((self._silent_s(peers.get(one)) for one in self.counted), default=0.0)
+        silent_s = max((self._silent_s(peers.get(server)) for server in self.counted), default=0.0)
         self.until = max(self.until, now - silent_s + self._hold_s)
 
     def told(self, left_s: float | None, counted: Iterable[str], asked_at: float) -> None:
         """Take the word of the leader or of a voter. left_s: None if that server does not follow this rule."""
-        self.until = max(self.until, asked_at + (self._hold_s if left_s is None else min(left_s, self._hold_s)))
+        hold_s = self._hold_s if left_s is None else min(left_s, self._hold_s)
+        self.until = max(self.until, asked_at + hold_s)
         self.counted = frozenset(counted) - self._left or self.counted
 
     def is_due(self, now: float) -> bool:
@@ -76,16 +77,21 @@ class SelfFence:
     def missing(self, raft: RaftStatus) -> list[str]:
         """The names of the servers that count and that this leader has not heard lately."""
         peers = {peer.id: peer for peer in raft.peers}
-        silent = (one for one in self.counted if self._silent_s(peers.get(one)) >= self._hold_s / 2)
-        return sorted(peers[one].name if one in peers else self._names.get(one, one) for one in silent)
+        names = self._names | {peer.id: peer.name for peer in raft.peers}
+        silent = (server for server in self.counted if self._silent_s(peers.get(server)) >= self._hold_s / 2)
+        return sorted(names.get(server, server) for server in silent)
 
     def _present(self, raft: RaftStatus) -> frozenset[str]:
         present = frozenset(peer.id for peer in raft.peers if peer.voter or self._silent_s(peer) < self._hold_s / 2)
         return present - self._left
 
     def _silent_s(self, peer: PeerStatus | None) -> float:
-        if peer and peer.id == self._server_id:
+        if peer is None:
+            return inf
+        if peer.id == self._server_id:
             return 0.0
         # A new leader takes all servers to be heard until they have had time to answer.
-        has_answered = peer and (peer.match_index or peer.snapshot)
-        return peer.heard_s_ago if peer and has_answered and peer.heard_s_ago is not None else inf
+        has_answered = peer.match_index or peer.snapshot
+        if not has_answered or peer.heard_s_ago is None:
+            return inf
+        return peer.heard_s_ago

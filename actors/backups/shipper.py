@@ -24,7 +24,7 @@ from actors.backups.messages import (
     ShipTail,
     TargetChanged,
 )
-from actors.backups.recovery_point import NOT_COMPARABLE, reach_of
+from actors.backups.recovery_point import NOT_COMPARABLE, recovery_point_of
 from actors.backups.shipping import (
     BACKLOG_BYTES_MAX,
     BACKLOG_BYTES_MIN,
@@ -108,14 +108,14 @@ class ShipperActor(Actor):
         self._cut_is_due.set()
 
     @handles(TargetChanged)
-    def _on_mistrust(self, msg: TargetChanged, sender: Sender) -> None:
+    def _on_target_changed(self, msg: TargetChanged, sender: Sender) -> None:
         if sender.is_local:
-            self._core.mistrust(msg.why)
+            self._core.force_gap(msg.why)
 
     @handles(BaseUploaded)
-    def _on_based(self, msg: BaseUploaded, sender: Sender) -> None:
+    def _on_base_uploaded(self, msg: BaseUploaded, sender: Sender) -> None:
         if sender.is_local:
-            self._core.based(msg.log_from)
+            self._core.base_uploaded(msg.log_from)
             self._report()
 
     @handles(ShippingStatusRequest)
@@ -142,14 +142,16 @@ class ShipperActor(Actor):
         return await answer
 
     @handles(IsTargetAhead)
-    async def _on_is_outrun(self, msg: IsTargetAhead, sender: Sender) -> Json:
+    async def _on_is_target_ahead(self, msg: IsTargetAhead, sender: Sender) -> Json:
         try:
-            reach = await reach_of(self._target, self._identity.cluster_id, self._copy.scratch_file, msg.patience_s)
+            point = await recovery_point_of(
+                self._target, self._identity.cluster_id, self._copy.scratch_file, msg.patience_s
+            )
             await self._cut()
         except (BackupError, QuorateError, AskError) as error:
             return Json(str(error))
-        is_outrun = self._core.is_outrun(reach, msg.last_term, msg.last_index)
-        return Json(NOT_COMPARABLE if is_outrun is None else is_outrun)
+        is_target_ahead = self._core.is_target_ahead(point, msg.last_term, msg.last_index)
+        return Json(NOT_COMPARABLE if is_target_ahead is None else is_target_ahead)
 
     @handles(HandOverLog)
     async def _on_hand_over_log(self, msg: HandOverLog, sender: Sender) -> Json:
@@ -280,7 +282,7 @@ class ShipperActor(Actor):
             for backup in () if stored else await recent_backups(self._target):
                 number = max(number, backup.log_from - 1)
                 if backup.is_good and backup.is_of(self._core.server.cluster_id):
-                    self._core.based(backup.log_from)
+                    self._core.base_uploaded(backup.log_from)
             parts = await self._last_parts(number)
         if not parts or parts[-1].last < number:
             return LogEnd(number)

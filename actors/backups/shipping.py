@@ -1,6 +1,12 @@
 """The rules for uploading changes to the target's log (storage/backup/segments.py).
 
-This is a pure core. `step` tells you what to do next, and you report what has happened through the other methods.
+This is a pure core, which the actor `shipper` drives (shipper.py). About once a second, that actor asks Raft for the
+store's latest changes. Such a *cut* brings them as *frames*, each of which leads from one revision to a later one.
+`Shipping` keeps the frames in its backlog, and packs them into numbered *segments*, which are the files of the log.
+
+`step` tells the actor what to do next, and the actor reports what has happened through the other methods. For example,
+a new leader first gets `FindLogEnd`, and reports to `found` that the log ends with segment 17 at revision 900. Its next
+step is then segment 18 with the frames after revision 900, whose upload it reports to `stored`.
 
 1. Every server keeps its frames until it knows that they are shipped, so the frames keep their timestamps across an
    outage or a change of leader. If the frames take too much room, the oldest are dropped, and are later rebuilt from
@@ -155,16 +161,16 @@ class Backlog:
 
     def reached_at(self, revision: int) -> float:
         """A time of day by which the store had a revision; inf if no frame tells."""
-        frames = (one.frame for one in self._waiting)
-        return next((one.at for one in frames if one.kind == "changes" and one.revision >= revision), inf)
+        frames = (waiting.frame for waiting in self._waiting)
+        return next((frame.at for frame in frames if frame.kind == "changes" and frame.revision >= revision), inf)
 
     def resumes_at(self, revision: int) -> int:
         """The revision at which the first frame of changes beyond `revision` begins; 0 if there is no such frame."""
-        frames = (one.frame for one in self._waiting)
-        return next((one.after for one in frames if one.kind == "changes" and one.after > revision), 0)
+        frames = (waiting.frame for waiting in self._waiting)
+        return next((frame.after for frame in frames if frame.kind == "changes" and frame.after > revision), 0)
 
     def add(self, frame: Frame, now: float) -> None:
-        """Add the next frame."""
+        """Add the next frame. If the backlog grows too large, one gap takes the place of its oldest frames."""
         self._waiting.append(_Waiting(frame, now, FRAME_BYTES + size_of(frame.changes, frame.changes.values())))
         self.size += self._waiting[-1].size
         if self.size > self.bytes_max:
@@ -221,18 +227,23 @@ class Shipping:
         """The revision up to which changes are due."""
         self._due_at = -inf
         self._is_asked = False
+        """Whether `hurry` has asked this server to ship even as a follower."""
         self._recalled: list[Frame] | None = None
         """What the history has after the log's end; None until it was asked."""
         self._sending: Segment | None = None
         """A put is repeated unchanged: where conditions are ignored, a late copy must not replace a longer one."""
         self._gap: LogEnd | None = None
         """Where the log ends with the gap that was last prepared."""
-        self._mistrust = self._error = ""
+        self._forced_gap = ""
+        """Why the log must get a gap although it could be continued, or ""."""
+        self._error = ""
         self._pause_s = RETRY_MIN_S
         self._base = self._awaited_base = 0
         """The `log_from` of the latest good backup, and the least that would repair the last gap."""
         self._broken_at = inf
+        """Since when changes have been unshipped because of the gap that awaits its base."""
         self._before_gap = 0.0
+        """The time of day of the last frame before the gap that this server has written."""
         self._complete_at = 0.0
         """All that was committed by this time of day has been cut; 0 if no such time is known."""
 
@@ -242,16 +253,17 @@ class Shipping:
         """Take the frames after `revision`."""
         before, self.server = self.server, replace(cut, frames=[])
         if (cut.cluster_id, cut.term, cut.leads) != (before.cluster_id, before.term, before.leads):
+            # Another server may have shipped meanwhile, so the end of the log has to be read again.
             self._end = self._sending = None
             self._led_from, self._due_at, self.retry_at = cut.revision, -inf, inf
         if self._has_caught_up(before):
             self._end = None
         if cut.differences > before.differences:
-            self.mistrust("the servers' copies of the store have differed")
+            self.force_gap("the servers' copies of the store have differed")
         for frame in self._dated(before, cut):
             self.backlog.add(frame, now)
             self.revision = frame.revision
-        if cut.doubt and self.revision is not None:
+        if cut.doubt and self.revision is not None:  # rule 5
             self._replace_backlog(now, self.backlog.gap(cut.at, 0, self.revision))
             self._sending = self._recalled = None
         self.backlog.drop(self._shipped)
@@ -283,11 +295,11 @@ class Shipping:
         if not self.server.leads:
             self._end = self._sending = None
 
-    def mistrust(self, why: str) -> None:
+    def force_gap(self, why: str) -> None:
         """Have a gap follow, since the log may not lead to this store."""
-        self._mistrust, self._gap = why, None
+        self._forced_gap, self._gap = why, None
 
-    def based(self, log_from: int) -> None:
+    def base_uploaded(self, log_from: int) -> None:
         """Note a good backup of this cluster at the target."""
         self._base = max(self._base, log_from)
 
@@ -303,7 +315,8 @@ class Shipping:
         if now < self.retry_at < inf:
             return None
         self.retry_at, server = inf, self.server
-        step = self._next() if server.serves and not server.doubt and (server.leads or self._is_asked) else None
+        may_ship = server.serves and not server.doubt and (server.leads or self._is_asked)
+        step = self._next() if may_ship else None
         if step is None:
             self._is_asked, self._error, self._pause_s = False, "", RETRY_MIN_S
         return step
@@ -314,10 +327,13 @@ class Shipping:
             return FindLogEnd(self._number)
         if self._sending is not None:
             return self._sending
-        if not (why := self._why_not_continued(end)):
+        why = self._why_not_continued(end)
+        if not why:
             if end.revision >= self._wanted:
                 return None
-            if frames := self.backlog.following(end.revision) or self._recalled:
+            frames = self.backlog.following(end.revision) or self._recalled
+            if frames:
+                # A segment that reaches the present state names its entry of Raft's log (recovery_point.py).
                 index = server.applied_index if server.is_in_term and frames[-1].revision == server.revision else 0
                 self._sending = Segment(
                     end.number + 1, server.cluster_id, server.term, frames, self._awaits_base, index
@@ -330,19 +346,21 @@ class Shipping:
         return ConfirmOwnership(why) if server.leads and not server.is_sealed else None
 
     def _why_not_continued(self, end: LogEnd) -> str:
+        """Why this server's changes cannot follow on from the end of the log, or "" if they can."""
         server = self.server
         if end.cluster_id != server.cluster_id:
             return "its last segment does not belong to this cluster"
         if server.leads and (end.term > server.term or end.revision > min(self._led_from, server.revision)):
             return "it has changes that this cluster does not have"
-        if (tail := end.uncommitted) and server.revision > tail.after and server.last_write.term != tail.term:
+        tail = end.uncommitted
+        if tail and server.revision > tail.after and server.last_write.term != tail.term:
             return "it ends with changes that this cluster may not have committed"
-        return self._mistrust if server.leads else ""
+        return self._forced_gap if server.leads else ""
 
     def found(self, now: float, end: LogEnd) -> None:
         """Take the log's end. now: when the request began. A cut must lie between its answer and this call."""
         if end == self._gap:  # its answer may have been lost
-            self._mistrust, self._led_from, self._gap = "", inf, None
+            self._forced_gap, self._led_from, self._gap = "", inf, None
         self._end, self._end_seen_at, self._sending, self._recalled = end, now, None, None
         if self._why_not_continued(end):
             self._number, self._shipped = end.number, -1
@@ -394,20 +412,20 @@ class Shipping:
 
     # --- how it stands ---
 
-    def is_outrun(self, reach: RecoveryPoint, last_term: int, last_index: int) -> bool | None:
+    def is_target_ahead(self, point: RecoveryPoint, last_term: int, last_index: int) -> bool | None:
         """Like `RecoveryPoint.is_beyond` for this server's Raft log. The store's revision settles more cases."""
         server = self.server
-        if server.serves and reach.revision is not None:
-            if reach.revision <= server.revision:
+        if server.serves and point.revision is not None:
+            if point.revision <= server.revision:
                 return False
             if server.applied_index == last_index:
                 return True
         # The changes may be among the entries that this server has not applied.
-        return reach.is_beyond(last_term, last_index)
+        return point.is_beyond(last_term, last_index)
 
     def has_shipped(self, revision: int) -> bool:
         """Whether the log has got to a revision."""
-        return self._shipped >= revision and not (self._mistrust and self.server.leads)
+        return self._shipped >= revision and not (self._forced_gap and self.server.leads)
 
     def tail(self, now: float, revision: int | None = None) -> ShippingStatus:
         """How shipping stands: in general, or for the changes up to a revision."""
@@ -420,12 +438,17 @@ class Shipping:
         if revision is not None and not self.server.doubt:
             is_shipped = self.has_shipped(revision)
             needs_base |= not (is_shipped or why_not)
-            why_not = NO_BASE if needs_base else "" if is_shipped else why_not
+            if needs_base:
+                why_not = NO_BASE
+            elif is_shipped:
+                why_not = ""
         shipped, age_s = max(self._shipped, 0), max(0.0, now - self._unshipped_since)
         tail = ShippingStatus(
             True, why_not, shipped, needs_base, age_s, self._number, self._awaits_base, self._before_gap
         )
-        return tail if self._awaits_base else replace(tail, lacks_from=min(self.server.at, self.backlog.earliest_at()))
+        if self._awaits_base:
+            return tail
+        return replace(tail, lacks_from=min(self.server.at, self.backlog.earliest_at()))
 
     @property
     def _awaits_base(self) -> int:

@@ -39,13 +39,21 @@ class UnshippedWrites:
     """How far a server has brought its data to the target since it has lost its quorum.  Times are by `boot_now`."""
 
     def __init__(self) -> None:
-        self._has_answer, self._why_unfit = False, ""
-        self._began_at, self._observed_at = inf, -inf
-        self._may_ship = self._is_free = self._is_released = False
+        self._has_answer = False
+        """Whether the latest read of the ownership lease has succeeded."""
+        self._why_unfit = ""
+        """Why the target cannot take this server's writes, going by that read."""
+        self._began_at = inf
+        """The time of the first read since the quorum was lost."""
+        self._observed_at = -inf
+        self._may_ship = False
+        self._is_free = self._is_released = False
+        """Whether the ownership lease has expired or was released, and whether it was released."""
         self._restored: int | None = None
         """The revision of this cluster from which a successor has gone on."""
         self._uncommitted: Uncommitted | None = None
         self._shipped_index = -1
+        """The target has everything that this server has applied up to this index."""
         self._ship_error, self._ships_at = "", -inf
         self._trial_error, self._retrial_at = "", inf
 
@@ -53,7 +61,8 @@ class UnshippedWrites:
         """Take a read of the ownership lease."""
         self._began_at = min(self._began_at, now)
         self._observed_at, self._is_free, self._is_released = now, is_free, bool(found and found.released)
-        self._has_answer, self._why_unfit, self._may_ship, self._restored = True, "", False, None
+        self._has_answer, self._may_ship = True, False
+        self._why_unfit, self._restored = "", None
         if not me.ships:
             self._why_unfit = "only the key-value store ships individual writes"
         elif found is None:
@@ -64,7 +73,7 @@ class UnshippedWrites:
             self._may_ship = not me.is_empty
         elif are_apart(me, found) or found.previous_owners.get(me.cluster_id) is None:
             self._why_unfit = "the backup target belongs to another cluster"
-        else:
+        else:  # A successor owns the target.
             self._restored = found.previous_owners[me.cluster_id]
             self._uncommitted = (found.uncommitted or {}).get(me.cluster_id)
 
@@ -118,9 +127,11 @@ class UnshippedWrites:
         is_reloading = not has_fault and raft.applied_index < raft.commit_index <= self._shipped_index
         return is_first_try or is_reloading or not self._why_needed(raft)
 
-    def prospect(self, raft: RaftStatus, write: LastWrite | None, now: float, silent_s: float = 0.0) -> RecoveryOutlook:
+    def outlook(self, raft: RaftStatus, write: LastWrite | None, now: float, silent_s: float = 0.0) -> RecoveryOutlook:
         """Whether the target can stand in for this server.  write: the store's last, or None if that is unknown."""
-        why = self._why_needed(raft) or ("" if self._is_fresh(now) else NOT_ASKED)
+        why = self._why_needed(raft)
+        if not why and not self._is_fresh(now):
+            why = NOT_ASKED
         is_blocked = bool(self._fault(raft))
         if write is None:
             why = why or NOT_SHIPPED

@@ -132,7 +132,7 @@ class Bootstrap:
         self._deployment = DeploymentCheck(shared, wanted, names)
         self._is_gated = wanted.is_gated
         self._expect = wanted.expect
-        self._peers = [peer for peer in dict.fromkeys(wanted.peers) if peer != shared.roster.own.address]
+        self._peers = [peer for peer in dict.fromkeys(wanted.peers) if peer != shared.members.own.address]
         self._goes_by_name = len(self._peers) < wanted.expect - 1
         """Whether a peer stands for several servers.  Otherwise the peers are a list, and the set is just that."""
         self._seeds: dict[str, _Seed] = {}
@@ -229,7 +229,7 @@ class Bootstrap:
         # Only what this server knows at first hand, or founders would remind each other of a dead address for ever.
         known = [address for address, seed in self._seeds.items() if self._knows(now, seed)]
         addresses = known[:SEEDS_MAX] if self._goes_by_name and self._is_on else None
-        own, name = self._shared.roster.own, self._shared.cluster_name.written
+        own, name = self._shared.members.own, self._shared.cluster_name.written
         return BootstrapStatus(
             self._expect,
             own,
@@ -264,7 +264,7 @@ class Bootstrap:
     def _name(self, now: float, address: str) -> None:
         if address in self._seeds:
             self._seeds[address].named_at = now
-        elif address != self._shared.roster.own.address and len(self._seeds) < SEEDS_MAX:
+        elif address != self._shared.members.own.address and len(self._seeds) < SEEDS_MAX:
             self._seeds[address] = _Seed(now, now)
             self._ask(now, [address])
 
@@ -281,7 +281,7 @@ class Bootstrap:
 
     def _lists_others(self, status: BootstrapStatus) -> bool:
         """Whether a founder has a peer that is missing here. One such peer may be its name for this server."""
-        own, further = self._shared.roster.own.address, {*status.peers} - {*self._peers}
+        own, further = self._shared.members.own.address, {*status.peers} - {*self._peers}
         is_own_known = own in further or self._deployment.leads_to(own)
         return len(further - {own}) > (0 if is_own_known else 1)
 
@@ -300,7 +300,7 @@ class Bootstrap:
     # --- messages ---
 
     def on_status(self, now: float, source: Source, status: BootstrapStatus) -> None:
-        own, cluster_id = self._shared.roster.own, self._shared.cluster_id
+        own, cluster_id = self._shared.members.own, self._shared.cluster_id
         if not _is_sound(status) or status.record.id != source.id:
             self._shared.counts["ignored messages"] += 1
             return
@@ -482,7 +482,7 @@ class Bootstrap:
         for status in (self._heard[one.id] for one in members if one.id in self._heard):
             self._shared.cluster_name.learn(status.cluster_name)
         # Otherwise the level would rise only once the last founder has answered the leader, after the first calls.
-        others = (self._heard[one.id].level for one in members if one.id != self._shared.roster.own_id)
+        others = (self._heard[one.id].level for one in members if one.id != self._shared.members.own_id)
         level = min([allowed_level(self._config.max_level), *others])
         self._shared.out.append(FoundCluster(self._ready, [(one.id, one.name, one.address) for one in members], level))
 
@@ -500,7 +500,7 @@ class Bootstrap:
     def _members(self, now: float) -> list[MemberRecord]:
         ids = {seed.member_id for seed in self._seeds.values() if not self._is_passed(now, seed)}
         others = [status.record for member_id, status in self._heard.items() if member_id in ids]
-        return sorted([self._shared.roster.own, *others], key=lambda member: member.id)
+        return sorted([self._shared.members.own, *others], key=lambda member: member.id)
 
     def _gaps(self, now: float) -> Iterator[str]:
         """A line for each caller in doubt, each name without an address, and each address without a founder."""
@@ -524,7 +524,7 @@ class Bootstrap:
         return self._is_lease_free and has_other and bool(self._names.get(peer).error)
 
     def _others(self) -> list[tuple[str, _Seed]]:
-        return [(address, one) for address, one in self._seeds.items() if one.member_id != self._shared.roster.own_id]
+        return [(address, one) for address, one in self._seeds.items() if one.member_id != self._shared.members.own_id]
 
     def _gap(self, now: float, seed: _Seed) -> str:
         status = self._heard.get(seed.member_id)
@@ -553,7 +553,7 @@ class Bootstrap:
         return [peer for peer in late if not self._is_name_passed(peer)]
 
     def _are_all_ready(self, members: list[MemberRecord]) -> bool:
-        others = (member for member in members if member.id != self._shared.roster.own_id)
+        others = (member for member in members if member.id != self._shared.members.own_id)
         return bool(self._ready) and all(self._heard[other.id].ready == self._ready for other in others)
 
     # --- what can be asked ---
@@ -594,7 +594,7 @@ class Bootstrap:
         """A line for each name that has to stand for several servers, but gives one address that is none of theirs."""
         if not self._goes_by_name or now < self._began_at + VIRTUAL_QUIET_S:
             return []
-        real = {self._shared.roster.own.address, *(status.record.address for status in self._heard.values())}
+        real = {self._shared.members.own.address, *(status.record.address for status in self._heard.values())}
         answers = {peer: self._names.get(peer).addresses for peer in self._peers}
         return [
             f"{peer} resolves only to {addresses[0]}, {_VIRTUAL_ADDRESS}"

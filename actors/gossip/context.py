@@ -192,9 +192,9 @@ class GossipState:
         """For how long this process was paused in this run, see `Swim._wake`."""
         self.config = config
         self.rng = rng
-        self.roster = MemberTable(own, rng)
-        self.broadcasts = Broadcasts(self.roster, config)
-        self.user_broadcasts = UserBroadcasts(self.roster, config)
+        self.members = MemberTable(own, rng)
+        self.broadcasts = Broadcasts(self.members, config)
+        self.user_broadcasts = UserBroadcasts(self.members, config)
         self.awareness = Awareness(config.health_max)
         self.coordinates = Coordinates(rng)
         self.timelines: defaultdict[str, deque[TimelineStep]] = defaultdict(partial(deque, maxlen=STEPS_PER_MEMBER))
@@ -240,8 +240,8 @@ class GossipState:
         """
         steps = self.timelines.get(record.id)
         reason = steps[-1].detail if steps else ""
-        self.out.append(MemberChanged(self.roster.view(record, now), old_status, forgotten, reason))
-        if not forgotten and record.id != self.roster.own_id:
+        self.out.append(MemberChanged(self.members.view(record, now), old_status, forgotten, reason))
+        if not forgotten and record.id != self.members.own_id:
             self._changes.append((record.id, old_status))
 
     def take_changes(self) -> list[tuple[str, str]]:

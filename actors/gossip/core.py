@@ -67,7 +67,7 @@ class Swim:
         self._config = config
         self._shared = shared = GossipState(beginning.own, beginning.cluster_id, config, rng)
         shared.cluster_name = ClusterName(beginning.wanted.cluster_name, name_in(beginning.own.tags))
-        self._roster = shared.roster
+        self._members = shared.members
         self._id_conflicts = IdConflicts(shared)
         self._name_conflicts = NameConflicts(shared)
         self._local = LocalMember(shared, self._id_conflicts, clock=beginning.clock, reserved=beginning.reserved)
@@ -155,7 +155,7 @@ class Swim:
             self._joiner.add_peer(now, peer)
         self._bootstrap.begin(now)
         self._calls.begin(now)
-        self._joiner.look_for_all(now, list(self._roster.others()))
+        self._joiner.look_for_all(now, list(self._members.others()))
         return self._finish(now)
 
     def handle(self, now: float, source: Source, message: object) -> list[Effect]:
@@ -208,14 +208,14 @@ class Swim:
 
         Returns its new record too. Raises ForceLeaveError.
         """
-        member = to_force(self._roster, name, prune=prune)
+        member = to_force(self._members, name, prune=prune)
         now = self._wake(now)
         if prune:
             self._states.announce_for(now, member.id, Intent.PRUNED)
         elif member.status is MemberStatus.FAILED:
             # A member that is dead and leaving has left, see `MemberRecord.status`.
             self._states.announce_for(now, member.id, Intent.LEAVING)
-        return self._roster.get(member.id) or member, self._finish(now)
+        return self._members.get(member.id) or member, self._finish(now)
 
     def send_event(self, now: float, name: str, payload: bytes, *, coalesce: bool) -> tuple[UserEvent, list[Effect]]:
         """Broadcast a user event.  Raises DispatchError."""
@@ -242,7 +242,7 @@ class Swim:
         now = self._wake(now)
         self._joiner.explain(address, reason)
         self._joiner.undelivered(now, address)
-        holder = self._roster.holder_of_address(address)
+        holder = self._members.holder_of_address(address)
         if holder is not None and self.cluster_id and self._local.record.intent is not Intent.LEFT:
             self._states.accuse(now, holder.id, reason)
         return self._finish(now)
@@ -327,18 +327,18 @@ class Swim:
         self._bootstrap.on_call(now, source, join)
 
     def _on_ping(self, now: float, source: Source, ping: messages.Ping) -> None:
-        if ping.target != self._roster.own_id:
+        if ping.target != self._members.own_id:
             self._shared.send(source.address, messages.Stranger(ping.sequence, ping.target))
             return
         self._learn(now, source, ping.records)
         # A pinger that is not alive to us has to know, and so has one that is behind about us.
-        pinger = self._roster.get(source.id)
+        pinger = self._members.get(source.id)
         first = [] if pinger is None or pinger.status is MemberStatus.ALIVE else [pinger.id]
-        if any(record.id == self._roster.own_id for record in ping.records):
-            first.append(self._roster.own_id)
+        if any(record.id == self._members.own_id for record in ping.records):
+            first.append(self._members.own_id)
         records = self._shared.broadcasts.take(now, first=first) if self.cluster_id else []
         place, event_clock = pack(self._shared.coordinates.own), self._user_messages.events.clock
-        ack = messages.Ack(ping.sequence, ping.target, records, self._roster.digest, place, event_clock)
+        ack = messages.Ack(ping.sequence, ping.target, records, self._members.digest, place, event_clock)
         self._shared.send(source.address, ack)
 
     def _on_ack(self, now: float, source: Source, ack: messages.Ack) -> None:
@@ -378,14 +378,14 @@ class Swim:
             self._shared.counts["stalls"] += 1
             self._shared.awareness.add(1)
             self._prober.lose_time()
-            if late_s > self._config.suspicion_min_s(self._roster.live_count):
+            if late_s > self._config.suspicion_min_s(self._members.live_count):
                 self._gossiper.catch_up(self._due)
         # What is due must not come short by a rounding error.
         return self._shared.time(now) if late_s < 0 else max(self._shared.time(now), self._due)
 
     def _finish(self, now: float) -> list[Effect]:
         for member_id, old_status in self._shared.take_changes():
-            record = self._roster.get(member_id)
+            record = self._members.get(member_id)
             if record is not None:
                 self._follow_up(now, record, old_status)
         if self.cluster_id and self._local.record.intent is not Intent.LEFT:
@@ -420,6 +420,6 @@ class Swim:
     def _greet_if_gone(self, now: float, record: MemberRecord) -> None:
         """Ping a member whose process others report gone, to confirm that and to let it refute."""
         told = any(accusation.evidence in PROCESS_GONE for accusation in record.accusers)
-        seen = any(accusation.by == self._roster.own_id for accusation in record.accusers)
-        if told and not seen and self._shared.rng.random() * self._roster.live_count < _GREETERS:
+        seen = any(accusation.by == self._members.own_id for accusation in record.accusers)
+        if told and not seen and self._shared.rng.random() * self._members.live_count < _GREETERS:
             self._prober.greet(now, record)

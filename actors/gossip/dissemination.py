@@ -42,8 +42,8 @@ T = TypeVar("T")
 class _BroadcastQueue(Generic[T]):
     """A queue of broadcasts with limited retransmissions, the least sent first (memberlist's order)."""
 
-    def __init__(self, roster: MemberTable, config: GossipConfig) -> None:
-        self._roster = roster
+    def __init__(self, members: MemberTable, config: GossipConfig) -> None:
+        self._members = members
         self._config = config
         self._sends: dict[Hashable, int] = {}
         self._levels: dict[int, dict[Hashable, T]] = {}
@@ -55,7 +55,7 @@ class _BroadcastQueue(Generic[T]):
     @property
     def has_new(self) -> bool:
         """Whether a broadcast is still in its first transmissions."""
-        live = self._roster.live_count
+        live = self._members.live_count
         return any(level and self._config.is_new(sends, live) for sends, level in self._levels.items())
 
     def drop(self, key: Hashable) -> None:
@@ -75,7 +75,7 @@ class _BroadcastQueue(Generic[T]):
     def _count(self, key: Hashable) -> None:
         """Count one more transmission of an item."""
         sends = self._sends[key]
-        if sends + 1 < self._config.retransmit_limit(self._roster.live_count):
+        if sends + 1 < self._config.retransmit_limit(self._members.live_count):
             self._put(key, self._levels[sends][key], sends + 1)
         else:
             self.drop(key)
@@ -93,10 +93,10 @@ class Broadcasts(_BroadcastQueue[str]):
 
     def take(self, now: float, *, first: Iterable[str] = ()) -> list[MemberRecord]:
         """The records to piggyback on one message: about `first`, then from the queue, within message_bytes."""
-        wanted = {record.id: record for member_id in first if (record := self._roster.get(member_id)) is not None}
+        wanted = {record.id: record for member_id in first if (record := self._members.get(member_id)) is not None}
         room = self._config.message_bytes - sum(record.weight for record in wanted.values())
         for member_id in self._head():
-            record = self._roster.get(member_id)
+            record = self._members.get(member_id)
             # One record always fits, or a large one would never be told.
             if record is None or (wanted and record.weight > room):
                 continue
@@ -107,7 +107,7 @@ class Broadcasts(_BroadcastQueue[str]):
 
     def aged(self, record: MemberRecord, now: float) -> MemberRecord:
         """A record as it is sent: one about the dead says for how long they are known dead."""
-        return record if record.is_live else replace(record, age_s=int(self._roster.age_s(record.id, now)))
+        return record if record.is_live else replace(record, age_s=int(self._members.age_s(record.id, now)))
 
     def _head(self) -> list[str]:
         """The first ids of the queue, more than fit into a message: no record weighs less than 32 bytes."""
@@ -128,7 +128,7 @@ class UserBroadcasts(_BroadcastQueue[UserEvent | UserQuery]):
 
     def add(self, message: UserEvent | UserQuery) -> None:
         """Queue a message.  A full queue evicts the one that was sent most often."""
-        if len(self._roster) == 1:
+        if len(self._members) == 1:
             # Nobody is there; a server that comes later gets it in an exchange, if it wants it.
             return
         if len(self) >= QUEUE_MAX:
@@ -203,15 +203,15 @@ class StateExchange:
         self.welcomed_by = ""
         """The id of the server that admitted this one.  Its records are not rebroadcast: the others know them."""
         self._shared = shared
-        self._roster = shared.roster
+        self._members = shared.members
         self._states = states
 
     def begin(self, address: str) -> None:
         """Exchange all records with a member, if it does not know the same already."""
-        self._shared.send(address, CompareMembers(self._roster.whole_digest))
+        self._shared.send(address, CompareMembers(self._members.whole_digest))
 
     def on_compare(self, now: float, source: Source, compare: CompareMembers) -> None:
-        if compare.digest != self._roster.whole_digest:
+        if compare.digest != self._members.whole_digest:
             self.send_all(now, source.address, reply=True)
 
     def send_all(self, now: float, address: str, *, reply: bool) -> None:
@@ -231,7 +231,7 @@ class StateExchange:
             self._states.learn_from_exchange(now, record, source.id, tell=tell)
 
     def parts(self, now: float) -> list[list[MemberRecord]]:
-        records = [self._shared.broadcasts.aged(record, now) for record in self._roster]
+        records = [self._shared.broadcasts.aged(record, now) for record in self._members]
         return [records[start : start + RECORDS_PER_PART] for start in range(0, len(records), RECORDS_PER_PART)]
 
 
@@ -247,7 +247,7 @@ class Gossiper:
     def __init__(self, shared: GossipState, exchange: StateExchange, user_messages: UserMessages) -> None:
         self._shared = shared
         self._config = shared.config
-        self._roster = shared.roster
+        self._members = shared.members
         self._exchange = exchange
         self._user_messages = user_messages
         self._timer = GossipTimer(shared.config)
@@ -260,7 +260,7 @@ class Gossiper:
         """Start gossiping, with jitter so that servers started together do not exchange state together."""
         self._timer.start(now)
         if self._exchange_at == inf:
-            interval_s = self._config.push_pull_s(self._roster.live_count)
+            interval_s = self._config.push_pull_s(self._members.live_count)
             self._exchange_at = now + self._shared.rng.random() * interval_s
 
     def catch_up(self, now: float) -> None:
@@ -279,8 +279,8 @@ class Gossiper:
         if now >= self._gossip_at():
             self._gossip(now)
         if now >= self._exchange_at:
-            self._exchange_at = now + self._config.push_pull_s(self._roster.live_count)
-            for partner in self._roster.choose(1, lambda record: record.status is MemberStatus.ALIVE):
+            self._exchange_at = now + self._config.push_pull_s(self._members.live_count)
+            for partner in self._members.choose(1, lambda record: record.status is MemberStatus.ALIVE):
                 self._exchange.begin(partner.address)
                 self._user_messages.begin_sync(partner.address)
 
@@ -291,11 +291,11 @@ class Gossiper:
         """
         if ack.records or self._has_news() or now < self._repair_at:
             return
-        differs = ack.digest != self._roster.digest
+        differs = ack.digest != self._members.digest
         # No clock goes beyond the maximum: a member that claims more is not to be caught up with.
         is_behind = min(ack.event_clock, COUNTER_MAX) > self._user_messages.events.clock
         if differs or is_behind:
-            self._repair_at = now + self._config.repair_s(self._roster.live_count)
+            self._repair_at = now + self._config.repair_s(self._members.live_count)
             self._shared.counts["repairs"] += 1
         if differs:
             self._exchange.send_all(now, address, reply=True)
@@ -308,7 +308,7 @@ class Gossiper:
         return self._timer.next_at(is_new=self._shared.broadcasts.has_new or self._shared.user_broadcasts.has_new)
 
     def _has_news(self) -> bool:
-        return len(self._roster) > 1 and bool(self._shared.broadcasts or self._shared.user_broadcasts)
+        return len(self._members) > 1 and bool(self._shared.broadcasts or self._shared.user_broadcasts)
 
     def _gossip(self, now: float) -> None:
         self._timer.sent(now)
@@ -330,17 +330,17 @@ class Gossiper:
         targets: dict[str, MemberRecord] = {}
         for _ in range(2):
             while self._order and len(targets) < self._config.gossip_nodes:
-                record = self._roster.get(self._order.pop())
+                record = self._members.get(self._order.pop())
                 if record is not None and self._hears_gossip(now, record):
                     targets[record.id] = record
             if len(targets) == self._config.gossip_nodes:
                 break
-            self._order = [record.id for record in self._roster.others()]
+            self._order = [record.id for record in self._members.others()]
             self._shared.rng.shuffle(self._order)
         return list(targets.values())
 
     def _hears_gossip(self, now: float, record: MemberRecord) -> bool:
         """Whether to gossip to a member: it is live, or failed so recently that it may still refute."""
         if record.status is MemberStatus.FAILED:
-            return self._roster.age_s(record.id, now) < self._config.gossip_to_dead_s
+            return self._members.age_s(record.id, now) < self._config.gossip_to_dead_s
         return record.is_live

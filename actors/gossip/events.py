@@ -125,7 +125,7 @@ class UserEvents:
             error = event_error(event)
             if error:
                 self._shared.counts["unsound events"] += 1
-                name = self._shared.roster.name_of(teller)
+                name = self._shared.members.name_of(teller)
                 self._shared.note_once(WARNING, f"dropped a user event from {name}: {error}")
             else:
                 self._take(event)
@@ -196,7 +196,7 @@ class Queries:
 
     def __init__(self, shared: GossipState, *, clock: int, answers: Callable[[str], bool]) -> None:
         self._shared = shared
-        self._roster = shared.roster
+        self._members = shared.members
         self._answers = answers
         self._recent: Recent[None] = Recent(clock, count_max=KEPT_MAX, bytes_max=QUERIES_KEPT_BYTES_MAX)
         self._asked: dict[int, AskedQuery] = {}
@@ -211,9 +211,9 @@ class Queries:
 
     def ask(self, now: float, wanted: SendQuery) -> QueryStarted:
         """Ask all members that the filters let through, this one included. Raises DispatchError."""
-        query = UserQuery(self.clock + 1, self._shared.sequence(), self._roster.own_id, *astuple(wanted))
+        query = UserQuery(self.clock + 1, self._shared.sequence(), self._members.own_id, *astuple(wanted))
         if not query.timeout_s:
-            query = replace(query, timeout_s=self._shared.config.query_s(self._roster.live_count))
+            query = replace(query, timeout_s=self._shared.config.query_s(self._members.live_count))
         error = query_error(query)
         if not error and query.name.startswith(INTERNAL) and query.name != PING:
             error = f"names that begin with {INTERNAL} are reserved for Quorate"
@@ -222,11 +222,11 @@ class Queries:
         if error:
             raise DispatchError(f"query {query.name[:40]!r}: {error}")
         for node in query.nodes:
-            if not self._roster.named(node):
+            if not self._members.named(node):
                 raise DispatchError(f"there is no member named {node!r}; run 'members' to list them")
-        expected = {record.id for record in self._roster if record.is_live and _matches_filters(query, record)}
+        expected = {record.id for record in self._members if record.is_live and _matches_filters(query, record)}
         self._asked[query.id] = AskedQuery(query, now + query.timeout_s, expected, set(), set(), set())
-        started = QueryStarted(query.id, query.timeout_s, self._roster.names_of(expected))
+        started = QueryStarted(query.id, query.timeout_s, self._members.names_of(expected))
         self._shared.out.append(started)
         self._take(now, query)
         self._end_if_done(query.id)
@@ -248,7 +248,7 @@ class Queries:
 
     def _hear(self, reply: QueryReply) -> None:
         asked = self._asked.get(reply.query)
-        if asked is None or reply_error(reply) or self._roster.get(reply.responder) is None:
+        if asked is None or reply_error(reply) or self._members.get(reply.responder) is None:
             self._shared.counts["ignored query replies"] += 1
             return
         seen = asked.acked if reply.is_ack else asked.answered
@@ -257,7 +257,7 @@ class Queries:
         seen.add(reply.responder)
         if reply.answering:
             asked.answering.add(reply.responder)
-        name = self._roster.name_of(reply.responder)
+        name = self._members.name_of(reply.responder)
         self._shared.out.append(QueryReplied(reply.query, name, reply.is_ack, reply.payload, reply.error))
         self._end_if_done(reply.query)
 
@@ -268,7 +268,7 @@ class Queries:
             error = query_error(query)
             if error:
                 self._shared.counts["unsound queries"] += 1
-                self._shared.note_once(WARNING, f"dropped a query from {self._roster.name_of(teller)}: {error}")
+                self._shared.note_once(WARNING, f"dropped a query from {self._members.name_of(teller)}: {error}")
             else:
                 self._take(now, query)
 
@@ -279,16 +279,16 @@ class Queries:
             return "the query was already answered, or has timed out"
         if len(payload) > ANSWER_BYTES_MAX:
             payload, error = b"", f"the answer has {len(payload)} bytes, but at most {ANSWER_BYTES_MAX} are allowed"
-        own = self._roster.own_id
+        own = self._members.own_id
         self._reply(query, QueryReply(query_id, own, is_ack=False, payload=payload, error=error[:200]))
         return error
 
     def on_relay(self, now: float, source: Source, relay: QueryRelay) -> None:
         """Carry a copy of another member's reply."""
-        target = self._roster.get(relay.target)
+        target = self._members.get(relay.target)
         if target is None or not target.is_live or reply_error(relay.reply):
             self._shared.counts["ignored query relays"] += 1
-        elif target.id == self._roster.own_id:
+        elif target.id == self._members.own_id:
             self._hear(relay.reply)
         else:
             self._shared.send(target.address, relay.reply)
@@ -309,27 +309,27 @@ class Queries:
             return
         self._shared.user_broadcasts.add(query)
         self._shared.out.append(StoreEventClocks(queries=query.ltime))
-        if not _matches_filters(query, self._roster.own):
+        if not _matches_filters(query, self._members.own):
             return
         is_internal = query.name.startswith(INTERNAL)
         answering = not is_internal and self._answers(query.name)
         if query.ack:
-            self._reply(query, QueryReply(query.id, self._roster.own_id, is_ack=True, answering=answering))
+            self._reply(query, QueryReply(query.id, self._members.own_id, is_ack=True, answering=answering))
         if not is_internal:
             self._open = {key: opened for key, opened in self._open.items() if opened[1] > now}
             if len(self._open) < OPEN_MAX:
                 self._open[query.id] = query, now + query.timeout_s
-            self._shared.out.append(QueryHeard(query, self._roster.name_of(query.origin)))
+            self._shared.out.append(QueryHeard(query, self._members.name_of(query.origin)))
 
     def _reply(self, query: UserQuery, reply: QueryReply) -> None:
-        origin = self._roster.get(query.origin)
+        origin = self._members.get(query.origin)
         if origin is None:
             self._shared.counts["queries of strangers"] += 1
-        elif origin.id == self._roster.own_id:
+        elif origin.id == self._members.own_id:
             self._hear(reply)
         else:
             self._shared.send(origin.address, reply)
-            for carrier in self._roster.choose(
+            for carrier in self._members.choose(
                 query.relays, lambda record: record.status is MemberStatus.ALIVE and record.id != origin.id
             ):
                 self._shared.send(carrier.address, QueryRelay(origin.id, reply))
@@ -342,7 +342,7 @@ class Queries:
     def _end(self, query_id: int) -> None:
         asked = self._asked.pop(query_id)
         missing = asked.expected - asked.acked if asked.query.ack else set[str]()
-        self._shared.out.append(QueryDone(query_id, self._roster.names_of(missing)))
+        self._shared.out.append(QueryDone(query_id, self._members.names_of(missing)))
 
 
 def _matches_filters(query: UserQuery, record: MemberRecord) -> bool:

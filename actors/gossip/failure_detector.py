@@ -45,7 +45,7 @@ class Prober:
 
     def __init__(self, shared: GossipState, states: MemberStates) -> None:
         self._shared = shared
-        self._roster = shared.roster
+        self._members = shared.members
         self._awareness = shared.awareness
         self._states = states
         self._round: list[str] = []
@@ -63,7 +63,7 @@ class Prober:
 
     def next_deadline(self) -> float:
         if self._probe is None:
-            return self._next_at if self._roster.live_count > 1 else inf
+            return self._next_at if self._members.live_count > 1 else inf
         return min(self._probe.direct_until, self._probe.until)
 
     def tick(self, now: float) -> None:
@@ -136,20 +136,20 @@ class Prober:
     def _next_target(self) -> MemberRecord | None:
         for _ in range(2):
             while self._round:
-                record = self._roster.get(self._round.pop())
-                if record is not None and record.is_live and record.id != self._roster.own_id:
+                record = self._members.get(self._round.pop())
+                if record is not None and record.is_live and record.id != self._members.own_id:
                     return record
-            self._round = [record.id for record in self._roster.others() if record.is_live]
+            self._round = [record.id for record in self._members.others() if record.is_live]
             self._shared.rng.shuffle(self._round)
         return None
 
     def _ask_relays(self, now: float, probe: Probe) -> None:
         probe.direct_until = inf
-        target = self._roster.get(probe.target.id)
+        target = self._members.get(probe.target.id)
         if target is None:
             return
         self._shared.counts["indirect probes"] += 1
-        relays = self._roster.choose(
+        relays = self._members.choose(
             self._shared.config.indirect_probes,
             lambda record: record.status is MemberStatus.ALIVE and record.id != target.id,
         )
@@ -163,7 +163,7 @@ class Prober:
         self._shared.counts["failed probes"] += 1
         silent = sum(not said for said in probe.relays.values())
         self._awareness.add(silent if probe.relays else 1)
-        known = self._roster.get(probe.target.id)
+        known = self._members.get(probe.target.id)
         # It has come up with a newer incarnation meanwhile: it spoke to somebody after this probe had begun.
         if known is None or known.incarnation > probe.target.incarnation:
             return
@@ -172,7 +172,7 @@ class Prober:
 
     def _account(self, probe: Probe) -> str:
         relays = ", ".join(
-            f"{self._roster.name_of(relay)} ({'no answer either' if said else 'silent itself'})"
+            f"{self._members.name_of(relay)} ({'no answer either' if said else 'silent itself'})"
             for relay, said in probe.relays.items()
         )
         score = f"own health score {self._awareness.score}"

@@ -88,7 +88,7 @@ class Joiner:
         self._shared = shared
         self._calls = calls
         self._config = shared.config
-        self._roster = shared.roster
+        self._members = shared.members
         self._targets: dict[str, JoinTarget] = {}
         self._deadlines = Deadlines()
         """When the next attempt begins, or the one under way is given up; by address."""
@@ -106,7 +106,7 @@ class Joiner:
     # --- addresses ---
 
     def add_peer(self, now: float, address: str) -> None:
-        if address == self._roster.own.address:
+        if address == self._members.own.address:
             # No warning: a fleet may have one line for every server, and `start` refuses one with no other peer.
             self._shared.note(INFO, f"peer {address} is this server itself, and is ignored")
         else:
@@ -114,7 +114,7 @@ class Joiner:
 
     def join_now(self, now: float, address: str) -> None:
         """Join an address on request.  JoinDone reports the outcome."""
-        if address == self._roster.own.address:
+        if address == self._members.own.address:
             self._shared.out.append(JoinDone(address, "that is this server itself"))
             return
         target = self._target(now, address)
@@ -141,8 +141,12 @@ class Joiner:
         target = self._target(now, member.address)
         if target.is_peer or target.asked:
             return
-        other = self._roster.get(target.member_id)
-        if other and self._is_needed(target) and self._roster.age_s(other.id, now) < self._roster.age_s(member.id, now):
+        other = self._members.get(target.member_id)
+        if (
+            other
+            and self._is_needed(target)
+            and self._members.age_s(other.id, now) < self._members.age_s(member.id, now)
+        ):
             return  # another member has had the address since
         target.member_id = member.id
         was_recent = target.address in self._recent
@@ -184,7 +188,7 @@ class Joiner:
         silence = f"no answer within {self._config.join_timeout_s:g} s"
         if target.attempts == 1:
             return silence  # the link may only just have come up
-        return f"{silence}: check that it can reach this server at {self._roster.own.address}"
+        return f"{silence}: check that it can reach this server at {self._members.own.address}"
 
     # --- answers ---
 
@@ -208,9 +212,9 @@ class Joiner:
             self._shared.out.append(JoinDone(target.address, reason))
             target.asked = False
         # A name may stand for this server and for others: it is done with only when one of them is found.
-        is_done = code == MYSELF and self._roster.live_count > 1 and not self._may_lead_to_more(target)
+        is_done = code == MYSELF and self._members.live_count > 1 and not self._may_lead_to_more(target)
         if not target.asked and (is_done or not (target.is_peer or target.member_id)):
-            self._lease_reached(now, target, self._roster.own_id)
+            self._lease_reached(now, target, self._members.own_id)
         else:
             self._fail(now, target, reason, is_starting=by_founder)
         return True
@@ -269,9 +273,9 @@ class Joiner:
 
         After all have moved, such a name is the only way to them.
         """
-        if not target.is_peer or self._roster.holder_of_address(target.address) is not None:
+        if not target.is_peer or self._members.holder_of_address(target.address) is not None:
             return False
-        counts = Counter(record.status for record in self._roster)
+        counts = Counter(record.status for record in self._members)
         return counts[MemberStatus.FAILED] + counts[MemberStatus.SUSPECT] >= counts[MemberStatus.ALIVE]
 
     def _under_way(self, nonce: int) -> JoinTarget | None:
@@ -283,10 +287,10 @@ class Joiner:
     def _is_needed(self, target: JoinTarget) -> bool:
         if target.asked or not self._shared.cluster_id:
             return True
-        if target.address == self._roster.own.address:
+        if target.address == self._members.own.address:
             return False
-        holder = self._roster.holder_of_address(target.address)
-        expected = self._roster.get(target.member_id)
+        holder = self._members.holder_of_address(target.address)
+        expected = self._members.get(target.member_id)
         if target.is_peer:
             is_vacant = all(record is None or record.status is not MemberStatus.ALIVE for record in (holder, expected))
             return is_vacant or self._may_lead_to_more(target)
@@ -304,12 +308,12 @@ class Joiner:
 
     def _rank(self, now: float, target: JoinTarget) -> None:
         """Count a target among the recent ones, unless enough others have failed later."""
-        self._recent[target.address] = now - self._roster.age_s(target.member_id, now)
+        self._recent[target.address] = now - self._members.age_s(target.member_id, now)
         if len(self._recent) > RECENT_MAX:
             del self._recent[min(self._recent, key=self._recent.__getitem__)]
 
     def _attempt_if_allowed(self, now: float, target: JoinTarget) -> None:
-        expected = self._roster.get(target.member_id)
+        expected = self._members.get(target.member_id)
         if target.is_peer or target.asked or expected is None or expected.is_live:
             self._attempt(now, target)
             return
@@ -336,7 +340,7 @@ class Joiner:
 
     def _expected_at(self, target: JoinTarget) -> tuple[str, ...]:
         if self._shared.cluster_id:
-            holder = self._roster.last_holders().get(target.address)
+            holder = self._members.last_holders().get(target.address)
             return (holder.id,) if holder else ()
         if target.asked:
             return ()
@@ -352,7 +356,7 @@ class Joiner:
         # Jittered: a cluster that lost a member should not call it in chorus.
         distance_s = target.delay_s * (0.75 + self._shared.rng.random() / 2)
         if not target.is_peer:
-            distance_s *= config.reconnect_factor(self._roster.live_count)
+            distance_s *= config.reconnect_factor(self._members.live_count)
         if target.asked and target.attempts >= ASKED_ATTEMPTS:
             target.asked = False
             self._shared.out.append(JoinDone(target.address, error))
@@ -384,15 +388,15 @@ class JoinHandshake:
     _other_clusters: OtherClusters
 
     @property
-    def _roster(self) -> MemberTable:
-        return self._shared.roster
+    def _members(self) -> MemberTable:
+        return self._shared.members
 
     def on_join(self, now: float, source: Source, join: Join) -> None:
         code, reason = self._refusal(now, source, join)
         if code == MYSELF:
             # An answer would not arrive: links carry nothing to their own server.
             self._joiner.refused(now, join.nonce, code, f"refused: {reason}")
-            self._calls.answered(join.nonce, self._roster.own_id)
+            self._calls.answered(join.nonce, self._members.own_id)
             return
         if code:
             self._refuse(now, source, join, code, reason)
@@ -429,13 +433,13 @@ class JoinHandshake:
         self._shared.has_met = True
         self._calls.learn(now, joined.founders)
         self._calls.answered(joined.nonce, source.id)
-        met = self._roster.get(source.id)
-        alone = len(self._roster) == 1
+        met = self._members.get(source.id)
+        alone = len(self._members) == 1
         self._exchange.welcomed_by = source.id if alone else ""
         # To a newcomer all is new, and nothing of it is news to the others.
         self._exchange.learn(now, source, joined.records, tell=not alone)
         if self._joiner.answered(now, joined.nonce, source.id) and (met is None or not met.is_live):
-            self._shared.note(INFO, f"met {self._roster.name_of(source.id)} at {source.address}")
+            self._shared.note(INFO, f"met {self._members.name_of(source.id)} at {source.address}")
         if not alone:
             self._exchange.send_all(now, source.address, reply=False)
         self._user_messages.begin_sync(source.address)
@@ -456,7 +460,7 @@ class JoinHandshake:
                 self._shared.out.append(EndProcess(reason))
             return
         elsewhere = refusal.code in (OTHER_CLUSTER, NEIGHBOUR) and refusal.cluster_id != self._shared.cluster_id
-        member = self._roster.get(source.id)
+        member = self._members.get(source.id)
         if elsewhere and member is not None and member.is_live:
             theirs = f"cluster {refusal.cluster_id}" if refusal.cluster_id else "a cluster with a different name"
             self._shared.note(WARNING, f"{member.name} at {source.address} belongs to {theirs}")
@@ -464,7 +468,7 @@ class JoinHandshake:
 
     def _refusal(self, now: float, source: Source, join: Join) -> tuple[str, str]:
         """The code and the line of a refusal, or two empty strings."""
-        record, own, cluster_id = join.record, self._roster.own, self._shared.cluster_id
+        record, own, cluster_id = join.record, self._members.own, self._shared.cluster_id
         error = record_error(record) or (
             "" if record.id == source.id else "the member record describes a different server"
         )
@@ -500,7 +504,7 @@ class JoinHandshake:
         cluster_id, name = self._shared.cluster_id, self._shared.cluster_name.written
         if join.cluster_id == cluster_id:
             return None
-        theirs, ours = (f"{record.name} at {record.address}" for record in (join.record, self._roster.own))
+        theirs, ours = (f"{record.name} at {record.address}" for record in (join.record, self._members.own))
         if join.cluster_id:
             return NEIGHBOUR if self._other_clusters.deployment.is_stranger(source, join) else OTHER_CLUSTER, (
                 f"{theirs} belongs to cluster {join.cluster_id} and {ours} to cluster {cluster_id}, and two clusters "
@@ -508,7 +512,7 @@ class JoinHandshake:
             )
         if differ(join.cluster_name, name):
             return OTHER_NAME, _other_name(ours, name, join.cluster_name)
-        if join.expects and cluster_id not in join.expects and not any(map(self._roster.get, join.expects)):
+        if join.expects and cluster_id not in join.expects and not any(map(self._members.get, join.expects)):
             return (
                 NEIGHBOUR,
                 (
@@ -519,8 +523,8 @@ class JoinHandshake:
         return None
 
     def _name_taken(self, now: float, record: MemberRecord) -> tuple[str, str]:
-        namesake = self._roster.namesake(record)
-        known = self._roster.get(record.id)
+        namesake = self._members.namesake(record)
+        known = self._members.get(record.id)
         # A live member may meet again under the name that it has: it is one of us already.
         is_member = known is not None and known.is_live and known.name == record.name
         if namesake is None or is_member:
@@ -573,7 +577,7 @@ class JoinHandshake:
         """Reject a welcome from a second cluster, which counts this server as a member until it is told."""
         cluster_id = self._shared.cluster_id
         reason = (
-            f"{source.address} belongs to cluster {joined.cluster_id} and this server, {self._roster.own.name}, to "
+            f"{source.address} belongs to cluster {joined.cluster_id} and this server, {self._members.own.name}, to "
             f"cluster {cluster_id}, and two clusters never merge"
         )
         self._joiner.refused(now, joined.nonce, OTHER_CLUSTER, reason)

@@ -52,7 +52,7 @@ class LeaveAnnouncement:
         """Announce a step. One that is still under way ends with what it has reached."""
         self._end()
         self._local.announce(now, _INTENTS[phase])
-        told = self._shared.roster.choose(TOLD_MAX, lambda record: record.is_live)
+        told = self._shared.members.choose(TOLD_MAX, lambda record: record.is_live)
         self._phase = phase
         self._sequence = self._shared.sequence()
         self._missing = {record.id for record in told}
@@ -84,7 +84,7 @@ class LeaveAnnouncement:
 
     def _awaited(self) -> list[MemberRecord]:
         """The members that have yet to acknowledge it, without those that have died or left meanwhile."""
-        missing = (self._shared.roster.get(member_id) for member_id in sorted(self._missing))
+        missing = (self._shared.members.get(member_id) for member_id in sorted(self._missing))
         return [record for record in missing if record is not None and record.is_live]
 
     def _end_if_done(self) -> None:
@@ -94,7 +94,7 @@ class LeaveAnnouncement:
     def _end(self) -> None:
         if self._phase is None:
             return
-        names_of = self._shared.roster.names_of
+        names_of = self._shared.members.names_of
         self._shared.out.append(LeaveDone(self._phase, names_of(self._acknowledged), names_of(self._missing)))
         self._silent = self._missing if self._phase == "leaving" and self._notices >= SILENT_AFTER else set()
         self._notices = 0
@@ -104,17 +104,17 @@ class LeaveAnnouncement:
         self._until = self._again_at = inf
 
 
-def to_force(roster: MemberTable, name: str, *, prune: bool) -> MemberRecord:
+def to_force(members: MemberTable, name: str, *, prune: bool) -> MemberRecord:
     """The member meant by a name or an id: failed ones come first, for they cannot leave by themselves.
 
     One that lives would object, and Raft would lose a voter and take it in again meanwhile. Raises ForceLeaveError.
     """
-    found = [record for record in roster.named(name) if record.id != roster.own_id]
+    found = [record for record in members.named(name) if record.id != members.own_id]
     exact = [record for record in found if record.id == name]
     failed = [record for record in found if record.status is MemberStatus.FAILED]
     live = [record for record in found if record.is_live]
     choice = exact or failed or live or found[:1]
-    if not choice and name in (roster.own.name, roster.own_id):
+    if not choice and name in (members.own.name, members.own_id):
         raise ForceLeaveError(f"{name} is this server itself: use 'leave' instead")
     if not choice:
         raise ForceLeaveError(f"there is no member named {name}; run 'members' to list them")

@@ -239,7 +239,7 @@ class Gossip(Struct, frozen=True):
 class CompareMembers(Struct, frozen=True, array_like=True):
     """Starts a push/pull.  A member with a different digest sends its full state, and asks for the sender's.
 
-    digest: see Roster.whole_digest.
+    digest: see MemberTable.whole_digest.
     """
 
     digest: int

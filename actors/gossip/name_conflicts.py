@@ -62,7 +62,7 @@ class NameConflicts:
     def __init__(self, shared: GossipState) -> None:
         self._shared = shared
         self._config = shared.config
-        self._roster = shared.roster
+        self._members = shared.members
         self._conflict: NameConflict | None = None
         self._checks: dict[str, Check] = {}
 
@@ -72,7 +72,7 @@ class NameConflicts:
         """Whether a member has shown of late that it lives. If not, it is asked, and will have by the next attempt."""
         check = self._checks.get(member.id)
         lives = check is not None and now - check.answered < self._config.join_retry_max_s
-        if lives or member.id == self._roster.own_id:
+        if lives or member.id == self._members.own_id:
             return True
         if check is None or now - check.asked >= self._config.join_timeout_s:
             if len(self._checks) >= CHECKS_MAX:
@@ -88,7 +88,7 @@ class NameConflicts:
             if self._conflict is None:
                 self._conflict = NameConflict(record.id, now + self._config.join_timeout_s)
             return
-        other = self._roster.namesake(record)
+        other = self._members.namesake(record)
         if other is not None and record.is_live:
             self._shared.note_once(
                 WARNING,
@@ -97,7 +97,7 @@ class NameConflicts:
             )
 
     def on_ask(self, now: float, source: Source, ask: NameAsk) -> None:
-        holder = self._roster.holder_of_name(ask.name)
+        holder = self._members.holder_of_name(ask.name)
         self._shared.send(source.address, NameAnswer(ask.sequence, holder.id if holder is not None else ""))
 
     def on_answer(self, now: float, source: Source, answer: NameAnswer) -> None:
@@ -131,14 +131,14 @@ class NameConflicts:
     # --- the count ---
 
     def _is_rival(self, record: MemberRecord | None) -> bool:
-        own = self._roster.own
+        own = self._members.own
         if record is None or record.status is not MemberStatus.ALIVE or own.intent is not Intent.JOIN:
             return False
         return record.name == own.name and record.id != own.id and record.address != own.address
 
     def _rival(self, conflict: NameConflict) -> MemberRecord | None:
         """The other server with this name.  None if there is none any more, which ends the conflict."""
-        rival = self._roster.get(conflict.rival)
+        rival = self._members.get(conflict.rival)
         if self._is_rival(rival):
             return rival
         self._conflict = None
@@ -148,11 +148,11 @@ class NameConflicts:
         rival = self._rival(conflict)
         if rival is None:
             return
-        own = self._roster.own
+        own = self._members.own
         self._shared.note_once(
             WARNING, f"{_place(rival)} is also named {own.name}; asking the other members which server owns the name"
         )
-        judges = [record.id for record in self._roster.others() if record.is_live and record.id != rival.id]
+        judges = [record.id for record in self._members.others() if record.is_live and record.id != rival.id]
         conflict.sequence = self._shared.sequence()
         # Both ask the same.
         conflict.answers = dict.fromkeys(nsmallest(ASKED_MAX, judges))
@@ -164,25 +164,25 @@ class NameConflicts:
         conflict.rounds += 1
         conflict.next_at = now + self._config.join_timeout_s / ROUNDS_PER_TIMEOUT
         for member_id, answer in conflict.answers.items():
-            member = self._roster.get(member_id)
+            member = self._members.get(member_id)
             if answer is None and member is not None:
-                self._shared.send(member.address, NameAsk(conflict.sequence, self._roster.own.name))
+                self._shared.send(member.address, NameAsk(conflict.sequence, self._members.own.name))
 
     def _count(self, now: float, conflict: NameConflict) -> None:
         rival = self._rival(conflict)
         if rival is None:
             return
         answers = list(conflict.answers.values())
-        mine, theirs, open_ = answers.count(self._roster.own_id), answers.count(rival.id), answers.count(None)
+        mine, theirs, open_ = answers.count(self._members.own_id), answers.count(rival.id), answers.count(None)
         counted = (frozenset(conflict.answers), mine, theirs, open_)
         if counted != conflict.counted:
             self._conflict = NameConflict(rival.id, now + self._config.join_timeout_s, counted=counted)
             return
-        loses = theirs > mine + open_ or (mine == theirs and not open_ and self._roster.own_id > rival.id)
+        loses = theirs > mine + open_ or (mine == theirs and not open_ and self._members.own_id > rival.id)
         count = (
             f"{mine} of {len(answers)} members know this server by that name, and {theirs} know the other server by it"
         )
-        name = self._roster.own.name
+        name = self._members.own.name
         if not loses:
             self._shared.note_once(
                 WARNING, f"this server keeps the name {name}, and {_place(rival)} should stop: {count}"
@@ -221,7 +221,7 @@ class IdConflicts:
 
     def __init__(self, shared: GossipState) -> None:
         self._shared = shared
-        self._roster = shared.roster
+        self._members = shared.members
         self._began = 0.0
 
     def begin(self, now: float) -> None:
@@ -237,7 +237,7 @@ class IdConflicts:
 
     def on_same_id(self, now: float, source: Source, other: SameId) -> None:
         """A live process says that it has this server's id, and for how long it has been running."""
-        own = self._roster.own
+        own = self._members.own
         if source.id != own.id or source.address == own.address:
             return
         ran_s = self._ran_s(now)
@@ -255,7 +255,7 @@ class IdConflicts:
         )
 
     def _note(self, now: float, address: str) -> None:
-        own = self._roster.own
+        own = self._members.own
         reason = (
             f"{address} has the same id {own.id} as {own.name} at {own.address}, so one data directory is a copy of "
             "the other. The server that was started later will stop. Start the copy with an empty --data-dir"

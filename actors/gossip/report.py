@@ -35,15 +35,15 @@ class Report:
     _other_clusters: OtherClusters
 
     @property
-    def _roster(self) -> MemberTable:
-        return self._shared.roster
+    def _members(self) -> MemberTable:
+        return self._shared.members
 
     def members(self, now: float) -> list[GossipMember]:
-        return sorted(self._views(now, self._roster.shown()), key=lambda member: (member.name, member.id))
+        return sorted(self._views(now, self._members.shown()), key=lambda member: (member.name, member.id))
 
     def pruned(self, now: float) -> list[GossipMember]:
         """The recently pruned members, shown as left."""
-        return self._views(now, self._roster.pruned())
+        return self._views(now, self._members.pruned())
 
     def other_clusters(self, now: float) -> list[str]:
         """A line for each other cluster that this server has met lately."""
@@ -51,19 +51,19 @@ class Report:
 
     def named(self, now: float, name: str) -> list[GossipMember]:
         """The members of that name or id, live ones first."""
-        return self._views(now, self._roster.named(name))
+        return self._views(now, self._members.named(name))
 
     def _views(self, now: float, records: Iterable[MemberRecord]) -> list[GossipMember]:
-        return [self._roster.view(record, self._shared.time(now)) for record in records]
+        return [self._members.view(record, self._shared.time(now)) for record in records]
 
     def why(self, now: float, name: str) -> dict[str, list[TimelineEntry]]:
-        return {record.id: self._timeline(now, record.id) for record in self._roster.named(name)}
+        return {record.id: self._timeline(now, record.id) for record in self._members.named(name)}
 
     def rtt(self, start: str, to: str) -> dict[str, Any]:
         """The estimated round trip between two members, by name or id; `to`: "" for this server."""
         ends = []
-        for name in (start, to or self._roster.own_id):
-            found = self._roster.named(name)
+        for name in (start, to or self._members.own_id):
+            found = self._members.named(name)
             if not found:
                 return {"ok": False, "reason": f"there is no member named {name!r}; run 'members' to list them"}
             ends.append(found[0])
@@ -75,7 +75,7 @@ class Report:
         places = [self._place(end.id) for end in ends]
         if places[0] is None or places[1] is None:
             missing = ends[places.index(None)].name
-            own = self._roster.own.name
+            own = self._members.own.name
             why = (
                 f"{own} has not measured the round trip to {missing} yet, because that needs an answer to one of its "
                 "own probes"
@@ -87,7 +87,7 @@ class Report:
     def rtts(self) -> dict[str, float]:
         """The estimated RTT in ms to each member with a known coordinate, by id."""
         own = self._shared.coordinates.own
-        places = ((record.id, self._shared.coordinates.of(record.id)) for record in self._roster.others())
+        places = ((record.id, self._shared.coordinates.of(record.id)) for record in self._members.others())
         return {member_id: _ms(own.distance_s(place)) for member_id, place in places if place is not None}
 
     def status(self, now: float) -> dict[str, Any]:
@@ -104,8 +104,8 @@ class Report:
             "lamport": self._local.clock,
             "event_clock": self._user_messages.events.clock,
             "query_clock": self._user_messages.queries.clock,
-            "members": sum(1 for _ in self._roster.shown()),
-            "live": self._roster.live_count,
+            "members": sum(1 for _ in self._members.shown()),
+            "live": self._members.live_count,
             "queue": len(self._shared.broadcasts),
             "event_queue": len(self._shared.user_broadcasts),
             "event_queue_dropped": self._shared.user_broadcasts.dropped,
@@ -120,16 +120,16 @@ class Report:
             return self._local.record.status.value
         if not self._shared.cluster_id:
             return "joining"
-        return "joined" if any(record.status is MemberStatus.ALIVE for record in self._roster.others()) else "alone"
+        return "joined" if any(record.status is MemberStatus.ALIVE for record in self._members.others()) else "alone"
 
     def _place(self, member_id: str) -> Coordinate | None:
         coordinates = self._shared.coordinates
-        return coordinates.own if member_id == self._roster.own_id else coordinates.of(member_id)
+        return coordinates.own if member_id == self._members.own_id else coordinates.of(member_id)
 
     def _timeline(self, now: float, member_id: str) -> list[TimelineEntry]:
-        now, name_of = self._shared.time(now), self._roster.name_of
+        now, name_of = self._shared.time(now), self._members.name_of
         return [
-            TimelineEntry(round(now - step.at, 3), step.event, name_of(step.by or self._roster.own_id), step.detail)
+            TimelineEntry(round(now - step.at, 3), step.event, name_of(step.by or self._members.own_id), step.detail)
             for step in self._shared.timelines.get(member_id, ())
         ]
 

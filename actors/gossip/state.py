@@ -54,7 +54,7 @@ class MemberStates:
     def __init__(self, shared: GossipState, local: LocalMember) -> None:
         self._shared = shared
         self._local = local
-        self._roster = shared.roster
+        self._members = shared.members
         self._suspicions: dict[str, Suspicion] = {}
         self._deadlines = Deadlines()
         self._address_changes = AddressChanges(shared)
@@ -64,17 +64,17 @@ class MemberStates:
 
     def learn(self, now: float, record: MemberRecord, teller: str, *, tell: bool = True) -> None:
         """Merge a record from the member `teller`.  tell: whether to rebroadcast it if it is new."""
-        known = self._roster.get(record.id)
+        known = self._members.get(record.id)
         if record == known:
             # Most of what a state exchange brings.
             return
         error = record_error(record)
         if error:
             self._shared.counts["unsound claims"] += 1
-            self._shared.note_once(WARNING, f"dropped a member record from {self._roster.name_of(teller)}: {error}")
+            self._shared.note_once(WARNING, f"dropped a member record from {self._members.name_of(teller)}: {error}")
             return
         self._local.advance_clock(record.lamport)
-        if record.id == self._roster.own_id:
+        if record.id == self._members.own_id:
             self._local.answer(now, record, teller)
             return
         if known is None:
@@ -89,20 +89,20 @@ class MemberStates:
 
     def learn_from_exchange(self, now: float, record: MemberRecord, teller: str, *, tell: bool = True) -> None:
         """Take a record out of a state exchange: the dead in it may live on our side of a partition."""
-        known = self._roster.get(record.id)
-        lives = known is not None and known.is_live and record.id != self._roster.own_id
+        known = self._members.get(record.id)
+        lives = known is not None and known.is_live and record.id != self._members.own_id
         if lives and record.liveness is Liveness.DEAD:
             record = replace(record, liveness=Liveness.SUSPECT, accusers=(Accusation(teller, EXCHANGED),))
         self.learn(now, record, teller, tell=tell)
 
     def accuse(self, now: float, member_id: str, evidence: str) -> None:
-        known = self._roster.get(member_id)
-        if known is None or not known.is_live or member_id == self._roster.own_id:
+        known = self._members.get(member_id)
+        if known is None or not known.is_live or member_id == self._members.own_id:
             return
-        accusers = add_accusers(known.accusers, (Accusation(self._roster.own_id, evidence),))
+        accusers = add_accusers(known.accusers, (Accusation(self._members.own_id, evidence),))
         if accusers is not known.accusers or known.liveness is Liveness.ALIVE:
             accused = replace(known, liveness=Liveness.SUSPECT, accusers=accusers)
-            self._settle(now, known, accused, self._roster.own_id)
+            self._settle(now, known, accused, self._members.own_id)
 
     def remember(self, now: float, records: Iterable[MemberRecord]) -> None:
         """Members from before a restart. Any word of their present incarnation counts as newer than this.
@@ -110,24 +110,24 @@ class MemberStates:
         One that was alive then is taken for suspect, so it is not shown as failed before it could answer.
         """
         self._reap_at = now + _REAP_PERIOD_S
-        me = Accusation(self._roster.own_id, REMEMBERED)
-        sound = [record for record in records if not record_error(record) and record.id != self._roster.own_id]
+        me = Accusation(self._members.own_id, REMEMBERED)
+        sound = [record for record in records if not record_error(record) and record.id != self._members.own_id]
         for record in sound:
             liveness = max(record.liveness, Liveness.SUSPECT)
             known = replace(record, incarnation=max(0, record.incarnation - 1), liveness=liveness, accusers=(me,))
-            self._roster.put(known, now)
+            self._members.put(known, now)
             self._shared.add_step(now, record.id, known.status.value, REMEMBERED)
         for record in sound:
-            known_now = self._roster.get(record.id)
+            known_now = self._members.get(record.id)
             if known_now is not None:
                 self._watch_suspicion(now, known_now)
 
     def announce_for(self, now: float, member_id: str, intent: Intent) -> None:
         """Say for another member that it leaves, or has left. It objects if it lives and means to stay."""
-        record = self._roster.get(member_id)
-        if record is not None and member_id != self._roster.own_id:
+        record = self._members.get(member_id)
+        if record is not None and member_id != self._members.own_id:
             gone = replace(record, intent=intent, lamport=self._local.next_time())
-            self._settle(now, record, gone, self._roster.own_id)
+            self._settle(now, record, gone, self._members.own_id)
 
     # --- time ---
 
@@ -136,7 +136,7 @@ class MemberStates:
 
     def tick(self, now: float) -> None:
         for record in self._address_changes.take_due(now):
-            known = self._roster.get(record.id)
+            known = self._members.get(record.id)
             if known is not None:
                 self._take(now, known, record, record.id)
         due = self._deadlines.due(now)
@@ -159,7 +159,7 @@ class MemberStates:
     def _meet(self, now: float, record: MemberRecord, teller: str, *, tell: bool) -> None:
         if not record.is_live and record.age_s >= self._reap_limit_s(record):
             return
-        if len(self._roster) >= MEMBERS_MAX:
+        if len(self._members) >= MEMBERS_MAX:
             self._shared.note_once(
                 WARNING, f"more than {MEMBERS_MAX} members are known, so new members are not admitted"
             )
@@ -176,8 +176,8 @@ class MemberStates:
         self._put(now, known, merged, since=now, tell=tell)
 
     def _put(self, now: float, known: MemberRecord | None, record: MemberRecord, *, since: float, tell: bool) -> None:
-        previous = self._roster.holder_of_address(record.address)
-        self._roster.put(record, since)
+        previous = self._members.holder_of_address(record.address)
+        self._members.put(record, since)
         self._watch_suspicion(now, record)
         if tell:
             self._shared.broadcasts.add(record.id)
@@ -192,7 +192,7 @@ class MemberStates:
             return
         suspicion = self._suspicions.get(record.id)
         if suspicion is None:
-            suspicion = self._suspicions[record.id] = Suspicion(self._shared.config, self._roster.live_count, now)
+            suspicion = self._suspicions[record.id] = Suspicion(self._shared.config, self._members.live_count, now)
         self._update_suspicion(now, record, suspicion)
 
     def _update_suspicion(self, now: float, record: MemberRecord, suspicion: Suspicion) -> None:
@@ -205,13 +205,13 @@ class MemberStates:
 
     def _accusers_needed(self) -> int:
         """How many have to see that a process is gone: one alone if nobody is there to see it too."""
-        unsuspected = self._roster.live_count - 1 - len(self._suspicions)
+        unsuspected = self._members.live_count - 1 - len(self._suspicions)
         return ACCUSERS_NEEDED if unsuspected > 0 else 1
 
     def _recheck_suspicions(self, now: float) -> None:
         """Recheck the suspicions after a death: no member may be left to confirm them."""
         for member_id, suspicion in self._suspicions.items():
-            record = self._roster.get(member_id)
+            record = self._members.get(member_id)
             if record is not None:
                 self._update_suspicion(now, record, suspicion)
 
@@ -235,7 +235,7 @@ class MemberStates:
 
     def _displace(self, now: float, previous: MemberRecord, newcomer: MemberRecord) -> None:
         """Displace the former holder of an address that another server now claims."""
-        if previous.id == self._roster.own_id:
+        if previous.id == self._members.own_id:
             self._shared.note_once(
                 WARNING, f"{newcomer.name} ({newcomer.id}) claims this server's own address {newcomer.address}"
             )
@@ -244,13 +244,13 @@ class MemberStates:
 
     def _declare_dead(self, now: float, member_id: str) -> None:
         """Declare a suspect dead that has not refuted in time.  Reconnects begin then (`Swim._follow_up`)."""
-        known = self._roster.get(member_id)
+        known = self._members.get(member_id)
         if known is None:
             self._end_suspicion(member_id)
             return
-        me = Accusation(self._roster.own_id, UNHEARD)
+        me = Accusation(self._members.own_id, UNHEARD)
         dead = replace(known, liveness=Liveness.DEAD, accusers=add_accusers(known.accusers, (me,)))
-        self._settle(now, known, dead, self._roster.own_id)
+        self._settle(now, known, dead, self._members.own_id)
 
     # --- the long gone ---
 
@@ -260,14 +260,14 @@ class MemberStates:
 
     def _reap(self, now: float) -> None:
         self._reap_at = now + _REAP_PERIOD_S
-        for record in self._roster.others():
-            if not record.is_live and self._roster.age_s(record.id, now) >= self._reap_limit_s(record):
+        for record in self._members.others():
+            if not record.is_live and self._members.age_s(record.id, now) >= self._reap_limit_s(record):
                 self._forget(now, record)
 
     def _forget(self, now: float, record: MemberRecord) -> None:
         if record.intent is not Intent.PRUNED:
             self._shared.changed(now, record, record.status.value, forgotten=True)
-        self._roster.remove(record.id)
+        self._members.remove(record.id)
         self._end_suspicion(record.id)
         self._shared.broadcasts.drop(record.id)
         self._shared.timelines.pop(record.id, None)
@@ -277,10 +277,10 @@ class MemberStates:
     # --- why ---
 
     def _record_why(self, now: float, known: MemberRecord, merged: MemberRecord, teller: str) -> None:
-        by = "" if teller == self._roster.own_id else teller
+        by = "" if teller == self._members.own_id else teller
         for accusation in merged.accusers if merged.liveness is not Liveness.ALIVE else ():
             if accusation not in known.accusers or merged.incarnation > known.incarnation:
-                accuser = "" if accusation.by == self._roster.own_id else accusation.by
+                accuser = "" if accusation.by == self._members.own_id else accusation.by
                 self._shared.add_step(now, merged.id, "accused", accusation.evidence, by=accuser)
         if merged.status is not known.status or merged.incarnation > known.incarnation:
             event = merged.status.value
@@ -291,7 +291,7 @@ class MemberStates:
             return f"says so itself, incarnation {merged.incarnation}"
         suspicion = self._suspicions.get(merged.id)
         if merged.liveness is Liveness.SUSPECT and known.liveness is not Liveness.SUSPECT:
-            longest_s = self._shared.config.suspicion_s(self._roster.live_count, 0)
+            longest_s = self._shared.config.suspicion_s(self._members.live_count, 0)
             return f"incarnation {merged.incarnation} has up to {longest_s:.1f} s to object"
         if merged.liveness is Liveness.DEAD and known.liveness is not Liveness.DEAD:
             waited = f" after {now - suspicion.started:.1f} s of suspicion" if suspicion is not None else ""
@@ -392,17 +392,17 @@ class LocalMember:
         self.refutations = 0
         self._shared = shared
         self.id_conflicts = id_conflicts
-        self._roster = shared.roster
+        self._members = shared.members
         self._reserved = reserved
         self._asked_upto = reserved
         self._wanted = 0
-        self.tags = shared.roster.own.tags
+        self.tags = shared.members.own.tags
         """What the next incarnation says; that of a change of tags may still have to wait for the disk."""
         self._clock_reserved = clock + CLOCK_RESERVE
 
     @property
     def record(self) -> MemberRecord:
-        return self._roster.own
+        return self._members.own
 
     @property
     def is_leaving(self) -> bool:
@@ -454,7 +454,7 @@ class LocalMember:
             # Somebody could not reach this server in time: perhaps it is itself the slow one.
             self._shared.awareness.add(1)
             accusers = ", ".join(
-                f"{self._roster.name_of(accusation.by)} ({accusation.evidence})" for accusation in record.accusers
+                f"{self._members.name_of(accusation.by)} ({accusation.evidence})" for accusation in record.accusers
             )
             self._note_refutation(now, teller, f"{record.liveness.name.lower()}; accusers: {accusers}")
         elif record.incarnation == mine.incarnation and _details(record) == _details(mine):
@@ -478,7 +478,7 @@ class LocalMember:
 
     def _put(self, now: float, record: MemberRecord) -> None:
         before = self.record
-        self._roster.put(record, now)
+        self._members.put(record, now)
         self._shared.broadcasts.add(record.id)
         if (record.status, record.tags) != (before.status, before.tags):
             self._shared.changed(now, record, before.status.value)

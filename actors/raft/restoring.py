@@ -26,8 +26,8 @@ NOT_RESTORED: Final = "the cluster does not serve requests until it has restored
 class Restoring:
     """Tells whether this server must still refuse clients, and puts the steps of the restore into the leader's log.
 
-    Founders that have a backup to restore begin with a configuration that is marked `restoring`. The leader proposes
-    the backup in steps, and then a configuration without that mark. Each server refuses clients until it has applied
+    Founders that have a backup to restore begin with a configuration that has the flag `restoring`. The leader proposes
+    the backup in steps, and then a configuration without that flag. Each server refuses clients until it has applied
     that configuration, so no client sees half of a backup, even if the leader changes on the way.
 
     has_target: whether the server runs with --backup-to. Such a server also refuses clients while it knows no

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from actors.raft.apply.replays import Replays
     from actors.raft.core.configuration import Server
     from actors.raft.core.core import RaftCore
+    from actors.raft.core.leader import PeerProgress
     from actors.raft.disk import Disk
     from actors.raft.parts import RaftParts
     from storage.kv.state.keyspace import Keyspace
@@ -145,7 +146,8 @@ class StatusReporter:
         parts = self._parts
 
         def with_largest(line: str) -> str:
-            return f"{line}; {largest}" if line and (largest := parts.sizes.largest(prefixes)) else line
+            largest = parts.sizes.largest(prefixes) if line else ""
+            return f"{line}; {largest}" if largest else line
 
         evidence = [*filter(os.path.exists, self._evidence)]
         status = replace(
@@ -157,8 +159,8 @@ class StatusReporter:
                 *parts.wall_clock.warnings(),
                 *parts.duplicates.warnings(prefixes),
                 *(
-                    f"a copy of the store that differed is kept in {one}: remove it when you have examined it"
-                    for one in evidence
+                    f"a copy of the store that differed is kept in {folder}: remove it when you have examined it"
+                    for folder in evidence
                 ),
                 *(() if parts.comparison.needs_operator else parts.comparison.lines()),
             ],
@@ -206,8 +208,8 @@ def raft_status(core: RaftCore, applier: Applier, disk: Disk) -> RaftStatus:
         elections=core.election.campaigns,
         follower_commits=core.follower_commit.count,
         established=core.leader.is_established,
-        voters=[s.name for s in configuration.servers if s.voter],
-        standbys=[s.name for s in configuration.servers if not s.voter],
+        voters=[server.name for server in configuration.servers if server.voter],
+        standbys=[server.name for server in configuration.servers if not server.voter],
         level=configuration.level,
         level_error=state.why_no_entries(state.leader) if state.leader and not state.engine.is_leader else "",
         sealed=bool(configuration.seal),
@@ -286,7 +288,7 @@ def _peer(core: RaftCore, server: Server) -> PeerStatus:
 def _is_quarantined(core: RaftCore, server_id: str) -> bool | None:
     if server_id == core.state.self_id:
         return bool(core.state.quarantine.why)
-    progress = core.leader.progress.get(server_id) if core.state.engine.is_leader else None
+    progress = _progress(core, server_id)
     return None if progress is None else progress.is_in_quarantine
 
 
@@ -315,21 +317,39 @@ def raft_view(core: RaftCore) -> RaftView:
 
 
 def _server_view(core: RaftCore, server: Server) -> ServerView:
-    is_led = core.state.engine.is_leader and server.id in core.leader.progress
-    sides = core.state.dispute.sides if core.state.dispute else ()
-    return ServerView(
+    view = ServerView(
         server.id,
         server.name,
         server.address,
         server.voter,
         _match(core, server.id),
         _heard_s_ago(core, server.id),
-        is_stalled=is_led and _is_stalled(core, server.id),
-        stored_s_ago=core.stalled_peers.stored_s_ago(server.id) if is_led else 0.0,
-        side=next((number for number, side in enumerate(sides, 1) if any(one.id == server.id for one in side)), 0),
-        is_catching_up=is_led and core.leader.progress[server.id].is_catching_up,
-        round_trip_s=min(core.leader.progress[server.id].latest_trips_s, default=None) if is_led else None,
+        side=_side_of(core, server.id),
     )
+    progress = _progress(core, server.id)
+    if progress is None:
+        return view
+    return replace(
+        view,
+        is_stalled=progress.lag.is_stalled,
+        stored_s_ago=core.stalled_peers.stored_s_ago(server.id),
+        is_catching_up=progress.is_catching_up,
+        round_trip_s=min(progress.latest_trips_s, default=None),
+    )
+
+
+def _side_of(core: RaftCore, server_id: str) -> int:
+    """The number of a server's side in a dispute, from 1; or 0 if it is on no side."""
+    sides = core.state.dispute.sides if core.state.dispute else ()
+    for number, side in enumerate(sides, 1):
+        if any(party.id == server_id for party in side):
+            return number
+    return 0
+
+
+def _progress(core: RaftCore, server_id: str) -> PeerProgress | None:
+    """What this server knows of a peer as its leader. It is None on a follower, and for the leader itself."""
+    return core.leader.progress.get(server_id) if core.state.engine.is_leader else None
 
 
 def _is_stalled(core: RaftCore, server_id: str) -> bool:
@@ -345,5 +365,5 @@ def _match(core: RaftCore, server_id: str) -> int | None:
 
 
 def _heard_s_ago(core: RaftCore, server_id: str) -> float | None:
-    progress = core.leader.progress.get(server_id) if core.state.engine.is_leader else None
+    progress = _progress(core, server_id)
     return None if progress is None else round(core.leader.silent_s(progress), 3)

@@ -1,5 +1,10 @@
 """Chooses the next change of the Raft configuration, and gives a reason for the place of every server.
 
+This is a pure core. On the leader, the reconciler (actor.py) calls `Planner.plan` with gossip's members and Raft's view
+of the configuration, and asks Raft for the change in the resulting `Decision`. Each rule below is a generator of
+`RuleOutcome`s. The reasons are what `raft peers` shows beside each server, such as "waiting: catching up, 900 entries
+behind".
+
 A pass makes at most one change. The first of these rules that has a change to make wins:
 
 1. A server that has left, or is leaving, is removed at once. If it leaves because it is stopping, and the remaining
@@ -26,6 +31,7 @@ If Raft refuses a change, such as adding a 65th server, that change is tried aga
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping
 from math import inf
+from typing import NamedTuple
 
 from attrs import define, field, frozen
 from msgspec import Struct
@@ -163,15 +169,22 @@ class ClusterView:
     stopping: Container[str]
 
     def remember(self) -> None:
-        observed, now, servers = self.observed, self.now, self.view.servers
-        observed.healthy_since = {s.id: observed.healthy_since.get(s.id, now) for s in servers if not self.why_ill(s)}
-        observed.unknown_since = {
-            s.id: observed.unknown_since.get(s.id, now) for s in servers if s.id not in self.members
-        }
-        observed.failing_since = {s.id: observed.failing_since.get(s.id, now) for s in servers if self.is_failing(s)}
-        observed.stopping_since = {s.id: observed.stopping_since.get(s.id, now) for s in self.stopping_voters}
-        observed.stalls.update(self._life(s) for s in servers if not s.voter and s.id in observed.stalled_voters)
+        """Bring the observations up to date with this pass."""
+        observed, servers = self.observed, self.view.servers
+        healthy = [server for server in servers if not self.why_ill(server)]
+        unknown = [server for server in servers if server.id not in self.members]
+        observed.healthy_since = self._since(observed.healthy_since, healthy)
+        observed.unknown_since = self._since(observed.unknown_since, unknown)
+        observed.failing_since = self._since(observed.failing_since, filter(self.is_failing, servers))
+        observed.stopping_since = self._since(observed.stopping_since, self.stopping_voters)
+        for server in servers:
+            if server.id in observed.stalled_voters and not server.voter:  # It has lost its vote since the last pass.
+                observed.stalls[self._incarnation(server)] += 1
         observed.stalled_voters = {voter.id for voter in self.voters if voter.is_stalled}
+
+    def _since(self, known: Mapping[str, float], servers: Iterable[ServerView]) -> dict[str, float]:
+        """Since when each of these servers has met a condition. A server that is not in `known` has just begun to."""
+        return {server.id: known.get(server.id, self.now) for server in servers}
 
     # --- one server ---
 
@@ -244,11 +257,13 @@ class ClusterView:
             return "standby: not alive"
         if server.id in self.stopping:
             return "standby: it is stopping"
-        ill = self.why_ill(server) or ("suspected" if self.status(server.id) == MemberStatus.SUSPECT else "")
-        if ill:
+        if ill := self.why_ill(server):
             return WaitReason(f"waiting: {ill}")
+        if self.status(server.id) == MemberStatus.SUSPECT:
+            return WaitReason("waiting: suspected")
         stable_s = self.now - self.observed.healthy_since.get(server.id, self.now)
-        if stable_s < (needed_s := self._stable_s(server)):
+        needed_s = self._stable_s(server)
+        if stable_s < needed_s:
             return WaitReason(f"waiting: stable for {stable_s:.1f} of {needed_s:g} s")
         return ""
 
@@ -278,7 +293,9 @@ class ClusterView:
 
     def is_vote_of_side(self, server: ServerView) -> bool:
         """Whether it is on a side of a dispute on which no other server votes."""
-        return self.has_sides and server.side > 0 and all(v.side != server.side for v in self.voters if v != server)
+        if not (self.has_sides and server.side > 0):
+            return False
+        return all(voter.side != server.side for voter in self.voters if voter != server)
 
     def doubtful_voters(self, standby: ServerView) -> list[ServerView]:
         """The voters that are not up, or have not answered since this standby came: it may be their replacement."""
@@ -331,6 +348,7 @@ class ClusterView:
         and waits for them all.
         """
         within_s = max(self.now - self.observed.probing_since, 0.0) + self.policy.heard_s
+        # These are the voters after the change, which turns its own server from a voter into a standby, or back.
         after = [server for server in self.view.servers if server.voter != (server.id == change.id)]
         up = [*filter(self.is_up, after)]
         unproven = [server for server in up if server.stored_s_ago > within_s]
@@ -349,13 +367,14 @@ class ClusterView:
         return self.is_local(server) or (self.is_up(server) and has_answered(server, self.now - since))
 
     def _stable_s(self, server: ServerView) -> float:
+        """For how long a standby must have been healthy before it gets a vote."""
         is_fresh = self.now - self.observed.leading_since < FRESH_LEADER_FACTOR * self.policy.stable_s
         if is_fresh or self.stopping_voters or len(self.voters) < STABILITY_WAIVED_BELOW_VOTERS:
             return 0.0
-        relapses = max(self.observed.stalls[self._life(server)] - 1, 0)
+        relapses = max(self.observed.stalls[self._incarnation(server)] - 1, 0)
         return min(self.policy.stable_s * float(RELAPSE_FACTOR ** min(relapses, 10)), _HOUR_S)
 
-    def _life(self, server: ServerView) -> tuple[str, int]:
+    def _incarnation(self, server: ServerView) -> tuple[str, int]:
         member = self.members.get(server.id)
         return server.id, member.incarnation if member else 0
 
@@ -402,7 +421,7 @@ class Planner:
             reasons[new.id] = due[new]
         reasons |= {change.id: RefusalReason(f"refused: {why}") for change, why in refused.items()}
         look_again = new is not None or any(isinstance(reason, WaitReason) for reason in reasons.values())
-        change = new or next(iter(refused), None)
+        change = new or next(iter(refused), None)  # A refused change is tried again only if nothing else is due.
         why = "" if change is None else due[change]
         refused_ids = frozenset(server for server, reason in reasons.items() if isinstance(reason, RefusalReason))
         texts = {server: str(reason) for server, reason in reasons.items()}  # msgspec encodes no subclass of str
@@ -428,9 +447,23 @@ class Planner:
         return {change: why for change, why in refused.items() if change in due}
 
 
-Proposal = tuple[Configure | None, str, str]
-"""A change, if one is due, the id of a server, and the reason."""
-Proposals = Iterable[Proposal]
+class RuleOutcome(NamedTuple):
+    """What a rule has to say about one server: a reason, and the change if one is due."""
+
+    change: Configure | None
+    server_id: str
+    reason: str
+
+
+Outcomes = Iterable[RuleOutcome]
+
+
+def _no_change(server_id: str, reason: str) -> RuleOutcome:
+    return RuleOutcome(None, server_id, reason)
+
+
+def _due(change: Configure, reason: str) -> RuleOutcome:
+    return RuleOutcome(change, change.id, reason)
 
 
 def _apply_rules(cluster: ClusterView) -> tuple[dict[Configure, str], dict[str, str]]:
@@ -441,7 +474,7 @@ def _apply_rules(cluster: ClusterView) -> tuple[dict[Configure, str], dict[str, 
         for change, server_id, reason in rule(cluster):
             if change is not None:
                 due.setdefault(change, reason)
-            if reasons.get(server_id, _VOTER) is _VOTER:
+            if reasons.get(server_id, _VOTER) is _VOTER:  # The first rule that has a real reason gives it.
                 reasons[server_id] = reason
     return due, reasons
 
@@ -459,7 +492,7 @@ def _hold_unproven(cluster: ClusterView, due: dict[Configure, str], reasons: dic
     return bool(unproven)
 
 
-def _departures(cluster: ClusterView) -> Proposals:
+def _departures(cluster: ClusterView) -> Outcomes:
     for server in cluster.view.servers:
         status = cluster.status(server.id)
         if status == MemberStatus.LEAVING and cluster.is_needed_despite_stop(server):
@@ -469,14 +502,14 @@ def _departures(cluster: ClusterView) -> Proposals:
             yield _unless_needed(cluster, "remove", server, why)
 
 
-def _demote_silent_voters(cluster: ClusterView, leaver: ServerView) -> Proposals:
+def _demote_silent_voters(cluster: ClusterView, leaver: ServerView) -> Outcomes:
     """Take the votes of silent servers, even below `--min-voters`: the leaver ends soon, and the quorum with it."""
-    yield None, leaver.id, WaitReason("waiting: too few of the other voters have answered since it began to stop")
+    yield _no_change(leaver.id, WaitReason("waiting: too few of the other voters have answered since it began to stop"))
     for voter in filter(cluster.is_failing, cluster.voters):
         yield _unless_needed(cluster, "demote", voter, f"demoting: it is down, and {leaver.name} has to leave")
 
 
-def _updates(cluster: ClusterView) -> Proposals:
+def _updates(cluster: ClusterView) -> Outcomes:
     view = cluster.view
     for server in view.servers:
         member = cluster.members.get(server.id)
@@ -484,44 +517,44 @@ def _updates(cluster: ClusterView) -> Proposals:
             continue
         if (member.address, member.name) != (server.address, server.name):
             change = Configure("update", view.configuration_index, server.id, member.name, member.address)
-            yield change, server.id, f"updating: it is {member.name} at {member.address} now"
+            yield _due(change, f"updating: it is {member.name} at {member.address} now")
 
 
-def _additions(cluster: ClusterView) -> Proposals:
+def _additions(cluster: ClusterView) -> Outcomes:
     known = {server.id for server in cluster.view.servers}
     for member in sorted(cluster.members.values(), key=lambda member: member.id):
         if member.id not in known and member.status == MemberStatus.ALIVE:
             yield from _addition(cluster, member)
 
 
-def _addition(cluster: ClusterView, member: GossipMember) -> Proposals:
+def _addition(cluster: ClusterView, member: GossipMember) -> Outcomes:
     addition = Configure("add_standby", cluster.view.configuration_index, member.id, member.name, member.address)
-    holder = next((s for s in cluster.view.servers if s.address == member.address), None)
-    namesake = next((s for s in cluster.view.servers if s.name == member.name), None)
+    holder = next((server for server in cluster.view.servers if server.address == member.address), None)
+    namesake = next((server for server in cluster.view.servers if server.name == member.name), None)
     for other, what in ((holder, "address"), (namesake, "name")):
         if other is not None and not cluster.is_alive(other) and not cluster.is_local(other):
             why = f"removing: its {what} now belongs to {member.id[:8]}"
             removal = _unless_needed(cluster, "remove", other, why)
             yield removal
-            if removal[0] is not None or other is holder:
-                yield (
-                    None,
-                    member.id,
-                    WaitReason(f"waiting: {other.name} must be removed first, because it had the same {what}"),
-                )
+            # If the removal is refused, the member can still be added under the same name, but not at the same address.
+            if removal.change is not None or other is holder:
+                why_wait = f"waiting: {other.name} must be removed first, because it had the same {what}"
+                yield _no_change(member.id, WaitReason(why_wait))
                 return
     if holder is not None:
-        yield None, member.id, RefusalReason(f"refused: {holder.name} is alive at the same address {member.address}")
+        yield _no_change(
+            member.id, RefusalReason(f"refused: {holder.name} is alive at the same address {member.address}")
+        )
         return
     failed = [server for server in cluster.view.servers if not server.voter and cluster.has_failed(server)]
     if failed and len(cluster.view.servers) >= SERVERS_MAX:
         oldest = max(failed, key=lambda server: cluster.members[server.id].status_age_s)
-        yield cluster.change("remove", oldest), oldest.id, f"removing: it has failed, and {member.name} needs its place"
+        yield _due(cluster.change("remove", oldest), f"removing: it has failed, and {member.name} needs its place")
     else:
-        yield addition, member.id, "joined: adding as standby"
+        yield _due(addition, "joined: adding as standby")
 
 
-def _votes(cluster: ClusterView) -> Proposals:
+def _votes(cluster: ClusterView) -> Outcomes:
     """The promotion or demotion that is due, and why each server votes or does not.
 
     1. A spare vote is taken at once from a voter that is stopping.  If its stop would end the quorum, silent voters
@@ -543,10 +576,11 @@ def _votes(cluster: ClusterView) -> Proposals:
     yield from _surplus(cluster, voters)
     yield from _standbys(cluster, voters)
     for voter in voters:
-        yield None, voter.id, STALLED if voter.is_stalled and cluster.is_alive(voter) else _VOTER
+        yield _no_change(voter.id, STALLED if voter.is_stalled and cluster.is_alive(voter) else _VOTER)
 
 
-def _surplus(cluster: ClusterView, voters: list[ServerView]) -> Proposals:
+def _surplus(cluster: ClusterView, voters: list[ServerView]) -> Outcomes:
+    """The demotions of voters that are too many: rules 1 and 2 of `_votes`."""
     policy = cluster.policy
     others = [voter for voter in voters if not cluster.is_local(voter)]
     staying = [voter for voter in voters if cluster.is_up(voter) and voter.id not in cluster.stopping]
@@ -559,13 +593,15 @@ def _surplus(cluster: ClusterView, voters: list[ServerView]) -> Proposals:
                 yield _unless_needed(cluster, "demote", voter, "demoting: it is stopping")
     if len(voters) > policy.voters_max + bool(cluster.stopping_voters):
         votes = cluster.votes_by_zone
-        others.sort(key=lambda v: (-votes[cluster.zone(v)], v.match_index or 0, v.id))
-        one = min(others, key=lambda v: (cluster.is_up(v), cluster.is_vote_of_side(v)))
+        # `min` takes the first of equal voters, so this order decides between them.
+        others.sort(key=lambda voter: (-votes[cluster.zone(voter)], voter.match_index or 0, voter.id))
+        least_needed = min(others, key=lambda voter: (cluster.is_up(voter), cluster.is_vote_of_side(voter)))
         why = f"demoting: there are {len(voters)} voters (--max-voters {policy.voters_max})"
-        yield _unless_needed(cluster, "demote", one, why)
+        yield _unless_needed(cluster, "demote", least_needed, why)
 
 
-def _standbys(cluster: ClusterView, voters: list[ServerView]) -> Proposals:
+def _standbys(cluster: ClusterView, voters: list[ServerView]) -> Outcomes:
+    """The next step towards a vote for one standby, and a reason for each standby: rules 3 to 6 of `_votes`."""
     standbys = [server for server in cluster.view.servers if not server.voter]
     votes = cluster.votes_by_zone
     standbys.sort(key=lambda standby: votes[cluster.zone(standby)])
@@ -579,17 +615,14 @@ def _standbys(cluster: ClusterView, voters: list[ServerView]) -> Proposals:
         if not cluster.is_alive(standby):
             continue  # `_dead_servers` and `_departures` give its reason
         if standby.is_stalled:
-            yield None, standby.id, STALLED
+            yield _no_change(standby.id, STALLED)
         elif is_full and _is_move_due(cluster, standby):
             yield _move(cluster, standby, obstacles[standby.id])
         elif is_full:
-            yield None, standby.id, f"{ENOUGH_VOTERS.format(len(voters))} (--max-voters {voters_max})"
+            yield _no_change(standby.id, f"{ENOUGH_VOTERS.format(len(voters))} (--max-voters {voters_max})")
         else:
-            yield (
-                None,
-                standby.id,
-                obstacles[standby.id] or WaitReason("waiting: other servers are promoted or demoted first"),
-            )
+            why = obstacles[standby.id] or WaitReason("waiting: other servers are promoted or demoted first")
+            yield _no_change(standby.id, why)
 
 
 def _is_move_due(cluster: ClusterView, standby: ServerView) -> bool:
@@ -607,21 +640,18 @@ def _is_move_due(cluster: ClusterView, standby: ServerView) -> bool:
     return evens_out(votes, cluster.zone(standby))
 
 
-def _move(cluster: ClusterView, standby: ServerView, obstacle: str) -> Proposal:
+def _move(cluster: ClusterView, standby: ServerView, obstacle: str) -> RuleOutcome:
     """The first half of a move between zones or sides."""
     if obstacle:
-        return None, standby.id, obstacle
+        return _no_change(standby.id, obstacle)
     over = "the sides of the dispute" if cluster.has_sides else "the zones"
     if doubtful := cluster.doubtful_voters(standby):
-        return (
-            None,
-            standby.id,
-            WaitReason(f"waiting: votes will be spread over {over} once {doubtful[0].name} has answered"),
-        )
-    return cluster.change("promote", standby), standby.id, f"promoting: it spreads the votes over {over}"
+        why = f"waiting: votes will be spread over {over} once {doubtful[0].name} has answered"
+        return _no_change(standby.id, WaitReason(why))
+    return _due(cluster.change("promote", standby), f"promoting: it spreads the votes over {over}")
 
 
-def _candidate(cluster: ClusterView, standby: ServerView, *, is_full: bool) -> Proposals:
+def _candidate(cluster: ClusterView, standby: ServerView, *, is_full: bool) -> Outcomes:
     """The next step to a vote for a standby that is fit."""
     voters = cluster.voters
     # Whether it gets the vote of a lost server, rather than one more.
@@ -634,18 +664,15 @@ def _candidate(cluster: ClusterView, standby: ServerView, *, is_full: bool) -> P
         why = f"demoting: it has failed, and {standby.name} can take its vote"
         yield _unless_needed(cluster, "demote", lost[0], why)
     elif not is_full and (refusal := cluster.why_not_promote(standby)):
-        yield None, standby.id, refusal
+        yield _no_change(standby.id, refusal)
     elif doubtful and replaces:
-        yield (
-            None,
-            standby.id,
-            WaitReason(f"waiting: will take over the vote of {doubtful[0].name} if that server does not come back"),
-        )
+        why = f"waiting: will take over the vote of {doubtful[0].name} if that server does not come back"
+        yield _no_change(standby.id, WaitReason(why))
     elif not is_full:
-        yield cluster.change("promote", standby), standby.id, "promoting: healthy and stable"
+        yield _due(cluster.change("promote", standby), "promoting: healthy and stable")
 
 
-def _dead_servers(cluster: ClusterView) -> Proposals:
+def _dead_servers(cluster: ClusterView) -> Outcomes:
     """The removals of dead servers that are due, and why others are kept.
 
     Dead are stale servers, and those that have failed for longer than `--dead-server-timeout`.  Servers without a vote
@@ -659,16 +686,19 @@ def _dead_servers(cluster: ClusterView) -> Proposals:
     for server in sorted(dead, key=lambda server: (not cluster.is_stale(server), server.voter)):
         refusal = _why_keep(cluster, server)
         what = "gossip has not heard of it" if cluster.is_stale(server) else f"failed for {_span(dead_s)}"
-        yield None if refusal else cluster.change("remove", server), server.id, refusal or f"removing: {what}"
+        if refusal:
+            yield _no_change(server.id, refusal)
+        else:
+            yield _due(cluster.change("remove", server), f"removing: {what}")
     lost = [server for server in others if not server.voter and cluster.has_failed(server, cluster.policy.lost_s)]
     if len(lost) > FAILED_STANDBYS_MAX and dead_s != inf:
         oldest = max(lost, key=lambda server: cluster.members[server.id].status_age_s)
-        yield cluster.change("remove", oldest), oldest.id, f"removing: it was the first of {len(lost)} standbys to fail"
+        yield _due(cluster.change("remove", oldest), f"removing: it was the first of {len(lost)} standbys to fail")
     for server in others:
         if cluster.has_failed(server):
-            yield None, server.id, f"failed: {kept}, because it is expected to return"
+            yield _no_change(server.id, f"failed: {kept}, because it is expected to return")
         elif server.id not in cluster.members:
-            yield None, server.id, "kept, although gossip does not know it"
+            yield _no_change(server.id, "kept, although gossip does not know it")
 
 
 def _why_keep(cluster: ClusterView, server: ServerView) -> str:
@@ -685,7 +715,7 @@ def _why_keep(cluster: ClusterView, server: ServerView) -> str:
     return cluster.why_needed(server)
 
 
-def _lost_votes(cluster: ClusterView) -> Proposals:
+def _lost_votes(cluster: ClusterView) -> Outcomes:
     """The demotions of voters that only make the majority larger.  A spare vote goes as soon as its server fails."""
     voters = cluster.voters
     if len(voters) <= cluster.policy.voters_min:
@@ -696,10 +726,11 @@ def _lost_votes(cluster: ClusterView) -> Proposals:
             yield _unless_needed(cluster, "demote", voter, "demoting: it is down, and may vote again when it is back")
 
 
-def _unless_needed(cluster: ClusterView, kind: str, server: ServerView, why: str) -> Proposal:
+def _unless_needed(cluster: ClusterView, kind: str, server: ServerView, why: str) -> RuleOutcome:
     """Propose to remove or demote a server, unless the cluster cannot do without it."""
-    refusal = cluster.why_needed(server)
-    return None if refusal else cluster.change(kind, server), server.id, refusal or why
+    if refusal := cluster.why_needed(server):
+        return _no_change(server.id, refusal)
+    return _due(cluster.change(kind, server), why)
 
 
 def _span(seconds: float) -> str:

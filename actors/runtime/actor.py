@@ -170,8 +170,8 @@ class Ref:
         route = self._routes.get(type(msg)) or self._make_route(msg)
         if self.address is None:
             return self._system.post(self.actor, route, encode_body(msg))
-        letter = OutgoingMessage(self.actor, route.head.kind, encode_body(msg), self._owner)
-        return self._system.send(self.address, letter, urgent=route.urgent)
+        outgoing = OutgoingMessage(self.actor, route.head.kind, encode_body(msg), self._owner)
+        return self._system.send(self.address, outgoing, urgent=route.urgent)
 
     async def ask(self, msg: object, *, timeout_s: float) -> Any:
         """Send and wait for the answer.
@@ -196,8 +196,8 @@ class Ref:
         kind = route.head.kind
         body = encode_body(msg)
         if self.address is not None:
-            letter = OutgoingMessage(self.actor, kind, body, self._owner, number)
-            if not self._system.send(self.address, letter, urgent=route.urgent):
+            outgoing = OutgoingMessage(self.actor, kind, body, self._owner, number)
+            if not self._system.send(self.address, outgoing, urgent=route.urgent):
                 raise MailboxFull(f"no link can carry {kind} to {self.label}")
         elif not self._system.post(self.actor, route, body, number):
             raise self._refusal(kind)

@@ -748,10 +748,10 @@ class RemoteSender(Protocol):
     """The links, as the system uses them: they send to other servers and to clients."""
 
     def send(self, address: str, letter: OutgoingMessage, *, urgent: bool) -> bool:
-        """Send a letter to an actor of another server; False when it is certain that it will not arrive."""
+        """Send a message to an actor of another server; False when it is certain that it will not arrive."""
 
     def reply(self, routing_id: bytes, letter: OutgoingMessage) -> bool:
-        """Send a letter to a client; False when it is certain that it will not arrive."""
+        """Send a message to a client; False when it is certain that it will not arrive."""
 
     def is_full(self, routing_id: bytes, key_file: str = "") -> bool:
         """Whether a client has so much left to read that it should get short answers only."""

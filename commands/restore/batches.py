@@ -118,14 +118,14 @@ async def _restore(
         # The rows arrive in batches, so two of them may share a unique value for a while, or even in the backup.
         await stack.enter_async_context(_unique_indexes_paused(client, wanted))
         if force or present:
-            await _send("deleted", (_RestoredRow(key, b"") for key in survey.marks), partial(_delete, client))
+            await _send("deleted", (_RestoredRow(key, b"") for key in survey.unique_flags), partial(_delete, client))
         if present is None:
             await _write(survey, partial(_to_restore, wanted, survey, leased), partial(put, force=force))
         else:
             deleted = await _replace(client, put, survey, wanted, present, leased)
         for ttl_ms, rows in leased.items():
             await _send("restored", rows, partial(_put_leased, client, put, ttl_ms))
-        unique_flags = (_RestoredRow(key, b"") for key, is_unique in survey.marks.items() if is_unique)
+        unique_flags = (_RestoredRow(key, b"") for key, is_unique in survey.unique_flags.items() if is_unique)
         await _send("restored", unique_flags, partial(put, force=True))
     return deleted
 
@@ -194,7 +194,11 @@ async def _replace(
 
     async def delete(goes: Callable[[_RestoredRow, _RestoredRow | None], bool]) -> int:
         rows = _merge_join(
-            (row for row in _permanent(present) if not (is_counter(key_bytes(row.key)) or row.key in survey.marks)),
+            (
+                row
+                for row in _permanent(present)
+                if not (is_counter(key_bytes(row.key)) or row.key in survey.unique_flags)
+            ),
             _to_restore(wanted, survey),
         )
         return await _send(

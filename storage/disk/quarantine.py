@@ -27,7 +27,7 @@ _log = logger("quorate.storage")
 
 
 def begin_quarantine(data_dir: Path, why: str) -> None:
-    """Mark the store; that is on the disk when this returns. Raises WriteError."""
+    """Write the quarantine flag; it is on the disk when this returns. Raises WriteError."""
     path = data_dir / QUARANTINE_FILE
     try:
         path.write_text(f"{why}\n", encoding="utf-8")

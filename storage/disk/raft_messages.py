@@ -182,6 +182,6 @@ class RaftLoaded(Struct, frozen=True):
 
 @message("raft.quarantine")
 class QuarantineStore(Struct, frozen=True):
-    """Mark the store on disk, keep the files as evidence, and have the raft actor started anew."""
+    """Write the quarantine flag, keep the files as evidence, and have the raft actor started anew."""
 
     why: str

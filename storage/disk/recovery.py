@@ -63,11 +63,11 @@ class Stopped:
         """
         suffix = AUTO_SUFFIX if is_shipped else UNSHIPPED_SUFFIX
         copy = _copy_files(self.path, _next_copy(self.path, BACKUP_PREFIX).with_suffix(suffix))
-        shipped = [mark.parent for mark in self.path.glob(f"{BACKUP_PREFIX}*{AUTO_SUFFIX}/{_SHIPPED_FILE}")]
+        shipped = [flag.parent for flag in self.path.glob(f"{BACKUP_PREFIX}*{AUTO_SUFFIX}/{_SHIPPED_FILE}")]
         for earlier in (*shipped, *self.path.glob(f"{BACKUP_PREFIX}*.new")):
             shutil.rmtree(earlier, ignore_errors=True)
         if is_shipped:
-            with suppress(OSError):  # Without the mark, the copy is only kept for longer than necessary.
+            with suppress(OSError):  # Without that file, the copy is only kept for longer than necessary.
                 (copy / _SHIPPED_FILE).touch()
         return copy
 

@@ -62,10 +62,10 @@ class CommonView:
 
     def lend(self, own: MemberRecord, rng: Random) -> MemberTable:
         """A table that holds it."""
-        return _LentRoster(self, own, rng)
+        return _LentMemberTable(self, own, rng)
 
 
-class _LentRoster(MemberTable):
+class _LentMemberTable(MemberTable):
     """A table of members that lies on the common view."""
 
     def __init__(self, view: CommonView, own: MemberRecord, rng: Random) -> None:
@@ -169,8 +169,8 @@ class Fellow(Host):
         self.start()
         self._view = None
         common = self.core._shared
-        assert isinstance(common.roster, _LentRoster)
-        common.roster.settle()
+        assert isinstance(common.members, _LentMemberTable)
+        common.members.settle()
         # What it says of itself when it starts is known to all.
         common.broadcasts.clear()
 

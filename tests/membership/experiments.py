@@ -223,4 +223,4 @@ def _sees(member: Host, statuses: dict[str, int]) -> bool:
     """Whether it sees so many members in each status."""
     if not member.is_up:
         return False
-    return Counter(record.status.value for record in member.core._shared.roster) == statuses
+    return Counter(record.status.value for record in member.core._shared.members) == statuses

@@ -5,7 +5,7 @@ import tempfile
 import time
 
 from actors.backups.messages import ShipTail
-from actors.backups.recovery_point import GIVEN_UP, MAY_BE_OUTRUN, OUTRUN, WAYS_TO_KNOW
+from actors.backups.recovery_point import GIVEN_UP, TARGET_AHEAD, TARGET_MAY_BE_AHEAD, WAYS_TO_KNOW
 from actors.raft.core.messages import TransferLeadership
 from actors.raft.recovery import RecoveryError
 from storage.backup.replay import fetched
@@ -94,10 +94,10 @@ async def test_a_survivor_behind_the_target_waits_for_a_slow_one_and_is_not_reco
         world.bucket.outage = outage
         return await survivor.call(examine, 30)
 
-    assert f": {OUTRUN}. Stop this server" in await said(Fate.SLOW)
+    assert f": {TARGET_AHEAD}. Stop this server" in await said(Fate.SLOW)
     for outage in Fate.REFUSED, Fate.LOST:
         assert (await said(outage)).endswith(WAYS_TO_KNOW)
-        assert (await said(outage, force=True)).startswith(MAY_BE_OUTRUN)
+        assert (await said(outage, force=True)).startswith(TARGET_MAY_BE_AHEAD)
     assert await said(None, force=True) == GIVEN_UP
     before = survivor.node.identity.cluster_id
     last_index = (await survivor.ask("status"))["last_index"]

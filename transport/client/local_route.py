@@ -1,5 +1,4 @@
-"""The client's side of the local socket (transport/local_socket.py), a short cut to the server on the client's own
-host.
+"""The client's side of the local socket (transport/local_socket.py), a short cut to the server on the same host.
 
 An ordinary call from a thread is handed to the client's event loop, and travels through ZeroMQ to the server's port. On
 the local socket, the calling thread sends the request and waits for the answer by itself. A task uses the socket only

@@ -296,13 +296,13 @@ class Acceptor:
             self._demux.close()
         self._close_listeners(self._listeners.keys() - {key.fingerprint for key in keys})
 
-    def reply(self, routing_id: bytes, letter: OutgoingMessage) -> bool:
+    def reply(self, routing_id: bytes, outgoing: OutgoingMessage) -> bool:
         """Answer a client. False when it is gone or does not read its answers; never waits."""
         listener = self._by_suffix.get(routing_id[-1:])
         if listener is None:
             self._drops.quietly("answer to a peer that is gone")
             return False
-        return listener.reply(routing_id, letter)
+        return listener.reply(routing_id, outgoing)
 
     def is_full(self, routing_id: bytes, key_file: str = "") -> bool:
         """Whether a client has to read before it gets another large answer."""

@@ -1,6 +1,6 @@
 """Holds back callers that send faster than a listener reads, also while its event loop stands still.
 
-ZeroMQ's own limit for that aborts the process (sockets.py), so its queues take all that it reads. The brake acts one
+ZeroMQ's own limit for that aborts the process (sockets.py), so its queues take all that it reads. Backpressure acts one
 step earlier: a socket filter makes the kernel discard a connection's packets. TCP sends them again, so nothing is lost.
 
 It has a thread, as the loop may be blocked. While the listener keeps up, that thread only looks at a flag.
@@ -70,7 +70,7 @@ def _wait_while(condition: Callable[[], object], limit_s: float) -> None:
 
 
 @define
-class _BrakedConnection:
+class _ThrottledConnection:
     """A connection while the listener is behind.
 
     taken: the bytes that the listener had taken from it at the last check.
@@ -82,7 +82,7 @@ class _BrakedConnection:
 
 
 class Backpressure:
-    """The brake of one listener.  `connections` are those that the listener knows, by descriptor."""
+    """The backpressure of one listener.  `connections` are those that the listener knows, by descriptor."""
 
     def __init__(self, limits: LinkLimits, connections: Mapping[int, Connection]) -> None:
         self._addresses: frozenset[Address] = frozenset()
@@ -92,7 +92,7 @@ class Backpressure:
         self._checks_behind = 0
         self._least_resident = 0
         self._pause_s = _CHECK_S
-        self._callers: dict[int, _BrakedConnection] = {}  # by inode
+        self._callers: dict[int, _ThrottledConnection] = {}  # by inode
         self._held: dict[int, int] = {}  # descriptors by inode
         # A real thread under gevent too, and so real locks.
         self._lock = original("_thread", "allocate_lock")()
@@ -193,7 +193,7 @@ class Backpressure:
             return
         taken = known.taken
         lead = bytes_read(fd) - taken
-        caller = self._callers.setdefault(inode, _BrakedConnection(taken, lead))
+        caller = self._callers.setdefault(inode, _ThrottledConnection(taken, lead))
         if is_full:
             self._hold(fd, inode)
         elif has_read and taken == caller.taken:

@@ -169,8 +169,8 @@ class Dialer:
                 self._close_link(lane)
                 self._dial(*lane)
 
-    def send(self, address: str, letter: OutgoingMessage, *, urgent: bool) -> bool:
-        """Send a letter to an actor of the server at `address`, dialling it first if there is no link.
+    def send(self, address: str, outgoing: OutgoingMessage, *, urgent: bool) -> bool:
+        """Send a message to an actor of the server at `address`, dialling it first if there is no link.
 
         False when it is certainly not sent: no connection, a full window, too many links, a frame too large, one's own
         address. True promises nothing: the network may lose it. Never waits.
@@ -179,7 +179,7 @@ class Dialer:
             self._drops.quietly("cut")
             return True  # as on a network that is cut: the sender does not learn it
         link = self._links.get((address, urgent)) or self._dial(address, urgent)
-        return link is not None and link.send(letter)
+        return link is not None and link.send(outgoing)
 
     def heard(self, address: str) -> None:
         """The server at `address` has sent us something: if our link to it is down, it is time to dial again."""

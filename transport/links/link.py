@@ -135,23 +135,23 @@ class PeerLink:
         # bytes do not wait: the kernel takes them at once.
         self._socket.close(linger_ms if self._under_way_bytes <= _LINGER_BYTES_MAX else 0)
 
-    def send(self, letter: OutgoingMessage) -> bool:
+    def send(self, outgoing: OutgoingMessage) -> bool:
         """Send, or hold while dialing. False when refused: down, window full, too large. Never waits."""
         self.last_used = now = self._clock()
         if self.state is not _UP:
-            return self._hold(letter, now)
+            return self._hold(outgoing, now)
         limits, under_way, sequence = self._limits, self._under_way, self._sequence + 1
-        if len(under_way) >= limits.window_frames or self._under_way_bytes + len(letter.body) > limits.window_bytes:
+        if len(under_way) >= limits.window_frames or self._under_way_bytes + len(outgoing.body) > limits.window_bytes:
             self._refuse_at_window(now)
             return False
         cluster_id = self._stamp.cluster_id()
         origin = None if cluster_id == self._told_cluster else self._stamp.origin(self.session)
-        header = Header(PROTOCOL_VERSION, letter.to, letter.kind, letter.actor, sequence, letter.ask, origin)
+        header = Header(PROTOCOL_VERSION, outgoing.to, outgoing.kind, outgoing.actor, sequence, outgoing.ask, origin)
         try:
-            frame = pack(header, letter.body)
+            frame = pack(header, outgoing.body)
             size = len(frame)
             if size > self._frame_bytes_max:  # sent, it would cost us the connection
-                self._drops.count("too large to send", f"{size} bytes of {letter.kind} for {self.address}")
+                self._drops.count("too large to send", f"{size} bytes of {outgoing.kind} for {self.address}")
                 return False
             self._socket_send(frame, _NOBLOCK)
         except WireError as error:
@@ -166,7 +166,7 @@ class PeerLink:
         under_way.append(size)
         self._under_way_bytes += size
         self.frames += 1
-        self.bytes_to[letter.to] += size
+        self.bytes_to[outgoing.to] += size
         # Sending may have consumed the only sign of an acknowledgement, or of the question who this server is. To look
         # each time would cost a third of what sending does. A lost connection is no matter here: sending fails then.
         if (
@@ -193,27 +193,27 @@ class PeerLink:
             self.stalled = True
             self._set_state(LinkState.DOWN)
 
-    def _hold(self, letter: OutgoingMessage, now: float) -> bool:
+    def _hold(self, outgoing: OutgoingMessage, now: float) -> bool:
         if self.state is not LinkState.DIALING:
             self._drops.quietly("link down")
             return False
-        size = len(letter.body)
+        size = len(outgoing.body)
         limits = self._limits
         if len(self._held) >= limits.held_frames or (self._held and self._held_bytes + size > limits.held_bytes):
             self._drops.quietly("link being made")
             return False
-        self._held.append((now, letter))
+        self._held.append((now, outgoing))
         self._held_bytes += size
         return True
 
     def _flush_held(self) -> None:
         oldest = self._clock() - self._limits.hold_s
         held, self._held, self._held_bytes = self._held, deque(), 0
-        for held_at, letter in held:
+        for held_at, outgoing in held:
             if held_at < oldest:
                 self._drops.quietly("held too long")
             else:
-                self.send(letter)
+                self.send(outgoing)
 
     def _drop_held(self) -> None:
         for _ in self._held:

@@ -1,7 +1,7 @@
 """All network traffic of one server, with other servers and with clients, on its one address.
 
 Data flows from DEALER to ROUTER only: a server sends on links of its own (dialer.py) and receives at one
-entrance (acceptor.py, listener.py). Two lanes to a server keep gossip, votes and heartbeats ahead of entries and
+acceptor (acceptor.py, listener.py). Two lanes to a server keep gossip, votes and heartbeats ahead of entries and
 snapshots. Everything runs on the event loop given to `open`, and nothing here ever waits.
 """
 
@@ -52,7 +52,7 @@ class Links:
         self._cluster_id = cluster_id
         self._drops = Drops(clock)
         self._cuts = Cuts()
-        self._entrance = Acceptor(zmq_ctx, config, drops=self._drops, cuts=self._cuts, on_frames=on_frames)
+        self._acceptor = Acceptor(zmq_ctx, config, drops=self._drops, cuts=self._cuts, on_frames=on_frames)
         self._dialer = Dialer(
             zmq_ctx,
             config,
@@ -66,10 +66,10 @@ class Links:
         self.send = self._dialer.send
         self.keep = self._dialer.keep
         self.look_elsewhere = self._dialer.look_elsewhere
-        self.reply = self._entrance.reply
-        self.is_full = self._entrance.is_full
-        self.client_host = self._entrance.client_host
-        self.local_ticket = self._entrance.local_ticket
+        self.reply = self._acceptor.reply
+        self.is_full = self._acceptor.is_full
+        self.client_host = self._acceptor.client_host
+        self.local_ticket = self._acceptor.local_ticket
         self._bound: Address | None = None
         self._advertised = config.advertise
 
@@ -78,12 +78,12 @@ class Links:
 
         A port that this process closed a moment ago may be waited for, half a second at most.
         """
-        bound = self._entrance.bind()
+        bound = self._acceptor.bind()
         advertise = parse_address(self._config.advertise)
         self._advertised = format_address(advertise.host, advertise.port or bound.port)
         config = self._config
         stamp = Stamp(config.server_id, config.incarnation, self._advertised, self._cluster_id)
-        self._entrance.open(loop, stamp, self._dialer.heard)
+        self._acceptor.open(loop, stamp, self._dialer.heard)
         self._dialer.open(loop, stamp)
         self._bound = bound
 
@@ -92,7 +92,7 @@ class Links:
         if self._bound is not None:
             self._bound = None
             self._dialer.close(linger_ms)
-            self._entrance.close(linger_ms)
+            self._acceptor.close(linger_ms)
 
     @property
     def bound_address(self) -> str:
@@ -107,7 +107,7 @@ class Links:
     def use_ring(self, ring: Ring) -> None:
         """Accept and dial with these keys. Connections made with another key are cut, and made anew."""
         if self._bound is not None:
-            self._entrance.accept(ring.accepted)
+            self._acceptor.accept(ring.accepted)
             self._dialer.use(ring)
 
     def cut(self, address: str, *, inbound: bool, outbound: bool) -> None:
@@ -129,8 +129,8 @@ class Links:
             "bound": self.bound_address,
             "address": self._advertised,
             "secured": self._config.ring is not None,
-            **self._entrance.counts(),
-            "unread_bytes": self._entrance.unread_bytes(),
+            **self._acceptor.counts(),
+            "unread_bytes": self._acceptor.unread_bytes(),
             "frames_out": frames_out,
             "bytes_out": bytes_to.total(),
             "bytes_out_to": dict(bytes_to),

@@ -220,7 +220,7 @@ class Listener:
         """Whether the next connection to end was abandoned by its caller during the handshake."""
         self.unread = UnreadAnswers(limits)
         self._requests = UnreadRequests(limits)
-        self._brake = Backpressure(limits, self._requests.connections)
+        self._backpressure = Backpressure(limits, self._requests.connections)
         self._request_check: asyncio.TimerHandle | None = None
         self.frames_in = self.bytes_in = self.replies = 0
 
@@ -254,12 +254,12 @@ class Listener:
             self._socket.setsockopt(zmq.USE_FD, -1)
             self._outside = self._endpoint()
             self._outside_address = bound_address(listening)
-            self._brake.add(self._outside_address)
+            self._backpressure.add(self._outside_address)
 
     def unbind(self) -> None:
         """Stop accepting on the socket.  ZeroMQ closes the connections that it accepted there."""
         if self._outside:
-            self._brake.forget(self._outside_address)
+            self._backpressure.forget(self._outside_address)
             self._socket.unbind(self._outside)
             self._outside = ""
             self._drain_soon()
@@ -270,7 +270,7 @@ class Listener:
             self._make_room_for_events()
             self._socket.bind("tcp://127.0.0.1:*")
             self._inside = parse_address(self._endpoint().removeprefix("tcp://"))
-            self._brake.add(self._inside)
+            self._backpressure.add(self._inside)
         return self._inside
 
     def _make_room_for_events(self) -> None:
@@ -297,13 +297,13 @@ class Listener:
         loop.call_soon(self._on_monitor)
         self._drain_soon()
         self._check_requests()
-        self._brake.open(loop)
+        self._backpressure.open(loop)
 
     def close(self, linger_ms: int = 0) -> None:
         """Stop receiving and give the address back (a moment later: ZeroMQ closes in the background)."""
         if self._socket.closed:
             return
-        self._brake.close()
+        self._backpressure.close()
         self.local.close()
         if self._request_check is not None:
             self._request_check.cancel()
@@ -335,13 +335,13 @@ class Listener:
             return True
         return False
 
-    def reply(self, routing_id: bytes, letter: OutgoingMessage) -> bool:
+    def reply(self, routing_id: bytes, outgoing: OutgoingMessage) -> bool:
         """Answer a client. False when it is gone or does not read its answers; never waits."""
-        if -letter.ask in self.local.asks:
-            return self.local.reply(letter)
-        header = Header(PROTOCOL_VERSION, letter.to, letter.kind, letter.actor, 0, letter.ask, None)
+        if -outgoing.ask in self.local.asks:
+            return self.local.reply(outgoing)
+        header = Header(PROTOCOL_VERSION, outgoing.to, outgoing.kind, outgoing.actor, 0, outgoing.ask, None)
         try:
-            frame = pack(header, letter.body)
+            frame = pack(header, outgoing.body)
         except WireError as error:
             self._drops.count("too large to send", error)
             return False
@@ -395,7 +395,7 @@ class Listener:
 
     def _check_requests(self) -> None:
         began = time.thread_time()
-        self._drain_soon()  # tells the brake that an idle listener is not behind
+        self._drain_soon()  # tells `Backpressure` that an idle listener is not behind
         # The checks have to outlive a shortage of memory.
         with suppress(MemoryError):
             if self._requests.has_grown():
@@ -414,7 +414,7 @@ class Listener:
         if self._socket.closed:
             return
         is_last = self._read_batch()
-        self._brake.note_batch(is_last=is_last)
+        self._backpressure.note_batch(is_last=is_last)
         if not is_last:
             self._drain_soon()
         if self._arrived:

@@ -127,14 +127,14 @@ class LocalListener:
             cover([self._socket.fileno(), *(one.socket.fileno() for one in self._connections.values())])
             self._name = b""
 
-    def reply(self, letter: OutgoingMessage) -> bool:
+    def reply(self, outgoing: OutgoingMessage) -> bool:
         """Answer one of `asks`.  False when its connection has ended; never waits."""
-        connection = self._connections.get(-letter.ask)
+        connection = self._connections.get(-outgoing.ask)
         if connection is None:
             return False
         connection.is_asking = False
-        if letter.kind == RESPONSE:
-            self._send(connection, letter.body)
+        if outgoing.kind == RESPONSE:
+            self._send(connection, outgoing.body)
         else:
             self._close(connection)  # The actor has died, or its mailbox is full.
         return True

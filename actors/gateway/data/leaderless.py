@@ -1,6 +1,8 @@
-"""Why no leader can be reached: a line for errors, `health` and `status`, made of what gossip and Raft know.
+"""Explains why no leader can be reached, in one line for errors, `health` and `status`.
 
-Requests that fail together share one question to each of the two actors.
+The gateway knows only that a request has found no leader. Before it tells the client, `Leaderless` asks Raft and gossip
+what they know, and adds a reason such as "1 of 3 voters can be reached, but a quorum needs 2". Requests that fail
+together share one question to each of the two actors.
 """
 
 from __future__ import annotations
@@ -83,7 +85,7 @@ class Leaderless:
     def answer(self, answer: AnswerClient) -> None:
         """Send this answer with the reason added."""
         self._answers.append(answer)
-        if len(self._answers) == 1:
+        if len(self._answers) == 1:  # Otherwise the question is under way, and this answer shares it.
             self._context.spawn(self._ask(), name="why no leader")
 
     async def _ask(self) -> None:
@@ -155,7 +157,9 @@ def _why_empty(name: str, raft: RaftStatus, members: Sequence[GossipMember], *, 
     if raft.storage_error:
         return f"{name} has no data yet, and its disk does not accept writes ({raft.storage_error})"
     others = [
-        f"{one.name} at {one.address}" for one in members if one.status == MemberStatus.ALIVE and one.name != name
+        f"{member.name} at {member.address}"
+        for member in members
+        if member.status == MemberStatus.ALIVE and member.name != name
     ]
     ask = f"see `status` at {_some(others)}" if others else "no other member is alive"
     # Only a survivor knows whether --auto-recover can act.

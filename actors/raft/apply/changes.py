@@ -156,7 +156,7 @@ class ChangeCapture:
                 return
             is_complete = size >= frame_bytes or 0 < asked.until <= revision
             # A restore must complete a large delete, and only the present tells exactly what is left of one.
-            if is_complete and revision < keys.revision and not keys.doomed(revision):
+            if is_complete and revision < keys.revision and not keys.spans_being_deleted(revision):
                 yield Frame(at, known, revision, changes, _ttls_ms(keys, changes.values()), [], keys.time_ms)
                 known, changes, size, room = revision, {}, 0, room - size
         if known < keys.revision:

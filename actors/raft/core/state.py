@@ -67,7 +67,7 @@ class StoreQuarantine:
 
     @property
     def is_evidence_due(self) -> bool:
-        """Whether the driver has yet to mark the store and keep its files."""
+        """Whether the driver has yet to write the quarantine flag and keep the files."""
         return bool(self.why) and self.resync_from is None and not self.is_resynced
 
     def wants(self, index: int) -> bool:

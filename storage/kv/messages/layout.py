@@ -9,7 +9,7 @@ Every key of an instance begins with `replicated/CLASS/INSTANCE/`, and goes on l
     .keys/TOPIC/last              the id of a topic's last message
     ~changes/TABLE/CHANGE         how far `change_rows` has come
     ~index/TABLE/DIGEST           the definition of an index (index_entries.py)
-    ~index/TABLE/DIGEST.unique    the mark of a unique index, whose value is empty (storage/kv/tables/unique.py)
+    ~index/TABLE/DIGEST.unique    the flag of a unique index, whose value is empty (storage/kv/tables/unique.py)
     ~index/~paused                while it exists, a restore may write duplicates into the unique indexes
     ~keys/TABLE/PROCESS           a process's block of keys for `Table.add`
     ~queue/QUEUE/STATE/ITEM       an item that is delayed, claimed or failed, or the error of a failed one

@@ -3,7 +3,7 @@
     replicated/NAME/INSTANCE/TOPIC/PREVIOUS.STAMP    a message, which expires
     replicated/NAME/INSTANCE/.keys/TOPIC/last        the id of the last message, which stays
 
-An id is NUMBER-STAMP. The number counts the topic's messages, and the stamp is a random mark of the commit. A message's
+An id is NUMBER-STAMP. The number counts the topic's messages, and the stamp is a random id of the commit. A message's
 key has the id of the previous message, so the messages form a chain, in which a listener notices any missing link. The
 number alone would not be enough, because a topic uses its numbers again after a restore.
 

@@ -146,8 +146,8 @@ def apply_claim(keys: Keyspace, claim: Claim, may_take: MayTake) -> Claimed | Fa
     claimed = apply_claims(keys, [claim], lambda *_: is_free)
     if is_free or claimed.items or claimed.drained:
         return claimed
-    # A call has reserved the items. A consumer pauses after a refusal, but would ask again at once after an empty
-    # answer.
+    # A call has reserved the items. The claim is refused so that its consumer pauses, because it would ask again at
+    # once after an empty answer.
     return Failed("conflict", frozen_texts.QUEUE_RESERVED)
 
 

@@ -437,13 +437,13 @@ class Keyspace:
             )
             self.swept.appendleft((both, done))
 
-    def doomed(self, revision: int) -> list[Span]:
+    def spans_being_deleted(self, revision: int) -> list[Span]:
         """The spans that large deletes had yet to get to at a revision."""
         left = [*self.sweeps, *(step for step, done in self.swept if revision < done)]
         return [(delete.start, delete.end) for delete in left if delete.revision <= revision]
 
-    def is_doomed_exact(self, revision: int) -> bool:
-        """False if `doomed` may include joined steps, whose span also covers the live keys between them."""
+    def are_deleted_spans_exact(self, revision: int) -> bool:
+        """False if `spans_being_deleted` may include joined steps, which also cover the live keys between them."""
         return len(self.swept) < _STEPS_NOTED or revision >= self.swept[0][1]
 
     def lease(self, lease_id: int) -> LeaseRecord | None:

@@ -1,6 +1,6 @@
 """Finds classes, instances, fields and queues among the keys, for the status page and the metrics.
 
-Servers know no classes. All of this follows from the layout of keys (quorate/replicated/encoding/layout.py,
+Servers know no classes. All of this follows from the layout of keys (storage/kv/messages/layout.py,
 storage/kv/state/claims.py). A field's keys are counted and skipped as a range, and an answer ends after a bounded
 amount of work.
 """
@@ -62,7 +62,10 @@ def browse(keys: Keyspace, query: Browse) -> Catalog | Failed:
 
 
 class _PermittedKeys:
-    """The keys under a query's prefix that its rights cover."""
+    """The keys under a query's prefix that its rights cover.
+
+    A walk through them fetches a *window* of neighbouring keys at a time, and answers from that for as long as it can.
+    """
 
     def __init__(self, keys: Keyspace, query: Browse) -> None:
         self.keys = keys
@@ -73,8 +76,10 @@ class _PermittedKeys:
             if not self.allowed or start >= self.allowed[-1][1]:
                 self.allowed.append((start, end))
         self._place = b""
+        """The key at which the walk goes on."""
         self._window: list[tuple[bytes, bytes]] = []
         self._covered: Span = b"", b""
+        """The window has every permitted key of this range."""
 
     def pairs(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """The keys of a range with their records."""
@@ -121,7 +126,8 @@ class _PermittedKeys:
 
     def _spans(self, start: bytes, end: bytes) -> list[Span]:
         start, end = max(start, self.start), min(end, self.end)
-        return [span for low, high in self.allowed if (span := (max(start, low), min(end, high)))[0] < span[1]]
+        clipped = [(max(start, low), min(end, high)) for low, high in self.allowed]
+        return [(low, high) for low, high in clipped if low < high]
 
 
 def _add_names(answer: Catalog, view: _PermittedKeys, start: bytes) -> None:
@@ -167,26 +173,50 @@ def _add_fields(answer: Catalog, view: _PermittedKeys, start: bytes, *, only_que
             if len(parts) == 4 and not (only_queues or parts[3].startswith(b"~")):
                 answer.groups.append(CatalogGroup(key_text(key), "value", 1, _row(view, key, record)))
             continue
-        prefix = own = key[: len(key) - len(parts[4])]
-        kind: Kind | None = None
-        if parts[3] == _SIDE and len(side := parts[4].split(b"/", 2)) == 3:
-            prefix, own = b"/".join([*parts[:3], side[0], b""]), key[: len(key) - len(side[2])]
-            kind = _STATES.get(side[1])
-        elif parts[3] == _SIDE:
-            continue
-        elif not parts[3].startswith((b"~", b".keys")):
-            kind = "ready" if QUEUE_ITEM.search(parts[4]) else None if only_queues else "table"
+        folder = parts[3]
+        if folder == _SIDE:
+            # replicated/CLASS/INSTANCE/~queue/FIELD/STATE/REST
+            side = parts[4].split(b"/", 2)
+            if len(side) < 3:
+                continue
+            field, state, rest = side
+            field_prefix = b"/".join([*parts[:3], field, b""])
+            group_prefix = key.removesuffix(rest)
+            kind = _STATES.get(state)
+        else:
+            field_prefix = group_prefix = key.removesuffix(parts[4])
+            kind = _kind_of_field(folder, parts[4], only_queues=only_queues)
         if kind:
-            first = _row(view, key, record, 0 if only_queues else PREVIEW_BYTES) if kind in ("ready", "table") else None
-            if first and kind == "ready" and tag_in(first.key):
-                first = _with_age(view, first, record)
-            elif kind == "delayed" and only_queues:
-                first = _longest_blocked(view, key_text(prefix))
-            span = prefix_span(own)
+            first = _first_row(view, kind, field_prefix, (key, record), only_queues=only_queues)
+            span = prefix_span(group_prefix)
             items = view.at_hand(*span) if only_queues and kind != "failed" else ()
-            retried = sum(item.find(b"~failures=", len(own)) >= 0 for item, _ in items)
-            answer.groups.append(CatalogGroup(key_text(prefix), kind, view.count(*span), first, retried))
-        view.skip(own)
+            retried = sum(item.find(b"~failures=", len(group_prefix)) >= 0 for item, _ in items)
+            answer.groups.append(CatalogGroup(key_text(field_prefix), kind, view.count(*span), first, retried))
+        view.skip(group_prefix)
+
+
+def _kind_of_field(field: bytes, first_row: bytes, *, only_queues: bool) -> Kind | None:
+    """Whether a field is a queue or a table, going by its first row. Returns None if the answer leaves it out."""
+    if field.startswith((b"~", b".keys")):
+        return None  # These are Quorate's own keys, such as those of indexes and counters.
+    if QUEUE_ITEM.search(first_row):
+        return "ready"
+    return None if only_queues else "table"
+
+
+def _first_row(
+    view: _PermittedKeys, kind: Kind, field_prefix: bytes, first_pair: tuple[bytes, bytes], *, only_queues: bool
+) -> CatalogRow | None:
+    """The row that stands for a group: a sample of a table, or the job that has waited longest."""
+    if kind == "delayed" and only_queues:
+        return _longest_blocked(view, key_text(field_prefix))
+    if kind not in ("ready", "table"):
+        return None
+    key, record = first_pair
+    row = _row(view, key, record, 0 if only_queues else PREVIEW_BYTES)
+    if kind == "ready" and tag_in(row.key):
+        return _with_age(view, row, record)
+    return row
 
 
 def _longest_blocked(view: _PermittedKeys, queue: str) -> CatalogRow | None:

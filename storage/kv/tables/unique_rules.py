@@ -3,7 +3,7 @@
 A *rule* is the definition of a unique index, stored once for the whole class (storage/kv/messages/layout.py). It lies
 outside of all instances, so a key file for one instance cannot bind the others. To a lower level it is an ordinary key.
 
-The store enforces only the marks (unique.py), and a rule has the definition and the mark written into each instance:
+The store enforces only the flags (unique.py), and a rule has the definition and the flag written into each instance:
 
 1. The store itself writes them before a command that names a row of the table, if the index would be ready at once.
    So a new instance is protected from its first row on.
@@ -100,15 +100,15 @@ def _lacking(keys: Keyspace, table: bytes, rule: bytes) -> dict[bytes, bytes]:
     """
     instance = table[: table.rindex(b"/", 0, -1) + 1]
     key = instance + rule.split(b"/", 3)[3]
-    mark, indexes = key + RAW_UNIQUE_FLAG, keys.indexes.of_table.get(table, ())
+    flag, indexes = key + RAW_UNIQUE_FLAG, keys.indexes.of_table.get(table, ())
     has_index = key in keys.indexes
-    if has_index and keys.records.get(mark) is not None:
+    if has_index and keys.records.get(flag) is not None:
         return {}
     definition = definition_at(key, keys.records.get(rule))
-    has_room = (has_index or len(indexes) < INDEXES_MAX) and len(mark) <= KEY_BYTES_MAX
+    has_room = (has_index or len(indexes) < INDEXES_MAX) and len(flag) <= KEY_BYTES_MAX
     if definition is None or not has_room or keys.records.get(instance + RAW_UNIQUE_PAUSE) is not None:
         return {}
-    writes = {key: definition.value, mark: b""}
+    writes = {key: definition.value, flag: b""}
     return {name: value for name, value in writes.items() if keys.records.get(name) is None}
 
 

@@ -12,7 +12,7 @@ from math import inf
 
 from attrs import evolve, frozen
 
-from actors.backups.recovery_point import MAY_BE_OUTRUN
+from actors.backups.recovery_point import TARGET_MAY_BE_AHEAD
 from actors.raft.recovery import RecoveryError
 
 GRACE_S = 10.0
@@ -285,7 +285,7 @@ class Service:
         if command not in str(await process.ask("health")):
             return
         plan = await process.call(_plan_recovery, timeout_s=10.0)
-        if force := MAY_BE_OUTRUN in str(plan):
+        if force := TARGET_MAY_BE_AHEAD in str(plan):
             plan = await process.call(lambda node: _plan_recovery(node, force=True), timeout_s=10.0)
         if isinstance(plan, dict):
             self.world.count("the operator runs recover")

@@ -132,11 +132,11 @@ def listed_voters_are_given_up_after_ten_minutes() -> Patch:
     """time alone stands in for replacements, as in 0.7.0"""
 
     def until_then(rule):
-        return lambda prospect, facts, wait_s: "" if prospect.silent_s >= 5 * wait_s else rule(prospect, facts, wait_s)
+        return lambda outlook, facts, wait_s: "" if outlook.silent_s >= 5 * wait_s else rule(outlook, facts, wait_s)
 
-    def decide(raft, prospect, facts, wait_s):
-        is_over = prospect.silent_s >= 5 * wait_s
-        return AutoRecoveryPlan(uncommitted="ship") if is_over else auto_recovery.decide(raft, prospect, facts, wait_s)
+    def decide(raft, outlook, facts, wait_s):
+        is_over = outlook.silent_s >= 5 * wait_s
+        return AutoRecoveryPlan(uncommitted="ship") if is_over else auto_recovery.decide(raft, outlook, facts, wait_s)
 
     return patch.multiple("actors.server.survivor", decide=decide, way_out=until_then(auto_recovery.way_out))
 

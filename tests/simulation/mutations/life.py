@@ -57,7 +57,7 @@ def a_survivor_takes_its_copy_along() -> Patch:
 @_fails("writes_outlast_total_losses_in_a_row_without_any_base", "test_shipping.py")
 def a_successor_creates_no_segment() -> Patch:
     """founders serve without having taken the log's next number"""
-    return patch.object(Restorer, "_fence", return_value=True)
+    return patch.object(Restorer, "_put_takeover", return_value=True)
 
 
 @_fails("a_lost_download_of_a_small_backup_does_not_hold_founders_for_minutes")
@@ -117,7 +117,7 @@ def staging_takes_a_free_lease() -> Patch:
 @_fails("a_survivor_that_is_behind_the_target_is_not_recovered")
 def recover_ignores_the_target() -> Patch:
     """a survivor is recovered although it lacks shipped writes"""
-    return patch("actors.backups.shipping.Shipping.is_outrun", return_value=False)
+    return patch("actors.backups.shipping.Shipping.is_target_ahead", return_value=False)
 
 
 @_fails("a_leader_that_thaws_answers_no_call_that_has_waited_for_it", "test_replaced.py")

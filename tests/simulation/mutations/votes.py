@@ -10,7 +10,7 @@ from attrs import evolve
 from actors.raft.core.messages import RaftView, ServerView
 from actors.raft.core.stalled_peers import StalledPeers
 from actors.reconciler import plan, readiness
-from actors.reconciler.plan import ClusterView, MembershipPolicy, Proposals
+from actors.reconciler.plan import ClusterView, MembershipPolicy, Outcomes
 from actors.reconciler.readiness import Readiness
 from actors.reconciler.stop_plan import Handover, StopNotices
 from tests.simulation.mutations.table import Patch, Table
@@ -86,7 +86,7 @@ def a_fifth_vote_is_added_beside_a_silent_voter() -> Patch:
     """a standby gets a fifth vote, and is ready, while one of four voters does not answer"""
     original = plan._candidate
 
-    def candidate(cluster: ClusterView, standby: ServerView, *, is_full: bool) -> Proposals:
+    def candidate(cluster: ClusterView, standby: ServerView, *, is_full: bool) -> Outcomes:
         with patch.object(MembershipPolicy, "has_spare_vote", return_value=False):
             return list(original(cluster, standby, is_full=is_full))
 

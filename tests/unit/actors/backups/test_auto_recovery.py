@@ -53,7 +53,7 @@ def shipped():
     remainder, lease = UnshippedWrites(), OwnershipLease("old", 2, (), (), STORE, fences=True)
     remainder.observed(Claimant("old", 2, (), (), STORE, ships=True), lease, 0.0, is_free=True)
     remainder.shipped(RAFT, ShippingStatus(ships=True), 0.0)
-    assert not remainder.prospect(RAFT, LastWrite(2, 7), 1.0).why_needed
+    assert not remainder.outlook(RAFT, LastWrite(2, 7), 1.0).why_needed
     return remainder
 
 
@@ -202,8 +202,8 @@ def test_time_alone_gives_no_voter_up(evidence):
     ids=["one of two names", "the only name was deleted", "a lone survivor"],
 )
 def test_the_reason_names_the_lookup_that_fails(evidence, has_successor):
-    prospect = replace(after(1e9), has_successor=has_successor)
-    assert "the DNS lookup fails for B (" in why_stay(prospect, evidence, RESTART_S)
+    outlook = replace(after(1e9), has_successor=has_successor)
+    assert "the DNS lookup fails for B (" in why_stay(outlook, evidence, RESTART_S)
 
 
 def test_a_failed_lookup_does_not_matter_once_the_voters_are_replaced():
@@ -213,12 +213,12 @@ def test_a_failed_lookup_does_not_matter_once_the_voters_are_replaced():
 
 
 def test_a_read_from_before_a_freeze_proves_nothing():
-    assert shipped().prospect(RAFT, LastWrite(2, 7), FRESH_S).why_needed
+    assert shipped().outlook(RAFT, LastWrite(2, 7), FRESH_S).why_needed
 
 
 @pytest.mark.parametrize("applied", [9, 10])
 def test_a_later_commit_has_to_be_shipped_too(applied):
-    assert shipped().prospect(replace(RAFT, commit_index=10, applied_index=applied), LastWrite(2, 8), 1.0).why_needed
+    assert shipped().outlook(replace(RAFT, commit_index=10, applied_index=applied), LastWrite(2, 8), 1.0).why_needed
 
 
 def test_a_programs_own_state_machine_needs_a_person(tmp_path):

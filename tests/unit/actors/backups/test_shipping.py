@@ -33,9 +33,9 @@ def test_a_copy_in_doubt_ships_nothing_and_a_base_follows_its_repair():
     segment = core.step(2)
     assert [frame.kind for frame in segment.frames] == ["break"]
     core.stored(2, segment)
-    core.based(segment.number)
+    core.base_uploaded(segment.number)
     assert core.tail(5).unshipped_s == 4
-    core.based(segment.number + 1)
+    core.base_uploaded(segment.number + 1)
     assert core.tail(5).unshipped_s == 0
 
 
@@ -68,7 +68,7 @@ def test_a_long_outage_takes_bounded_memory_and_keeps_the_age_of_its_first_write
 
 def test_a_sealed_cluster_asks_for_a_base_and_leaves_the_lease_alone():
     core = leader()
-    core.mistrust("the ownership lease was missing")
+    core.force_gap("the ownership lease was missing")
     write(core, 1, is_sealed=True)
     assert core.step(1) is None
     assert core.tail(1, 2).needs_base

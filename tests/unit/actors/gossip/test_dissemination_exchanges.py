@@ -65,5 +65,5 @@ def test_the_digest_says_what_is_known_whatever_was_heard(told: list[list[Member
         lone.get(Sync(records, reply=False))
         lone.wait(LAN.push_pull_interval_s)
 
-    roster = lone.core._shared.roster
+    roster = lone.core._shared.members
     assert roster.whole_digest == sum(each.whole_digest for each in roster) % DIGEST_MODULUS

@@ -11,7 +11,7 @@ import pytest
 
 from actors.backups.founding import how_to_repair
 from actors.backups.lease import NAME, OwnershipLease
-from actors.backups.recovery_point import reach_of
+from actors.backups.recovery_point import recovery_point_of
 from commands.backups.locations import state_at
 from commands.backups.moment import moment_of
 from commands.backups.restore_upload import ShipAnswer
@@ -110,7 +110,7 @@ def test_a_survivors_log_is_compared_with_what_the_target_can_restore(log, last_
     for number, fields in (7, {"index": 40}), (8, later):
         frames = [Frame(START + number, number, number + 1)]
         log.path(number).write_bytes(Segment(number, log.cluster, 2, frames, **fields).encode())
-    reach = asyncio.run(reach_of(FolderTarget(log.folder), log.cluster, lambda: nullcontext(io.BytesIO()), 60))
+    reach = asyncio.run(recovery_point_of(FolderTarget(log.folder), log.cluster, lambda: nullcontext(io.BytesIO()), 60))
     assert reach.is_beyond(*last_entry) is is_beyond
 
 

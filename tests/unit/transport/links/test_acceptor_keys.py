@@ -136,7 +136,7 @@ async def test_a_wrong_key_has_a_reason_in_words(key: ClusterKey, caplog: pytest
 async def test_without_its_handler_the_port_lets_nobody_in(key: ClusterKey) -> None:
     """ZAP fails open by default: a server whose handler is gone must refuse even good keys."""
     async with Server(key=key) as server:
-        handler = server.links._entrance._zap
+        handler = server.links._acceptor._zap
         assert handler is not None
         handler.close()
         with RawPeer(server.address, key=triple(key, key.client)) as client:

@@ -57,11 +57,11 @@ async def test_a_connection_made_anew_without_a_word() -> None:
         one.tell(two, b"before")
         await until(lambda: two.frames, "the link is up")
         (link,) = one.links._dialer._links.values()
-        (listener,) = two.links._entrance._listeners.values()
+        (listener,) = two.links._acceptor._listeners.values()
         session = link.session
         listener.unbind()
         stand_still_until(link, listener, connected=False)
-        listener.bind(two.links._entrance._port)
+        listener.bind(two.links._acceptor._port)
         stand_still_until(link, listener, connected=True)
 
         assert one.tell(two, b"for nobody")

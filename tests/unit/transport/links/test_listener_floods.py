@@ -149,7 +149,7 @@ def test_heartbeats_of_a_year_are_no_unread_requests(monkeypatch):
 async def test_a_socket_that_inherits_a_descriptor_is_not_taken_for_a_client():
     """The news of a connection may be read after its end, when an upload to the HTTP port has its number."""
     async with Server(limits=TIGHT) as server:
-        (listener,) = server.links._entrance._listeners.values()
+        (listener,) = server.links._acceptor._listeners.values()
         with socket.create_server(("127.0.0.1", 0)) as http, socket.create_connection(http.getsockname()) as upload:
             assert not listener._connection(upload.fileno()).is_open()
             assert not listener._requests.connections

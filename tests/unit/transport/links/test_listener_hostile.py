@@ -203,7 +203,7 @@ async def test_a_receiver_that_raises_does_not_stop_the_link(caplog: pytest.LogC
             seen.extend(body for _, _, body, _ in arrived)
             raise RuntimeError("no")
 
-        (listener,) = two.links._entrance._listeners.values()
+        (listener,) = two.links._acceptor._listeners.values()
         listener._on_frames = take
         one.tell(two, b"1")
         one.tell(two, b"2")
@@ -240,7 +240,7 @@ async def test_frequent_http_checks_are_not_logged_but_one_wrong_handshake_is(ca
         await until(lambda: server.dropped("handshake failed") == 6, "all are counted")
         assert "handshake failed" not in caplog.text
 
-        (listener,) = server.links._entrance._listeners.values()
+        (listener,) = server.links._acceptor._listeners.values()
         with socket.create_connection(("127.0.0.1", port_of(server.address))) as caller:
             caller.sendall(GREETING[:10])
             await until(lambda: listener._handshaking, "the connection is accepted")
@@ -253,7 +253,7 @@ async def test_a_wrong_handshake_is_logged_if_the_kernel_counts_no_bytes(caplog,
     zeros = SimpleNamespace(size=16, unpack_from=lambda *_: (0, 0))
     monkeypatch.setattr("transport.system.tcp._COUNTS", zeros)
     async with Server() as server:
-        (listener,) = server.links._entrance._listeners.values()
+        (listener,) = server.links._acceptor._listeners.values()
         with socket.create_connection(("127.0.0.1", port_of(server.address))) as caller:
             await until(lambda: listener._handshaking, "the connection is accepted")
             caller.sendall(GREETING.replace(b"NULL\0", b"CURVE"))

@@ -130,6 +130,7 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
             raise copy(feed.error)
 
     async def _fetch(self, feed: TopicFeed, *, blocks: bool) -> None:
+        """Take the page after the position from the store. Raises Compacted if the next message is gone."""
         current_guard()
         if self._fetching is None or self._fetching.cancelled():
             self._fetching = feed.fetch(self._position)

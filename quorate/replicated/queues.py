@@ -234,6 +234,7 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         self._take_failed(item_id)
 
     def _take_failed(self, item_id: str) -> bytes:
+        """Delete a failed item and its reason, and return its stored value."""
         if not isinstance(item_id, str):
             raise TypeError(
                 f"a failed item of {self._codec.label} must be identified by its id, not by {item_id!r:.80}"
@@ -329,7 +330,11 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
     def _remove(self, key: str) -> None:
         self._rows.delete(key, self._codec)
         transaction = self._rows.reader()
-        if transaction.pending.locators and (job := transaction.added_job(locator_key_of(key))):
+        if not transaction.pending.locators:
+            return
+        # If this transaction has added a job that takes the item's place, that is the one which the method has seen.
+        job = transaction.added_job(locator_key_of(key))
+        if job:
             self._rows.delete(job, self._codec)
 
     def _note_head(self, key: str) -> None:

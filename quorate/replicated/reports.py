@@ -110,6 +110,7 @@ class _Report(Generic[S, R]):
         )
 
     def _run(self, transaction: Transaction) -> dict[str, R]:
+        """The report as one run of a query. It takes the instances in groups, each of which fits into one fetch."""
         working_set = transaction.speculation.working_set if transaction.speculation else None
         # The rounds below wait for their fetches, in a working set that no other call uses. Only a long call has that.
         is_long_call = working_set is not None and working_set.on_miss is not None and not working_set.is_near

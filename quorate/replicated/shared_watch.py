@@ -203,6 +203,7 @@ class QueryWatcher(ABC):
         return SharedResult(self._backend, await self._run(), began)
 
     async def _run_for(self, shared: _SharedQuery, run: _SharedRun) -> SharedResult:
+        """Make the run that other watchers wait for, and leave them its answer if that can be shared."""
         try:
             answer = await self._run_alone()
             # The program may have changed an argument meanwhile.

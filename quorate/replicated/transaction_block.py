@@ -69,7 +69,8 @@ def transaction(state: S, /) -> AbstractContextManager[S, None]:
 def _joined_or_new(handle: Any) -> Iterator[Any]:
     """Open a savepoint if a transaction is running already, and otherwise a new block."""
     backend: Backend = handle._quorate_backend
-    if handle._quorate_rows is None and (running := RUNNING.get()) is not None and is_inside(running, backend):
+    running = RUNNING.get()
+    if handle._quorate_rows is None and running is not None and is_inside(running, backend):
         handle = join(running, handle, "the transaction")
     if handle._quorate_rows is not None:
         with savepoint(handle):

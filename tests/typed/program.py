@@ -74,6 +74,8 @@ def handlers(client: SyncClient) -> None:
 
     consume(site.outbox, send)
     consume(site.outbox, site.welcome)
+    consume(site.outbox, send, concurrency=4, stop_s=None)
+    consume(site.outbox, send, concurrency="4")  # type: ignore[call-overload]
     consume(site.outbox, site.wrong)  # type: ignore[arg-type]
 
 

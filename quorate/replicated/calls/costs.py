@@ -163,7 +163,8 @@ def stop_meter(
     if statistics is not None:
         count_call(statistics, scope, call, took_s, error)
     is_costly = call.conflicts or call.fetches >= MANY_FETCHES or took_s >= SLOW_S
-    if is_costly and (cause := _cause(call, took_s, error)):
+    cause = _cause(call, took_s, error) if is_costly else None
+    if cause:
         _warn(call, scope, took_s, cause)
 
 

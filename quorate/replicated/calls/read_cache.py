@@ -239,6 +239,7 @@ class ReadCache:
         return answer.fetched
 
     def _update(self, fetch: PendingFetch, answer: CacheFetched) -> None:
+        """Bring the generation up to the answer's revision, add the answer, and renew its freshness."""
         generation, revision = fetch.generation, answer.fetched.revision
         if generation is not self.generation:  # The list of changes is for a generation that has been replaced.
             return

@@ -284,6 +284,7 @@ class _Poll:
             self._feed.sweep_later()
 
     async def _follow(self) -> None:
+        """Ask for changes and wake their readers, for as long as there are readers."""
         client, (key, is_prefix) = self._feed.client, self.target
         unread_answers = 0
         while self.readers:

@@ -134,6 +134,7 @@ class LocalCopy:
         self.view = CopyView(rows, fresh_at)
 
     async def _follow(self) -> None:
+        """Apply changes as they come, and renew the copy's age in between, until no query has used it for IDLE_S."""
         used_at = boot_time()
         while self.is_used or boot_time() < used_at + IDLE_S:
             if self.is_used:
@@ -241,6 +242,7 @@ async def load(client: Client, prefix: str, limit: int, seen: int = 0) -> CopyVi
 
 
 async def _load_unless_mixed(client: Client, prefix: str, limit: int, seen: int) -> CopyView | None:
+    """The first rows, or None while a restore has replaced only some of the instance's rows."""
     asked_at = boot_time()
     stale = await client.kv.list_stale(prefix, limit=limit)
     if stale.answer.revision < seen:

@@ -127,7 +127,8 @@ class PartialCopy:
         """A page that begins at an offset, if it also has the rows before that page."""
         start, end, reverse, limit, offset = page
         span = key_bytes(start), key_bytes(end)
-        if index and (sort_keys := self._sort_keys_of(index)) is not None:
+        sort_keys = self._sort_keys_of(index) if index else None
+        if sort_keys is not None:
             places = range(bisect_left(sort_keys, (start,)), bisect_left(sort_keys, (end,)))
             if reverse:
                 places = places[::-1]

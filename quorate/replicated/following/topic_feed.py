@@ -160,6 +160,7 @@ class TopicFeed:
             return await self._read(position)
 
     async def _read(self, position: str) -> MessagePage:
+        """Read the topic's last id, and with a position also the messages after it, at one revision."""
         page = message_key(self._topic, position), prefix_end(self._topic), False, _PAGE_MESSAGES
         query = ForStore(encode(Fetch([last_id_key(self._topic)], [page] if position else [], [])))
         while True:
@@ -269,7 +270,10 @@ class TopicFeed:
 def _chain(successors: Mapping[str, Message | None], position: str, last_id: str, most: int) -> list[Message]:
     """The messages that follow each other from one id on, up to the last id or to a gap."""
     messages: list[Message] = []
-    while position != last_id and len(messages) < most and (message := successors.get(position)):
+    while position != last_id and len(messages) < most:
+        message = successors.get(position)
+        if message is None:
+            break
         messages.append(message)
         position = message.id
     return messages

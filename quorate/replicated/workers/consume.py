@@ -11,7 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import lru_cache
 from math import inf
-from typing import Any, Final, TypeVar, get_origin, overload
+from typing import Any, Final, TypedDict, TypeVar, Unpack, get_origin, overload
 
 from quorate.client import Client
 from quorate.internals import loop_of
@@ -33,6 +33,17 @@ from quorate.sync_client import AnyClient
 V = TypeVar("V")
 
 _INSTANCES_KEPT: Final = 1_024
+
+
+class _Options(TypedDict, total=False):
+    """The options of both forms of `consume`, for type checkers. Their defaults are in `consume.__init__`."""
+
+    concurrency: int
+    attempts: int
+    retry_s: float
+    ttl_s: float
+    stop_s: float | None
+    time_limit_s: float | None
 
 
 class consume(BackgroundTask):  # noqa: N801 - it is used like a function, as contextlib's classes are
@@ -70,31 +81,10 @@ class consume(BackgroundTask):  # noqa: N801 - it is used like a function, as co
     _NAME, _NOUN = "consume", "consumer"
 
     @overload
-    def __init__(
-        self,
-        queue: Queue[V],
-        handler: Callable[[V], object],
-        *,
-        concurrency: int = 1,
-        attempts: int = 10,
-        retry_s: float = 1.0,
-        ttl_s: float = 10.0,
-        stop_s: float | None = None,
-        time_limit_s: float | None = None,
-    ) -> None: ...
+    def __init__(self, queue: Queue[V], handler: Callable[[V], object], **options: Unpack[_Options]) -> None: ...
     @overload
     def __init__(
-        self,
-        queue: Queue[V],
-        handler: Callable[[Any, V], object],
-        *,
-        client: AnyClient,
-        concurrency: int = 1,
-        attempts: int = 10,
-        retry_s: float = 1.0,
-        ttl_s: float = 10.0,
-        stop_s: float | None = None,
-        time_limit_s: float | None = None,
+        self, queue: Queue[V], handler: Callable[[Any, V], object], *, client: AnyClient, **options: Unpack[_Options]
     ) -> None: ...
     def __init__(  # noqa: PLR0913 - these are the options that users see
         self,

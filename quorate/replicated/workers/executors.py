@@ -142,6 +142,7 @@ class HandlerExecutor:
         done: asyncio.Future[Result] = self._loop.create_future()
 
         def call() -> None:
+            """On the thread: run jobs for as long as `next_call` has one, and then report the last one's result."""
             nonlocal job, context, function
             result: Result
             try:
@@ -163,6 +164,7 @@ class HandlerExecutor:
             call_soon(self._loop, partial(end, result))
 
         def end(result: Result) -> None:
+            """Back on the client's loop."""
             if inbox:
                 self.threads.put_back(inbox)
             if not done.done():
@@ -194,6 +196,7 @@ class HandlerExecutor:
         deadline, job.deadline, asked_at = job.deadline, inf, monotonic()
 
         def begin() -> None:
+            """On the program's loop: start the task, and its time limit."""
             waited_s = monotonic() - asked_at
             job.began_at, job.deadline = job.began_at + waited_s, deadline + waited_s
             if job.deadline < inf:

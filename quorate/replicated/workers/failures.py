@@ -29,7 +29,7 @@ from typing import Final
 from quorate.errors import LeaseLost, StoreFull
 from quorate.replicated.queues import Retry
 from quorate.replicated.workers.claim_sender import log
-from quorate.replicated.workers.claims import LOOK_S, Claims
+from quorate.replicated.workers.claims import POLL_S, Claims
 from quorate.replicated.workers.jobs import ClaimedJob, causes_of, drop_frames
 from quorate.watch import is_transient
 from storage.kv.messages.claim_protocol import ERROR_CHARS_MAX, ClaimOutcome
@@ -136,11 +136,11 @@ class JobQuarantine:
         self._line.append(job)
         try:
             while not self._is_first(job):  # noqa: ASYNC110 - the others may be on other loops
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_S)
             end = monotonic() + ALONE_S
             self._closed_until = end + ALONE_S
             while self._has_company() and monotonic() < end:  # noqa: ASYNC110 - as above
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_S)
             job.began_at, self._closed_until = monotonic(), monotonic() + ALONE_S
             yield
         finally:

@@ -129,6 +129,7 @@ class JobHandler:
         spent_s: dict[ClaimedJob, float] = {}
 
         def run(job: ClaimedJob, invocation: Invocation[Any], transaction: Transaction) -> None:
+            """One run of the command for a job, which also ends that job's claim."""
             if job is not jobs[0] and sum(spent_s.values()) > HELD_S:
                 return  # Writing nothing ends the chain here. Other consumers may be idle, and can take the rest.
             began = monotonic()

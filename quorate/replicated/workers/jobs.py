@@ -136,7 +136,8 @@ class ClaimedJob(ClaimFence):
         self.renewed_at = monotonic()
         """When the request was sent that has last begun the claim's TTL."""
         self.ending: ClaimOutcome | None = None
-        """What the store is being told about it."""
+        """How its claim is to end, such as "done" or "retry", once that is decided. The next request tells the store.
+        """
         self.may_have_committed = False
         """Whether a commit of its command had an unknown outcome."""
         self.task: asyncio.Task[Result] | None = None

@@ -25,7 +25,7 @@ from quorate.client import Client
 from quorate.errors import Conflict
 from quorate.internals import loop_of, second_client
 from quorate.replicated.workers.claim_sender import RESEND_MAX_S, log
-from quorate.replicated.workers.claims import LOOK_S, Claims
+from quorate.replicated.workers.claims import POLL_S, Claims
 from quorate.replicated.workers.jobs import ClaimedJob
 from quorate.replicated.workers.stops import is_exiting
 from quorate.results import result_of
@@ -168,7 +168,7 @@ class Renewer:
                         self._end_claim(spare, job)
                 if self._unrenewed_for(self.interval_s):
                     self.renew_on_thread(spare)
-                time.sleep(LOOK_S)
+                time.sleep(POLL_S)
         finally:
             spare.close()
             if ended.set_running_or_notify_cancel():
@@ -207,6 +207,7 @@ class Watchdog:
             self._has_changed.set()
 
     def _watch(self, renewers: set[Renewer], has_changed: threading.Event) -> None:
+        """The thread's loop. It opens its spare client only when a renewal is first late."""
         spare, loop = None, loop_of(self._client)
         try:
             while (current := renewers.copy()) and not loop.is_closed():

@@ -22,7 +22,7 @@ from quorate.internals import HostedClient, second_client, timeout_of
 from quorate.memory import AsyncMemoryClient
 from quorate.replicated.calls.client_loop import make_future
 from quorate.replicated.workers.claim_sender import log
-from quorate.replicated.workers.claims import LOOK_S, Claims
+from quorate.replicated.workers.claims import POLL_S, Claims
 from quorate.replicated.workers.executors import HandlerExecutor
 from quorate.replicated.workers.failures import RECYCLED, RetryPolicy
 from quorate.replicated.workers.handlers import JobHandler
@@ -59,8 +59,11 @@ class Shutdown:
         # Return the unstarted items now, so that other consumers can take them.
         idle = [*taking, *(job.token for job in claims.jobs() if job.state == "parked")]
         await claims.give_back(idle, self._request_s())
-        while self._slots and (left_s := stop.left_s(has_last_attempt=self._has_last_attempt())) > 0:
-            await asyncio.wait(self._slots, timeout=min(left_s, LOOK_S))
+        while self._slots:
+            left_s = stop.left_s(has_last_attempt=self._has_last_attempt())
+            if left_s <= 0:
+                break
+            await asyncio.wait(self._slots, timeout=min(left_s, POLL_S))
         stop.is_waiting = False
 
         # A command needs no waiting, even on a thread, because its commit is fenced.
@@ -75,7 +78,7 @@ class Shutdown:
             if not stop.is_closing:
                 stop.release()
         while running_on and self._slots and not stop.is_last_call():
-            await asyncio.wait(self._slots, timeout=LOOK_S)
+            await asyncio.wait(self._slots, timeout=POLL_S)
 
         # The server of `hosted` may end with its client.
         may_outlive = not (stop.ends_process() or isinstance(self._claims.client, HostedClient | AsyncMemoryClient))

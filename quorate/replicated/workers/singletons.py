@@ -140,6 +140,7 @@ class singleton(BackgroundTask):  # noqa: N801 - it is used like a function, as 
             contending.cancel()
 
     async def _contend(self, client: Client, home: asyncio.AbstractEventLoop | None) -> None:
+        """Wait for the lock, and run the work while holding it. After a failure or a loss, queue for it again."""
         holder = f"{socket.gethostname()}:{os.getpid()}"
         task = asyncio.current_task()
         assert task is not None

@@ -220,7 +220,7 @@ async def test_a_stop_cannot_come_between_an_answer_and_the_task_that_has_asked(
     """The stop would otherwise give back tokens that the answer has already used up."""
     queues = Mock(has_others=True)
     claims, answers = Claims(Mock(), queues, 10), []
-    queues.note_look = lambda *_, **__: taking.cancel()
+    queues.note_queue_state = lambda *_, **__: taking.cancel()
     monkeypatch.setattr(claims, "send", AsyncMock(return_value=Claimed(1, {}, [], [])))
 
     async def take():

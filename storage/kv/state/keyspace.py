@@ -68,7 +68,8 @@ LOST_REVISIONS_MAX: Final = 1 << 32
 _SEARCHED_KEYS: Final = 1_024
 """Once a read of the past has met so many later keys, it finds all such keys in one pass through the history."""
 _STEPS_NOTED: Final = 1_024
-_INSTANCES: Final = prefix_span(ROOT.encode())
+_RAW_ROOT: Final = ROOT.encode()
+_INSTANCES: Final = prefix_span(_RAW_ROOT)
 
 
 class PendingDelete(NamedTuple):
@@ -209,7 +210,8 @@ class Keyspace:
             olds, news = put_records(self.records, revisions, keys, values, wide=self.has_wide_records)
         self.history.add_all(revisions, keys, olds, news)
         self.leases.detach_all(keys)
-        if self.indexes.of_table or RAW_INDEX_FOLDER in b"".join(keys):
+        joined_keys = b"".join(keys)  # One search in all of them saves a call for each key that is not in a table.
+        if RAW_INDEX_FOLDER in joined_keys or (self.indexes.of_table and _RAW_ROOT in joined_keys):
             self.indexes.note_all(self.records, [*zip(keys, olds, news, strict=True)], large)
 
     def _put_in_order(
@@ -409,7 +411,7 @@ class Keyspace:
     def skip_lost_keys(self) -> None:
         """Let the counters of `Table.add` jump, and remove its blocks, because a lost epoch may have used more keys."""
         changed: list[KeyValue] = []
-        start, end = prefix_span(ROOT.encode())
+        start, end = prefix_span(_RAW_ROOT)
         # It leaps from one instance to the next, so that the pages with rows stay packed.
         while first := next(self.records.pairs(start, end), None):
             instance = instance_of(first[0])

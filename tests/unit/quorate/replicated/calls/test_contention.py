@@ -7,8 +7,10 @@ from collections.abc import Sequence
 
 import pytest
 
-from quorate import Conflict
+from quorate import Conflict, run_command
+from quorate.replicated.calls import contention
 from storage.kv.messages import protocol as kv
+from storage.kv.messages.commit_protocol import OffsetPage
 from tests.unit.actors.runtime.virtual_time import story
 from tests.unit.quorate.replicated.rivals import (
     HOP_S,
@@ -241,3 +243,21 @@ async def test_a_slow_method_gets_its_share_across_instances(
     _, slowest_s, counts = await contend(World(monkeypatch, 1), methods, 1.5)
     assert slowest_s < 0.8
     assert min(counts) >= 3
+
+
+@story
+async def test_a_loser_polls_the_page_at_its_offset(monkeypatch: pytest.MonkeyPatch) -> None:
+    """That is the page which its next run needs, so the poll saves that run a fetch."""
+    polled, fetch_of = list[object](), vars(contention)["fetch_of"]
+    monkeypatch.setattr(contention, "fetch_of", lambda asked, at: polled.extend(asked) or fetch_of(asked, at))
+
+    def bump_last_but_one(bank: Bank) -> None:
+        for name, value in bank.accounts.range(reverse=True, offset=1, limit=1):
+            bank.accounts[name] = value + 1
+
+    world = World(monkeypatch, seed=1)
+    await world.processes(1)[0].call(bump("az"))
+    _, _, counts = await contend(world, [lambda bank: run_command.aio(bank, bump_last_but_one)] * 4, 0.3)
+
+    assert any(type(request) is OffsetPage for request in polled)
+    assert value_of_a(world) == 1 + sum(counts)

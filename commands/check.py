@@ -1,4 +1,8 @@
-"""The command `check`: look for damage in the data directory of a stopped server, in a backup, or at a target."""
+"""The command `check`: look for damage in the data directory of a stopped server, in a backup, or at a target.
+
+This file only tells which of the three it was given, and prints the result. The checks are in
+storage/disk/data_check.py, storage/backup/file_format.py and storage/backup/inspection.py.
+"""
 
 from __future__ import annotations
 
@@ -104,7 +108,8 @@ def _check_target(target: Target, form: str) -> None:
     lease = lease_at(target)
     gone = why_latest_is_gone(lease, backups_at(target))
     result = asyncio.run(inspect(target, scratch_file, lease.shipped if lease else 0))
-    result.findings += [gone] if gone else []
+    if gone:
+        result.findings.append(gone)
     if not (result.backups or result.segments or result.findings):
         raise CannotCheckError(f"there is no backup in {target}. Check the name")
     if form == "json":

@@ -166,11 +166,11 @@ def partition(servers: str, one_way: bool, folder: Path) -> None:
     sides = [[_server(local, name) for name in side.split("+")] for side in servers.split(",")]
     if len(sides) != 2 or any(server in sides[1] for server in sides[0]):
         raise click.BadParameter(f"{servers!r} does not name two sides: write A,B, or A,B+C", param_hint="A,B")
-    for one in sides[0]:
-        for other in sides[1]:
+    for first in sides[0]:
+        for second in sides[1]:
             # Each end drops frames by itself: those it would send, and those that still reach it.
-            _set_fault(local, one, "fault.cut", {"address": other.address, "inbound": not one_way, "outbound": True})
-            _set_fault(local, other, "fault.cut", {"address": one.address, "inbound": True, "outbound": not one_way})
+            _set_fault(local, first, "fault.cut", {"address": second.address, "inbound": not one_way, "outbound": True})
+            _set_fault(local, second, "fault.cut", {"address": first.address, "inbound": True, "outbound": not one_way})
     arrow = "->" if one_way else "<->"
     say(f"cut {_names(sides[0])} {arrow} {_names(sides[1])}; '{PROGRAM} cluster heal' restores the links", err=True)
 

@@ -139,12 +139,12 @@ def _write(out: Any, answers: dict[str, dict[str, Any]]) -> None:
         "release": __version__,
         "servers": {folder: parts["errors.json"] for folder, parts in answers.items()},
     }
-    secrets = _commands(answers)
+    secrets = _take_handler_commands(answers)
+    files: dict[str, Any] = {"manifest.json": manifest}
+    for folder, parts in answers.items():
+        files |= {f"{folder}/{part}": value for part, value in parts.items()}
     with tarfile.open(fileobj=out, mode="w:gz") as archive:
-        for name, value in {
-            "manifest.json": manifest,
-            **{f"{folder}/{part}": value for folder, parts in answers.items() for part, value in parts.items()},
-        }.items():
+        for name, value in files.items():
             text = _text(name, value)
             for secret in secrets:
                 text = text.replace(secret, REDACTED)
@@ -160,7 +160,7 @@ def _text(name: str, value: Any) -> str:
     return json.dumps(value, indent=2, ensure_ascii=False) + "\n"
 
 
-def _commands(answers: dict[str, dict[str, Any]]) -> list[str]:
+def _take_handler_commands(answers: dict[str, dict[str, Any]]) -> list[str]:
     """The event handlers' commands, as JSON has them, the longest first.  They are removed from `info` here."""
     found: set[str] = set()
     for parts in answers.values():

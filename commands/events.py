@@ -1,4 +1,9 @@
-"""The commands `event`, `query` and `reachability`: messages to all members, and their answers."""
+"""The commands `event`, `query` and `reachability`: messages to all members, and their answers.
+
+They follow Serf's commands of the same names. The messages travel by gossip and not through Raft, so they need no
+quorum. A query goes through one server: "query.send" starts it, and "query.follow" streams the members'
+acknowledgements and responses until the query's time is over or all have replied.
+"""
 
 from __future__ import annotations
 
@@ -128,7 +133,7 @@ def query(
         "ack": not no_ack,
         "relays": relay_factor,
     }
-    asked = _patient(remote).ask("query.send", wanted)
+    asked = _with_usual_timeout(remote).ask("query.send", wanted)
     replies = _replies(remote, asked)
     if remote.form == "table":
         say(f"Query {name!r} dispatched")
@@ -145,10 +150,10 @@ def query(
 @remote_command()
 def reachability(remote: Remote, verbose: bool) -> None:
     """Test whether all live members can be reached. The exit code is 1 if a member cannot be reached."""
-    members = _patient(remote).ask("members")
+    members = _with_usual_timeout(remote).ask("members")
     live = [member for member in members if member["status"] not in ("failed", "left")]
     began = time.monotonic()
-    asked = _patient(remote).ask("query.send", {"name": PING, "timeout_s": _asked_timeout_s(remote)})
+    asked = _with_usual_timeout(remote).ask("query.send", {"name": PING, "timeout_s": _asked_timeout_s(remote)})
     is_table = remote.form == "table"
     if is_table:
         say(f"Total members: {len(members)}, live members: {len(live)}")
@@ -183,14 +188,14 @@ def _asked_timeout_s(remote: Remote) -> float:
     return 0.0 if source is ParameterSource.DEFAULT else remote.timeout_s
 
 
-def _patient(remote: Remote) -> Remote:
+def _with_usual_timeout(remote: Remote) -> Remote:
     """The server, with enough time for its own answers, also when --timeout leaves the members little."""
     return replace(remote, timeout_s=max(remote.timeout_s, DEFAULT_TIMEOUT_S))
 
 
 def _replies(remote: Remote, asked: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     """Each reply as it comes.  The type of the last one is "done"."""
-    for reply in follow(_patient(remote), "query.follow", {"query": asked["id"]}, "replies"):
+    for reply in follow(_with_usual_timeout(remote), "query.follow", {"query": asked["id"]}, "replies"):
         yield reply
         if reply["type"] == "done":
             return

@@ -30,6 +30,7 @@ class CannotStartError(QuorateError):
 async def run_guarded(name: str, held: Lock, command: Sequence[str], ttl_s: float) -> int:
     """Run the command under its guardian; returns its exit code."""
     variables = {"QUORATE_LOCK_NAME": name, "QUORATE_LOCK_KEY": held.key, "QUORATE_LOCK_TOKEN": str(held.token)}
+    # If the command cannot be started, this pipe brings the reason. An exit code could also be the command's own.
     errno_out, errno_in = os.pipe()
     try:
         try:

@@ -1,4 +1,9 @@
-"""The command `index`: list the indexes of a replicated class, and drop one from all its instances."""
+"""The command `index`: list the indexes of a replicated class, and drop one from all its instances.
+
+Each instance of a class stores the definition of each of its indexes under a key, and the servers keep an index for as
+long as that key exists. A second key beside it (UNIQUE_FLAG) makes the index unique. A rule is a key of the class that
+gives a unique index to all instances. So dropping an index means deleting these keys.
+"""
 
 from __future__ import annotations
 
@@ -49,12 +54,17 @@ def index() -> None:
 def list_(remote: Remote, name: str) -> None:
     """Show the indexes that the servers keep, and in how many instances."""
     with remote.client() as client:
-        stored, rules = dict(_stored_keys(client, name)), _rules(client, name)
-    counts = Counter({(one, True): 0 for one in rules.values()})
-    counts.update((one, key + UNIQUE_FLAG in stored) for key, one in stored.items() if one)
+        stored = dict(_stored_keys(client, name))
+        rules = _rules(client, name)
+    # The index of a rule is listed even if no instance has it yet.
+    counts = Counter({(defined, True): 0 for defined in rules.values()})
+    for key, defined in stored.items():
+        if defined:
+            is_unique = key + UNIQUE_FLAG in stored
+            counts[defined, is_unique] += 1
     rows = [
-        {"table": one.table, "attributes": [*one.attributes], "unique": is_unique, "instances": count}
-        for (one, is_unique), count in sorted(counts.items())
+        {"table": defined.table, "attributes": [*defined.attributes], "unique": is_unique, "instances": count}
+        for (defined, is_unique), count in sorted(counts.items())
     ]
     remote.show(rows, _view)
 
@@ -73,17 +83,17 @@ def drop(remote: Remote, name: str, table_name: str, attributes: tuple[str, ...]
     with remote.client() as client:
         # The rules go first, because the servers give their indexes to more instances while they exist.
         rules = _rules(client, name)
-        for rule in (key for key, one in rules.items() if one == wanted):
+        for rule in (key for key, defined in rules.items() if defined == wanted):
             result_of(client.propose(encode(Txn([], [Delete(rule)], []))), Answered)
-        stored = {key: one for key, one in _stored_keys(client, name) if one}
-        doomed = [key for key, one in stored.items() if one == wanted]
+        stored = {key: defined for key, defined in _stored_keys(client, name) if defined}
+        doomed = [key for key, defined in stored.items() if defined == wanted]
         if not doomed and wanted not in rules.values():
-            others = ", ".join(f"'{one}'" for one in sorted({*stored.values(), *rules.values()}))
+            others = ", ".join(f"'{defined}'" for defined in sorted({*stored.values(), *rules.values()}))
             hint = f"Its indexes are {others}" if others else "It has no indexes, so check the name= of the class"
             raise NotFound(f"no instance of the class '{escaped(name)}' has the index '{wanted}'. {hint}")
         keys = iter(doomed)
-        while some := [*islice(keys, _DROPPED_AT_ONCE)]:
-            deletes: list[Any] = [Delete(key + suffix) for key in some for suffix in ("", UNIQUE_FLAG)]
+        while batch := [*islice(keys, _DROPPED_AT_ONCE)]:
+            deletes: list[Any] = [Delete(key + suffix) for key in batch for suffix in ("", UNIQUE_FLAG)]
             result_of(client.propose(encode(Txn([], deletes, []))), Answered)
     instances = len({key.removesuffix(within_instance(key)) for key in doomed})
     remote.show({"instances": instances}, lambda _: f"dropped the index from {counted(instances, 'instance')}")
@@ -95,7 +105,9 @@ def _rules(client: OneServerClient, name: str) -> dict[str, _Index]:
     prefix = start = f"{ROOT}{path_segment(name, 'a class')}/{RULES}"
     while start:
         page = result_of(client.read(list_keys(prefix, start, _PAGE_KEYS)), Page)
-        rules |= {item.key: one for item in page.items if (one := _index_in(item))}
+        for item in page.items:
+            if defined := _index_in(item):
+                rules[item.key] = defined
         start = page.next
     return rules
 
@@ -117,8 +129,10 @@ def _stored_keys(client: OneServerClient, name: str) -> Iterator[tuple[str, _Ind
             if within_instance(item.key).startswith(INDEXES):
                 yield item.key, _index_in(item)
         start = page.next
-        if (rest := within_instance(start)) and not rest.startswith(INDEXES):
+        rest = within_instance(start)
+        if rest and not rest.startswith(INDEXES):
             instance = start.removesuffix(rest)
+            # Jump ahead to this instance's indexes, or else past the instance: "0" is the character after "/".
             start = instance + INDEXES if rest < INDEXES else instance[:-1] + "0"
 
 

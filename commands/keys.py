@@ -138,18 +138,19 @@ def rotate(remote: Remote, new_key_file: Path | None, finish: bool, force: bool)
     If a key is in an environment variable, write env:NAME instead of a file name. If a step is interrupted, run it
     again.
     """
-    if (new_key_file is None) is not finish or (force and not finish):
+    begins = new_key_file is not None
+    if begins == finish or (force and not finish):
         raise click.UsageError(
             "give either NEW_KEY_FILE to begin a rotation, or --finish to complete it. --force works only with --finish"
         )
     if remote.key_file is None:
         raise click.UsageError("--key FILE is missing: a rotation needs the current key of the cluster")
-    held = _whole_key(key_files.load(remote.key_file), remote.key_file)
-    new = held if new_key_file is None else _whole_key(key_files.load(new_key_file), new_key_file)
+    held = _cluster_key(key_files.load(remote.key_file), remote.key_file)
+    new = held if new_key_file is None else _cluster_key(key_files.load(new_key_file), new_key_file)
     rotation = Rotation(
         new.fingerprint, RotationStage.SETTLED if finish else RotationStage.USING, time.monotonic(), force=force
     )
-    off = _drive(remote, held, new, rotation)
+    off = _run_rotation(remote, held, new, rotation)
     rows = remote.ask("keys.list")
     remote.show(rows, keys_view)
     advice = (
@@ -169,13 +170,13 @@ def rotate(remote: Remote, new_key_file: Path | None, finish: bool, force: bool)
         )
 
 
-def _whole_key(key: ClusterKey, file: Path) -> ClusterKey:
+def _cluster_key(key: ClusterKey, file: Path) -> ClusterKey:
     if not key.can_serve:
         raise KeyFileError(f"{file} is a client's key file, but a rotation needs the cluster's key file")
     return key
 
 
-def _drive(remote: Remote, held: ClusterKey, new: ClusterKey, rotation: Rotation) -> Sequence[str]:
+def _run_rotation(remote: Remote, held: ClusterKey, new: ClusterKey, rotation: Rotation) -> Sequence[str]:
     """Carry out the steps of a rotation; returns the names of the members that were off.
 
     Each request has its own connection, since a step may cut the old one.
@@ -224,11 +225,12 @@ def keys_view(rows: Sequence[dict[str, Any]]) -> str:
 def differences(rows: Sequence[dict[str, Any]]) -> str:
     """How the members' keys differ, in one line; "" if they are the same."""
     silent = [f"{row['name']} did not report its keys ({row['error']})" for row in rows if row["error"]]
-    said = Counter((row["stage"], *row["holds"]) for row in rows if not row["error"])
-    ((most, _),) = said.most_common(1) or [((), 0)]
+    # A member is reported if its stage or its keys differ from those that most members have.
+    states = Counter((row["stage"], *row["holds"]) for row in rows if not row["error"])
+    usual = states.most_common(1)[0][0] if states else ()
     odd = [
         f"{row['name']} uses {row['uses'] or 'no key'} and accepts {' '.join(row['holds']) or 'anybody'}"
         for row in rows
-        if not row["error"] and (row["stage"], *row["holds"]) != most
+        if not row["error"] and (row["stage"], *row["holds"]) != usual
     ]
     return "; ".join(silent + odd)

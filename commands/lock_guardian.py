@@ -53,8 +53,11 @@ class Guardian:
         self._end_s = end_s
         self._orphan_s = orphan_s
         self._command = 0
+        """The command's process id."""
         self._code: int | None = None
+        """The command's exit code, once it has ended."""
         self._is_killed = False
+        """Whether a signal has ended the command."""
         self._below = Descendants()
         # nohup, and shells for background jobs, have signals ignored, and that stays so.
         self._heard = {number for number in HEARD if signal.getsignal(number) is not signal.SIG_IGN} | {signal.SIGCHLD}
@@ -74,14 +77,14 @@ class Guardian:
         self._command = os.fork()
         if self._command == 0:
             _exec_command(command, errno_fd)
-        told = None
-        while self._reap() and self._code is None and told is None:
+        stop_signal = None
+        while self._reap() and self._code is None and stop_signal is None:
             number = signal.sigwait(self._heard) if is_told_of_end else self._poll()
-            told = None if number == signal.SIGCHLD else number
+            stop_signal = None if number == signal.SIGCHLD else number
         # Ctrl-C may have ended the command already, but not those of its processes that ignore it.
-        told = told or _pending(self._heard - {signal.SIGCHLD})
-        if told is not None or self._is_killed:
-            self._end(at_once=told == AT_ONCE)
+        stop_signal = stop_signal or _pending(self._heard - {signal.SIGCHLD})
+        if stop_signal is not None or self._is_killed:
+            self._end(at_once=stop_signal == AT_ONCE)
         return self._code if self._code is not None else 128 + signal.SIGKILL
 
     def _poll(self) -> int:

@@ -66,9 +66,9 @@ def follow(remote: Remote, op: str, arguments: Mapping[str, Any], noun: str) -> 
     noun: what the entries are called in the message about dropped ones.
     """
     cursor = ""
-    with LongPoller(remote) as follower:
+    with LongPoller(remote) as poller:
         while True:
-            page = follower.ask(op, {**arguments, "cursor": cursor, "wait_s": WAIT_S}, wait_s=WAIT_S)
+            page = poller.ask(op, {**arguments, "cursor": cursor, "wait_s": WAIT_S}, wait_s=WAIT_S)
             if page["dropped"]:
                 say(
                     f"{page['dropped']} {noun} dropped, because they arrived faster than this command could read them",

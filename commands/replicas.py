@@ -1,4 +1,10 @@
-"""The command `replicas`: see in which keys the servers' stores differ, and choose one store."""
+"""The command `replicas`: see in which keys the servers' stores differ, and choose one store.
+
+Replicas should never differ, so this is for the day when a bug or a damaged disk has made them. `diff` lists each
+server's own copy, and merges the lists by key. Programs may write meanwhile, so it reads a key that differs again
+before it reports that key (`_look_again`). `keep` makes the chosen server the leader, from which the others are
+resynced.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +77,7 @@ def diff(remote: Remote, prefix: str, limit: int) -> None:
         clients, unread = _connect(remote, prefix, stack)
         behind = [name for name, client in clients.items() if not client.call("status")["caught_up"]]
         found = [*islice(_differing(clients, behind, prefix), limit + 1)]
-    keys = [{"key": key, "servers": [_row(name, one) for name, one in held.items()]} for key, held in found[:limit]]
+    keys = [{"key": key, "servers": [_row(name, item) for name, item in held.items()]} for key, held in found[:limit]]
     report = {"keys": keys, "has_more": len(found) > limit, "compared": [*clients], "behind": behind, "unread": unread}
     remote.show(for_format(remote, report), _diff_view)
     for name in behind:
@@ -185,12 +191,13 @@ def _look_again(clients: Mapping[str, OneServerClient], behind: Container[str], 
     before: Held | None = None
     for _ in range(LOOKS_MAX):
         pages = {name: _page(client, key, "", limit=1) for name, client in clients.items()}
-        held = {name: next((one for one in page.items if one.key == key), None) for name, page in pages.items()}
-        changed_at = max((one.revision for one in held.values() if one), default=0)
-        due = [one for name, one in held.items() if name not in behind or pages[name].revision >= changed_at]
-        if len({one.value if one else None for one in due}) == 1:
+        held = {name: next((item for item in page.items if item.key == key), None) for name, page in pages.items()}
+        changed_at = max((item.revision for item in held.values() if item), default=0)
+        # A server that is behind counts only if it has reached the key's latest change.
+        due = [item for name, item in held.items() if name not in behind or pages[name].revision >= changed_at]
+        if len({item.value if item else None for item in due}) == 1:
             return None
-        versions = {(one.revision, one.value) for one in held.values() if one}
+        versions = {(item.revision, item.value) for item in held.values() if item}
         has_two_values_at_one_revision = len(dict(versions)) < len(versions)
         if has_two_values_at_one_revision or held == before:
             return held
@@ -227,9 +234,9 @@ def _make_leader(remote: Remote, name: str) -> None:
 
 def _diff_view(report: dict[str, Any]) -> str:
     rows = [
-        (one["key"], row["name"], row.get("revision"), value_view(row) if row["exists"] else "(no such key)")
-        for one in report["keys"]
-        for row in one["servers"]
+        (difference["key"], row["name"], row.get("revision"), value_view(row) if row["exists"] else "(no such key)")
+        for difference in report["keys"]
+        for row in difference["servers"]
     ]
     if rows:
         return table(("KEY", "SERVER", "REVISION", "VALUE"), rows)

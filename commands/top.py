@@ -53,18 +53,18 @@ def top(remote: Remote) -> None:
     Press q to quit. If the output is a pipe, the view is printed once as plain text.
     """
     is_table = remote.form == "table"
-    with LongPoller(remote) as follower:
-        first = _look(follower, is_table=is_table)
+    with LongPoller(remote) as poller:
+        first = _sample(poller, is_table=is_table)
         if not is_terminal() or not is_table:
             time.sleep(PERIOD_S)
-            second = _look(follower, is_table=is_table)
+            second = _sample(poller, is_table=is_table)
             remote.show(_report(first, second), lambda _: _plain(first, second))
             return
-        _live(follower, first)
+        _live(poller, first)
 
 
-def _look(follower: LongPoller, *, is_table: bool = True) -> ServerSample:
-    answers = [follower.ask(op) for op in ("status", "members", "raft.peers", "requests")]
+def _sample(poller: LongPoller, *, is_table: bool = True) -> ServerSample:
+    answers = [poller.ask(op) for op in ("status", "members", "raft.peers", "requests")]
     return ServerSample(time.monotonic(), *(plain(answers) if is_table else answers))
 
 
@@ -105,10 +105,10 @@ def _report(before: ServerSample, after: ServerSample) -> Json:
     return {"status": after.status, "servers": servers, **rates(before, after)}
 
 
-def rows(look: ServerSample) -> list[tuple[str, ...]]:
+def rows(sample: ServerSample) -> list[tuple[str, ...]]:
     """One row per member, and one per server of the Raft configuration that is not a member."""
-    peers = {peer["id"]: peer for peer in look.peers}
-    known = [(member, peers.pop(member["id"], {})) for member in look.members]
+    peers = {peer["id"]: peer for peer in sample.peers}
+    known = [(member, peers.pop(member["id"], {})) for member in sample.members]
     lost = [({"name": peer["name"], "address": peer["address"]}, peer) for peer in peers.values()]
     return [_row(member, peer) for member, peer in [*known, *lost]]
 
@@ -120,20 +120,20 @@ def _row(member: Json, peer: Json) -> tuple[str, ...]:
     return tuple(map(cell, (*shown, peer.get("lag"), rtt)))
 
 
-def headline(look: ServerSample) -> str:
+def headline(sample: ServerSample) -> str:
     """One line about the cluster."""
-    status = look.status
+    status = sample.status
     quorum = "quorum" if status["quorum"] else "NO QUORUM: nothing can be written"
     leader = escaped(status["leader"]) or "nobody"
     index = f"commit {status['commit_index']}, applied {status['applied_index']}"
     return f"cluster {cell(status['cluster_id'])}   {leader} leads in term {status['term']}   {quorum}   {index}"
 
 
-def throughput(found: Json, look: ServerSample) -> str:
+def throughput(found: Json, sample: ServerSample) -> str:
     """One line about the rates."""
     return (
-        f"{found['commits_per_s']:,.0f} entries/s committed; at {escaped(look.status['node'])}: "
-        f"{_rate(found, 'write')}, {_rate(found, 'read')}, {look.requests['in_progress']} in progress"
+        f"{found['commits_per_s']:,.0f} entries/s committed; at {escaped(sample.status['node'])}: "
+        f"{_rate(found, 'write')}, {_rate(found, 'read')}, {sample.requests['in_progress']} in progress"
     )
 
 
@@ -149,7 +149,7 @@ def _plain(before: ServerSample, after: ServerSample) -> str:
 # --- the screen -------------------------------------------------------------------------------------------------------
 
 
-def _live(follower: LongPoller, before: ServerSample) -> None:
+def _live(poller: LongPoller, before: ServerSample) -> None:
     from rich.console import Console
     from rich.live import Live
 
@@ -160,7 +160,7 @@ def _live(follower: LongPoller, before: ServerSample) -> None:
             if _is_quit(PERIOD_S):
                 return
             try:
-                before, after, last_error = after, _look(follower), ""
+                before, after, last_error = after, _sample(poller), ""
             except QuorateError as error:
                 # The server may be restarting: keep the last picture, and show the error.
                 last_error = escaped(str(error))

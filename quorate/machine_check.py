@@ -66,7 +66,7 @@ def check_state_machine(
             'below `if __name__ == "__main__":`'
         )
     script = _Script(machine, list(commands), list(queries), step_ms, compare_snapshots)
-    if not script.commands or any(type(one) is not bytes for one in script.commands + script.queries):
+    if not script.commands or any(type(request) is not bytes for request in script.commands + script.queries):
         raise TypeError("commands and queries must be lists of bytes, and there must be at least one command")
     if machine() is machine():
         raise AssertionError(

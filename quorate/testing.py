@@ -168,7 +168,12 @@ else:
         be the class of a state machine, or a pair such as `(3, Class)`.
         """
         given = getattr(request, "param", 1)
-        arguments = given if isinstance(given, tuple) else (1, given) if callable(given) else (given,)
+        if isinstance(given, tuple):
+            arguments = given
+        elif callable(given):
+            arguments = (1, given)
+        else:
+            arguments = (given,)
         with Servers(*arguments) as servers:
             yield servers
 

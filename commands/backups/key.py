@@ -1,4 +1,8 @@
-"""The option --backup-key of `backup`, `restore` and `check`."""
+"""The option --backup-key of `backup`, `restore` and `check`.
+
+`with_key` wraps a folder or a bucket, so that its files are encrypted and decrypted on their way. `decrypted` opens a
+single file. With a key, a file that is not encrypted is suspect, because anyone could have written it.
+"""
 
 from __future__ import annotations
 
@@ -54,16 +58,17 @@ def backup_key_file() -> Path | None:
 
 def with_key(target: Target, key: BackupKey | None, *, takes_plain: bool = True) -> EncryptedTarget:
     """The target as a command sees it. It warns of the first plain file that is read, or refuses that file."""
-    plain: list[str] = []
+    has_warned = False
 
     def on_plain(place: str) -> None:
+        nonlocal has_warned
         if not takes_plain:
             raise BackupKeyError(
                 f"{place} is not encrypted, so anyone who can write to the target could have made it. If it was "
                 "written before you added the backup key, add --restore-plain"
             )
-        plain.append(place)
-        if plain[0] is place:
+        if not has_warned:
+            has_warned = True
             _warn_of_plain(place)
 
     return EncryptedTarget(target, BackupKeyring(key), on_plain)

@@ -19,7 +19,7 @@ TIME_ZONES: Final = {"AwareDatetime": "aware", "NaiveDatetime": "naive"}
 _OF_THE_CLOCK: Final = ("PastDate", "FutureDate", "PastDatetime", "FutureDatetime")
 _OF_PYDANTIC: Final = (*TIME_ZONES, *_OF_THE_CLOCK, "ByteSize", "SecretStr", "SecretBytes")
 """These, and the types in `pydantic.networks`. Others may act on a value, as `ImportString` does."""
-_OF_PYTHON: Final = {"Path": Path} | {name: one for name, one in vars(ipaddress).items() if name.startswith("IPv")}
+_OF_PYTHON: Final = {"Path": Path} | {name: cls for name, cls in vars(ipaddress).items() if name.startswith("IPv")}
 _LOOSEST_CONFIG: Final[Any] = {
     "str_strip_whitespace": True,
     "coerce_numbers_to_str": True,

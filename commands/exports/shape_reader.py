@@ -46,7 +46,7 @@ from quorate.replicated.schema.coercions import (
 )
 
 _SCALARS: Final[dict[str, Any]] = {"None": None} | {
-    one.__name__: one for one in (bool, int, float, str, bytes, Decimal, UUID, date, datetime, time, timedelta)
+    cls.__name__: cls for cls in (bool, int, float, str, bytes, Decimal, UUID, date, datetime, time, timedelta)
 }
 _MODEL_SCALARS: Final = _SCALARS | {"bytes": str, "timedelta": float | Annotated[str, Meta(pattern="^-?P")]}
 """What Pydantic writes."""

@@ -181,11 +181,11 @@ class Endpoints:
                     raise
                 continue
             revision = revision or page.header.revision
-            found.update((one.key, one) for one in page.kvs)
+            found.update((item.key, item) for item in page.kvs)
             if not page.more:
                 return found, revision
             start = page.kvs[-1].key + b"\0"
-            size = sum(len(one.key) + len(one.value) for one in page.kvs)
+            size = sum(len(item.key) + len(item.value) for item in page.kvs)
             limit = min(limit * PAGE_BYTES // size + 1, limit * 8, PAGE_KEYS_MAX)
 
     async def leases(self) -> set[int]:

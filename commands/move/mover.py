@@ -37,6 +37,7 @@ class Mover:
         self.is_following = follow
         """The last step begins when this is False."""
         self.is_in_step = False
+        """Whether the first round has copied all keys, so that only changes are left."""
         self._say = say
         self._replace = replace
         self._renumber = renumber
@@ -51,12 +52,12 @@ class Mover:
                 self._target = await target_at(Endpoints(session, target, timeout_s), renumber=self._renumber)
                 await self._begin()
                 beside = [self._source.follow(), self._target.keep_alive(), self._show_progress()]
-                running = [tasks.create_task(one) for one in beside]
+                running = [tasks.create_task(work) for work in beside]
                 report = await self._copy()
                 for task in running:
                     task.cancel()
         except ExceptionGroup as group:
-            first: Exception = group
+            first: Exception = group  # The command reports one error, and not a tree of them.
             while isinstance(first, ExceptionGroup):
                 first = first.exceptions[0]
             raise first from None
@@ -123,9 +124,9 @@ class Mover:
         if MARKER in source.keys:
             raise QuorateError("another move has begun to write to the source. Wait until that move has finished")
         # The list of leases may be older or newer than the keys.
-        leases |= {one.lease for one in changes if one.lease}
+        leases |= {change.lease for change in changes if change.lease}
         if ended := target.leases.keys() - leases:
-            ended -= {one.lease for one in source.keys.values()}
+            ended -= {item.lease for item in source.keys.values()}
         await target.check_fit(changes, len(leases))
         target.check_gap(revision - target.revision)
         target.expect(await target.endpoints.revision())

@@ -1,4 +1,9 @@
-"""Which writes bring changed keys to a target with their revisions, what does not fit there, and what differs."""
+"""The calculations of `quorate move`, which copies an etcd or a Quorate cluster into another. Nothing here does I/O.
+
+- `replay` gives the writes that bring changed keys into an etcd with their revisions.
+- `misfits` names the keys that are too large for Quorate.
+- `differences` compares the finished copy with its source.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +37,12 @@ def batches(keys: Iterable[EtcdKey], count_max: int) -> Iterator[list[EtcdKey]]:
     """The keys in their order, in batches that fit a request."""
     batch: list[EtcdKey] = []
     size = 0
-    for one in keys:
-        cost = len(one.key) + len(one.value)
+    for item in keys:
+        cost = len(item.key) + len(item.value)
         if batch and (len(batch) >= count_max or size + cost > BATCH_BYTES_MAX):
             yield batch
             batch, size = [], 0
-        batch.append(one)
+        batch.append(item)
         size += cost
     if batch:
         yield batch
@@ -48,7 +53,10 @@ def replay(
 ) -> Iterator[tuple[int, list[EtcdKey]]]:
     """Transactions that make the changes up to `revision` in an etcd, in order, each with the revision it should get.
 
-    A key that was changed after its creation is put twice: lock queues go by the order of creation.
+    A key that was changed after its creation is put twice: lock queues go by the order of creation. For example, a key
+    that was created at revision 5 and changed at 9 is put without a value at 5, and with its value at 9.
+
+    copied: the keys that the etcd has already.
     """
     writes: dict[int, list[EtcdKey]] = defaultdict(list)
     for new in changes:
@@ -58,7 +66,7 @@ def replay(
                 writes[revision].append(new)
             continue
         if old is None or old.create_revision != new.create_revision:
-            if old is not None:
+            if old is not None:  # The key was deleted and created again.
                 writes[new.create_revision - 1].append(EtcdKey(new.key))
             if new.create_revision < new.mod_revision:
                 writes[new.create_revision].append(EtcdKey(new.key, version=1))
@@ -71,11 +79,11 @@ def replay(
 
 def misfits(keys: Iterable[EtcdKey], value_bytes_max: int) -> Iterator[str]:
     """The keys that are too large for Quorate, each with the reason."""
-    for one in keys:
-        if (size := len(key_text(one.key).encode())) > KEY_BYTES_MAX:
-            yield f"key {shown(one.key)} has {size:,} bytes as text, but the limit is {KEY_BYTES_MAX:,}"
-        elif len(one.value) > value_bytes_max:
-            yield f"the value of {shown(one.key)} has {len(one.value):,} bytes, but the limit is {value_bytes_max:,}"
+    for item in keys:
+        if (size := len(key_text(item.key).encode())) > KEY_BYTES_MAX:
+            yield f"key {shown(item.key)} has {size:,} bytes as text, but the limit is {KEY_BYTES_MAX:,}"
+        elif len(item.value) > value_bytes_max:
+            yield f"the value of {shown(item.key)} has {len(item.value):,} bytes, but the limit is {value_bytes_max:,}"
 
 
 def differences(
@@ -87,16 +95,22 @@ def differences(
     for key in sorted(target.keys() - source.keys()):
         yield f"{shown(key)} is not in the source"
     revisions = []
-    for key, one in source.items():
+    for key, original in source.items():
         copy = target.get(key)
         if copy is None:
             yield f"{shown(key)} is missing"
-        elif (copy.value, copy.lease) != (one.value, one.lease):
+        elif (copy.value, copy.lease) != (original.value, original.lease):
             yield f"{shown(key)} has a different value or lease"
-        elif not may_fall and (copy.create_revision < one.create_revision or copy.mod_revision < one.mod_revision):
+        elif not may_fall and (
+            copy.create_revision < original.create_revision or copy.mod_revision < original.mod_revision
+        ):
             yield f"{shown(key)} has a lower revision"
         else:
-            revisions += [(one.create_revision, copy.create_revision, key), (one.mod_revision, copy.mod_revision, key)]
+            revisions += [
+                (original.create_revision, copy.create_revision, key),
+                (original.mod_revision, copy.mod_revision, key),
+            ]
+    # Of two revisions that differ in the source, the lower one must also be the lower one in the copy.
     for (first, first_copy, _), (second, second_copy, key) in pairwise(sorted(revisions)):
         if first < second and first_copy >= second_copy:
             yield f"{shown(key)} is out of order"
@@ -105,8 +119,8 @@ def differences(
 def has_same_revisions(source: Mapping[bytes, EtcdKey], target: Mapping[bytes, EtcdKey]) -> bool:
     """Whether a true copy has the very revisions of the source, and not only their order."""
     return all(
-        (one.create_revision, one.mod_revision) == (target[key].create_revision, target[key].mod_revision)
-        for key, one in source.items()
+        (original.create_revision, original.mod_revision) == (target[key].create_revision, target[key].mod_revision)
+        for key, original in source.items()
     )
 
 

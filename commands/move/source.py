@@ -29,7 +29,7 @@ class MoveSource:
         keys, revision = await self.endpoints.keys()
         if revision >= self.revision:
             self._changed.update(self.keys.keys() - keys.keys())
-            self._changed.update(key for key, one in keys.items() if self.keys.get(key) != one)
+            self._changed.update(key for key, item in keys.items() if self.keys.get(key) != item)
             self.keys, self.revision = keys, revision
 
     async def follow(self) -> None:
@@ -47,16 +47,16 @@ class MoveSource:
                     if answer.canceled:
                         return False
                     # `read` may have overtaken the watch.
-                    for one in [event.kv for event in answer.events if event.kv.mod_revision > self.revision]:
-                        self._take(one)
+                    for change in [event.kv for event in answer.events if event.kv.mod_revision > self.revision]:
+                        self._apply(change)
         except EtcdRefusedError:
             return False
         return True
 
-    def _take(self, one: EtcdKey) -> None:
-        if one.version:
-            self.keys[one.key] = one
+    def _apply(self, change: EtcdKey) -> None:
+        if change.version:
+            self.keys[change.key] = change
         else:
-            self.keys.pop(one.key, None)
-        self._changed.add(one.key)
-        self.revision, self.last_changed = one.mod_revision, one.key
+            self.keys.pop(change.key, None)
+        self._changed.add(change.key)
+        self.revision, self.last_changed = change.mod_revision, change.key

@@ -1,4 +1,12 @@
-"""The command `restore`: check a backup, and choose the way in which it is restored."""
+"""The command `restore`: check a backup, and choose the way in which it is restored.
+
+There are four ways:
+
+- instance.py restores one instance of a replicated class, for --instance;
+- state.py restores the snapshot of a program's own state machine;
+- keys.py restores all keys of the store at once, which is the usual case;
+- batches.py restores them by ordinary writes, if the cluster or the key file does not allow that.
+"""
 
 from __future__ import annotations
 
@@ -102,11 +110,10 @@ def restore(
         raise click.UsageError("--accept needs --instance")
     saved = _ship_to(location, remote) if force or replace else None
     with backup_at(location, at, backup_key, saved, takes_plain=restore_plain) as (file, wanted):
-        owner = (
-            _owner_of(location)
-            if replace and (at is not None or (instance and target_at(location))) and not force
-            else ""
-        )
+        # --replace refuses another cluster's backup, unless this cluster owns the target (see `check_cluster`).
+        owner = ""
+        if replace and not force and (at is not None or (instance and target_at(location))):
+            owner = _owner_of(location)
         try:
             checked = BackupReader(wanted, shown_file(file))
             warn_of_flags(checked.head)
@@ -131,9 +138,13 @@ def restore(
                     deleted = restore_batches(remote, wanted, survey, force=force, replace=replace, owner=owner)
         except OSError as error:
             raise BackupError(f"cannot restore {shown_file(file)}: {error.strerror or error}") from None
-    report = report_of(file, checked) | ({"deleted": deleted} if replace else {})
-    report |= {} if at is None else {"at": checked.head.made_at}
-    line = f"restored {summary(report)}" + (f", and deleted {deleted}" if replace else "")
+    report = report_of(file, checked)
+    line = f"restored {summary(report)}"
+    if replace:
+        report["deleted"] = deleted
+        line += f", and deleted {deleted}"
+    if at is not None:
+        report["at"] = checked.head.made_at
     remote.show(report, lambda _: line, err=file == STDIO)
 
 

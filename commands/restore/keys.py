@@ -1,4 +1,9 @@
-"""`restore` for the key-value store, all at once.  storage/backup/upload.py says what becomes of each key."""
+"""`restore` for the key-value store, all at once.  storage/backup/upload.py says what becomes of each key.
+
+`restore_keys` checks that the store may be overwritten, and uploads the backup in parts, which the servers collect in a
+draft. Then one entry of the log commits the draft, so the store has all of the backup or none of it. Where that is not
+possible, the command falls back to ordinary writes (batches.py).
+"""
 
 from __future__ import annotations
 
@@ -67,19 +72,27 @@ def restore_keys(
             return None
         if survey.mixed_instance and status["level"] < INSTANCE_RESTORE_LEVEL:
             raise amid_restore(survey.mixed_instance, "the backup")
-        count = status["store_keys"]
-        if count and not force and not holds_only_locks(lambda query: cluster.ask(lambda client: client.read(query))):
+        store_keys = status["store_keys"]
+        if (
+            store_keys
+            and not force
+            and not holds_only_locks(lambda query: cluster.ask(lambda client: client.read(query)))
+        ):
             if not replace:
                 raise BackupError(HAS_KEYS)
-            check_cluster(survey.head.cluster_id, status["cluster_id"], count, owner)
-        mode: Mode = "replace" if replace else "overwrite" if force else "add"
-        now_us, first = new_epoch(survey.head, alive.header.revision)
-        plan = StorePlan(mode, now_us, first, first + len(survey.places))
+            check_cluster(survey.head.cluster_id, status["cluster_id"], store_keys, owner)
+        mode: Mode = "add"
+        if replace:
+            mode = "replace"
+        elif force:
+            mode = "overwrite"
+        now_us, first_revision = new_epoch(survey.head, alive.header.revision)
+        plan = StorePlan(mode, now_us, first_revision, first_revision + len(survey.places))
         # Each part, even an empty one, also takes some of the store's leased keys into the draft.
-        parts_min = count // PART_KEYS_MAX if replace and alive.leases else 0
+        parts_min = store_keys // PART_KEYS_MAX if replace and alive.leases else 0
         if mode != "add":
             # Each empty part after the backup's searches some of the store's keys for counters of `Table.add`.
-            parts_min = survey.parts + count // PART_KEYS_MAX
+            parts_min = survey.parts + store_keys // PART_KEYS_MAX
         leases = {lease.ID for lease in alive.leases}
         file.seek(0)
         backup = BackupReader(file, "the backup")
@@ -128,7 +141,7 @@ def holds_only_locks(read: Callable[[bytes], bytes]) -> bool:
                 now = etcd_result(read(encode(RangeRequest(key_bytes(found.key), keys_only=True)))).kvs
             except (EtcdError, BadRequest, Refused):  # a program's own store
                 return False
-            if not all(one.lease and is_lock(one.key, one.lease) for one in now):
+            if not all(item.lease and is_lock(item.key, item.lease) for item in now):
                 return False
         if not page.next:
             return True

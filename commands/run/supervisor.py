@@ -9,6 +9,10 @@ supervisor, which does the work.  They are two so that either can end all the re
 Both stay in one process group with the application.  A shell treats them as one job, so the application has the
 terminal, Ctrl-C and Ctrl-Z without any help.  The server has a session of its own, and stops when its socket to the
 supervisor says so or ends.
+
+A signal may be sent to the front alone, as by `docker stop`, or to the whole group, as by Ctrl-C.  The application must
+get it once in both cases.  So the supervisor holds back each signal that the front relays, and sees whether it gets the
+same signal itself.  That copy is called the echo, and shows that the application may have the signal already.
 """
 
 from __future__ import annotations
@@ -90,6 +94,7 @@ class SupervisorSettings(NamedTuple):
     variables: what the application gets beside the environment of `run`.
     application_s, total_s: how long after the begin of a stop the application is killed, and the server.
     lock: the descriptor whose lock tells `hosted` that `run` lives; None without a server.
+    has_target: whether the server has a backup target.
     """
 
     server: list[str]
@@ -134,13 +139,13 @@ class Channel:
 
 def main(command: list[str]) -> int:
     """Run the unit; returns the exit code.  The signals of HEARD are blocked since before this program."""
-    plan = SupervisorSettings(*json.loads(os.environ.pop(PLAN)))
+    settings = SupervisorSettings(*json.loads(os.environ.pop(PLAN)))
     spool.spool_streams()
-    spool.STDERR.format_warning = lambda message: _line(plan, "warning", message)
+    spool.STDERR.format_warning = lambda message: _line(settings, "warning", message)
     # The only other thread is the spool's, and a child uses nothing of it.
     warnings.filterwarnings("ignore", category=DeprecationWarning, module=__name__)
-    if plan.lock is not None:
-        os.set_inheritable(plan.lock, False)
+    if settings.lock is not None:
+        os.set_inheritable(settings.lock, False)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     below = Descendants()
     parent, notice = os.getppid(), grace.GraceNotice()
@@ -148,11 +153,11 @@ def main(command: list[str]) -> int:
     supervisor = os.fork()
     if supervisor == 0:
         ours.close()
-        return ProcessSupervisor(plan, command, Channel(theirs), parent, notice).run()
+        return ProcessSupervisor(settings, command, Channel(theirs), parent, notice).run()
     theirs.close()
     code = _relay(supervisor, Channel(ours), below)
     if code < 0:
-        _log(plan, "error", f"the supervising process {_ending(code)}: killing the application and the server")
+        _log(settings, "error", f"the supervising process {_ending(code)}: killing the application and the server")
         _kill(below)
     notice.remove()
     return _exit_code(code)
@@ -203,7 +208,7 @@ def _notify_systemd(text: str) -> bool:
 
 
 class _Signal(NamedTuple):
-    """A signal that the front has got."""
+    """A signal that the front has got.  due: when it is no longer held back."""
 
     number: int
     sender: int
@@ -218,9 +223,9 @@ class ProcessSupervisor:
     """
 
     def __init__(
-        self, plan: SupervisorSettings, command: list[str], front: Channel, parent: int, notice: grace.GraceNotice
+        self, settings: SupervisorSettings, command: list[str], front: Channel, parent: int, notice: grace.GraceNotice
     ) -> None:
-        self._plan = plan
+        self._settings = settings
         self._command = command
         self._front = front
         self._parent = parent
@@ -229,33 +234,39 @@ class ProcessSupervisor:
         self._ignored = {number for number in HEARD if signal.getsignal(number) is signal.SIG_IGN}
         self._wakeup, self._waker = socket.socketpair()
         self._below = Descendants()
-        self._held: list[_Signal] = []
+        self._held_signals: list[_Signal] = []
+        """The signals from the front that wait for their echo, the oldest first."""
         self._echoes: dict[int, float] = {}
         """When this process has last got each signal itself."""
         self._has_suspended = False
         """Whether this process has passed on a signal that suspends, and no SIGCONT since."""
 
         self._application = 0
-        self._code: int | None = None
+        """The application's process id, or 0 while it is not running."""
+        self._app_code: int | None = None
         """The application's exit code."""
         self._stop_at = inf
-        """When the stop began."""
+        """When the stop began, or `inf` if it has not."""
         self._stop_signal = 0
         self._is_interrupted = False
         """Whether a signal has asked the application to end, also one from the keyboard."""
 
         self._server = 0
+        """The server's process id, or 0 while it is not running."""
         self._channel: Channel | None = None
         self._server_code = 0
+        """How the last server has ended: its exit code, or -N for signal N."""
         self._serves_since = inf
         self._restart_at = inf
         self._restarts = 0
+        """How often the server was restarted since it last served for _STABLE_S."""
         self._outlook = ""
+        """The server's last answer to OUTLOOK: "returning" during a restore, and "back" just after one."""
 
     def run(self) -> int:
         """Run both until one ends or a signal says so; returns the exit code."""
         self._hear_signals()
-        if not self._plan.server:
+        if not self._settings.server:
             return self._run_without_server()
         self._start_server()
         self._wait(lambda: self._serves_since < inf or not self._server or self._stop_at < inf)
@@ -276,7 +287,9 @@ class ProcessSupervisor:
         self._application = self._spawn(self._command, self._prepare_application)
         self._front.send("READY=1")
         watchdog_us = os.environ.get("WATCHDOG_USEC", "")
-        feed_s = (int(watchdog_us) / 3e6 if watchdog_us.isdecimal() else 0) or inf
+        feed_s = inf
+        if watchdog_us.isdecimal() and int(watchdog_us):
+            feed_s = int(watchdog_us) / 3e6  # a third of the watchdog's time
         while not self._wait(self._must_stop, time.monotonic() + feed_s):
             self._front.send("WATCHDOG=1")
         self._end_application()
@@ -284,11 +297,11 @@ class ProcessSupervisor:
         return self._outcome()
 
     def _must_stop(self) -> bool:
-        return self._code is not None or self._stop_at < inf
+        return self._app_code is not None or self._stop_at < inf
 
     def _outcome(self) -> int:
         """The application's exit code, or the server's if only that has failed."""
-        code = 128 + self._stop_signal if self._code is None else self._code
+        code = 128 + self._stop_signal if self._app_code is None else self._app_code
         if code in _CLEAN_ENDS and self._server_code:
             return self._server_code if self._server_code > 0 else EXIT_SERVER_FAILED
         return code
@@ -296,6 +309,7 @@ class ProcessSupervisor:
     # --- events ---
 
     def _hear_signals(self) -> None:
+        """Have Python write each signal's number to `_waker`, so that one `select` waits for signals and messages."""
         self._waker.setblocking(False)
         signal.set_wakeup_fd(self._waker.fileno(), warn_on_full_buffer=False)
         for number in HEARD:
@@ -309,7 +323,10 @@ class ProcessSupervisor:
             if now >= until:
                 return False
             due = min(
-                until, now + min(poll_s, self._below.look_s), self._restart_at, *(held.due for held in self._held)
+                until,
+                now + min(poll_s, self._below.look_s),
+                self._restart_at,
+                *(held.due for held in self._held_signals),
             )
             ends = [channel.socket for channel in (self._front, self._channel) if channel and channel.is_open]
             select.select([self._wakeup, *ends], [], [], None if due == inf else max(0, due - now))
@@ -322,8 +339,8 @@ class ProcessSupervisor:
             self._echoes.update(dict.fromkeys(self._wakeup.recv(4096, socket.MSG_DONTWAIT), now))
         if self._front.is_open:
             self._hear_front(now)
-        while self._held and self._held[0].due <= now:
-            self._pass_on(self._held.pop(0))
+        while self._held_signals and self._held_signals[0].due <= now:
+            self._pass_on(self._held_signals.pop(0))
         ended = _reap()
         for kind, *details in self._channel.receive() if self._channel else ():
             if kind == "serving":
@@ -333,7 +350,7 @@ class ProcessSupervisor:
             elif self._stop_at == inf or details == ["WATCHDOG=1"]:
                 self._front.send(*details)
         if self._application in ended:
-            self._code, self._application = _exit_code(ended[self._application]), 0
+            self._app_code, self._application = _exit_code(ended[self._application]), 0
         if self._server in ended:
             self._on_server_end(ended[self._server], now)
         if now >= self._restart_at:
@@ -341,7 +358,7 @@ class ProcessSupervisor:
 
     def _hear_front(self, now: float) -> None:
         for number, sender, is_from_terminal in self._front.receive():
-            self._held.append(_Signal(number, sender, is_from_terminal, now + _ECHO_S))
+            self._held_signals.append(_Signal(number, sender, is_from_terminal, now + _ECHO_S))
             self._is_interrupted |= number in STOPS - self._ignored
             if number in STOPS - self._ignored and not is_from_terminal:
                 self._give_notice(now)  # The application may have got this signal already.
@@ -353,7 +370,9 @@ class ProcessSupervisor:
     def _pass_on(self, got: _Signal) -> None:
         """Give the application a signal, unless it has got it already: a second Ctrl-C often means to quit at once."""
         has_echo = self._echoes.get(got.number, -inf) > got.due - _ECHO_AGE_S
-        if all(held.number != got.number for held in self._held):  # Signals in quick succession may share an echo.
+        if all(
+            held.number != got.number for held in self._held_signals
+        ):  # Signals in quick succession may share an echo.
             self._echoes.pop(got.number, None)
         if self._application:
             # A terminal, a shell and systemd signal all of us.  Another sender may have picked processes by name.
@@ -372,18 +391,19 @@ class ProcessSupervisor:
         if is_stop and got.number not in self._ignored and self._stop_at == inf:
             self._stop_signal = got.number
             self._begin_stop(got.due - _ECHO_S)
-            self._log("info", f"got {signal.Signals(got.number).name}: stopping within {self._plan.total_s:g} s")
+            self._log("info", f"got {signal.Signals(got.number).name}: stopping within {self._settings.total_s:g} s")
 
     def _begin_stop(self, at: float = inf) -> None:
         if self._stop_at == inf:
             self._stop_at = min(at, time.monotonic())
             self._front.send("STOPPING=1\nSTATUS=")
             self._give_notice(self._stop_at)
-            spool.STDERR.exit_by = self._stop_at + self._plan.total_s
+            spool.STDERR.exit_by = self._stop_at + self._settings.total_s
 
     def _give_notice(self, stop_at: float) -> None:
+        """Tell the application's queue consumers when it will be killed."""
         try:
-            self._notice.give(stop_at + self._plan.application_s)
+            self._notice.give(stop_at + self._settings.application_s)
         except OSError as error:
             self._log(
                 "warning",
@@ -401,17 +421,17 @@ class ProcessSupervisor:
         """
         for pause_s in chain(_APPLICATION_PAUSES_S, repeat(_APPLICATION_PAUSES_S[-1])):
             is_last = self._outlook == "back"
-            self._code, self._application = None, self._spawn(self._command, self._prepare_application)
+            self._app_code, self._application = None, self._spawn(self._command, self._prepare_application)
             self._wait(self._must_stop)
             if is_last or not (self._may_lack_data() and self._ask_outlook()):
                 return
             self._log(
                 "warning",
-                f"the application exited with code {self._code} while the cluster is being restored from its backup. "
-                f"The server keeps running, and the application will be restarted within {pause_s} s",
+                f"the application exited with code {self._app_code} while the cluster is being restored from its "
+                f"backup. The server keeps running, and the application will be restarted within {pause_s} s",
             )
             until = time.monotonic() + pause_s
-            self._end_leftovers(min(pause_s, self._plan.application_s))
+            self._end_leftovers(min(pause_s, self._settings.application_s))
             while self._outlook == "returning" and time.monotonic() < until:
                 self._wait(self._cannot_go_on, min(until, time.monotonic() + _OUTLOOK_EVERY_S))
                 if not self._ask_outlook():
@@ -420,7 +440,7 @@ class ProcessSupervisor:
                 return
 
     def _may_lack_data(self) -> bool:
-        return self._plan.has_target and self._code not in _FINAL_ENDS
+        return self._settings.has_target and self._app_code not in _FINAL_ENDS
 
     def _cannot_go_on(self) -> bool:
         return self._is_interrupted or self._stop_at < inf or not self._server
@@ -440,7 +460,7 @@ class ProcessSupervisor:
             self._wait(self._is_application_gone, time.monotonic() + seconds, _POLL_S)
 
     def _prepare_application(self) -> None:
-        os.environ.update(self._plan.variables | {grace.VARIABLE: self._notice.path})
+        os.environ.update(self._settings.variables | {grace.VARIABLE: self._notice.path})
         for name in ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"):
             os.environ.pop(name, None)
         if "LISTEN_PID" in os.environ:  # The sockets that systemd has opened are the application's.
@@ -452,14 +472,14 @@ class ProcessSupervisor:
     def _end_application(self) -> None:
         """Wait for the application, then end the processes that it has left.  What overstays is killed."""
         self._begin_stop()
-        until = self._stop_at + self._plan.application_s
-        if self._wait(lambda: self._code is not None, until):
-            if self._code not in _CLEAN_ENDS and not self._stop_signal and self._plan.server:
-                self._log("warning", f"the application exited with code {self._code}: stopping the server")
+        until = self._stop_at + self._settings.application_s
+        if self._wait(lambda: self._app_code is not None, until):
+            if self._app_code not in _CLEAN_ENDS and not self._stop_signal and self._settings.server:
+                self._log("warning", f"the application exited with code {self._app_code}: stopping the server")
             self._signal_application(signal.SIGTERM)
             self._signal_application(signal.SIGCONT)
         if not self._wait(self._is_application_gone, until, _POLL_S):
-            seconds = self._plan.application_s
+            seconds = self._settings.application_s
             self._log(
                 "warning",
                 f"the application did not exit within {seconds:g} s, which is its share of --grace: killing it",
@@ -494,7 +514,7 @@ class ProcessSupervisor:
 
         self._channel, self._restart_at = Channel(ours), inf
         with theirs:
-            self._server = self._spawn(self._plan.server, prepare)
+            self._server = self._spawn(self._settings.server, prepare)
 
     def _on_server_end(self, code: int, now: float) -> None:
         if now > self._serves_since + _STABLE_S:
@@ -517,9 +537,9 @@ class ProcessSupervisor:
     def _end_server(self) -> None:
         """Stop the server in all the time that is left.  One that is down may have writes that the target lacks."""
         self._restart_at = inf
-        until = self._stop_at + self._plan.total_s
+        until = self._stop_at + self._settings.total_s
         self._stop_server(until)
-        for _ in range(_LAST_STARTS if self._plan.has_target else 0):
+        for _ in range(_LAST_STARTS if self._settings.has_target else 0):
             if self._server_code in _LEFT or time.monotonic() >= until:
                 break
             self._log(
@@ -535,7 +555,7 @@ class ProcessSupervisor:
     def _stop_server(self, until: float) -> None:
         if self._channel is None:
             return
-        if self._plan.has_target and self._restarts and time.monotonic() < self._serves_since + _STABLE_S:
+        if self._settings.has_target and self._restarts and time.monotonic() < self._serves_since + _STABLE_S:
             self._channel.send(REJOIN)
         self._channel.send(until)
         if not self._wait(lambda: not self._server, until):
@@ -566,7 +586,7 @@ class ProcessSupervisor:
             os._exit(code)
 
     def _log(self, level: str, message: str) -> None:
-        _log(self._plan, level, message)
+        _log(self._settings, level, message)
 
 
 def _reap() -> dict[int, int]:
@@ -596,14 +616,14 @@ def _ending(code: int) -> str:
     return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
 
 
-def _log(plan: SupervisorSettings, level: str, message: str) -> None:
-    if level != "info" or not plan.is_quiet:
-        spool.STDERR.write(f"{_line(plan, level, message)}\n".encode(errors="replace"))
+def _log(settings: SupervisorSettings, level: str, message: str) -> None:
+    if level != "info" or not settings.is_quiet:
+        spool.STDERR.write(f"{_line(settings, level, message)}\n".encode(errors="replace"))
 
 
-def _line(plan: SupervisorSettings, level: str, message: str) -> str:
+def _line(settings: SupervisorSettings, level: str, message: str) -> str:
     """A line like those of the server's log."""
-    if plan.log_format == "json":
+    if settings.log_format == "json":
         seconds, milliseconds = divmod(time.time_ns() // 1_000_000, 1000)
         at = f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(seconds))}.{milliseconds:03}+00:00"
         return json.dumps({"time": at, "level": level, "logger": "quorate.run", "message": message})

@@ -1,6 +1,9 @@
 """The channels of one process's consumers, and the groups that they are in.
 
-Every process reads every operation from one topic, and applies those that concern its own channels. So all processes
+The layer (layer.py) turns each of its calls into a `LayerOperation`, and publishes that to one topic. A position is the
+id of an operation in that topic. A mailbox holds the messages of one channel until its consumer takes them.
+
+Every process reads every operation from the topic, and applies those that concern its own channels. So all processes
 agree whether a channel joined a group before or after a message, and a killed process leaves nothing in the store.
 
 A channel never skips a message. If it overflows, it is refilled from the topic whenever it is empty, and it fails once
@@ -70,16 +73,20 @@ class _History:
     def between(self, position: str, last_id: str) -> Iterator[tuple[str, LayerOperation]]:
         """Yield the operations after one id, up to another id. Raises Compacted after a gap."""
         while position != last_id:
-            if not (found := self._decoded.get(position)):
-                listener = self._listeners.pop(position, None) or listen(self._topic, after=position)
-                found = self._decoded[position] = next(listener)
-                self._listeners = {found[0]: listener}
-                self._bytes += _OPERATION_BYTES + len(found[1].body)
-                while self._bytes > _DECODED_BYTES:
-                    _, (_, oldest) = self._decoded.popitem(last=False)
-                    self._bytes -= _OPERATION_BYTES + len(oldest.body)
-            yield found
-            position = found[0]
+            position, operation = self._decoded.get(position) or self._read_after(position)
+            yield position, operation
+
+    def _read_after(self, position: str) -> tuple[str, LayerOperation]:
+        """Read the next operation from the topic, and keep it in place of the oldest ones."""
+        listener = self._listeners.pop(position, None) or listen(self._topic, after=position)
+        next_id, operation = next(listener)
+        self._listeners = {next_id: listener}
+        self._decoded[position] = next_id, operation
+        self._bytes += _OPERATION_BYTES + len(operation.body)
+        while self._bytes > _DECODED_BYTES:
+            _, (_, oldest) = self._decoded.popitem(last=False)
+            self._bytes -= _OPERATION_BYTES + len(oldest.body)
+        return next_id, operation
 
 
 @dataclass
@@ -93,6 +100,7 @@ class _Backlog:
     last_id: str = ""
     """The id of the channel's latest message."""
     is_requested: bool = False
+    """Whether a refill is waiting or running."""
 
     def advance(self, position: str, operation: LayerOperation) -> bool:
         """Move past the next operation, and return whether it has a message for the channel."""
@@ -131,13 +139,19 @@ class _Messages:
 
 @dataclass
 class _Mailbox:
+    """One consumer's channel."""
+
     messages: _Messages
     owner: asyncio.Task[object] | None
+    """The task that has opened the channel."""
     used_at: float
     waiters: set[Future[None]] = field(default_factory=set)
+    """A future for each `take` that is waiting for a message."""
     groups: set[str] = field(default_factory=set)
     backlog: _Backlog | None = None
+    """It is set from an overflow until the channel has caught up. Meanwhile only refills add to `messages`."""
     error: Exception | None = None
+    """Why a refill has failed. `take` raises it after the last message that was read."""
 
     @property
     def has_owner(self) -> bool:
@@ -160,11 +174,15 @@ class Mailboxes(Thread):
         self._lock = RLock()  # The garbage collector may end an abandoned `take` on a thread that has the lock.
         self._boxes: dict[str, _Mailbox] = {}
         self._groups: dict[str, set[str]] = {}
+        """The channels of this process that are in each group."""
         self._expected: WeakValueDictionary[str, Future[None]] = WeakValueDictionary()
+        """The futures of `expect`, by `LayerOperation.id`. One that nobody waits for any more drops out."""
         self._swept_at = monotonic()
         self._to_refill: SimpleQueue[tuple[_Mailbox, _Backlog] | None] = SimpleQueue()
+        """The work of the second thread. None tells it to end."""
         self._history = _History(topic)
         self.error: Exception | None = None
+        """Why the listener has ended. The layer then starts new mailboxes for new channels."""
 
     def open(self, channel: str, capacity: int) -> None:
         """Begin to keep the messages of a channel for the current task."""
@@ -192,7 +210,8 @@ class Mailboxes(Thread):
                 if box.backlog and not box.backlog.is_requested:
                     box.backlog.is_requested = True
                     self._to_refill.put((box, box.backlog))
-                box.waiters.add(waiter := Future[None]())
+                waiter = Future[None]()
+                box.waiters.add(waiter)
             try:
                 await asyncio.wrap_future(waiter)
             finally:
@@ -290,7 +309,8 @@ class Mailboxes(Thread):
             return
         self._swept_at, self._history = now, _History(self._topic)
         for channel, box in list(self._boxes.items()):
-            if not box.waiters and now - box.used_at > (self._idle_s if box.has_owner else self._expiry_s):
+            keep_s = self._idle_s if box.has_owner else self._expiry_s
+            if not box.waiters and now - box.used_at > keep_s:
                 del self._boxes[channel]
         self._groups = {
             group: left for group, members in self._groups.items() if (left := self._boxes.keys() & members)

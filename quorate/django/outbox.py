@@ -125,7 +125,7 @@ class SqlOutbox:
         last_id = ""
         while task_ids := store.unsettled_ids(database, last_id, _PAGE_ROWS):
             left = set(tasks.filter(token__in=[*map(token_in, task_ids)]).values_list("token", flat=True))
-            store.settle(database, [one for one in task_ids if token_in(one) not in left])
+            store.settle(database, [task_id for task_id in task_ids if token_in(task_id) not in left])
             last_id = task_ids[-1]
 
     def _put_without_table(self, connection: Any, row: TaskRow) -> None:
@@ -204,6 +204,6 @@ def _row_of(task: Any) -> TaskRow:
 def _pages_by_queue(task_ids: list[str]) -> Iterator[tuple[str, list[str]]]:
     """Yield the names of queues, each with a page of its tokens."""
     for queue_name in dict.fromkeys(map(queue_name_in, task_ids)):
-        tokens = [token_in(one) for one in task_ids if queue_name_in(one) == queue_name]
+        tokens = [token_in(task_id) for task_id in task_ids if queue_name_in(task_id) == queue_name]
         for start in range(0, len(tokens), _PAGE_ROWS):
             yield queue_name, tokens[start : start + _PAGE_ROWS]

@@ -1,4 +1,12 @@
-"""The backend for `django.tasks`, and for its backport `django_tasks`."""
+"""The backend for `django.tasks`, and for its backport `django_tasks`.
+
+`enqueue` stores a task as a row, and appends the row's id to a queue (task_store.py). Inside an SQL transaction the
+task goes to the outbox first, so that it runs only if the transaction commits (outbox.py).
+
+`worker` returns a consumer of that queue, which calls `_run` with each id. `_run` imports the task, saves the row as
+RUNNING, calls the function, and saves the row as SUCCESSFUL or FAILED. An exception of the function is the task's
+result. If `_run` itself raises, as in an outage, the id stays in the queue and the task runs again.
+"""
 
 from __future__ import annotations
 
@@ -177,8 +185,10 @@ class TaskBackend(BaseTaskBackend):
         return row.id[:_ID_CHARS] if queue_name_in(row.id) in self.queues else row.id
 
     def _find(self, result_id: str) -> TaskRow | None:
-        whole_ids = (f"{result_id.partition('-')[0]}-{name}" for name in self.queues)
-        for task_id in {result_id, *(one for one in whole_ids if one[:_ID_CHARS] == result_id)}:
+        """Look a task up by the id of its result, which `_result_id` may have cut short."""
+        token = result_id.partition("-")[0]
+        whole_ids = (f"{token}-{name}" for name in self.queues)
+        for task_id in {result_id, *(whole_id for whole_id in whole_ids if whole_id[:_ID_CHARS] == result_id)}:
             queue = self._queue(queue_name_in(task_id))
             if row := queue.find(task_id):
                 return row
@@ -191,6 +201,7 @@ class TaskBackend(BaseTaskBackend):
         return tasks_of(self.alias, name)
 
     def _run(self, task_id: str) -> None:
+        """Make one attempt at a task. This is the handler of the worker's consumer."""
         queue = self._queue(queue_name_in(task_id))
         row = queue.find(task_id)
         if row is None or row.finished_at:
@@ -231,6 +242,7 @@ class TaskBackend(BaseTaskBackend):
             self._finish(row, error)
 
     def _call(self, task: Any, row: TaskRow) -> Any:
+        """Call the task's function within its time limit, and return the function's result."""
         result = self._announce("task_started", row)
         context = [library_of(task).TaskContext(task_result=result)] if task.takes_context else []
         args = [*context, *result.args]
@@ -277,13 +289,15 @@ class TaskBackend(BaseTaskBackend):
         return None
 
     def _finish(self, row: TaskRow, error: BaseException | None = None) -> None:
+        """Save the task's outcome. Unless the task has another one already, count it, and send Django's signal."""
         finished_at = now()
         row.status, row.finished_at = "SUCCESSFUL", finished_at
         if error is not None:
             row.fail(error)
         if self._save_outcome(row):
             # A failed task is not dead-lettered, so the alerts can see it only as a failed call.
-            names, trouble = names_of("django-tasks", row.path), (int(error is not None), 0, "")
+            names = names_of("django-tasks", row.path)
+            trouble = (int(error is not None), 0, "")
             took_s = max(0, (finished_at - (row.last_attempted_at or finished_at)).total_seconds())
             method_counts_of(shared_client()).count(
                 names, took_s, rows_read=0, rows_written=0, fetches=0, trouble=trouble
@@ -306,11 +320,13 @@ class TaskBackend(BaseTaskBackend):
             return retrying(lambda: _through_outage(save))
 
     def _announce(self, signal_name: str, row: TaskRow) -> Any:
+        """Send one of Django's signals, and return the `TaskResult` that was sent with it."""
         result = self._result(row)
         getattr(library_of(result.task).signals, signal_name).send_robust(type(self), task_result=result)
         return result
 
     def _result(self, row: TaskRow) -> Any:
+        """Build Django's `TaskResult` from a row."""
         place = {"backend": self.alias, "queue_name": queue_name_in(row.id)}
         try:
             task = _import_task(row.path)

@@ -38,14 +38,14 @@ def _configure(at_end: ExitStack) -> None:
     if wanted == "none" or os.getenv("OTEL_SDK_DISABLED", "").lower() == "true":
         return
     # The exporter's HTTP client would quote such a header, with its secret.
-    if any(re.search(r"[^\t -~\xa0-\xff]", unquote(one).strip()) for one in (_otlp("HEADERS") or "").split(",")):
+    if any(re.search(r"[^\t -~\xa0-\xff]", unquote(header).strip()) for header in (_otlp("HEADERS") or "").split(",")):
         _log.warning(
             "no traces: OTEL_EXPORTER_OTLP_HEADERS contains a character that is not allowed in a header, such as a "
             "line break"
         )
         return
     protocol = _otlp("PROTOCOL") or "http/protobuf"
-    names = [_OTLP.get(protocol, protocol) if one == "otlp" else one for one in map(str.strip, wanted.split(","))]
+    names = [_OTLP.get(protocol, protocol) if name == "otlp" else name for name in map(str.strip, wanted.split(","))]
     # The exporter would also quote a URL that it cannot use, with its password.
     if _OTLP["http/protobuf"] in names and (endpoint := _otlp("ENDPOINT")) and not _is_http_url(endpoint):
         _log.warning(

@@ -40,7 +40,7 @@ def test_a_revision_that_is_forgotten_is_one_line() -> None:
     """Without a view, more was written meanwhile than a server remembers: no gap, no mixture, but an end."""
     forgetful = SimpleNamespace(read=lambda _: encode(Failed("compacted", "", 70_000)))
     with pytest.raises(BackupError, match="no longer have revision 7, because too many changes"):
-        backup_source.SourceCluster(Remote("server:1", None, 1, "table"))._listed(forgetful, "k", 7)
+        backup_source.SourceCluster(Remote("server:1", None, 1, "table"))._page_of_list(forgetful, "k", 7)
 
 
 @pytest.mark.parametrize("is_deleting", [False, True])

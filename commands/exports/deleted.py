@@ -1,6 +1,11 @@
 """The rows that were deleted in a span of time, as a temporary backup.
 
 The log says only that a key is gone. So a temporary database holds the last record of each key while the log is read.
+It has three tables:
+
+- `live` has the keys that exist at the point that was reached;
+- `deleted` gets a key from `live` when the log deletes it, unless the key had expired. These rows are the result;
+- `unseen` has the keys that the log deletes without ever having shown a value, for a warning.
 """
 
 from __future__ import annotations
@@ -99,7 +104,7 @@ class _LastDeletions:
     ) -> None:
         database.executescript(_SCHEMA)
         self._database, self._prefixes, self._shapes, self._progress = database, prefixes, shapes, progress
-        self._run = database.execute
+        self._execute = database.execute
         self.seen = SeenInstances(prefixes)
         self._loads = 0
         """How many whole states it has taken. Each live key has the number of the last one, in its column `load`."""
@@ -119,7 +124,7 @@ class _LastDeletions:
                 self._note(key, value)
                 if key.startswith(self._prefixes):
                     deadline = _LEASED if key in state.ttls_ms else state.deadlines.get(key, 0)
-                    self._run(_PUT, (key_bytes(key), value, deadline, revision, self._loads))
+                    self._execute(_PUT, (key_bytes(key), value, deadline, revision, self._loads))
             self._progress.show(0, self._bytes)
             await asyncio.sleep(0)  # for Ctrl-C
         self._delete(head.made_at, "load < ?", self._loads)
@@ -136,12 +141,12 @@ class _LastDeletions:
                     if kv.create_revision > frame.after:  # It may have been deleted and made again within the frame.
                         self._delete(frame.at, "key = ? AND revision < ?", key, kv.create_revision)
                     deadline = _LEASED if kv.lease else deadline_of(record)
-                    self._run(_PUT, (key, kv.value, deadline, kv.mod_revision, self._loads))
+                    self._execute(_PUT, (key, kv.value, deadline, kv.mod_revision, self._loads))
             elif is_wanted and not self._delete(frame.at, "key = ?", key):
                 is_news = not any(start <= key < end for start, end in repeated)
                 # A key outside of classes may have been a lock.
                 if is_news and key_path_of(text) and self._is_exported(text):
-                    self._run("REPLACE INTO unseen VALUES (?)", (text,))
+                    self._execute("REPLACE INTO unseen VALUES (?)", (text,))
         for sweep in frame.sweeps:
             self._delete(frame.at, "key >= ? AND key < ? AND revision <= ?", *sweep)
         self._progress.show(0, self._bytes)
@@ -154,8 +159,8 @@ class _LastDeletions:
     def _delete(self, at: float, where: str, *arguments: object) -> int:
         """Remove some live keys, and keep those that had not expired. Returns how many were removed."""
         unexpired = f"SELECT key, value, deadline FROM live WHERE {where} AND deadline NOT BETWEEN 1 AND ?"
-        self._run(f"REPLACE INTO deleted {unexpired}", (*arguments, round(at * 1000)))
-        return self._run(f"DELETE FROM live WHERE {where}", arguments).rowcount
+        self._execute(f"REPLACE INTO deleted {unexpired}", (*arguments, round(at * 1000)))
+        return self._execute(f"DELETE FROM live WHERE {where}", arguments).rowcount
 
     def _is_exported(self, key: str) -> bool:
         """A deleted job looks like a finished one. A dropped index must stay away, and programs define their own."""
@@ -166,7 +171,7 @@ class _LastDeletions:
     def write(self, file: BinaryIO, head: Head) -> None:
         """Write the deleted rows as a backup."""
         writer = BackupWriter(file, head)
-        for key, value, deadline in self._run("SELECT * FROM deleted ORDER BY key"):
+        for key, value, deadline in self._execute("SELECT * FROM deleted ORDER BY key"):
             if self._is_exported(text := key_text(key)):
                 writer.add([(text, value)], deadlines={text: deadline} if deadline else None)
         writer.end()
@@ -174,7 +179,7 @@ class _LastDeletions:
 
     def warnings(self) -> Iterator[str]:
         """The line about rows of which the log has only the end, if there are any."""
-        count, first = self._run("SELECT count(*), min(key) FROM unseen").fetchone()
+        count, first = self._execute("SELECT count(*), min(key) FROM unseen").fetchone()
         if count:
             rows = counted(count, "row")
             yield (

@@ -57,6 +57,7 @@ class InstanceBackup:
                     for key, value in pairs
                     if key.startswith(self.prefix) and key not in reader.ttls_ms
                 ]
+                # The keys are sorted, so nothing of the instance follows a page that is already past it.
                 if count and pairs and not rows and not pairs[-1][0].startswith(self.prefix):
                     return
                 yield from rows
@@ -68,14 +69,15 @@ class PackedParts:
     """The parts, in a temporary file, because their size has to be known before the first is sent."""
 
     def __init__(self, file: BinaryIO, prefix: str, rows: Iterable[ExportRow]) -> None:
-        self._file, self._skipped = file, len(key_bytes(prefix))
+        self._file, self._prefix_length = file, len(key_bytes(prefix))
         self._lengths: list[int] = []
         self.keys = self.size = 0
         waiting: list[ExportRow] = []
         batches = _batches(_without_waiting(rows, waiting), PART_ROWS_MAX)
+        # Each part names the key at which the next one begins, so a batch is written when the next one is known.
         batch = next(batches, [])
         for following in batches:
-            self._write(batch, key_bytes(following[0].key)[self._skipped :])
+            self._write(batch, key_bytes(following[0].key)[self._prefix_length :])
             batch = following
         self._write(batch, b"")
         # Items that are overdue join their queues in this order. A claim comes last, as it gives way to a newer job.
@@ -96,15 +98,16 @@ class PackedParts:
         return sum(self._lengths)
 
     def _write(self, batch: list[ExportRow], end: bytes | None) -> None:
-        rows = [(key_bytes(key)[self._skipped :], value, deadline) for key, value, deadline in batch]
+        rows = [(key_bytes(key)[self._prefix_length :], value, deadline) for key, value, deadline in batch]
         data = encode_instance_part(InstancePart(rows, end))
         self._file.write(data)
         self._lengths.append(len(data))
         self.keys += len(rows)
-        self.size += sum(self._skipped + len(name) + len(value) for name, value, _ in rows)
+        self.size += sum(self._prefix_length + len(name) + len(value) for name, value, _ in rows)
 
 
 def _without_waiting(rows: Iterable[ExportRow], waiting: list[ExportRow]) -> Iterator[ExportRow]:
+    """Yield the rows, except the items that wait for a deadline. Those are added to `waiting`."""
     for row in rows:
         if "/~" in row.key and is_waiting_item(key_bytes(row.key)):
             waiting.append(row)

@@ -9,6 +9,6 @@ class _AllOpen(dict):
 
 
 def pretend_open(client):
-    """Its classes are not inspected, because an inspection goes past the `read` that such a client overrides."""
+    """Its classes skip the schema check, because that check goes past the `read` that such a client overrides."""
     client.is_open = True
     gate._of(client).by_class = _AllOpen()

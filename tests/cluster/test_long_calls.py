@@ -10,10 +10,12 @@ from pathlib import Path
 import pytest
 
 from quorate import ClientError, Replicated, SyncClient, Table, command, query
+from quorate.internals import async_client
 from storage.kv.messages import protocol as kv
 from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
 from tests.support.server import Server
+from tests.support.waiting import wait_until
 from transport.protocol import LOCAL
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -66,6 +68,10 @@ def test_a_long_query_outlasts_its_leader_and_the_history(cluster: Cluster, tmp_
             if row == 5_000:
                 assert visits.count(row) == 1, "the query has started over"
                 cluster.leader().kill()
+                # All servers are on this host, so the client moves on to the new leader once it hears of it. If the
+                # history were gone by then, the call would start over, as the manual allows after a change of leader.
+                leader, local_reads = cluster.leader(), async_client(client)._own_reads
+                wait_until("the client reads at the new leader", lambda: local_reads.address == leader.address or None)
             elif row == 8_000:
                 pool.submit(filled, client, "elsewhere").result()
 

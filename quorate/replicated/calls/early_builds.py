@@ -191,17 +191,17 @@ class _Builder:
         spans = [(prefix + name, prefix_end(prefix + name)) for prefix, name in tables]
         with _retried_later(prefixes[0], *map(self._notes, prefixes)):
             indexes = (stored_index(layout, prefix + name) for prefix, name in tables for layout in self._tables[name])
-            unique = [index for index in indexes if index.mark]
+            unique = [index for index in indexes if index.unique_flag]
             rules: dict[str, StoredIndex] = {}
             # A key file for one instance can neither read the rules nor bind the other instances.
             if may_write(client, class_prefix(prefixes[0])):
                 rules = {rule_key(index.key): index for index in unique}
-            keys = [*rules, *(key for index in unique for key in (index.key, index.mark))]
+            keys = [*rules, *(key for index in unique for key in (index.key, index.unique_flag))]
             answer = await _fetch(client, Fetch(keys, [], spans))
             stored = {key for key, (value, _) in zip(keys, answer.rows, strict=True) if value is not None}
 
             defined = [index for index in unique if index.key in stored]
-            await _add_unique_flags(client, [index for index in defined if index.mark not in stored], answer)
+            await _add_unique_flags(client, [index for index in defined if index.unique_flag not in stored], answer)
             # A query must leave no key, and a late check must not bring back a rule that has been dropped.
             if defined or (self._has_written and not self._has_seen_rules):
                 await add_rules(client, [index for key, index in rules.items() if key not in stored])
@@ -259,7 +259,7 @@ async def _add_unique_flags(client: Client, unflagged: list[StoredIndex], answer
     """Have the servers keep these indexes unique, which another program has defined without their flags."""
     if unflagged:
         definitions = [index.key for index in unflagged]  # The commit loses if one of them has gone meanwhile.
-        commit = Commit(answer.revision, definitions, writes={index.mark: b"" for index in unflagged})
+        commit = Commit(answer.revision, definitions, writes={index.unique_flag: b"" for index in unflagged})
         with suppress(StoreFull):
             decoded(await Client.propose(client, ForStore(encode(commit))), Changed | CommitConflict)
 

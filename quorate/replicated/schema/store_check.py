@@ -293,7 +293,7 @@ class StoreCheck:
         unique, indexes = self._unique_indexes(), list[StoredIndex]()
         for path in await self._tables():
             indexes += [stored_index(layout, path.table) for table, layout in unique if table == path.field]
-        unflagged = {*await self._lacking(indexes, lambda index: index.mark)}
+        unflagged = {*await self._lacking(indexes, lambda index: index.unique_flag)}
         # The flag of a new index may be that of a process that is still searching.
         new = {layout for _, layout in self._new_indexes(entries, is_unique=True)} if entries else set()
         indexes = [index for index in indexes if index in unflagged or index.layout in new]
@@ -308,11 +308,13 @@ class StoreCheck:
         )
         try:
             await self._refuse_duplicates(indexes)
-            await self._write({index.mark: b"" for index in await self._lacking(indexes, lambda index: index.mark)})
+            await self._write(
+                {index.unique_flag: b"" for index in await self._lacking(indexes, lambda index: index.unique_flag)}
+            )
             await self._refuse_duplicates(indexes)
         except HarmfulChange:
-            unflagged = {*await self._lacking(indexes, lambda index: index.mark)}
-            await self._write({index.mark: None for index in indexes if index not in unflagged})
+            unflagged = {*await self._lacking(indexes, lambda index: index.unique_flag)}
+            await self._write({index.unique_flag: None for index in indexes if index not in unflagged})
             raise
         await add_rules(self._client, [*indexes, *unused])
         return True

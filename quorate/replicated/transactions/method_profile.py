@@ -90,7 +90,7 @@ class MethodProfile:
         self.has_met_unknown_fields = False
         """Whether its runs must tell which record has which (quorate/replicated/encoding/unknown_fields.py)."""
         self.batched_calls = 1
-        """How many more calls of a query must do with one fetch before it takes the short path (`SingleFetch`)."""
+        """How many more calls of a query must do with one fetch before it takes the fast path (`SingleFetchQuery`)."""
         self.uncached_calls = 0
         """How many more calls with a bookmark go straight to a batch (`CachedQuery`)."""
         self.sharing = SharingHistory()

@@ -54,7 +54,9 @@ class EtcdCaller(Caller):
     def __init__(
         self, admission: Admission, token: str, needs_leader: bool = False, transport: BaseTransport | None = None
     ) -> None:
-        super().__init__(admission, f"Bearer {unquote(token)}" if token and " " not in token else token, transport)
+        # etcd's clients send the bare token that `authenticate` has returned. Others send a whole header value.
+        is_bare = token and " " not in token
+        super().__init__(admission, f"Bearer {unquote(token)}" if is_bare else token, transport)
         self.needs_leader = needs_leader
 
     def error(self, reason: DenialReason, why: str) -> EtcdError:
@@ -120,7 +122,7 @@ class Auth:
         grant = self._named(request.role, caller, errors.NO_SUCH_ROLE)
         kind = m.PermissionType.READWRITE if grant.role == "write" else m.PermissionType.READ
         prefixes = map(key_bytes, grant.prefixes)
-        return m.AuthRoleGetResponse(perm=[m.Permission(kind, one or b"\0", end_of(one)) for one in prefixes])
+        return m.AuthRoleGetResponse(perm=[m.Permission(kind, prefix or b"\0", end_of(prefix)) for prefix in prefixes])
 
     def _grants(self) -> dict[str, TokenGrant]:
         return {grant.name: grant for grant in self._tokens.grants} if self._tokens else {}

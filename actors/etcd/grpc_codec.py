@@ -1,4 +1,8 @@
-"""Converts between protobuf and the services' Structs.  Fields are matched by name; a Struct may have fewer."""
+"""Converts the messages of gRPC between protobuf and the Structs that the services use.
+
+Fields are matched by name, and a Struct may have fewer of them. For each kind of request, `Codec` builds a *reader*
+once: a function that takes a protobuf message and returns the Struct. A response goes the other way through a dict.
+"""
 
 from __future__ import annotations
 
@@ -59,12 +63,15 @@ class Codec:
                     values[name] = convert(value) if convert else value
             return kind(**values)
 
+        # The reader is registered before its steps are made, so that a nested message of the same kind finds it.
         self._readers[kind] = read
         steps |= {field: (field.name, None) for field in descriptor.fields if field.name in kind.__struct_fields__}
         for name, inner, is_list in _nested(kind, (Struct, IntEnum)):
             field = descriptor.fields_by_name[name]
             convert = self._reader(inner, field.message_type) if issubclass(inner, Struct) else cache(inner)
-            steps[field] = name, partial(self._read_list, convert) if is_list else convert
+            if is_list:
+                convert = partial(self._read_list, convert)
+            steps[field] = name, convert
         return read
 
     def _read_list(self, convert: _Reader, items: Any) -> list[Any]:

@@ -2,6 +2,9 @@
 
 Bytes are base64.  Responses have 64-bit numbers as text and enumerations by name, and leave out what is zero or empty.
 Requests may have either form, and names in camel case.  Unknown fields are ignored, as clients expect.
+
+For each message class, `_readers` and `_writers` look at the types of its fields once, and keep a function for each
+field that converts its values. A writer of None means that the value needs no conversion.
 """
 
 from __future__ import annotations
@@ -61,8 +64,8 @@ def plain(message: Struct) -> dict[str, Any]:
 
 @cache
 def _writers(kind: type) -> list[tuple[str, _Convert | None]]:
-    # A hash has 32 bits.
-    return [(one.name, None if one.name == "hash" else _writer(one.type)) for one in fields(kind)]
+    # A hash has only 32 bits, so it stays a number.
+    return [(field.name, None if field.name == "hash" else _writer(field.type)) for field in fields(kind)]
 
 
 def _writer(kind: Any) -> _Convert | None:
@@ -80,9 +83,11 @@ def _check_lists(given: Any) -> None:
     """Refuse too many operations before any is converted."""
     items, messages = 0, [given]
     while messages:
-        if type(message := messages.pop()) is dict:
+        message = messages.pop()
+        if type(message) is dict:
             for name in _NESTING.intersection(message):
-                if type(value := message[name]) is list:
+                value = message[name]
+                if type(value) is list:
                     items += len(value)
                     messages += value
                 else:
@@ -106,11 +111,13 @@ def _read_message(kind: type, given: Any) -> Any:
 
 @cache
 def _readers(kind: type) -> dict[str, tuple[str, _Convert]]:
-    return {
-        spelling: (one.name, partial(_read_number, _UNSIGNED) if one.name == "targetID" else _reader(one.type))
-        for one in fields(kind)
-        for spelling in (one.name, re.sub("_(.)", lambda found: found[1].upper(), one.name))
-    }
+    """Each field's name and reader, by both its spellings, such as `range_end` and `rangeEnd`."""
+    readers: dict[str, tuple[str, _Convert]] = {}
+    for field in fields(kind):
+        read = partial(_read_number, _UNSIGNED) if field.name == "targetID" else _reader(field.type)
+        camel_case = re.sub("_(.)", lambda found: found[1].upper(), field.name)
+        readers[field.name] = readers[camel_case] = field.name, read
+    return readers
 
 
 def _reader(kind: Any) -> _Convert:
@@ -119,11 +126,17 @@ def _reader(kind: Any) -> _Convert:
         return lambda given: [*map(read, _read_exactly(list, "an array", given))]
     if isinstance(kind, UnionType):
         return _reader(get_args(kind)[0])
-    if issubclass(kind, Struct | IntEnum):
-        return partial(_read_message if issubclass(kind, Struct) else _read_member, kind)
-    if kind in (bool, str):
-        return partial(_read_exactly, kind, "true or false" if kind is bool else "text")
-    return _read_bytes if kind is bytes else partial(_read_number, _SIGNED)
+    if issubclass(kind, Struct):
+        return partial(_read_message, kind)
+    if issubclass(kind, IntEnum):
+        return partial(_read_member, kind)
+    if kind is bool:
+        return partial(_read_exactly, bool, "true or false")
+    if kind is str:
+        return partial(_read_exactly, str, "text")
+    if kind is bytes:
+        return _read_bytes
+    return partial(_read_number, _SIGNED)
 
 
 def _read_exactly(kind: type, what: str, given: Any) -> Any:
@@ -133,6 +146,7 @@ def _read_exactly(kind: type, what: str, given: Any) -> Any:
 
 
 def _read_bytes(given: Any) -> bytes:
+    """Decode base64. It may also have the URL-safe alphabet, line breaks or no padding, which takes longer."""
     try:
         return a2b_base64(given, strict_mode=True)
     except (ValueError, TypeError):

@@ -1,4 +1,9 @@
-"""The most that a request may return, which is reserved before the request is carried out."""
+"""Says how large the result of an etcd request can be at most.
+
+A call reserves that much of the clients' memory (actors/gateway/admission/budget.py) before its request is carried out,
+because a write cannot be taken back if there turns out to be no room for its result. For example, a put with `prev_kv`
+returns the old value, which may be as large as any value.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +34,7 @@ def result_bytes_max(request: Any) -> int:
 
 
 def _of_transaction(txn: kv.TxnRequest) -> int:
+    # Reads of the present and of past revisions have separate limits, because the gateway fills in the latter.
     present = past = 0
     for part in kv.parts_of(txn):
         if isinstance(part, kv.PutRequest | kv.DeleteRangeRequest):

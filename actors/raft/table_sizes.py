@@ -75,15 +75,20 @@ class TableSizes:
 
     def tick(self, now: float) -> None:
         """Keep an estimate of a nearly full store at hand, so that `health` never waits. Log it once for each alarm."""
-        if now < self._look_at or (keys := self._keyspace()) is None:
+        if now < self._look_at:
+            return
+        keys = self._keyspace()
+        if keys is None:
             return
         self._look_at = now + _LOOK_S
         quota, budget = self._quota, self._guard.budget
         has_alarm = quota.is_full or budget.is_over
         if has_alarm and not self._is_logged:
             self._context.spawn(self._log_largest(), name="sizes")
-        elif (keys.charged_bytes / quota.limit if quota.limit else budget.usage.share) >= WARNING_SHARE:
-            self._refresh()
+        else:
+            used_share = keys.charged_bytes / quota.limit if quota.limit else budget.usage.share
+            if used_share >= WARNING_SHARE:
+                self._refresh()
         self._is_logged = has_alarm
 
     async def answer(self, request: SizesRequest, sender: Sender) -> None:
@@ -97,7 +102,8 @@ class TableSizes:
         """A clause that names the largest table, or "" if it is unknown, hidden, or smaller than the other keys."""
         if not (self._result and self._result.tables):
             return ""
-        line = _line(table := self._result.tables[0], 1)
+        table = self._result.tables[0]
+        line = _line(table, scale=1)
         if table.size < self._result.other_bytes or may_be_secret(line) or not _is_visible(table, prefixes):
             return ""
         name = escaped(".".join(filter(None, (line["class"], line["name"]))))
@@ -113,9 +119,11 @@ class TableSizes:
 
     def _refresh(self) -> None:
         """Begin a survey, unless the last result will do."""
-        if self._surveying or (keys := self._keyspace()) is None:
+        keys = self._keyspace()
+        if self._surveying or keys is None:
             return
-        if last := self._result:
+        last = self._result
+        if last:
             drift = abs(keys.charged_bytes - last.charged_bytes)
             is_due = monotonic() >= last.due_at or drift > _DRIFT_SHARE * last.charged_bytes
             if not (is_due and (drift or keys.revision != last.revision)):
@@ -152,13 +160,19 @@ class TableSizes:
         visible = [table for table in tables if _is_visible(table, prefixes)]
         lines = [_line(table, scale) for table in visible[:LISTED_MAX]]
         hidden = int(scale * sum(table.size for table in tables if not _is_visible(table, prefixes)))
+        if quota:
+            limit, limit_bytes = "quota", quota
+        elif usage.limit:
+            limit, limit_bytes = "budget", int(usage.allowed)
+        else:
+            limit, limit_bytes = "", 0
         return {
             "tables": lines,
             "hidden_bytes": hidden,
             "other_bytes": total - hidden - sum(line["bytes"] for line in lines),
             "total_bytes": total,
-            "limit": "quota" if quota else "budget" if usage.limit else "",
-            "limit_bytes": quota or (int(usage.allowed) if usage.limit else 0),
+            "limit": limit,
+            "limit_bytes": limit_bytes,
             "age_s": 0.0 if keys.revision == result.revision else round(monotonic() - result.begun_at, 1),
         }
 
@@ -180,6 +194,7 @@ async def run_survey(
                 if not is_current():
                     break
                 before_s, pause_at = thread_time(), monotonic() + _STEP_S
+                # This takes steps until the time is up. It is true only if the steps have run out first.
                 is_done = all(monotonic() < pause_at for _ in steps)
                 worked_s += thread_time() - before_s
                 if is_done:

@@ -1,4 +1,12 @@
-"""How much memory this process takes, and may take."""
+"""Reads how much memory this process takes, and how much it may take.
+
+A server has to stop its store from growing before the kernel kills it (actors/raft/memory/). In a container or under
+systemd, the limit is that of a *cgroup*, and counts all processes in the group. Cgroups nest, so there may be several
+limits. Without one, the limit is the machine's memory. Memory that the kernel can take back, such as caches of files,
+never counts as used.
+
+On Linux all figures come from /proc and /sys. The functions take a `root` so that tests can give them other files.
+"""
 
 import ctypes
 import mmap
@@ -136,12 +144,15 @@ def _limits(root: Path) -> list[MemoryUse]:
     ceiling = machine.limit if machine else _NO_LIMIT
     uses = []
     for group, names, held_rows in _cgroups(root):
-        if limits := [*_numbers_in(group / name for name in names)]:
-            stat = _memory_stat(group)
-            # Version 1 also tells the limit of a cgroup above that the container cannot see, as on Fargate.
-            if 0 < (limit := min(*limits, stat.get("hierarchical_memory_limit", _NO_LIMIT))) < ceiling:
-                held = [stat[row] for row in held_rows if row in stat]
-                uses.append(MemoryUse(sum(held) if held else resident_bytes(), limit))
+        limits = [*_numbers_in(group / name for name in names)]
+        if not limits:
+            continue
+        stat = _memory_stat(group)
+        # Version 1 also tells the limit of a cgroup above that the container cannot see, as on Fargate.
+        limit = min(*limits, stat.get("hierarchical_memory_limit", _NO_LIMIT))
+        if 0 < limit < ceiling:
+            held = [stat[row] for row in held_rows if row in stat]
+            uses.append(MemoryUse(sum(held) if held else resident_bytes(), limit))
     return uses or ([machine] if machine else [])
 
 
@@ -201,6 +212,7 @@ def _cgroups(root: Path) -> Iterator[tuple[Path, tuple[str, ...], tuple[str, ...
     except OSError:
         return
     for line in lines:
+        # A line is "4:memory:/PATH" for version 1, and "0::/PATH" for version 2.
         controllers, _, path = line.partition(":")[2].partition(":")
         if controllers in ("", "memory"):
             names, rows = (_LIMITS_V1, _HELD_V1) if controllers else (_LIMITS_V2, _HELD_V2)

@@ -1,8 +1,12 @@
-"""Header blocks, read and written by the library `hpack` (RFC 7541).
+"""Decodes and encodes the header blocks of HTTP/2, with the library `hpack` (RFC 7541).
 
-The library takes longer for a block than the server for a get.  So the server asks its clients to use no dynamic table.
-Without one, the same bytes mean the same headers on every connection, and are decoded once.  A client that still has a
-table is decoded block by block.  A block is checked against RFC 9113, section 8, when it is decoded, so once too.
+That library takes longer to decode a block than the server takes to answer a get. So the server asks its clients not to
+use HPACK's dynamic table. Without that table, the same bytes mean the same headers on every connection, so a block is
+decoded and checked (RFC 9113, section 8) only once, and then comes from a cache. A client that still has a table is
+decoded block by block.
+
+A gRPC client sends the same block with every call of a method, except for the value of `grpc-timeout`. So `decode` cuts
+that value out, and caches the rest of the block and the value separately.
 """
 
 from __future__ import annotations
@@ -34,7 +38,9 @@ _TIMEOUT: Final = b"grpc-timeout"
 _TIMEOUT_NAME: Final = Encoder().encode([(_TIMEOUT, b"")])[1:-1]
 """That name with its length, in Huffman's code.  Go's clients send another value with every call."""
 _WITH_NEW_NAME: Final = b"\x00", b"\x10", b"\x40"
+"""The bytes with which a field begins whose name is spelled out (RFC 7541, section 6.2)."""
 _TABLE_SIZES: Final = range(0x20, 0x40)
+"""The bytes with which an update of the dynamic table's size begins (section 6.3)."""
 
 _TIMEOUT_VALUE: Final = re.compile(rb"([0-9]{1,8})([HMSmun])")
 _NAME: Final = re.compile(rb":?[!-9;-@\[-~]+")
@@ -78,7 +84,9 @@ class HeaderDecoder:
                 self._has_table = self._decoder.header_table_size > 0
                 return found
             before, _, rest = block.partition(_TIMEOUT_NAME)
-            if rest and (size := rest[0] & 0x7F) < min(len(rest), 0x7F):
+            # The value follows the name. Its first byte has its length in 7 bits, unless that is 127 or more.
+            size = rest[0] & 0x7F if rest else 0
+            if size < min(len(rest), 0x7F):
                 known = _around_timeout(before, rest[1 + size :])
                 if known is not None:
                     return known, _encoded_timeout(rest[: 1 + size])
@@ -127,6 +135,7 @@ def _without_table(block: bytes) -> tuple[HeaderBlock, float]:
 
 
 def _checked(fields: list[tuple[bytes, bytes]]) -> tuple[HeaderBlock, float]:
+    """The block of these decoded fields with the result of its checks, and the seconds of its timeout."""
     headers = dict(fields)
     pseudo = [name for name, _ in fields if name[:1] == b":"]
     is_valid = all(map(_is_allowed, fields))
@@ -173,10 +182,14 @@ def _decoded(decoder: Decoder, block: bytes) -> Iterable[tuple[bytes, bytes]]:
 def _fields(block: bytes) -> Iterator[bytes]:
     """Cut a block between its fields.  The last one may be incomplete."""
     end = 0
-    while (start := end) < len(block):
-        first = block[start]
-        index, end = _integer(block, start, 0x7F if first & 0x80 else 0x3F if first & 0x40 else 0x0F)
-        strings = 0 if first & 0x80 else 1 if index else 2
+    while end < len(block):
+        start, first = end, block[end]
+        if first & 0x80:  # The whole field is an index into a table.
+            _, end = _integer(block, start, 0x7F)
+            strings = 0
+        else:  # The value is a string. The name is an index, or else a string too if that index is 0.
+            name_index, end = _integer(block, start, 0x3F if first & 0x40 else 0x0F)
+            strings = 1 if name_index else 2
         for _ in range(strings):
             size, end = _integer(block, end, 0x7F)
             end += size
@@ -186,7 +199,7 @@ def _fields(block: bytes) -> Iterator[bytes]:
 def _integer(block: bytes, at: int, mask: int) -> tuple[int, int]:
     """The integer that begins in these bits of a byte, and where it ends."""
     number = block[at] & mask if at < len(block) else 0
-    if number == mask:
+    if number == mask:  # It goes on in the following bytes, with 7 bits in each (section 5.1).
         for count, byte in enumerate(block[at + 1 :]):
             number += (byte & 0x7F) << 7 * count
             at += 1

@@ -31,6 +31,8 @@ DELETED_KEY_WEIGHT: Final = 4
 
 
 class _Branch(NamedTuple):
+    """The operations that a transaction's comparisons have chosen. A nested transaction is a branch among them."""
+
     succeeded: bool
     steps: list[etcd.RangeRequest | etcd.PutRequest | etcd.DeleteRangeRequest | _Branch]
 
@@ -58,7 +60,9 @@ def check_unique(keys: Keyspace, writes: Mapping[bytes, bytes | None]) -> None:
 def value_and_lease(put: etcd.PutRequest, before: KeyValue | None) -> tuple[bytes, int]:
     """What a put writes. Raises EtcdError if it keeps something of a key that is not there."""
     if before is not None:
-        return before.value if put.ignore_value else put.value, before.lease if put.ignore_lease else put.lease
+        value = before.value if put.ignore_value else put.value
+        lease = before.lease if put.ignore_lease else put.lease
+        return value, lease
     if put.ignore_value or put.ignore_lease:
         raise EtcdError(*etcd.KEY_NOT_FOUND)
     return put.value, put.lease
@@ -77,7 +81,9 @@ class EtcdTransaction:
 
     def run(self, request: etcd.TxnRequest) -> etcd.TxnResponse:
         """Do all of it, or raise EtcdError and change nothing."""
-        if (put := rules.put_of_update(request)) and self._holds_for_key(request.compare[0]):
+        # Kubernetes updates a key with one comparison and one put, which has a short cut if the comparison holds.
+        put = rules.put_of_update(request)
+        if put and self._holds_for_key(request.compare[0]):
             return self._update(put)
         rules.check_txn(request, self._keys.value_bytes_max)
         branch = self._choose(request)
@@ -119,6 +125,7 @@ class EtcdTransaction:
         return _Branch(succeeded, [self._choose(op) if isinstance(op, etcd.TxnRequest) else op for op in ops])
 
     def _check(self, ops: list[etcd.Operation]) -> None:
+        """Raise EtcdError for an operation that cannot succeed. The error of a put comes before that of a range."""
         for op in ops:
             if isinstance(op, etcd.PutRequest):
                 if (op.ignore_value or op.ignore_lease) and self._keys.record(op.key) is None:
@@ -165,7 +172,9 @@ class EtcdTransaction:
         kvs = [*self._read(request, with_values=request.prev_kv)]
         self._spend(0, (DELETED_KEY_WEIGHT - 1) * sum(len(kv.key) for kv in kvs))
         self._changes += [(kv.key, self._keys.records.delete(kv.key), None, 0) for kv in kvs]
-        if self._keys.may_have_items_due(span := span_of(request.key, request.range_end)):
+        span = span_of(request.key, request.range_end)
+        if self._keys.may_have_items_due(span):
+            # This delete does not see overdue items, so a pending delete has to keep them from returning to a queue.
             if len(self._keys.sweeps) + len(self._sweeps) < self._sweeps_max(self._keys.level):
                 self._sweeps.append(PendingDelete(*span, self._keys.revision))
             elif self._keys.level >= SCHEDULER_LEVEL:
@@ -184,6 +193,7 @@ class EtcdTransaction:
         return map(visit, self._keys.pairs(span_of(part.key, part.range_end)))
 
     def _spend(self, visits: int, size: int) -> None:
+        """Count visited keys and bytes against the transaction's bounds (rule 3)."""
         self._visits += visits
         self._bytes += size
         if self._visits > etcd.VISITS_MAX or self._bytes > TXN_ANSWER_BYTES_MAX:

@@ -1,7 +1,11 @@
 """A map from bytes to bytes, sorted by key, which compresses what was not written lately. Frozen views are cheap.
 
-The pairs are in blocks (map_block.py), in order of their keys. A view shares the blocks, and a shared block is copied
-before it changes. So memory grows only by the blocks that change while the view is in use.
+The store's records, each index and the deadlines are such maps. The pairs are in *blocks* (map_block.py), in order of
+their keys. A block keeps its *hot* pairs in a dict, and its *cold* pairs in compressed *pages* (pages.py). To *pack* a
+block is to move its hot pairs into pages.
+
+A view shares the blocks, and a shared block is copied before it changes. So memory grows only by the blocks that change
+while the view is in use. The map *owns* a block, and may change it in place, if the block has the map's `_epoch`.
 
 A pair is hot once it is written. All maps of a process share one budget for hot pairs, and a map may keep as many bytes
 hot as the budget has left. Beyond that, a write packs the map's oldest hot blocks into pages. So a small map is never
@@ -123,10 +127,12 @@ class SortedMap:
         It does not depend on which pairs are hot or stale just now, so it falls with each delete and has no spikes.
         """
         packed, content = self._page_bytes, self._page_content_bytes
-        if self._size <= content:
+        if self._size <= content:  # The pages also hold stale pairs, which do not count.
             return self._size * packed // max(content, 1)
         unpacked = self._size - content
-        return packed + (unpacked * packed // content if packed < content else unpacked)
+        if packed < content:
+            return packed + unpacked * packed // content  # The rest should compress as well as the pages have.
+        return packed + unpacked
 
     def packing(self) -> tuple[float, float]:
         """What `memory` counts for an unpacked byte, and how many such bytes take that ratio from each packed byte."""
@@ -150,7 +156,9 @@ class SortedMap:
         """`get` of each key, but quicker."""
         blocks, firsts = self._blocks, self._firsts
         if len(keys) >= _SORTED_FROM:
-            return [*map({key: self.get(key) for key in sorted(keys)}.__getitem__, keys)]
+            values = {key: self.get(key) for key in sorted(keys)}
+            return [*map(values.__getitem__, keys)]
+        # This is `get` written out, which saves a call for each key.
         return [
             block.get(key) if (block := blocks[bisect_right(firsts, key) - 1]).pages else block.hot.get(key)
             for key in keys
@@ -188,16 +196,23 @@ class SortedMap:
 
     def skip(self, start: bytes, end: bytes, offset: int, *, reverse: bool) -> tuple[bytes, bytes]:
         """What is left of a range without its first `offset` pairs, or without its last ones. Two pages are read."""
-        numbers = range(len(self._blocks))[self._numbers_of(start, end)][:: -1 if reverse else 1]
+        numbers = range(len(self._blocks))[self._numbers_of(start, end)]
         if not numbers:
             return start, end
-        outer = self._blocks[numbers[0]]
-        offset += outer.count - outer.rank(end) if reverse else outer.rank(start)
+        # Count from the edge of the first block instead of from the edge of the range.
+        if reverse:
+            numbers = numbers[::-1]
+            outer = self._blocks[numbers[0]]
+            offset += outer.count - outer.rank(end)
+        else:
+            offset += self._blocks[numbers[0]].rank(start)
+        # `passed` gets the number of pairs before each block, up to the block in which the offset ends.
         counts = map(_COUNT, map(self._blocks.__getitem__, numbers))
         passed = [*takewhile(offset.__ge__, accumulate(counts, initial=0))]
-        if len(passed) > len(numbers):
+        if len(passed) > len(numbers):  # The offset lies beyond all blocks.
             return (start, start) if reverse else (end, end)
-        block, left = self._blocks[numbers[len(passed) - 1]], offset - passed[-1]
+        block = self._blocks[numbers[len(passed) - 1]]
+        left = offset - passed[-1]
         if reverse:
             return start, max(start, block.key_at(block.count - 1 - left) + b"\0")
         return min(end, block.key_at(left)), end
@@ -224,6 +239,7 @@ class SortedMap:
             number = bisect_left(self._firsts, end) if end else maxsize
 
     def _numbers_of(self, start: bytes, end: bytes) -> slice:
+        """The positions of the blocks that may have keys of a range."""
         return slice(bisect_right(self._firsts, start) - 1, bisect_left(self._firsts, end))
 
     # --- writing ------------------------------------------------------------------------------------------------------
@@ -250,7 +266,7 @@ class SortedMap:
         if block.pages and (value := self._take_cold(block, key)) is not None:
             block.hot[key] = value
             self._hot_bytes += len(value)
-        else:
+        else:  # The key is new.
             if block.count >= (2 * BLOCK_PAIRS_MAX if block.pages else self._pairs_max):
                 block = self._split_for(number, key)
             block.count += 1
@@ -314,10 +330,12 @@ class SortedMap:
     def _remove_blindly(self, pairs: Mapping[bytes, bytes]) -> None:
         keys, at = sorted(pairs), 0
         longest = max(map(len, pairs.values()))
-        while at < len(keys):
+        while at < len(keys):  # Each round removes the keys of one block.
             number, end = self._own_next(keys, at)
-            block, some, at = self._blocks[number], keys[at:end], end
-            hot, stale, deletes = block.hot, block.stale, len(some)
+            block, some = self._blocks[number], keys[at:end]
+            at = end
+            hot, stale = block.hot, block.stale
+            deletes = len(some)  # how many of them leave a dead pair behind in a page
             for key in some:
                 if key not in hot:
                     stale[key] = None
@@ -339,10 +357,14 @@ class SortedMap:
         while at < len(keys):
             number, end = self._own_next(keys, at)
             block = self._blocks[number]
-            if (room := (2 * BLOCK_PAIRS_MAX if block.pages else self._pairs_max) - block.count) <= 0:
+            pairs_max = 2 * BLOCK_PAIRS_MAX if block.pages else self._pairs_max
+            room = pairs_max - block.count
+            if room <= 0:
                 block, room = self._split_for(number, keys[at]), 1
-            for key in (some := keys[at : min(end, at + room)]):
-                self._hot_bytes += len(key) + len(value := pairs[key]) + PAIR_BYTES
+            some = keys[at : min(end, at + room)]
+            for key in some:
+                value = pairs[key]
+                self._hot_bytes += len(key) + len(value) + PAIR_BYTES
                 block.hot[key] = value
                 if block.order is not None:
                     insort(block.order, key)
@@ -377,7 +399,9 @@ class SortedMap:
         while True:
             # A map that has outgrown the budget packs at once, while the pairs are in the processor's cache.
             is_large = any(block.pages for block in self._blocks[:2])
-            if not (hot := dict(islice(pairs, BLOCK_PAIRS_MAX if is_large else self._pairs_max))):
+            block_pairs = BLOCK_PAIRS_MAX if is_large else self._pairs_max
+            hot = dict(islice(pairs, block_pairs))
+            if not hot:
                 return
             block = MapBlock(len(hot), hot)
             self._append(block.packed(self.PAGE_PAIRS) if is_large else block, hot)
@@ -405,13 +429,16 @@ class SortedMap:
 
     def changed_since(self, copy: SortedMap) -> set[bytes]:
         """The keys in which the map differs from an earlier `copy` of it. Pages that they share are not read."""
+        # A pair that is in both maps cancels out of each symmetric difference. Those that remain have changed, or have
+        # only moved between a dict and a page.
         moved: set[tuple[bytes, bytes]] = set()
         stale: set[bytes] = set()
         now, then = {*self._blocks}, {*copy._blocks}
         for block in now ^ then:
             moved.symmetric_difference_update(block.hot.items())
             stale.symmetric_difference_update(block.stale)
-        new, old = ({page for block in blocks for page in block.pages} for blocks in (now - then, then - now))
+        new = {page for block in now - then for page in block.pages}
+        old = {page for block in then - now for page in block.pages}
         repacked: set[tuple[bytes, bytes]] = set()
         for page in sorted(new ^ old, key=attrgetter("first")):
             repacked.symmetric_difference_update(page.unpack().items())
@@ -459,7 +486,8 @@ class SortedMap:
         if self._blocks[number].pages:
             self._pack(number)
             packed = self._blocks[number].pages
-            if not (half := len(packed) // 2):
+            half = len(packed) // 2
+            if not half:
                 return
             border, halves = packed[half].first, [*map(MapBlock.of_pages, (packed[:half], packed[half:]))]
         else:
@@ -474,6 +502,7 @@ class SortedMap:
         self._firsts.insert(number + 1, border)
 
     def _join_if_small(self, number: int) -> None:
+        """Join a block with the one before it, or the first block with the second, if they have few pairs."""
         both = self._blocks[max(number - 1, 0) : max(number + 1, 2)]
         if len(both) == 2 and (not self._blocks[number].count or sum(map(_COUNT, both)) <= 3 * self._pairs_max // 4):
             self._join(max(number - 1, 0))
@@ -501,7 +530,12 @@ class SortedMap:
         deletes would otherwise bring all blocks to it at the same time.
         """
         block = self._blocks[number]
-        patience = 8 if deleted_bytes <= _TINY_BYTES else int(deleted_bytes < pages.LARGE_BYTES)
+        if deleted_bytes <= _TINY_BYTES:
+            patience = 8
+        elif deleted_bytes < pages.LARGE_BYTES:
+            patience = 1
+        else:
+            patience = 0
         waste = block.deletes * (8 + number % 8)
         if waste > patience * block.count or waste * deleted_bytes > patience * len(block.pages) * pages.PAGE_BYTES:
             self._pack(number)
@@ -555,10 +589,12 @@ class SortedMap:
         self._charge()
 
     def _charge(self) -> None:
+        """Bring the shared budget up to date with this map's `_hot_bytes`."""
         self._budget.left -= self._hot_bytes - self._charged
         self._charged = self._hot_bytes
 
     def _pay_for(self, number: int) -> None:
+        """Count a block's hot pairs as this map's, unless they count already. `_release` undoes that."""
         if self._firsts[number] not in self._written:
             self._written[self._firsts[number]] = None
             self._hot_bytes += self._blocks[number].weight()
@@ -601,8 +637,10 @@ class LargeChange:
 
     def pack_some(self) -> None:
         """Pack one block. The maps take turns, because the share of each depends on the others."""
-        reference = self._maps.pop(number := next(iter(self._maps)))
-        if (changed := reference()) is not None and changed.is_over_its_share:
+        number = next(iter(self._maps))
+        reference = self._maps.pop(number)
+        changed = reference()
+        if changed is not None and changed.is_over_its_share:
             changed.pack_oldest()
             self._maps[number] = reference
 

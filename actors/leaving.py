@@ -91,7 +91,7 @@ class Leaving:
             return self._has_removed_us(view)
         # A removed server does not hear of the next leader: all are asked if the one that removed it has handed over.
         others = [peer.address for peer in status.peers if peer.id != self._identity.id]
-        for answer in asyncio.as_completed([asyncio.create_task(self._view_at(one)) for one in others]):
+        for answer in asyncio.as_completed([asyncio.create_task(self._view_at(other)) for other in others]):
             if self._has_removed_us(await answer):
                 return True
         return False

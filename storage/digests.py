@@ -37,7 +37,9 @@ def compared_result(result: bytes) -> bytes:
         return result
     if kind == SESSION:
         outcomes = decode_outcomes(result[1:])
-        return kind + encode_outcomes([one if isinstance(one, int) else compared_outcome(one) for one in outcomes])
+        return kind + encode_outcomes(
+            [outcome if isinstance(outcome, int) else compared_outcome(outcome) for outcome in outcomes]
+        )
     return kind + _without_message(result[1:]) if kind == RAW else result
 
 

@@ -46,9 +46,9 @@ def unbuilt_index_bytes(keys: Keyspace, *, for_quota: bool) -> int:
     """What the builds in progress have yet to add. If there are very many, the first ones stand for all."""
     building = keys.indexes.building
     rests = [
-        _index_bytes(keys, one.definition, one.table, for_quota=for_quota)
-        - (one.size if for_quota else one.entries.memory())
-        for one in islice(building.values(), COUNTED_BUILDS)
+        _index_bytes(keys, index.definition, index.table, for_quota=for_quota)
+        - (index.size if for_quota else index.entries.memory())
+        for index in islice(building.values(), COUNTED_BUILDS)
     ]
     return sum(max(0, rest) for rest in rests) * len(building) // max(len(rests), 1)
 

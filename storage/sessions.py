@@ -218,7 +218,9 @@ class _Session:
         outcomes = self.outcomes
         # A client may acknowledge any number, but only these outcomes are there.
         low, high = self.acknowledged, sequence
-        gone = range(low, high) if high - low <= len(outcomes) else [one for one in outcomes if one < high]
+        gone = (
+            range(low, high) if high - low <= len(outcomes) else [sequence for sequence in outcomes if sequence < high]
+        )
         count, result_bytes = len(outcomes), 0
         for one in gone:
             outcome = outcomes.pop(one, None)
@@ -477,10 +479,10 @@ class SessionMachine(StateMachine):
         # The server stands still here. Packed sessions never change, so only the others have to be copied.
         names = list(self._sessions)
         copies = [
-            one if isinstance(one, bytes) else (one.acknowledged, one.outcomes.copy())
-            for one in self._sessions.values()
+            session if isinstance(session, bytes) else (session.acknowledged, session.outcomes.copy())
+            for session in self._sessions.values()
         ]
-        states = (_decode_packed(one) if isinstance(one, bytes) else one for one in copies)
+        states = (_decode_packed(session) if isinstance(session, bytes) else session for session in copies)
         return ((name, *state) for name, state in zip(names, states, strict=True))
 
     def restore(self, chunks: Iterable[bytes]) -> None:

@@ -162,10 +162,10 @@ class Compaction:
         if lease is None or lease.cluster_id != self._cluster_id or lease.released or lease.restoring:
             self._needless_since, self._flaw = {}, ""
             return ""
-        backups = [one for one in backups_in(entries) if 0 < one.number <= lease.latest_number]
+        backups = [backup for backup in backups_in(entries) if 0 < backup.number <= lease.latest_number]
         if await self._leader.is_in_doubt():
             beyond_count = surplus(backups, self._policy.keep, self._cluster_id)
-            await self._target.delete(*(one.name for one in beyond_count if one.is_in_doubt))
+            await self._target.delete(*(backup.name for backup in beyond_count if backup.is_in_doubt))
             return ""
 
         await self._test(lease, backups_in(entries))
@@ -173,7 +173,9 @@ class Compaction:
             for run in runs:
                 await self._merge(run)
         # The ownership lease is renewed all the time, so its date is the target's clock.
-        clocks = RetentionClocks(time.time(), next((one.modified_at for one in entries if one.name == LEASE_NAME), 0.0))
+        clocks = RetentionClocks(
+            time.time(), next((entry.modified_at for entry in entries if entry.name == LEASE_NAME), 0.0)
+        )
         if self._backlog_from:
             await self._clear_backlog(clocks.target)
             return ""
@@ -181,7 +183,7 @@ class Compaction:
         while (plan := await in_thread(partial(prune, backups, log, self._cluster_id, self._policy, clocks))).to_read:
             for part in plan.to_read:
                 await self._read(part)
-        damage = next((one.damage for one in self._contents.values() if one.damage), "")
+        damage = next((content.damage for content in self._contents.values() if content.damage), "")
         if damage and not self._flaw:
             await self._test(lease, backups_in(entries))
         if not self._flaw:  # Else the older files may be all that restores.
@@ -213,9 +215,11 @@ class Compaction:
         return entries
 
     def _note_parts(self, parts: list[Part]) -> None:
-        dated = {one.name: one for one in self._parts if one.entry.modified_at}
+        dated = {part.name: part for part in self._parts if part.entry.modified_at}
         self._parts = parts
-        names = {one.name for one in self._parts if dated.get(one.name, one) == one}  # A changed file is read again.
+        names = {
+            part.name for part in self._parts if dated.get(part.name, part) == part
+        }  # A changed file is read again.
         self._contents = {name: content for name, content in self._contents.items() if name in names}
 
     async def _read(self, part: Part) -> bytes:
@@ -247,7 +251,7 @@ class Compaction:
         read: list[bytes] = []
         for start in range(0, len(run), READS_AT_ONCE):
             read += await asyncio.gather(*map(self._read, run[start : start + READS_AT_ONCE]))
-        names = [one.name for one in run]
+        names = [part.name for part in run]
         if all(self._contents[name].is_plain for name in names):
             name, data = await in_thread(partial(merge, list(zip(names, read, strict=True))))
             with suppress(LostRaceError):  # Whose it is does not matter: it is read back before its parts go.
@@ -298,9 +302,9 @@ class Compaction:
 
     async def _delete(self, bases: Iterable[Backup], parts: Iterable[Part]) -> None:
         now = self._now()
-        self._needless_since = {one.name: self._needless_since.get(one.name, now) for one in parts}
+        self._needless_since = {part.name: self._needless_since.get(part.name, now) for part in parts}
         due = [name for name, since in self._needless_since.items() if now - since >= GRACE_S]
-        await self._remove(self._target, [one.name for one in bases])
+        await self._remove(self._target, [base.name for base in bases])
         await self._remove(self._folder, due)
         for name in due:
             del self._needless_since[name]

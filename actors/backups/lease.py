@@ -185,9 +185,9 @@ def decode(data: bytes, location: str) -> OwnershipLease:
 def dns_names(peers: Sequence[str], own: str) -> tuple[str, ...]:
     """The DNS names among a server's peers.  Its own follows them, since the others' lists have that."""
     addresses = [*map(parse_address, peers)]
-    if any(one.is_name for one in addresses):
+    if any(address.is_name for address in addresses):
         addresses.append(parse_address(own))
-    return tuple(dict.fromkeys(one.host.lower().rstrip(".") for one in addresses if one.is_name))
+    return tuple(dict.fromkeys(address.host.lower().rstrip(".") for address in addresses if address.is_name))
 
 
 def are_apart(me: Claimant, found: OwnershipLease) -> bool:
@@ -401,7 +401,9 @@ def _check_restored(me: Claimant, found: OwnershipLease | None, backups: Sequenc
 
 def is_latest_gone(lease: OwnershipLease, backups: Sequence[Backup]) -> bool:
     """Whether a listing lacks the backup that was recorded last, and has no later one."""
-    return bool(lease.latest) and all(one.name != lease.latest and one.number <= lease.latest_number for one in backups)
+    return bool(lease.latest) and all(
+        backup.name != lease.latest and backup.number <= lease.latest_number for backup in backups
+    )
 
 
 def _check_latest(found: OwnershipLease | None, backups: Sequence[Backup], location: str) -> None:

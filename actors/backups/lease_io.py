@@ -1,4 +1,9 @@
-"""Reads, writes and probes the ownership lease at the target, and saves what this server has seen in a local file."""
+"""Reads, writes and probes the ownership lease at the target, and saves what this server has seen in a local file.
+
+`LeaseClient` does the I/O for the core in ownership.py. To *claim* the lease, it reads the lease, asks the core what to
+write in its place, and puts that on the condition that the lease is still unchanged. If another server was quicker, it
+begins again. Some targets accept only one write of a file in a second, so each put first waits for its *turn*.
+"""
 
 from __future__ import annotations
 
@@ -195,7 +200,8 @@ class LeaseClient:
         lease = self._core.next_lease(me, found, backups, is_stale=is_stale)
         if me.is_empty and not backups and (why := self._target.why_no_first_start()):
             raise LeaseRefusedError(why)
-        lease = change(lease, backups) if change else lease
+        if change:
+            lease = change(lease, backups)
         data = lease.encode()
         self._written = Stored(data, await self._target.put(NAME, data, replaces=reading.version))
         self._core.written(me, lease, asked_at, time_of(self._context))
@@ -203,7 +209,9 @@ class LeaseClient:
         return lease, backups
 
     def _decode(self, stored: Stored | None, asked_at: Time) -> LeaseReading:
-        lease, version = (decode(stored.data, str(self._target)), stored.version) if stored else (None, None)
+        lease = version = None
+        if stored:
+            lease, version = decode(stored.data, str(self._target)), stored.version
         return LeaseReading(lease, version, asked_at, time_of(self._context))
 
     def _failed(self) -> None:

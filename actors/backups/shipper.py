@@ -253,7 +253,7 @@ class ShipperActor(Actor):
         for revision, answer in self._askers:
             if not answer.done() and (is_over or self._core.has_shipped(revision)):
                 answer.set_result(replace(self._core.tail(self.context.boot_now(), revision), is_slow=self._is_slow))
-        self._askers = [one for one in self._askers if not one[1].done()]
+        self._askers = [asker for asker in self._askers if not asker[1].done()]
 
     def _fail(self, why: str) -> None:
         self._core.failed(self.context.boot_now(), why)

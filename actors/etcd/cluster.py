@@ -44,7 +44,7 @@ class ClusterService:
         try:
             caller.grant()
         except EtcdError:
-            members = [m.Member(one.ID, clientURLs=one.clientURLs) for one in members]
+            members = [m.Member(member.ID, clientURLs=member.clientURLs) for member in members]
         return m.MemberListResponse(members=members)
 
     async def status(self, _request: m.Empty, _caller: EtcdCaller) -> m.StatusResponse:

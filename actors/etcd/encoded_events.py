@@ -49,13 +49,13 @@ class EventBatch:
         if FilterType.NOPUT in filters or FilterType.NODELETE in filters:
             changes = _filtered(changes, filters)
         if not prev_kv:
-            changes = [KeyChange(one.revision, one.key, None, one.after) for one in changes]
+            changes = [KeyChange(change.revision, change.key, None, change.after) for change in changes]
         return cls(changes, revision, prev_kv=prev_kv)
 
     @property
     def lacks_records(self) -> bool:
         """Whether the store has left out a record that `prev_kv` asks for."""
-        return self._prev_kv and any(one.before == LEFT_OUT for one in self._changes)
+        return self._prev_kv and any(change.before == LEFT_OUT for change in self._changes)
 
     def after(self, revision: int) -> EventBatch:
         """The part after a revision."""
@@ -120,13 +120,15 @@ def _size(change: KeyChange) -> int:
 
 def _filtered(changes: list[KeyChange], filters: Collection[FilterType]) -> list[KeyChange]:
     is_wanted = FilterType.NOPUT not in filters, FilterType.NODELETE not in filters
-    return [one for one in _with_first_records(changes) if is_wanted[one.after is None]]
+    return [change for change in _with_first_records(changes) if is_wanted[change.after is None]]
 
 
 def _with_first_records(changes: list[KeyChange]) -> list[KeyChange]:
     """If a revision changes a key twice, give both the record before the revision, so that they can be parted."""
     records: dict[tuple[int, bytes], bytes | None] = {}
-    return [replace(one, before=records.setdefault((one.revision, one.key), one.before)) for one in changes]
+    return [
+        replace(change, before=records.setdefault((change.revision, change.key), change.before)) for change in changes
+    ]
 
 
 def _json_fields(response: WatchResponse) -> bytes:

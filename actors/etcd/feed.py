@@ -177,7 +177,7 @@ class WatchFeed:
         if not news.lacks_records:
             return news
         revision = found.changes[-1].revision  # an answer ends with such a revision
-        earlier = [one for one in found.changes if one.revision < revision]
+        earlier = [change for change in found.changes if change.revision < revision]
         del found, news
         if earlier:
             return EventBatch.of(earlier, revision - 1, *group.options)
@@ -193,9 +193,9 @@ class WatchFeed:
                 raise EtcdError(*COMPACTED, found.revision + 1)
             if found.revision < revision:  # the server applies its log anew
                 raise EtcdError(*errors.TIMED_OUT)
-            rest = [one for one in found.changes if one.revision == revision]
+            rest = [change for change in found.changes if change.revision == revision]
             whole = [*takewhile(lambda one: one.before != LEFT_OUT, rest)]
-            size += sum(len(one.before or b"") for one in whole)
+            size += sum(len(change.before or b"") for change in whole)
             if len(whole) == len(rest) or size >= bytes_max:
                 return changes + rest
             changes += whole
@@ -246,7 +246,7 @@ class WatchFeed:
 
     def _spread(self, found: KeyChanges) -> None:
         made: dict[tuple[object, ...], EventBatch] = {}
-        added, is_cut = 0, any(one.before == LEFT_OUT for one in found.changes)
+        added, is_cut = 0, any(change.before == LEFT_OUT for change in found.changes)
         for span, changes in self._spans.by_span(found.changes).items():
             for options, group in self._groups[span].items():
                 if added > HELD_BYTES_MAX:  # thousands of ranges may overlap, and this must not block the event loop

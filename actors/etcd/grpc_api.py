@@ -36,7 +36,7 @@ from transport.util.text import shortened
 if TYPE_CHECKING:
     from actors.http.actor import Connections
 
-_WAITING_PATHS: Final = frozenset(path for one in METHODS if one.name in WAITING for path in one.paths)
+_WAITING_PATHS: Final = frozenset(path for method in METHODS if method.name in WAITING for path in method.paths)
 
 
 class GrpcApi:
@@ -51,11 +51,13 @@ class GrpcApi:
         for method in METHODS:
             with suppress(KeyError):  # it is refused, or for JSON alone
                 self._codecs[method] = Codec(method)
-        self._methods = {one.route.encode(): one for one in METHODS if one in self._codecs or one.instead}
+        self._methods = {
+            method.route.encode(): method for method in METHODS if method in self._codecs or method.instead
+        }
         self._calls = Slots()
         self._direct = DirectCalls(services, self._calls, self._repeat)
         self._direct_methods: dict[bytes | None, Rpc] = {
-            path: one for path, one in self._methods.items() if one.name in METHOD_NAMES and not services.trace
+            path: method for path, method in self._methods.items() if method.name in METHOD_NAMES and not services.trace
         }
         self._health = grpc_health.Health()
         self._health_calls = Slots()

@@ -156,6 +156,8 @@ METHODS: Final = (
 
 _ONLY_READ: Final = ("Auth/UserList", "Auth/RoleList")
 CHANGES: Final = frozenset(
-    one for one in METHODS if (one.instead or one.needs is Needs.WRITE_ALL) and one.name not in _ONLY_READ
+    method
+    for method in METHODS
+    if (method.instead or method.needs is Needs.WRITE_ALL) and method.name not in _ONLY_READ
 )
 """Operators' changes, which are audited.  So are those calls of Alarm that do more than list."""

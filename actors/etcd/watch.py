@@ -210,7 +210,7 @@ class _WatchStream:
         if reason:
             self._send(now.revision, _NO_ID, created=True, canceled=True, cancel_reason=reason)
             return
-        watch_id = request.watch_id or next(one for one in self._ids if one not in self._watchers)
+        watch_id = request.watch_id or next(watch_id for watch_id in self._ids if watch_id not in self._watchers)
         self._send(now.revision, watch_id, created=True)
         if start < max(now.compact_revision, 0):
             self._send(0, watch_id, canceled=True, compact_revision=now.compact_revision or -1)
@@ -368,7 +368,7 @@ class _WatchStream:
         revision = self._round_revision if watchers else max(asked)
         if asked[0] > revision or any(one.after < revision for one in chain(self.due, self._steps)):
             return
-        if all(one.seen <= revision for one in watchers):
+        if all(watcher.seen <= revision for watcher in watchers):
             while asked and asked[0] <= revision:
                 asked.popleft()
                 self._send(revision, _NO_ID)

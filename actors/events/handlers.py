@@ -60,7 +60,7 @@ class EventHandler(Struct, frozen=True):
     text: str
 
     def wants(self, kind: str, name: str = "") -> bool:
-        return any(one.matches(kind, name) for one in self.filters)
+        return any(event_filter.matches(kind, name) for event_filter in self.filters)
 
 
 class HandlerInvocation(Struct, frozen=True):

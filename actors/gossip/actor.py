@@ -167,8 +167,10 @@ class GossipActor(Actor):
     def _on_no_link(self, msg: messages.NoLink, sender: Sender) -> None:
         self._swim.no_link(msg.address, msg.reason)
         # The address of a member that has gone is still dialled, and in containers it goes with the member.
-        holders = [one for one in self._swim.report.members(self.context.now()) if one.address == msg.address]
-        should_answer = any(one.status == MemberStatus.ALIVE and not self._has_announced_stop(one) for one in holders)
+        holders = [member for member in self._swim.report.members(self.context.now()) if member.address == msg.address]
+        should_answer = any(
+            member.status == MemberStatus.ALIVE and not self._has_announced_stop(member) for member in holders
+        )
         if (should_answer or not self._identity.cluster_id) and self._no_link_rate.take("no link") is not None:
             _log.warning("this server needs to reach %s, but has no link to it: %s", msg.address, msg.reason)
 

@@ -290,12 +290,12 @@ class Bootstrap:
         self._heard = {member_id: status for member_id, status in self._heard.items() if member_id in ids}
         # A member that looks for a failed one calls seldom.
         since = now - (self._config.founder_silence_s if self._is_gated else 2 * self._config.join_retry_max_s)
-        self._calls_heard = {address: one for address, one in self._calls_heard.items() if one.called_at > since}
+        self._calls_heard = {address: call for address, call in self._calls_heard.items() if call.called_at > since}
         if self._is_gated:
             # The caller's cluster may have ended since.  But a server that keeps restarting may have unshipped writes,
             # and never runs long enough to write to the target.  So its call lasts as long as the ownership lease.
             since = min(since, now - self._lease_lasts_s)
-            self._callers = {address: one for address, one in self._callers.items() if one.called_at > since}
+            self._callers = {address: caller for address, caller in self._callers.items() if caller.called_at > since}
 
     # --- messages ---
 
@@ -479,12 +479,14 @@ class Bootstrap:
         who = f"all {len(members)} servers are ready ({names})" if len(members) > 1 else f"{names} is ready"
         self._shared.note(INFO, f"{who}: starting cluster {self._ready}")
         self._shared.cluster_id = self._ready
-        for status in (self._heard[one.id] for one in members if one.id in self._heard):
+        for status in (self._heard[member.id] for member in members if member.id in self._heard):
             self._shared.cluster_name.learn(status.cluster_name)
         # Otherwise the level would rise only once the last founder has answered the leader, after the first calls.
-        others = (self._heard[one.id].level for one in members if one.id != self._shared.members.own_id)
+        others = (self._heard[member.id].level for member in members if member.id != self._shared.members.own_id)
         level = min([allowed_level(self._config.max_level), *others])
-        self._shared.out.append(FoundCluster(self._ready, [(one.id, one.name, one.address) for one in members], level))
+        self._shared.out.append(
+            FoundCluster(self._ready, [(member.id, member.name, member.address) for member in members], level)
+        )
 
     def _set(self, now: float) -> list[MemberRecord]:
         """This server and all at its places, by id; empty while something stands in the way."""
@@ -524,7 +526,9 @@ class Bootstrap:
         return self._is_lease_free and has_other and bool(self._names.get(peer).error)
 
     def _others(self) -> list[tuple[str, _Seed]]:
-        return [(address, one) for address, one in self._seeds.items() if one.member_id != self._shared.members.own_id]
+        return [
+            (address, seed) for address, seed in self._seeds.items() if seed.member_id != self._shared.members.own_id
+        ]
 
     def _gap(self, now: float, seed: _Seed) -> str:
         status = self._heard.get(seed.member_id)
@@ -565,13 +569,15 @@ class Bootstrap:
         if self._callers:
             callers = self._callers.items()
             return [
-                f"{address}: has invited this server, which is joining its cluster {one.cluster_id}"
-                for address, one in callers
+                f"{address}: has invited this server, which is joining its cluster {caller.cluster_id}"
+                for address, caller in callers
             ]
         obstacles = self._obstacles(now)
         if obstacles and (self._goes_by_name or self._gate):
             return obstacles
-        lines = [f"{_label(address, one)}: {self._gap(now, one) or self._want(one)}" for address, one in self._others()]
+        lines = [
+            f"{_label(address, seed)}: {self._gap(now, seed) or self._want(seed)}" for address, seed in self._others()
+        ]
         return [*(line for line in obstacles if line not in lines), *lines]
 
     def _obstacles(self, now: float) -> list[str]:

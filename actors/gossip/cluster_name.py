@@ -66,7 +66,7 @@ def name_in(tags: Mapping[str, str]) -> str:
 def names_of(records: Iterable[MemberRecord]) -> list[str]:
     """The names that the live members have, or else those of the members that have gone."""
     named = [record for record in records if name_in(record.tags)]
-    return sorted({name_in(record.tags) for record in [one for one in named if one.is_live] or named})
+    return sorted({name_in(record.tags) for record in [member for member in named if member.is_live] or named})
 
 
 def ways_out(stored: str, given: str) -> str:

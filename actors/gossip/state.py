@@ -1,4 +1,13 @@
-"""Member states: merging records, timing suspicions, and declaring members dead."""
+"""Decides what this server believes about each member: it merges records, times suspicions and declares members dead.
+
+A member's *record* (member.py) says whether it is alive, suspect or dead, and has an *incarnation*, a number that only
+the member itself raises. A record with a higher incarnation replaces one with a lower. For example, if B misses A's
+probe, A spreads "B is suspect at incarnation 4". If B is alive, it hears that and *refutes* it with "B is alive at
+incarnation 5". Otherwise the suspicion runs out, and B is declared dead (SWIM, section 4.2).
+
+The gossip core (core.py) passes every record that it hears to `MemberStates`, which handles those about other members.
+`LocalMember` handles those about this server. The *teller* of a record is the member from which it came.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +45,9 @@ ACCUSERS_NEEDED = 2
 MOVES_MAX: Final = 1_000
 """Changes of address that are held back at once; beyond that they are believed."""
 RESERVE = 32
+"""How many incarnations are reserved on disk at a time."""
 CLOCK_RESERVE = 2**16
+"""The same for Lamport times."""
 EXCHANGED = "said to be dead in a state exchange"
 UNHEARD = "no objection heard in time"
 REMEMBERED = "known from before the restart, not heard since"
@@ -96,6 +107,7 @@ class MemberStates:
         self.learn(now, record, teller, tell=tell)
 
     def accuse(self, now: float, member_id: str, evidence: str) -> None:
+        """Suspect a member because of what this server has seen itself."""
         known = self._members.get(member_id)
         if known is None or not known.is_live or member_id == self._members.own_id:
             return
@@ -157,8 +169,9 @@ class MemberStates:
         return replace(record, liveness=Liveness.SUSPECT)
 
     def _meet(self, now: float, record: MemberRecord, teller: str, *, tell: bool) -> None:
+        """Add a member that this server does not know."""
         if not record.is_live and record.age_s >= self._reap_limit_s(record):
-            return
+            return  # It is due to be forgotten, and this server may have forgotten it already.
         if len(self._members) >= MEMBERS_MAX:
             self._shared.note_once(
                 WARNING, f"more than {MEMBERS_MAX} members are known, so new members are not admitted"
@@ -187,6 +200,7 @@ class MemberStates:
             self._displace(now, previous, record)
 
     def _watch_suspicion(self, now: float, record: MemberRecord) -> None:
+        """Start, update or end the timer of a member's suspicion, so that it fits the member's record."""
         if record.liveness is not Liveness.SUSPECT or record.intent >= Intent.LEFT:
             self._end_suspicion(record.id)
             return
@@ -277,8 +291,10 @@ class MemberStates:
     # --- why ---
 
     def _record_why(self, now: float, known: MemberRecord, merged: MemberRecord, teller: str) -> None:
+        """Add the new accusations and the new status to the member's timeline, which `members --why` shows."""
         by = "" if teller == self._members.own_id else teller
-        for accusation in merged.accusers if merged.liveness is not Liveness.ALIVE else ():
+        accusations = () if merged.liveness is Liveness.ALIVE else merged.accusers
+        for accusation in accusations:
             if accusation not in known.accusers or merged.incarnation > known.incarnation:
                 accuser = "" if accusation.by == self._members.own_id else accusation.by
                 self._shared.add_step(now, merged.id, "accused", accusation.evidence, by=accuser)
@@ -394,8 +410,11 @@ class LocalMember:
         self.id_conflicts = id_conflicts
         self._members = shared.members
         self._reserved = reserved
+        """The highest incarnation that is on disk, and so may be used."""
         self._asked_upto = reserved
+        """The highest incarnation that the disk has been asked to store."""
         self._wanted = 0
+        """The incarnation that this server takes as soon as it is reserved."""
         self.tags = shared.members.own.tags
         """What the next incarnation says; that of a change of tags may still have to wait for the disk."""
         self._clock_reserved = clock + CLOCK_RESERVE
@@ -440,11 +459,13 @@ class LocalMember:
         self.announce(now, mine.intent)
 
     def reserved(self, now: float, upto: int) -> None:
+        """The disk has stored the incarnations up to this one."""
         self._reserved = max(self._reserved, upto)
         if self.record.incarnation < self._wanted <= self._reserved:
             self._become(now, self._wanted)
 
     def _object(self, now: float, record: MemberRecord, teller: str) -> None:
+        """Take a higher incarnation, unless the record agrees with this server's own."""
         mine = self.record
         if record.address != mine.address and record.incarnation > mine.incarnation:
             self.id_conflicts.challenge(now, record.address)

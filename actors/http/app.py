@@ -44,7 +44,7 @@ _KEY_ROUTE: Final = "/v1/kv/{key:(?s:.+)}"
 
 
 _PARAMETERS: Final = {
-    (method.upper(), path): [one["name"] for one in operation["parameters"] if one["in"] == "query"]
+    (method.upper(), path): [parameter["name"] for parameter in operation["parameters"] if parameter["in"] == "query"]
     for path, operations in PATHS.items()
     for method, operation in operations.items()
     if method != "parameters"

@@ -123,9 +123,9 @@ class Ages:
             self._seen.append((revision, now))
         if len(self._seen) > _SIGHTINGS_MAX:
             kept = self._seen[:1]
-            for one in self._seen[1:]:
-                if one[1] - kept[-1][1] >= (now - one[1]) / 50:
-                    kept.append(one)
+            for sample in self._seen[1:]:
+                if sample[1] - kept[-1][1] >= (now - sample[1]) / 50:
+                    kept.append(sample)
             self._seen = kept[-_SIGHTINGS_MAX * 3 // 4 :]
 
     def of(self, row: CatalogRow | None, now: float) -> float:
@@ -178,8 +178,10 @@ class JobBacklog:
             labels = (unquote(kind)[:_NAME_CHARS_MAX], name[:_NAME_CHARS_MAX]) if is_named else _UNNAMED
             sums.setdefault(labels, QueueCounts("")).add(queue.counts.items(), queue.oldest)
         return {
-            "queue_items": [([*labels, state], n) for labels, one in sums.items() for state, n in one.counts.items()],
-            "queue_oldest_seconds": [([*labels], self.waited_s(census, one)) for labels, one in sums.items()],
+            "queue_items": [
+                ([*labels, state], n) for labels, counts in sums.items() for state, n in counts.counts.items()
+            ],
+            "queue_oldest_seconds": [([*labels], self.waited_s(census, counts)) for labels, counts in sums.items()],
         }
 
     def waited_s(self, census: Census, queue: QueueCounts) -> float:

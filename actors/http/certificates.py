@@ -85,7 +85,7 @@ class Certificates:
     @property
     def error(self) -> str:
         """Why the present files are not used, or handshakes will fail; "" if all is well."""
-        return self._refusal or next((one.error for one in self._validities if one.error), "")
+        return self._refusal or next((validity.error for validity in self._validities if validity.error), "")
 
     def admit(self, tls: ssl.SSLObject) -> Admitted | None:
         """What a handshake has shown of the client.  Raises ValueError."""
@@ -99,7 +99,7 @@ class Certificates:
             anchors.add(chain[-1].key)
             anchors = {chain[-1].key}
             if issuers := chain[1:]:
-                ends = min(one.expires for one in issuers)
+                ends = min(certificate.expires for certificate in issuers)
                 self._issuer_expires[client.issuer] = max(ends, self._issuer_expires.get(client.issuer, ends))
         client = client._replace(expires=min(client.expires, self._issuer_expires.get(client.issuer, client.expires)))
         admitted = Admitted(client, frozenset(anchors))
@@ -254,7 +254,7 @@ def _verified_chain(tls: ssl.SSLObject) -> list[Certificate]:
     if sys.version_info >= (3, 13):
         return [*map(certificate_of, tls.get_verified_chain())]
     chain = vars(tls)["_sslobj"].get_verified_chain()
-    return certificates_in("".join(one.public_bytes() for one in chain).encode())
+    return certificates_in("".join(certificate.public_bytes() for certificate in chain).encode())
 
 
 @contextmanager

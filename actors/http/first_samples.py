@@ -17,7 +17,7 @@ SCRAPER_HEADER: Final = "X-Prometheus-Scrape-Timeout-Seconds"
 """Prometheus sends this header. Other readers, such as curl, may ask only once, so they get the counts at once."""
 SCRAPERS_MAX: Final = 16
 
-_CUMULATIVE: Final = frozenset(one.name for one in DEFINITIONS if one.kind != "gauge")
+_CUMULATIVE: Final = frozenset(metric.name for metric in DEFINITIONS if metric.kind != "gauge")
 _RECENT_S: Final = 300
 _START_ENDS_AT: Final = monotonic() + _RECENT_S
 """A scraper that first comes after this time gets the counts at once, because old calls would look like a burst.

@@ -71,10 +71,10 @@ class _Scrape(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """One family for each definition that has samples."""
-        for one in DEFINITIONS:
-            family = _FAMILIES[one.kind](PREFIX + one.name, one.help, labels=one.labels)
-            for labels, value in self._samples.get(one.name, ()):
-                if one.kind == "histogram":
+        for metric in DEFINITIONS:
+            family = _FAMILIES[metric.kind](PREFIX + metric.name, metric.help, labels=metric.labels)
+            for labels, value in self._samples.get(metric.name, ()):
+                if metric.kind == "histogram":
                     buckets = [(str(limit), count) for limit, count in value["buckets"]]
                     family.add_metric(labels, [*buckets, ("+Inf", value["count"])], value["sum_s"])
                 else:

@@ -399,7 +399,9 @@ def _tagged(operation: Json) -> Json:
     responses = operation["responses"]
     known = {"description": "The key has not changed: its ETag matches `If-None-Match`.", "headers": _ETAG}
     tagged = {"200": responses["200"] | {"headers": _ETAG}, "304": known}
-    return operation | {"responses": tagged | {code: one for code, one in responses.items() if code not in tagged}}
+    return operation | {
+        "responses": tagged | {code: response for code, response in responses.items() if code not in tagged}
+    }
 
 
 def _report(name: str, summary: str, schema: Json, *parameters: Json, errors: tuple[int, ...] = ()) -> Json:

@@ -79,7 +79,7 @@ class WatchStream:
         with suppress(ApiError, ConnectionError):
             while isinstance(answer, Changes) and not output.is_closed():
                 # Encoding takes long, so it begins only if there is room for the values at least.
-                size = max(size, sum(_CHANGE_BYTES + len(one.value or b"") for one in answer.changes))
+                size = max(size, sum(_CHANGE_BYTES + len(change.value or b"") for change in answer.changes))
                 events, revision = _events(answer) if room.take(size) else b"", answer.revision
                 del answer
                 if not events or not room.take(size := len(events)):

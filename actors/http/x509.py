@@ -63,8 +63,8 @@ def certificate_of(der: bytes) -> Certificate:
 
 def _crl_of(der: bytes) -> Crl:
     _, issuer, begins, *optional = _signed_fields(der, version_tag=_INTEGER)
-    expires = next((_time(one) for one in optional if one.tag in (_UTC_TIME, _GENERALIZED_TIME)), NEVER)
-    entries = next((one.content for one in optional if one.tag == _SEQUENCE), b"")
+    expires = next((_time(element) for element in optional if element.tag in (_UTC_TIME, _GENERALIZED_TIME)), NEVER)
+    entries = next((element.content for element in optional if element.tag == _SEQUENCE), b"")
     serials = frozenset(_integer(next(_elements(entry.content))) for entry in _elements(entries))
     return Crl(_name(issuer), _time(begins), expires, serials)
 

@@ -62,8 +62,8 @@ class DuplicateWatch:
         if not found:
             return []
         line = "rows share a value in " + ("a unique index" if len(found) == 1 else f"{len(found)} unique indexes")
-        for one in found:
-            if all(row.startswith(prefixes) for row in one.rows):
-                line += f", such as {' and '.join(map(repr, one.rows))} in the index on {one.attributes}"
+        for duplicates in found:
+            if all(row.startswith(prefixes) for row in duplicates.rows):
+                line += f", such as {' and '.join(map(repr, duplicates.rows))} in the index on {duplicates.attributes}"
                 break
         return [f"{line}. Change or delete all but one of those rows; the index's duplicates() lists them"]

@@ -1,4 +1,12 @@
-"""The raft actor's work that takes longer than a turn: restoring, making and sending a snapshot, and packing pages."""
+"""The Raft actor's work that takes longer than a turn, and so runs in tasks while the server goes on.
+
+- `SnapshotRestorer` loads a snapshot from the disk into a new state machine, at a start or when the leader sends one.
+- `Preloader` loads a backup that a restore has uploaded, for a program's own state machine.
+- `Packer` does the indexing and compressing that a large change has left for later.
+- `SnapshotMaker` decides when a snapshot is due. It freezes the state, has the chunks stored a few at a time, and then
+  tells the core, which drops the log that the snapshot replaces.
+- `ChunkSender` reads the chunks of a snapshot from the disk for a peer that needs them (core/snapshots.py).
+"""
 
 import asyncio
 import gc
@@ -196,9 +204,11 @@ class Preloader:
 
     def begin_if_due(self, machine: StateMachine) -> bool:
         """Begin if all parts of a backup have arrived; returns whether it did."""
-        if type(machine) is RestorableMachine and (instance := machine.take_preload()) is not None:
-            self.is_under_way = True
-            self._context.spawn(self._load(machine, instance), name="backup")
+        if type(machine) is RestorableMachine:
+            instance = machine.take_preload()
+            if instance is not None:
+                self.is_under_way = True
+                self._context.spawn(self._load(machine, instance), name="backup")
         return self.is_under_way
 
     async def _load(self, machine: RestorableMachine, instance: StateMachine) -> None:
@@ -216,7 +226,10 @@ class Packer:
 
     def begin_if_due(self, store: KeyValueStore | None, cost: ReplayCost) -> None:
         """Call this after entries were applied. A replay would repeat the work, so it is added to the cost."""
-        if store is not None and (keys := store.keyspace).has_postponed_work and not self._is_under_way:
+        if store is None:
+            return
+        keys = store.keyspace
+        if keys.has_postponed_work and not self._is_under_way:
             self._is_under_way = True
             self._context.spawn(self._pack(keys, cost), name="pack")
 
@@ -261,6 +274,7 @@ class SnapshotMaker:
         self.in_progress: int | None = None
         """The index of the snapshot that is being made."""
         self._not_before = -inf
+        """The end of the pause after a failed snapshot."""
         self._old_at = context.now() + DAY_S
         """When the last snapshot is too old. One from before this start counts as made at the start."""
         self._keyspace = keyspace
@@ -278,11 +292,9 @@ class SnapshotMaker:
 
     def warnings(self) -> list[str]:
         """A line for `health` from a failed snapshot until one succeeds. Anybody may read it, so it quotes no error."""
-        return (
-            ["snapshots are failing, so the Raft log keeps growing: run `raft snapshot` to see why"]
-            if self._is_failing
-            else []
-        )
+        if self._is_failing:
+            return ["snapshots are failing, so the Raft log keeps growing: run `raft snapshot` to see why"]
+        return []
 
     def make_if_due(self) -> None:
         """Begin a snapshot when enough has been applied since the last one.
@@ -303,8 +315,11 @@ class SnapshotMaker:
         if now < self._old_at:
             if entries < timing.snapshot_entries and size < self._log_bytes:
                 return
-            log_bytes, due = size + entries * ENTRY_OVERHEAD_BYTES, self._log_bytes_due(last.size if last else 0)
-            if log_bytes < (min(due, headroom.log_bytes) if headroom.is_short else due):
+            log_bytes = size + entries * ENTRY_OVERHEAD_BYTES
+            due_bytes = self._log_bytes_due(last.size if last else 0)
+            if headroom.is_short:
+                due_bytes = min(due_bytes, headroom.log_bytes)
+            if log_bytes < due_bytes:
                 return
             if self._is_mostly_staged(log_bytes):
                 return
@@ -312,6 +327,7 @@ class SnapshotMaker:
             self.make()
 
     def _is_replaying(self) -> bool:
+        """Whether so much of the log is still to be applied that a snapshot should wait."""
         state = self._core.state
         unapplied = state.engine.commit - self._applier.applied
         if unapplied > 0 and (state.loads_until or self._core.follower.is_paused):
@@ -406,12 +422,14 @@ class SnapshotMaker:
             return
         last = self._core.state.snapshot
         requests, self._requests = self._requests, []
-        for one in requests:
-            if last is not None and one.covers <= last.index:
-                self._context.reply(one.asker, Json({"ok": True, "index": last.index, "reason": one.remark or remark}))
+        for waiter in requests:
+            if last is not None and waiter.covers <= last.index:
+                self._context.reply(
+                    waiter.asker, Json({"ok": True, "index": last.index, "reason": waiter.remark or remark})
+                )
             else:
-                self._requests.append(one)
-        if any(one.covers <= self._applier.applied for one in self._requests):
+                self._requests.append(waiter)
+        if any(waiter.covers <= self._applier.applied for waiter in self._requests):
             self._begin()
 
     def _begin(self) -> None:
@@ -435,7 +453,9 @@ class SnapshotMaker:
     async def _make(
         self, index: int, configuration: bytes, view: Iterator[bytes], store_bytes: int, settle: Callable[[float], None]
     ) -> None:
+        """Store the chunks of a frozen view, and then save them as the snapshot at this index."""
         self._chunking_s = 0.0
+        # The bytes of the log are counted anew from here. If the snapshot fails, those it covers are added again.
         covered, self._applier.bytes_since_snapshot = self._applier.bytes_since_snapshot, 0
         term = self._core.state.journal.term_at(index)
         persistence = self._context.ref("persistence")
@@ -510,8 +530,8 @@ class SnapshotMaker:
         _log.info("snapshot at index %d, the log is kept from %d", made.index, keep_from + 1)
 
     def _refuse(self, index: int, reason: str) -> None:
-        for one in self._requests:
-            self._context.reply(one.asker, Json({"ok": False, "index": index, "reason": reason}))
+        for waiter in self._requests:
+            self._context.reply(waiter.asker, Json({"ok": False, "index": index, "reason": reason}))
         self._requests.clear()
 
 

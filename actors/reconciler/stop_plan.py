@@ -123,19 +123,19 @@ class Handover:
 
     def _may_be_added(self, now: float, statuses: Mapping[str, str], stopping: Container[str]) -> bool:
         """Whether a leader may be adding this new server.  Its entries, or the answer to the join, are on their way."""
-        others = {one: status for one, status in statuses.items() if one != self.server_id}
+        others = {server_id: status for server_id, status in statuses.items() if server_id != self.server_id}
         if not others:
             return now - self.began < NEWCOMERS_S
-        return any(status == MemberStatus.ALIVE and one not in stopping for one, status in others.items())
+        return any(status == MemberStatus.ALIVE and server_id not in stopping for server_id, status in others.items())
 
     def _may_get_heir(self, now: float, statuses: Mapping[str, str], stopping: Container[str], view: RaftView) -> bool:
         """Whether a new server may have joined that Raft does not know yet.  A seal would leave it without a quorum."""
         if not (self.leaves and self.policy.backs_up):
             return False
         known = {self.server_id, *(server.id for server in view.servers)}
-        alive = [one for one, status in statuses.items() if status == MemberStatus.ALIVE]
+        alive = [server_id for server_id, status in statuses.items() if status == MemberStatus.ALIVE]
         is_early = len(known) > 1 and not view.seal and now - self.began < NEWCOMERS_S
-        return is_early or any(one not in known and one not in stopping for one in alive)
+        return is_early or any(server_id not in known and server_id not in stopping for server_id in alive)
 
     def _runs(self, server: ServerView, status: str | None, view: RaftView) -> bool:
         if server.id in (self.server_id, view.local):
@@ -195,7 +195,9 @@ class RollCall:
     @property
     def staying(self) -> set[str]:
         """The servers whose votes can be counted on."""
-        return {one.id for one in self.view.servers if self.stops.get(one.id) is False and not one.is_stalled}
+        return {
+            server.id for server in self.view.servers if self.stops.get(server.id) is False and not server.is_stalled
+        }
 
     @property
     def quorum_stays(self) -> bool:
@@ -245,8 +247,10 @@ class FinalBackupPlan:
             return "go"
         if self.is_saved:
             return "wait" if now - self._saved_at < LINGER_S and self._is_awaited(statuses, view) else "saved"
-        silent = {one for one, status in statuses.items() if status in _RUNNING and one not in roll.stops}
-        busy = {one for one in silent if one not in noticed and now - self.began < DOUBT_S}
+        silent = {
+            server_id for server_id, status in statuses.items() if status in _RUNNING and server_id not in roll.stops
+        }
+        busy = {server_id for server_id in silent if server_id not in noticed and now - self.began < DOUBT_S}
         if not roll.is_quorum(roll.stops):
             if view.seal == "saved":
                 return "wait" if roll.is_quorum({*roll.stops, *busy}) else "saved"
@@ -260,10 +264,14 @@ class FinalBackupPlan:
         """Whether another server needs this one to learn how the cluster has ended, or to leave it."""
         if not view.is_leader:
             return False
-        others = [one for one in view.servers if one.id != self.server_id and statuses.get(one.id) in _RUNNING]
-        if any(status == MemberStatus.LEAVING for one, status in statuses.items() if one != self.server_id):
+        others = [
+            server for server in view.servers if server.id != self.server_id and statuses.get(server.id) in _RUNNING
+        ]
+        if any(status == MemberStatus.LEAVING for server_id, status in statuses.items() if server_id != self.server_id):
             return True  # also one that is removed already, since only the leader can tell it so
         if others and view.seal == "held":
             return True  # the seal does not say that all is saved, so they have to ask the leader
-        heard = [one for one in others if is_working(one, LINGER_S)]
-        return view.local == self.server_id and any((one.match_index or 0) < view.configuration_index for one in heard)
+        heard = [server for server in others if is_working(server, LINGER_S)]
+        return view.local == self.server_id and any(
+            (server.match_index or 0) < view.configuration_index for server in heard
+        )

@@ -28,7 +28,9 @@ async def warn_of_loopback_names(config: NodeConfig, members: Collection[str]) -
 
 
 def _warnings(config: NodeConfig, members: Collection[str], found: Mapping[str, list[Address]]) -> Iterator[str]:
-    local = {text for text, addresses in found.items() if addresses and all(one.is_loopback for one in addresses)}
+    local = {
+        text for text, addresses in found.items() if addresses and all(address.is_loopback for address in addresses)
+    }
     others = {*config.peers, *members} - {config.bind, config.advertised}
     # A first server cannot know from where the others will join, so it warns too.
     if others and others <= local:

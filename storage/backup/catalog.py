@@ -104,7 +104,7 @@ async def _list_series_end(target: Target, since: float | None) -> tuple[str, li
 
 
 def _reaches_back(entries: Iterable[Entry], since: float | None) -> bool:
-    oldest = next((one for one in map(_parse, entries) if one and one.number and one.is_good), None)
+    oldest = next((backup for backup in map(_parse, entries) if backup and backup.number and backup.is_good), None)
     return oldest is not None and (since is None or oldest.made_at + 1 <= since)  # A name has only whole seconds.
 
 
@@ -155,11 +155,11 @@ def surplus(backups: Sequence[Backup], keep: int, cluster_id: str) -> list[Backu
     Backups in doubt are counted apart, so that they never push out good ones. The last good backup of the cluster
     before stays too: if this one began without that data, it is the only way back.
     """
-    good = [one for one in backups if one.number and one.is_good]
-    in_doubt = [one for one in backups if one.number and not one.is_good]
-    inherited = [one for one in good if not one.is_of(cluster_id)][-1:]
+    good = [backup for backup in backups if backup.number and backup.is_good]
+    in_doubt = [backup for backup in backups if backup.number and not backup.is_good]
+    inherited = [backup for backup in good if not backup.is_of(cluster_id)][-1:]
     kept = {*good[-keep:], *in_doubt[-keep:], *inherited}
-    return [one for one in backups if one.number and one not in kept]
+    return [backup for backup in backups if backup.number and backup not in kept]
 
 
 def _parse(entry: Entry) -> Backup | None:

@@ -106,7 +106,7 @@ def first_number(base: Backup | None, backups: Sequence[Backup]) -> int:
     """The first segment that may have changes which a base lacks."""
     if base is None:
         return 1
-    return base.log_from or max([1, *(one.log_from for one in backups if one.number < base.number)])
+    return base.log_from or max([1, *(backup.log_from for backup in backups if backup.number < base.number)])
 
 
 def tail_number(backups: Sequence[Backup]) -> int:
@@ -116,7 +116,7 @@ def tail_number(backups: Sequence[Backup]) -> int:
 
 def last_number(parts: Sequence[Part], backups: Sequence[Backup], reaches: int = 0) -> int:
     """The last segment that is known to have been written. reaches: as the ownership lease says."""
-    return max([reaches, *(part.last for part in parts), *(one.log_from - 1 for one in backups)])
+    return max([reaches, *(part.last for part in parts), *(backup.log_from - 1 for backup in backups)])
 
 
 def moment_text(at: float) -> str:

@@ -94,8 +94,12 @@ class FolderTarget(Target):
         """Returns False if another writer has removed the draft. Raises LostRaceError."""
         label = f"put-{_version(name.encode())[:16]}"
         with self._draft([data], label) as draft, self._locked(call) as has_lock:
-            drafts = [one for one in os.listdir(self._folder) if one.startswith(".") and one != draft.name]
-            rivals = [one for one in drafts if label in one or (not has_lock and _DRAFT_UNDER_LOCK.fullmatch(one))]
+            drafts = [
+                file_name
+                for file_name in os.listdir(self._folder)
+                if file_name.startswith(".") and file_name != draft.name
+            ]
+            rivals = [name for name in drafts if label in name or (not has_lock and _DRAFT_UNDER_LOCK.fullmatch(name))]
             if rivals:
                 self._check_version(name, replaces)  # A put that has lost already need not disturb the others.
                 self._delete(rivals)
@@ -135,7 +139,7 @@ class FolderTarget(Target):
     def _entries(self, after: str) -> Iterator[Entry]:
         if not self._is_made():
             return
-        for path in sorted((one for one in self._folder.iterdir() if one.name > after), key=lambda one: one.name):
+        for path in sorted((path for path in self._folder.iterdir() if path.name > after), key=lambda one: one.name):
             if path.name.startswith(".") or path.is_dir():
                 continue
             try:

@@ -1,4 +1,9 @@
-"""Reading all of a target, to tell what is damaged and which times can be restored. The rules are in chain.py."""
+"""Reads everything at a backup target, in order to tell what is damaged and which times can be restored.
+
+`inspect` first downloads and verifies each base. It then reads the log once, and follows a `Walk` (chain.py) from every
+base through it, as a restore from that base would. Each walk gives a `Span` of time that can be restored. For example,
+a log with a gap from 10:00 to 10:05 and a new base after it gives one span up to 10:00, and another from 10:05 on.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +43,7 @@ class Inspection(Struct):
 async def inspect(target: Target, scratch: Scratch, reaches: int = 0) -> Inspection:
     """Verify each backup and the log. It blocks the loop. Raises TargetError. reaches: as in `replayed`."""
     result, log, backups = Inspection(), LogReader(target), backups_in(await target.entries())
-    latest = next((one for one in reversed(backups) if one.is_good), None)
+    latest = next((backup for backup in reversed(backups) if backup.is_good), None)
     bases: list[tuple[Backup, Head]] = []
     for backup in backups:
         try:
@@ -52,7 +57,8 @@ async def inspect(target: Target, scratch: Scratch, reaches: int = 0) -> Inspect
     last = last_number(log.parts, backups, reaches)
     # Old backups outlive their log. The latest one needs all of its own.
     number = min([first_number(latest, backups), *(part.first for part in log.parts)])
-    walks = _Walks([(1, None, NOTHING), *((first_number(one, backups), one, head) for one, head in bases)])
+    # One walk begins with an empty store at the first segment, because a cluster ships before it has a base.
+    walks = _Walks([(1, None, NOTHING), *((first_number(backup, backups), backup, head) for backup, head in bases)])
     while number <= last:
         walks.skip_to(number)
         try:
@@ -61,17 +67,20 @@ async def inspect(target: Target, scratch: Scratch, reaches: int = 0) -> Inspect
                     for segment in segments_in(part.name, data):
                         if segment.number == number:
                             walks.take(segment)
-                            number, result.segments = number + 1, result.segments + 1
+                            number += 1
+                            result.segments += 1
         except LostKeyError as error:
             _note_lost_key(result, error)
             number = log.next_after(number, last)
             walks.skip_to(number)
         except LogError as error:
             was_pruned = bool(log.parts) and number < min(log.parts[0].first, first_number(latest, backups))
-            result.findings += [] if was_pruned else [str(error)]
+            if not was_pruned:
+                result.findings.append(str(error))
             number = log.next_after(number, last)
             walks.skip_to(number)
-    if (broken_at := walks.finish()) is not None:
+    broken_at = walks.finish()
+    if broken_at is not None:
         result.notes.append(
             f"the log breaks off at {moment_text(broken_at)}, and no later backup continues from there yet"
         )
@@ -93,7 +102,7 @@ async def _verified(target: Target, scratch: Scratch, backup: Backup, result: In
             reader = BackupReader(file, backup.name)
             reader.check()
         except TargetError:
-            if any(one.name == backup.name for one in await target.entries()):
+            if any(entry.name == backup.name for entry in await target.entries()):
                 raise
             return None  # it was pruned meanwhile
         except BackupKeyError:
@@ -112,7 +121,8 @@ class _Walks:
 
     def __init__(self, bases: list[tuple[int, Backup | None, Head]]) -> None:
         self.spans: list[Span] = []
-        self._waiting = deque(sorted(bases, key=lambda one: one[0]))
+        self._waiting = deque(sorted(bases, key=lambda base: base[0]))
+        """The bases whose walks have not begun, each with the number of its first segment and its head."""
         self._going: dict[Walk, float] = {}
         """Each with its first moment; 0 while it has no state."""
 
@@ -126,7 +136,7 @@ class _Walks:
         self._begin(segment.number)
         for frame in segment.frames:
             moved = [walk for walk in self._going if walk.takes(segment.cluster_id, frame)]
-            if moved:
+            if moved:  # These walks now have the same state, so one of them goes on for all, from the earliest moment.
                 self._going[moved[0]] = min(self._going.pop(walk) or frame.at for walk in moved)
                 for walk in [walk for walk in self._going if walk.broken_at is not None]:
                     self._end(walk)

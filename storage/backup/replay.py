@@ -165,7 +165,7 @@ async def list_window(folder: Target, first: int) -> tuple[list[Part], int | Non
     # A merged part is listed after those within it, so a window ends where no merge reaches across.
     aligned = parts[-1].last // LEVELS[-1] * LEVELS[-1]
     end = aligned if aligned > first else max(parts[-1].last, first + 1)
-    return [one for one in parts if one.last < end], end
+    return [part for part in parts if part.last < end], end
 
 
 class LogReader:
@@ -185,7 +185,7 @@ class LogReader:
 
     async def begins_after(self, number: int) -> bool:
         """Whether the log has only later segments than this."""
-        return any(one.first > number for one in parts_in(await self._folder.entries(limit=1)))
+        return any(part.first > number for part in parts_in(await self._folder.entries(limit=1)))
 
     async def read(self, first: int, last: int) -> AsyncGenerator[tuple[Part, bytes]]:
         """The parts with these segments. They may have others too. Raises LogError at a gap."""
@@ -254,7 +254,7 @@ class _Replay:
         self._last = last_number(log.parts, backups, reaches)
         self._bases: dict[str, Backup | None] = {"": None}
         """Those that have not been tried, the latest last."""
-        self._bases |= {one.name: one for one in (backups if at is None else bases_until(backups, at))}
+        self._bases |= {backup.name: backup for backup in (backups if at is None else bases_until(backups, at))}
 
     async def find(self, files: ExitStack) -> ReplayedBackup:
         """The state. Its file is closed with `files`."""

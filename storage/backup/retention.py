@@ -78,7 +78,7 @@ class Log:
 
     def between(self, first: int, end: int) -> list[Part]:
         """The parts to read for the numbers from `first` to below `end`."""
-        return [one for one in self.chain if max(one.first, first) < min(one.last + 1, end)]
+        return [part for part in self.chain if max(part.first, first) < min(part.last + 1, end)]
 
     def hole(self, first: int, end: int) -> int:
         """The last of these numbers that is missing or known as damaged; 0 if there is none."""
@@ -94,7 +94,7 @@ class Log:
 
     def unread_singles(self, parts: Iterable[Part]) -> list[Part]:
         """Those that may hide a gap or a takeover."""
-        return [one for one in parts if one.first == one.last and one.name not in self.contents]
+        return [part for part in parts if part.first == part.last and part.name not in self.contents]
 
 
 @frozen
@@ -115,8 +115,8 @@ def merges(log: Log) -> list[list[Part]]:
 
 
 def _runs(log: Log, width: int) -> Iterator[list[Part]]:
-    small = (one for one in log.chain if one.entry.size < SMALL_BYTES and log.may_be_plain(one))
-    within = (one for one in small if one.first // width == one.last // width < log.last // width)
+    small = (part for part in log.chain if part.entry.size < SMALL_BYTES and log.may_be_plain(part))
+    within = (part for part in small if part.first // width == part.last // width < log.last // width)
     for _, parts in groupby(within, lambda one: one.first // width):
         run: list[Part] = []
         size = 0
@@ -133,17 +133,17 @@ def prune(
     backups: Sequence[Backup], log: Log, cluster_id: str, policy: RetentionPolicy, clocks: RetentionClocks
 ) -> PruningPlan:
     """What no retained moment needs. It never has a backup that pruning by count would keep."""
-    good = [one for one in backups if one.number and one.is_good]
+    good = [backup for backup in backups if backup.number and backup.is_good]
     anchor = _anchor(good, policy, clocks)
     retained = good[anchor or 0 :]
-    floor = 0 if anchor is None else min(one.log_from for one in retained)
+    floor = 0 if anchor is None else min(backup.log_from for backup in retained)
 
     # A replaced owner may have uploaded the anchor late, so a takeover keeps the base that it has really restored.
     onwards = log.between(floor, log.last + 1)
-    to_read = log.unread_singles(one for one in onwards if one.entry.size < SMALL_BYTES)
-    restored = {log.contents[one.name].restored for one in onwards if one.name in log.contents}
-    kept = {*retained[:1], *(one for one in good if one.name in restored)}
-    floor = 0 if "" in restored else min([floor, *(one.log_from for one in kept)])
+    to_read = log.unread_singles(backup for backup in onwards if backup.entry.size < SMALL_BYTES)
+    restored = {log.contents[backup.name].restored for backup in onwards if backup.name in log.contents}
+    kept = {*retained[:1], *(backup for backup in good if backup.name in restored)}
+    floor = 0 if "" in restored else min([floor, *(backup.log_from for backup in kept)])
 
     beyond_count = set(surplus(backups, policy.keep, cluster_id))
     for before, base in pairwise(retained):
@@ -162,7 +162,7 @@ def prune(
             parts.append(part)
     if to_read:
         return PruningPlan(to_read=list(dict.fromkeys(to_read)))
-    return PruningPlan([one for one in backups if one in beyond_count and one not in kept], parts)
+    return PruningPlan([backup for backup in backups if backup in beyond_count and backup not in kept], parts)
 
 
 def _anchor(good: Sequence[Backup], policy: RetentionPolicy, clocks: RetentionClocks) -> int | None:

@@ -89,12 +89,12 @@ class Timeline:
         self._last = found.last_number
         await self._log.list(tail_number(self._backups))
         # A backup that was made by hand has no place in the log.
-        bases = bases_until([one for one in self._backups if one.number] or self._backups, self._until)
+        bases = bases_until([backup for backup in self._backups if backup.number] or self._backups, self._until)
         self._bases = bases[bases.index(found.base) + 1 :] if found.base in bases else bases
 
     def _too_early(self) -> TooEarlyError:
         # A name has only the whole seconds of its time.
-        first_at = min((one.made_at + 1 for one in self._backups if one.is_good), default=0)
+        first_at = min((backup.made_at + 1 for backup in self._backups if backup.is_good), default=0)
         why = "does not reach back so far" if first_at else "has no backup"
         return TooEarlyError(f"{self._target} {why}", first_at)
 
@@ -127,7 +127,7 @@ class Timeline:
     def _step(self, segment: Segment, frame: Frame) -> bool:
         """Look at a frame; returns False if it is too late."""
         walk = self._walk
-        repeated = [ALL_KEYS] if frame.after < walk.revision else [(one.start, one.end) for one in walk.sweeps]
+        repeated = [ALL_KEYS] if frame.after < walk.revision else [(delete.start, delete.end) for delete in walk.sweeps]
         start = max(walk.moment, frame.since)
         if is_taken := walk.takes(segment.cluster_id, frame):
             self._observer.apply(frame, repeated)

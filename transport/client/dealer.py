@@ -78,12 +78,12 @@ class _Context(zmq.Context[zmq.SyncSocket]):
     def socket(self, *arguments: Any, **options: Any) -> zmq.SyncSocket:
         """A socket that is closed with the context."""
         made = super().socket(*arguments, **options)
-        self._opened = (made, *(one for one in self._opened if not one.closed))
+        self._opened = (made, *(opened for opened in self._opened if not opened.closed))
         return made
 
     def __del__(self) -> None:
-        for one in self._opened:
-            one.close(0)
+        for opened in self._opened:
+            opened.close(0)
         super().__del__()
 
 

@@ -38,9 +38,9 @@ class ExpectedCluster:
         asked: the number of addresses that were asked.
         is_final: no more answers will come.
         """
-        possible = [one for one in answers.values() if self.may_be(one)]
-        named = [one for one in possible if one.get("cluster_name") in self.names]
-        counts = Counter(str(one["cluster_id"]) for one in named or possible)
+        possible = [answer for answer in answers.values() if self.may_be(answer)]
+        named = [answer for answer in possible if answer.get("cluster_name") in self.names]
+        counts = Counter(str(answer["cluster_id"]) for answer in named or possible)
         if not counts or (self.names and not named and not is_final):
             return ""
         cluster_id, count = counts.most_common(1)[0]
@@ -51,8 +51,10 @@ class ExpectedCluster:
 
         Only its name tells such a cluster from a stranger.
         """
-        named = [one for one in answers.values() if one.get("cluster_name") in self.names and self.may_be(one)]
-        ids = {str(one["cluster_id"]) for one in named}
+        named = [
+            answer for answer in answers.values() if answer.get("cluster_name") in self.names and self.may_be(answer)
+        ]
+        ids = {str(answer["cluster_id"]) for answer in named}
         return ids.pop() if len(ids) == 1 and any(map(_serves, named)) else ""
 
     def may_be(self, status: Status) -> bool:
@@ -63,7 +65,7 @@ class ExpectedCluster:
     def why_none(self, answers: Mapping[str, Status]) -> str:
         """Why none of these servers was chosen; "" if none has answered."""
         found = "; ".join(f"{address} {_belonging(status)}" for address, status in sorted(answers.items()))
-        if not any(one.get("cluster_id") for one in answers.values()):
+        if not any(answer.get("cluster_id") for answer in answers.values()):
             return found
         meant = " or ".join(map(shortened, sorted(self.names))) or self.cluster_id
         if meant:

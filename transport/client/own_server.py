@@ -29,7 +29,7 @@ def choose_own_server(servers: KnownServers, current: str) -> tuple[str, ClientL
     if not servers.followers:
         return "", here.get(first)  # With only one voter, the port is no short cut.
     # The leader comes first, because its copy is the newest.
-    address = next((one for one in (servers.leader, current) if one in here), first)
+    address = next((address for address in (servers.leader, current) if address in here), first)
     return address, here.get(address)
 
 

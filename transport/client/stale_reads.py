@@ -105,7 +105,7 @@ class StaleReads:
     def _send(self, asked: _SentStaleReads) -> bool:
         calls, first = self._calls, asked.calls[0]
         payload = encode_payload([[call.body for call in asked.calls], STALE])
-        traces = tracing.chosen(tuple(one for call in asked.calls for one in call.traces)) if first.traces else ()
+        traces = tracing.chosen(tuple(parent for call in asked.calls for parent in call.traces)) if first.traces else ()
         request = Request(calls.next_id(), "read", payload, round(PROBE_S * 1000), traces, "", first.for_store)
         if not calls.send(self._address, encode_request(request, calls.origin, calls.grant)):
             return False

@@ -60,7 +60,9 @@ def prepare_close(unread: UnreadAnswers, linger_s: float) -> None:
     for connection in still_behind():
         connection.drop("it has not read its answers, and this server is stopping")
     # ZeroMQ's thread has to see the end while it still reads.
-    _wait_while(lambda: any(one.is_dropped and one.is_open() for one in unfiltered.values()), _CHECK_S)
+    _wait_while(
+        lambda: any(connection.is_dropped and connection.is_open() for connection in unfiltered.values()), _CHECK_S
+    )
 
 
 def _wait_while(condition: Callable[[], object], limit_s: float) -> None:
@@ -182,7 +184,7 @@ class Backpressure:
                 host, port = found.getsockname()[:2]
         except OSError:
             return False
-        return any(one.port == port and one.host in (host, "0.0.0.0", "::") for one in self._addresses)
+        return any(address.port == port and address.host in (host, "0.0.0.0", "::") for address in self._addresses)
 
     def _check_socket(self, fd: int, *, is_full: bool, has_read: bool) -> None:
         """Hold or release a connection.  A listening socket reads no bytes, and is held only if memory is full."""

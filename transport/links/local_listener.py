@@ -124,7 +124,7 @@ class LocalListener:
     def forked(self) -> None:
         """In a child: let go of the sockets, or clients would not notice the server's end."""
         if self._socket is not None:
-            cover([self._socket.fileno(), *(one.socket.fileno() for one in self._connections.values())])
+            cover([self._socket.fileno(), *(connection.socket.fileno() for connection in self._connections.values())])
             self._name = b""
 
     def reply(self, outgoing: OutgoingMessage) -> bool:

@@ -286,8 +286,12 @@ class UnreadRequests:
 
     def drop_excess(self, now: float) -> None:
         """Drop the clients that are over their limit, and then those with the most until all fit."""
-        clients = [one for one in self.connections.values() if not one.is_server and not one.is_dropped]
-        waiting = sorted(((self._measure(one, now), one) for one in clients), key=itemgetter(0))
+        clients = [
+            connection
+            for connection in self.connections.values()
+            if not connection.is_server and not connection.is_dropped
+        ]
+        waiting = sorted(((self._measure(connection, now), connection) for connection in clients), key=itemgetter(0))
         total = sum(size for size, _ in waiting)
         while waiting and (waiting[-1][0] > self._one_max or total > self._all_max):
             size, connection = waiting.pop()

@@ -58,7 +58,7 @@ def descriptors_of(path: Path) -> list[int]:
     files = []
     if not IS_LINUX:
         with suppress(OSError):
-            files = [_identity(one) for one in path.parent.iterdir() if one.name.startswith(path.name)]
+            files = [_identity(entry) for entry in path.parent.iterdir() if entry.name.startswith(path.name)]
     found = []
     for descriptor in open_descriptors():
         with suppress(OSError):

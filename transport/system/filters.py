@@ -28,7 +28,9 @@ class SocketFilter:
     """A program of classic BPF.  It sees a packet from its TCP header on, and says how many bytes to keep."""
 
     def __init__(self, *instructions: tuple[int, int, int, int]) -> None:
-        self._code = ctypes.create_string_buffer(b"".join(_INSTRUCTION.pack(*one) for one in instructions))
+        self._code = ctypes.create_string_buffer(
+            b"".join(_INSTRUCTION.pack(*instruction) for instruction in instructions)
+        )
         self.option = struct.pack("HP", len(instructions), ctypes.addressof(self._code))
 
 

@@ -34,7 +34,7 @@ class GraceNotice:
     def __init__(self) -> None:
         # A container with a read-only root still has /dev/shm.
         folders = ("/dev/shm", os.environ.get("TMPDIR", ""), "/tmp")
-        folder = next((one for one in folders if os.access(one, os.W_OK | os.X_OK)), ".")
+        folder = next((folder for folder in folders if os.access(folder, os.W_OK | os.X_OK)), ".")
         self.path = os.path.abspath(os.path.join(folder, f"quorate-stop-{os.urandom(12).hex()}"))
         self._is_given = False
 

@@ -28,7 +28,7 @@ def interface_hosts(*, with_ipv6: bool) -> dict[str, str]:
     subnets: defaultdict[str, defaultdict[int, set[int]]] = defaultdict(lambda: defaultdict(set))
     for label, found in interfaces.items():
         name, has_label, _ = label.partition(":")
-        for one in (one for one in found if one.family in families):
+        for one in (address for address in found if address.family in families):
             host = one.address.partition("%")[0]  # A link-local address comes with its zone (fe80::1%eth0).
             # The kernel lists addresses by scope and age. So one in the subnet of an earlier one was added to that,
             # but avahi's or keepalived's may also come before the host's own.

@@ -180,12 +180,15 @@ def port_holder(port: int) -> PortHolder | None:
     psutil = _psutil()
 
     def listens(owner: Any) -> bool:
-        return any(one.status == "LISTEN" and one.laddr.port == port for one in owner.net_connections("tcp"))
+        return any(
+            connection.status == "LISTEN" and connection.laddr.port == port
+            for connection in owner.net_connections("tcp")
+        )
 
     for process in psutil.process_iter():
         with suppress(psutil.Error, OSError):
             if listens(process):
-                return PortHolder(process.pid, {one.path for one in process.open_files()})
+                return PortHolder(process.pid, {file.path for file in process.open_files()})
     with suppress(psutil.Error, OSError):
         return PortHolder() if listens(psutil) else None
     return None
@@ -238,7 +241,7 @@ def lock_holders(wanted: os.stat_result) -> dict[int, str]:
         psutil = _psutil()
         for process in psutil.process_iter():
             with suppress(psutil.Error, OSError):
-                if process.pid != os.getpid() and any(_is_file(one.path, wanted) for one in process.open_files()):
+                if process.pid != os.getpid() and any(_is_file(file.path, wanted) for file in process.open_files()):
                     found[process.pid] = process.name()
         return found
     for pid in _pids():
@@ -332,17 +335,17 @@ class Descendants:
                 if process.status() != psutil.STATUS_ZOMBIE:
                     every.setdefault(process.ppid(), []).append(process)
         # Two of psutil's processes are equal if their ids and start times are.
-        known = (one for family in every.values() for one in family if self._seen.get(one.pid) == one)
-        found = {one.pid: one for one in (*every.get(os.getpid(), ()), *known)}
+        known = (member for family in every.values() for member in family if self._seen.get(member.pid) == member)
+        found = {child.pid: child for child in (*every.get(os.getpid(), ()), *known)}
         for pid in (pids := list(found)):
-            new = {one.pid: one for one in every.get(pid, ()) if one.pid not in found}
+            new = {child.pid: child for child in every.get(pid, ()) if child.pid not in found}
             found |= new
             pids += new
         self._seen = found
         children: dict[int, list[int]] = {}
         for parent, family in every.items():
             owner = parent if parent in found else os.getpid()
-            children.setdefault(owner, []).extend(one.pid for one in family if one.pid in found)
+            children.setdefault(owner, []).extend(member.pid for member in family if member.pid in found)
         return children
 
 

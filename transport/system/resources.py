@@ -20,7 +20,9 @@ _OPEN_MAX: Final = 10_240
 
 def open_file_limits() -> tuple[float, float]:
     """The soft and the hard limit of open files, or infinity."""
-    soft, hard = (inf if one == resource.RLIM_INFINITY else one for one in resource.getrlimit(resource.RLIMIT_NOFILE))
+    soft, hard = (
+        inf if limit == resource.RLIM_INFINITY else limit for limit in resource.getrlimit(resource.RLIMIT_NOFILE)
+    )
     return soft, hard
 
 

@@ -23,8 +23,8 @@ def wait_for_sockets(readers: Collection[int], writers: Collection[int], timeout
     if make_poll := find_original("select", "poll"):
         poll = make_poll()
         for sockets, event in ((readers, "POLLIN"), (writers, "POLLOUT")):
-            for one in sockets:
-                poll.register(one, getattr(select, event))
+            for socket in sockets:
+                poll.register(socket, getattr(select, event))
         return [one for one, _ in poll.poll(1000 * timeout_s)]
     # Windows reports a failed connect in the third list.
     readable, writable, failed = original("select", "select")(list(readers), list(writers), list(writers), timeout_s)

@@ -130,7 +130,7 @@ class OutputSpool:
         """The oldest texts, as many as a pipe keeps apart from other processes' output.  With none, writing ends."""
         batch = b""
         with self._lock:
-            while backlogs := [one for one in (self._ordinary, self._audit) if one.texts]:
+            while backlogs := [backlog for backlog in (self._ordinary, self._audit) if backlog.texts]:
                 oldest = min(backlogs, key=lambda one: one.texts[0])
                 if batch and len(batch) + len(oldest.texts[0][1]) > _ATOMIC_BYTES:
                     break

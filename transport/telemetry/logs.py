@@ -48,7 +48,7 @@ _ASYNCIO: Final = "asyncio"
 def logger(name: str, *first: Callable[[logging.LogRecord], bool], burst: int = BURST) -> logging.Logger:
     """The logger of that name, which applies the rules. first: filters that see a line before it is counted."""
     found = logging.getLogger(name)
-    if not any(isinstance(one, Rules) for one in found.filters):
+    if not any(isinstance(log_filter, Rules) for log_filter in found.filters):
         for early in first:
             found.addFilter(early)
         found.addFilter(Rules(burst))
@@ -88,9 +88,9 @@ def trace_of(error: BaseException, describe: Callable[[BaseException], str] = de
     chain = [error]
     while (earlier := _earlier(chain[-1])) is not None and earlier not in chain:
         chain.append(earlier)
-    parts = [f"Traceback (most recent call last):\n{_frames(one)}{describe(one)}" for one in chain]
+    parts = [f"Traceback (most recent call last):\n{_frames(cause)}{describe(cause)}" for cause in chain]
     within = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-    parts = [*(trace_of(one, describe) for one in within), *reversed(parts)]
+    parts = [*(trace_of(cause, describe) for cause in within), *reversed(parts)]
     return "\n\nwhich led to:\n\n".join(parts)
 
 

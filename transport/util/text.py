@@ -45,9 +45,9 @@ def with_texts(value: Any, change: Callable[[str], str]) -> Any:
     if isinstance(value, str):
         return change(value)
     if isinstance(value, Mapping):
-        return {with_texts(key, change): with_texts(one, change) for key, one in value.items()}
+        return {with_texts(key, change): with_texts(item, change) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [with_texts(one, change) for one in value]
+        return [with_texts(item, change) for item in value]
     return value
 
 

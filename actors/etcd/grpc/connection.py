@@ -321,11 +321,11 @@ class GrpcConnection(asyncio.BufferedProtocol):
 
     def _expire(self) -> None:
         now = self.loop.time()
-        for stream in [one for one in self.h2.streams.values() if one.deadline <= now]:
+        for stream in [stream for stream in self.h2.streams.values() if stream.deadline <= now]:
             call = self.calls.get(stream.id) or GrpcCall(self, stream)  # one without a task has sent nothing
             call.end(*PAST_DEADLINE)
             call.cancel()
-        self.expire_at(max(now + _EXPIRY_S, min((one.deadline for one in self.h2.streams.values()), default=inf)))
+        self.expire_at(max(now + _EXPIRY_S, min((stream.deadline for stream in self.h2.streams.values()), default=inf)))
 
     def go_away(self) -> None:
         """Finish the calls in progress and take no more.  The client learns which it may safely send elsewhere."""

@@ -114,7 +114,7 @@ class Http2:
             frames.MAX_STREAMS: streams_max,
             frames.MAX_HEADER_LIST_SIZE: HEADER_BYTES_MAX,
         }
-        self.output += frame(SETTINGS, payload=b"".join(SETTING.pack(*one) for one in settings.items()))
+        self.output += frame(SETTINGS, payload=b"".join(SETTING.pack(*setting) for setting in settings.items()))
         self._widen(0, CONNECTION_WINDOW - FIRST_WINDOW)
 
     # --- sending ------------------------------------------------------------------------------------------------------

@@ -60,7 +60,7 @@ def filter_for(machine: StateMachine) -> StoreFilter | None:
 
 def _has_store(machine: StateMachine) -> bool:
     """Whether it is a store, holds one, or answers like one."""
-    if any(isinstance(one, KeyValueStore) for one in (machine, *getattr(machine, "__dict__", {}).values())):
+    if any(isinstance(candidate, KeyValueStore) for candidate in (machine, *getattr(machine, "__dict__", {}).values())):
         return True
     try:
         decode_result(machine.read(get("quorate")))

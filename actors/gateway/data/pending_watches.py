@@ -1,4 +1,9 @@
-"""Pending watches (watches.py): which of them a change answers, and the response in the form of their API."""
+"""Holds the watches that wait for a change (watches.py), finds those that a change answers, and encodes their answers.
+
+A watch waits on a *span*, which is one key or a range of keys. There may be thousands of watches, so a change must not
+be compared with each. `Spans` finds a single key in a dict, and a range by the prefix that all its keys share. All
+watches on one span then get the same changes, and usually the same bytes (`ChangesFor`).
+"""
 
 from __future__ import annotations
 
@@ -35,7 +40,9 @@ class PendingWatch:
     after: int = 0
     is_etcd: bool = False
     prev_kv: bool = False
+    """Whether each of etcd's events also has the key as it was before."""
     is_raw: bool = False
+    """Whether the answer has the store's records as they are, for the feed of etcd's API (actors/etcd/feed.py)."""
     until: int = 0
     is_open: bool = True
     """Whether it has no answer yet."""
@@ -59,7 +66,7 @@ class ChangesFor:
         """About how many bytes they have.  Many count as `average` each: thousands of spans may ask in one turn."""
         if len(self._changes) > _MEASURED_CHANGES:
             return average * len(self._changes)
-        return sum(len(one.before or b"") + len(one.after or b"") for one in self._changes)
+        return sum(len(change.before or b"") + len(change.after or b"") for change in self._changes)
 
     def response(self, pending: PendingWatch) -> Response:
         """The changes after the watch's revision.  Most watches have the same one, and share the encoded bytes."""
@@ -81,13 +88,13 @@ def events_of(changes: Sequence[KeyChange], *, prev_kv: bool) -> Iterator[etcd.E
     """The changes as etcd's watchers see them."""
     # A transaction may change a key twice.  etcd's prev_kv is the key before the revision, in both events.
     records: dict[tuple[int, bytes], bytes | None] = {}
-    for one in changes:
-        record = records.setdefault((one.revision, one.key), one.before) if prev_kv else None
-        before = key_value(one.key, record) if record else None
-        if one.after is None:
-            yield etcd.Event(etcd.EventType.DELETE, etcd.KeyValue(one.key, mod_revision=one.revision), before)
+    for change in changes:
+        record = records.setdefault((change.revision, change.key), change.before) if prev_kv else None
+        before = key_value(change.key, record) if record else None
+        if change.after is None:
+            yield etcd.Event(etcd.EventType.DELETE, etcd.KeyValue(change.key, mod_revision=change.revision), before)
         else:
-            yield etcd.Event(etcd.EventType.PUT, key_value(one.key, one.after), before)
+            yield etcd.Event(etcd.EventType.PUT, key_value(change.key, change.after), before)
 
 
 class PendingWatches:

@@ -394,7 +394,7 @@ class Watches:
         while self._own_keys and len(self._searches) < self._limits.watches_per_turn:
             self._search(self._own_keys.popleft())
         running = chain(self._searches.values(), self._refused_searches)
-        if not (self._new_ranges or self._own_ranges) or not all(is_one_key(one.span) for one in running):
+        if not (self._new_ranges or self._own_ranges) or not all(is_one_key(search.span) for search in running):
             return
         most = len(self._searches) + _OWN_RANGES_MAX
         while self._own_ranges and len(self._searches) < most:
@@ -487,7 +487,7 @@ class Watches:
 
 
 def _around(watches: list[PendingWatch]) -> Span:
-    return min(one.span[0] for one in watches), max(one.span[1] for one in watches)
+    return min(watch.span[0] for watch in watches), max(watch.span[1] for watch in watches)
 
 
 def _oldest_revision(watches: Iterable[PendingWatch]) -> int:

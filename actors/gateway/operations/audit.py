@@ -43,7 +43,7 @@ def details_of(payload: bytes) -> dict[str, object]:
 
 def _flat(value: object) -> object:
     if isinstance(value, dict | list):
-        return ",".join(one for one in islice(value, VALUE_CHARS_MAX) if isinstance(one, str))
+        return ",".join(item for item in islice(value, VALUE_CHARS_MAX) if isinstance(item, str))
     return value
 
 

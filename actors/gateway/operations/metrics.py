@@ -373,8 +373,8 @@ def _one(value: float) -> list[Sample]:
 def reference() -> str:
     """The text of docs/reference/metrics.md."""
     rows = [
-        f"| `{PREFIX}{one.name}{_SUFFIX.get(one.kind, '')}` | {one.kind} | {_labels(one)} | {one.help} |"
-        for one in DEFINITIONS
+        f"| `{PREFIX}{metric.name}{_SUFFIX.get(metric.kind, '')}` | {metric.kind} | {_labels(metric)} | {metric.help} |"
+        for metric in DEFINITIONS
     ]
     return "\n".join([_HEAD, "| metric | kind | labels and their values | meaning |", "|---|---|---|---|", *rows, ""])
 

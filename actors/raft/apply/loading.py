@@ -38,7 +38,7 @@ class Loading:
             elif consistency == STALE:
                 self.held.batch.append((key, query, consistency))
                 self._held_bytes += _QUERY_BYTES + len(query)
-        return Read([one for one in read.batch if one[2] != STALE])
+        return Read([query for query in read.batch if query[2] != STALE])
 
     def is_over(self, now: float) -> bool:
         """Whether the state is loaded, or will get no further soon."""

@@ -135,12 +135,12 @@ class MemoryBudget:
 
     def decide(self, now: float, own: Usage, voters: Collection[str]) -> None:
         """Judge by the reports. A silent voter helps no majority."""
-        self._reports = {server: one for server, one in self._reports.items() if now - one[0] < LASTING_S}
+        self._reports = {server: report for server, report in self._reports.items() if now - report[0] < LASTING_S}
         usages = [usage.grown_to(own) for server, (_, usage) in self._reports.items() if server in voters]
         quorum = len(voters) // 2 + 1
         if len(usages) < quorum:
             return
-        margin = sorted(one.margin for one in usages)[-quorum]
+        margin = sorted(usage.margin for usage in usages)[-quorum]
         self.usage = replace(sorted(usages, key=lambda one: one.room)[-quorum], margin=margin)
         self._note_share()
         self.is_exempt = self.is_exempt and not self._has_settled(now, own)
@@ -166,7 +166,9 @@ class MemoryBudget:
             return False
         since, size = self._within_since = self._within_since or (now, usage.size)
         # Just after the level has risen, the reports of the other servers still follow the earlier rules.
-        is_small = all(not one.limit or one.held < SMALL_SHARE * one.limit for one in (usage, own))
+        is_small = all(
+            not candidate.limit or candidate.held < SMALL_SHARE * candidate.limit for candidate in (usage, own)
+        )
         return is_small or now - since >= _SETTLING_S or usage.size >= _SETTLING_GROWTH * size
 
     @property

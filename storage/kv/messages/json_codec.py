@@ -129,9 +129,9 @@ def parse_txn(text: bytes) -> bytes:
     for part in (parsed.when, parsed.then, parsed.otherwise):
         if len(part) > TXN_OPS_MAX:
             raise TooManyOperationsError(f"{len(part)} keys at once; the limit is 1 to {TXN_OPS_MAX}")
-    when = [one.made() for one in parsed.when]
+    when = [compare.made() for compare in parsed.when]
     try:
-        return txn(when, [one.made() for one in parsed.then], [one.made() for one in parsed.otherwise])
+        return txn(when, [op.made() for op in parsed.then], [op.made() for op in parsed.otherwise])
     except OverflowError:
         raise TransactionError("a revision or a lease in it has more than 64 bits") from None
 
@@ -153,13 +153,13 @@ def _explained(error: str, text: str) -> str:
 def keys_of(command: bytes) -> set[str]:
     """The keys that a transaction compares, reads or writes."""
     decoded = _decoded(command)
-    return {one.key for part in (decoded.when, decoded.then, decoded.otherwise) for one in part}
+    return {item.key for part in (decoded.when, decoded.then, decoded.otherwise) for item in part}
 
 
 def reads_of(command: bytes) -> int:
     """How many values a transaction returns at most."""
     decoded = _decoded(command)
-    return max(sum(isinstance(one, Get) for one in branch) for branch in (decoded.then, decoded.otherwise))
+    return max(sum(isinstance(op, Get) for op in branch) for branch in (decoded.then, decoded.otherwise))
 
 
 def command_error(command: bytes) -> Failed | None:
@@ -175,7 +175,7 @@ def _decoded(command: bytes) -> Txn:
 
 def answer_report(answered: Answered) -> dict[str, Any]:
     """The result of a transaction. A get gives the key or null, a delete whether it was there, a put null."""
-    results = [pair_report(one) if isinstance(one, Found) else one for one in answered.results]
+    results = [pair_report(result) if isinstance(result, Found) else result for result in answered.results]
     return {"succeeded": answered.succeeded, "revision": answered.revision, "results": results}
 
 
@@ -197,8 +197,10 @@ def lease_report(leased: Leased) -> dict[str, Any]:
 def update_report(revision: int, changes: Iterable[Change]) -> dict[str, Any]:
     """What one command changed, as `kv watch` and HTTP show it."""
     rows = [
-        {"key": one.key, "deleted": True} if one.value is None else {"key": one.key, **_value_report(one.value)}
-        for one in changes
+        {"key": change.key, "deleted": True}
+        if change.value is None
+        else {"key": change.key, **_value_report(change.value)}
+        for change in changes
     ]
     return {"revision": revision, "changes": rows}
 

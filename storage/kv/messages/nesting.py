@@ -32,7 +32,9 @@ def may_be_too_deep(command: bytes) -> bool:
     except UNDECODABLE:
         return True
     for _ in range(DEPTH_MAX):
-        containers = [[*one, *one.values()] if type(one) is dict else one for one in level if type(one) in _CONTAINERS]
+        containers = [
+            [*item, *item.values()] if type(item) is dict else item for item in level if type(item) in _CONTAINERS
+        ]
         if not containers:
             return False
         level = [*chain.from_iterable(containers)]

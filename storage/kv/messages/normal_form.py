@@ -56,6 +56,6 @@ def _left_out() -> re.Pattern[str]:
     ranges = [[int(number, 16) for number in word.split("-")] for word in _KNOWN.split()]
     known = "".join(f"{chr(first)}-{chr(last)}" for first, last in ranges)
     characters = (chr(code) for first, last in ranges for code in range(first, last + 1))
-    marks = "".join(one for one in characters if combining(normalize("NFD", one)[0]))
+    marks = "".join(character for character in characters if combining(normalize("NFD", character)[0]))
     # Spaces and digits need no normalization, but including them leaves most texts in one piece.
     return re.compile(f"([^\\0-\\x7f{known}]+|[{marks}](?<=[{marks}]{{{_MARKS_IN_A_ROW + 1}}})[{marks}]*)")

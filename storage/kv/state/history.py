@@ -420,11 +420,11 @@ class History:
         changes: list[KeyChange] = []
         size = 0
         for block in chain([self._open], reversed(self._blocks)):
-            for one in map(block.change, reversed(range(len(block.keys)))):
-                if len(changes) >= TAIL_CHANGES_MAX or size >= TAIL_BYTES_MAX or one.after is ELSEWHERE:
-                    return [kept for kept in reversed(changes) if kept.revision != one.revision]
-                changes.append(one)
-                size += CHANGE_BYTES + len(one.before or b"")
+            for change in map(block.change, reversed(range(len(block.keys)))):
+                if len(changes) >= TAIL_CHANGES_MAX or size >= TAIL_BYTES_MAX or change.after is ELSEWHERE:
+                    return [kept for kept in reversed(changes) if kept.revision != change.revision]
+                changes.append(change)
+                size += CHANGE_BYTES + len(change.before or b"")
         return changes[::-1]
 
 

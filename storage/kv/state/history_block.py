@@ -100,7 +100,7 @@ class HistoryBlock:
     def shed(self) -> None:
         """Let go of the records after the changes."""
         is_plain = all(self.after)
-        self.after = (ELSEWHERE,) * len(self.keys) if is_plain else tuple(one and ELSEWHERE for one in self.after)
+        self.after = (ELSEWHERE,) * len(self.keys) if is_plain else tuple(record and ELSEWHERE for record in self.after)
 
     def pack(self) -> None:
         """Compress the records before the changes. They were compressed in the store, too."""

@@ -137,7 +137,7 @@ class LeaseTable:
         lease.ends_ms = now_ms + lease.ttl_ms
         heapq.heappush(self._ends, (lease.ends_ms, lease.id))
         if len(self._ends) > 2 * len(self._leases) + 64:
-            self._ends = [(one.ends_ms, one.id) for one in self._leases.values()]
+            self._ends = [(lease.ends_ms, lease.id) for lease in self._leases.values()]
             heapq.heapify(self._ends)
         self._find_next()
 
@@ -214,7 +214,10 @@ class LeaseTable:
 
     def rows(self) -> list[LeaseRow]:
         """All leases, for a snapshot."""
-        return [(one.id, -one.ttl_ms if one.is_retired else one.ttl_ms, one.ends_ms, list(one.keys)) for one in self]
+        return [
+            (lease.id, -lease.ttl_ms if lease.is_retired else lease.ttl_ms, lease.ends_ms, list(lease.keys))
+            for lease in self
+        ]
 
     def owner_rows(self) -> list[OwnerRow]:
         """All owners, for a snapshot."""

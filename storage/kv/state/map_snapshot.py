@@ -62,7 +62,7 @@ def map_pieces(records: RecordMap) -> Iterator[bytes]:
     """The bytes of a map as of now. Taking them raises DamagedPageError, so no damage reaches a disk."""
     parts = [_block_pieces(records), iter([frame_of(bool(records.timed_count))])]
     if records.timed_count:
-        parts.append(frame_of(one.tolist()) for one in records.block_deadlines())
+        parts.append(frame_of(deadlines.tolist()) for deadlines in records.block_deadlines())
         parts += map(_block_pieces, records.timers.sets()) if records.HAS_TIMERS else [iter([_no_timers()])]
     return chain(*parts)
 

@@ -101,4 +101,4 @@ class CallViews:
 
     def expire(self, now_ms: int) -> None:
         """Drop the views whose readers have gone."""
-        self._views = {reader: one for reader, one in self._views.items() if not one[1].is_abandoned(now_ms)}
+        self._views = {reader: held for reader, held in self._views.items() if not held[1].is_abandoned(now_ms)}

@@ -130,7 +130,9 @@ class RecordMap(SortedMap):
 
     def finish_load(self, deadlines: Sequence[array[int]]) -> None:
         """Take a snapshot's `block_deadlines`, after the map and its timers were loaded."""
-        self._deadlines = [one or _NO_DEADLINES for one in deadlines] or [_NO_DEADLINES] * len(self._blocks)
+        self._deadlines = [block_deadlines or _NO_DEADLINES for block_deadlines in deadlines] or [_NO_DEADLINES] * len(
+            self._blocks
+        )
         self.timed_count = sum(map(len, deadlines))
         if deadlines and self.HAS_TIMERS:
             self.timers.finish_load()

@@ -174,17 +174,22 @@ def any_revision_between(records: Iterable[bytes], after: int, until: int) -> bo
     """Whether the last change of one of these records was after one revision, and not after another."""
     # Records of the first form sort by their revisions, and below all other forms, so the old ones need no decoding.
     suspects = filter(first_head(max(0, after + 1)).__le__, records)
-    return any(after < _READ_REVISION[one[0]](one)[0] <= until for one in suspects)
+    return any(after < _READ_REVISION[record[0]](record)[0] <= until for record in suspects)
 
 
 def rows_of(records: Iterable[bytes | None]) -> list[tuple[bytes | None, int]]:
     """The value and the revision of each record; None and 0 for no record."""
-    return [(one[_HEAD_BYTES[one[0]] :], _READ_REVISION[one[0]](one)[0]) if one else (None, 0) for one in records]
+    return [
+        (record[_HEAD_BYTES[record[0]] :], _READ_REVISION[record[0]](record)[0]) if record else (None, 0)
+        for record in records
+    ]
 
 
 def text_rows(pairs: Iterable[tuple[bytes, bytes]]) -> list[tuple[str, bytes]]:
     """The text of each key, and the value in its record."""
-    return [(key.decode() if key.isascii() else key_text(key), one[_HEAD_BYTES[one[0]] :]) for key, one in pairs]
+    return [
+        (key.decode() if key.isascii() else key_text(key), record[_HEAD_BYTES[record[0]] :]) for key, record in pairs
+    ]
 
 
 def found(key: str, record: bytes) -> Found:

@@ -129,7 +129,7 @@ class Timers:
 
     def memory(self) -> int:
         """About how many bytes the timers take once they are packed."""
-        return sum(one.memory() for one in self.sets()) + self._queues.memory()
+        return sum(timers.memory() for timers in self.sets()) + self._queues.memory()
 
     def sets_with_overhead(self) -> list[tuple[SortedMap, float]]:
         """Each set, and what `memory` counts for each of its timers outside of the set."""
@@ -144,7 +144,7 @@ class Timers:
     def copy(self) -> Timers:
         """The same timers, in sets that share their blocks with these."""
         made = Timers()
-        made._waiting_items, made._expiring_keys, made._claims = (one.copy() for one in self.sets())
+        made._waiting_items, made._expiring_keys, made._claims = (timers.copy() for timers in self.sets())
         made._queues = self._queues.copy()
         made.claim_count = self.claim_count
         return made

@@ -124,7 +124,7 @@ def spreading_step(keys: Keyspace, start: bytes, most: int) -> tuple[list[Txn], 
             most -= 1
             if instance := instance_of(found[0]):
                 tables = {instance + table + b"/": some for (owner, table), some in rules.items() if owner == name}
-                commands += [one for table, some in tables.items() for one in _commands(keys, table, some)]
+                commands += [command for table, some in tables.items() for command in _commands(keys, table, some)]
             start = prefix_span(instance)[1] if instance else found[0] + b"\0"
     return commands, None
 

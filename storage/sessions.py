@@ -3,6 +3,10 @@
 Sessions are replicated state around any state machine (Raft thesis, section 6.3). They follow from the log alone, by no
 clock, and are in the snapshot.
 
+A client gives each command a *sequence*: 1, 2, 3 and so on. Suppose that it sends command 7, and the leader dies after
+applying it. The client sends 7 again, and the session answers with the result that it has remembered. When the client
+later says that it has all answers below 8, it has *acknowledged* them, and the session forgets them.
+
 1. A sequence that was applied is answered with the result that it had then, until the client has acknowledged it.
 2. A sequence that the client has acknowledged is never applied, even if it was not before.
 3. Only its commands use a session. Beyond `sessions_max` sessions, or `results_bytes_max` of remembered results, the
@@ -104,6 +108,7 @@ def _pieces(last_number: int, time_ms: int, records: Iterable[Record]) -> Iterat
 
 
 def _short_records(records: Iterable[Record]) -> Iterator[Record]:
+    """Split the record of a session with large results, so that it is never copied as a whole."""
     for name, below, outcomes in records:
         some: dict[int, bytes | Failure] = {}
         size = 0
@@ -135,8 +140,12 @@ def read_sessions(
 
 
 def _whole_records(stream: ChunkStream) -> Iterator[Record]:
+    """One record for each session. The records that `_short_records` has split are joined again."""
     whole: Record | None = None
-    while (length := _NUMBER.unpack(stream.take(_NUMBER.size))[0]) != 0:
+    while True:
+        (length,) = _NUMBER.unpack(stream.take(_NUMBER.size))
+        if length == 0:
+            break
         try:
             record = _decode(stream.take(length))
         except ValueError as error:
@@ -216,14 +225,13 @@ class _Session:
     def forget_below(self, sequence: int) -> None:
         """Forget the outcomes that the client has acknowledged."""
         outcomes = self.outcomes
-        # A client may acknowledge any number, but only these outcomes are there.
-        low, high = self.acknowledged, sequence
-        gone = (
-            range(low, high) if high - low <= len(outcomes) else [sequence for sequence in outcomes if sequence < high]
-        )
+        # A client may acknowledge any number, however large, so go through the outcomes if there are fewer of them.
+        gone: Iterable[int] = range(self.acknowledged, sequence)
+        if sequence - self.acknowledged > len(outcomes):
+            gone = [number for number in outcomes if number < sequence]
         count, result_bytes = len(outcomes), 0
-        for one in gone:
-            outcome = outcomes.pop(one, None)
+        for number in gone:
+            outcome = outcomes.pop(number, None)
             if type(outcome) is bytes:
                 result_bytes += len(outcome)
         self.size -= (count - len(outcomes)) * _RESULT_OVERHEAD_BYTES + result_bytes
@@ -254,6 +262,7 @@ class SessionMachine(StateMachine):
         self._limits = limits or SessionLimits()
         self._sessions_max = min(self._limits.sessions_max, FIRST_SESSIONS_MAX)
         self._refuses = False
+        """Whether new commands fail without being run. That is so only during `fail`."""
         self._level = 1
         self.is_used = False
         """Whether the application's state may have changed since it was made."""
@@ -267,7 +276,9 @@ class SessionMachine(StateMachine):
         self._size = 0
         """The size of all sessions, whether they are packed or not."""
         self._unpacked_names: deque[bytes] = deque()
+        """The ids of the unpacked sessions, in the order in which they were unpacked."""
         self._saved_bytes = 0
+        """How much less memory the packed sessions take than they would unpacked."""
         self._shares: defaultdict[bytes, _Share] = defaultdict(_Share)
         """The share of each limited key file, by its owner tag."""
 
@@ -376,7 +387,7 @@ class SessionMachine(StateMachine):
             return EXPIRED
         if isinstance(session, bytes):
             session = self._unpack(batch.session, session)
-        self._sessions[batch.session] = session
+        self._sessions[batch.session] = session  # It was removed first, so that it is now the most recently used.
         if not self.is_used:
             self._note_use()
         before = session.size
@@ -502,6 +513,7 @@ class SessionMachine(StateMachine):
             self._count(name, kept)
 
     def _is_outcome(self, error: Exception) -> bool:
+        """Whether an exception is a command's outcome, the same on every server, or must end the replay (rule 6)."""
         return self._store is None and not depends_on_machine(error)
 
     def _note_use(self) -> None:
@@ -522,7 +534,8 @@ class SessionMachine(StateMachine):
         session = _unpacked(kept)
         self._size += session.size
         self._saved_bytes += _bytes_saved(session, kept)
-        if any(owner := name[:OWNER_BYTES]):
+        owner = name[:OWNER_BYTES]
+        if any(owner):  # Without an owner, these bytes are zeros.
             self._shares[owner].names[name] = None
             self._shares[owner].size += session.size
 
@@ -530,7 +543,8 @@ class SessionMachine(StateMachine):
         """Unpack a session for its next commands, and pack the session that has been unpacked for the longest time."""
         if len(self._unpacked_names) >= _UNPACKED_MAX:
             oldest = self._unpacked_names.popleft()
-            if isinstance(other := self._sessions.get(oldest), _Session):
+            other = self._sessions.get(oldest)
+            if isinstance(other, _Session):
                 self._sessions[oldest] = kept = other.packed()
                 self._saved_bytes += _bytes_saved(other, kept)
         self._unpacked_names.append(name)
@@ -552,11 +566,8 @@ class SessionMachine(StateMachine):
                     raise
                 raise CommandError(machine_error_text(error)) from error
         nonce, owner = command[1 : 1 + NONCE_BYTES], command[1 + NONCE_BYTES :]
-        if (
-            kind == OPEN
-            and len(nonce) == NONCE_BYTES
-            and (not owner or (len(owner) == OWNER_BYTES and self._level >= SESSION_OWNERS_LEVEL))
-        ):
+        is_owner_valid = not owner or (len(owner) == OWNER_BYTES and self._level >= SESSION_OWNERS_LEVEL)
+        if kind == OPEN and len(nonce) == NONCE_BYTES and is_owner_valid:
             return OPEN + self._open(nonce, owner)
         return MALFORMED + frozen_texts.NO_ENVELOPE
 
@@ -579,16 +590,17 @@ class SessionMachine(StateMachine):
 
     def _apply_once(self, session: _Session, first: int, commands: list[bytes]) -> list[Outcome]:
         """The outcomes of commands with the sequences from `first` on. Only those that have none yet are applied."""
-        kept, apply = session.outcomes, _refuse if self._refuses else self._inner.apply
+        kept = session.outcomes
+        apply = _refuse if self._refuses else self._inner.apply
         end, size_max = session.acknowledged + self._limits.sequences_max, self._limits.session_bytes_max
         outcomes: list[Outcome] = []
         outcome: Outcome
         for sequence, command in enumerate(commands, first):
-            if sequence in kept:
+            if sequence in kept:  # rule 1
                 outcome = kept[sequence]
-            elif sequence < session.acknowledged:
+            elif sequence < session.acknowledged:  # rule 2
                 outcome = ANSWERED_BEFORE
-            elif sequence >= end or session.size >= size_max:
+            elif sequence >= end or session.size >= size_max:  # rule 5
                 outcome = NOT_NOW
             else:
                 try:

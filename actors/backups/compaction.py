@@ -33,6 +33,7 @@ from storage.backup.retention import (
     SMALL_BYTES,
     Content,
     Log,
+    PruningPlan,
     RetentionClocks,
     RetentionPolicy,
     merges,
@@ -126,12 +127,14 @@ class Compaction:
             with suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
                     await self._woken.wait()
-            wait_s, due_at = ROUND_S, 0.0 if self._woken.is_set() else due_at
+            wait_s = ROUND_S
+            if self._woken.is_set():
+                due_at = 0.0
             self._woken.clear()
             try:
                 before, shipped = shipped, self._leader.shipped_revision()
                 if shipped == before and self._now() < due_at:
-                    continue
+                    continue  # The log has not grown, so a round can wait until it is due.
                 self._warn(await self._round())
                 retry_s, due_at = ROUND_S, self._now() + (0.0 if self._has_work else IDLE_ROUND_S)
                 continue
@@ -180,15 +183,22 @@ class Compaction:
             await self._clear_backlog(clocks.target)
             return ""
         log = await in_thread(self._view)
-        while (plan := await in_thread(partial(prune, backups, log, self._cluster_id, self._policy, clocks))).to_read:
-            for part in plan.to_read:
-                await self._read(part)
+        plan = await self._plan(backups, log, clocks)
         damage = next((content.damage for content in self._contents.values() if content.damage), "")
         if damage and not self._flaw:
             await self._test(lease, backups_in(entries))
         if not self._flaw:  # Else the older files may be all that restores.
             await self._delete(plan.bases, plan.parts)
         return damage and f"at {self._target}, {damage}; `quorate check` shows what can be restored"
+
+    async def _plan(self, backups: Sequence[Backup], log: Log, clocks: RetentionClocks) -> PruningPlan:
+        """What can be deleted. `prune` may first ask for some parts to be read, whose contents `log` then shows."""
+        while True:
+            plan = await in_thread(partial(prune, backups, log, self._cluster_id, self._policy, clocks))
+            if not plan.to_read:
+                return plan
+            for part in plan.to_read:
+                await self._read(part)
 
     def _view(self) -> Log:
         return Log(self._parts, self._contents)
@@ -199,7 +209,7 @@ class Compaction:
             limit = None if self._is_listed else PAGE_NAMES
             entries, in_log = await self._target.entries(limit=limit), await self._folder.entries(limit=limit)
             self._is_listed = True
-            if limit not in (len(entries), len(in_log)):
+            if limit not in (len(entries), len(in_log)):  # Neither listing was cut off.
                 self._note_parts(await in_thread(partial(parts_in, in_log)))
                 return entries
             self._backlog_from = 1
@@ -209,7 +219,7 @@ class Compaction:
         floor = max(first // LEVELS[-1] - 1, 0) * LEVELS[-1]
         known = await in_thread(partial(cover, self._parts, floor))
         if known and known[-1].last - first < PAGE_NAMES // 2:  # So few cost no further request.
-            known = [one for one in known if one.last < first]
+            known = [part for part in known if part.last < first]
         in_log = await self._folder.entries(known[-1].name if known else part_name(max(floor - 1, 0)))
         self._note_parts(await in_thread(lambda: cover([*known, *parts_in(in_log)])))
         return entries
@@ -217,9 +227,8 @@ class Compaction:
     def _note_parts(self, parts: list[Part]) -> None:
         dated = {part.name: part for part in self._parts if part.entry.modified_at}
         self._parts = parts
-        names = {
-            part.name for part in self._parts if dated.get(part.name, part) == part
-        }  # A changed file is read again.
+        # A file that has changed is read again.
+        names = {part.name for part in self._parts if dated.get(part.name, part) == part}
         self._contents = {name: content for name, content in self._contents.items() if name in names}
 
     async def _read(self, part: Part) -> bytes:
@@ -334,6 +343,7 @@ class Compaction:
                 if holder is not part and target_time - holder.entry.modified_at >= GRACE_S:
                     if holder.name not in self._contents:
                         await self._read(holder)
-                    held += [part.name] if self._contents[holder.name].is_plain else []
+                    if self._contents[holder.name].is_plain:
+                        held.append(part.name)
             await self._remove(self._folder, held)
             self._backlog_from = end

@@ -49,7 +49,9 @@ class Walk:
         """The base of a takeover from another state than this; "" if it had none."""
         self._head, self._until = head, until
         self._is_placed = base is None or base.log_from > 0
+        """Whether the base says at which segment its log begins."""
         self._is_cut = False
+        """Whether this cluster has declared a gap since the last frame that was taken (rule 2)."""
 
     def takes(self, cluster_id: str, frame: Frame) -> bool:
         """Look at the next frame, which this cluster wrote; returns whether it must be applied."""
@@ -70,9 +72,13 @@ class Walk:
             self.uncommitted = frame.uncommitted
             self.broken_at = self.other_base = None
             return True
-        self._is_cut |= is_own and frame.kind == "break"
-        self.broken_at = frame.at if self.broken_at is None else self.broken_at
-        self.other_base = frame.base if frame.kind == "takeover" else self.other_base
+        # The frame does not lead on from here.
+        if is_own and frame.kind == "break":
+            self._is_cut = True
+        if self.broken_at is None:
+            self.broken_at = frame.at
+        if frame.kind == "takeover":
+            self.other_base = frame.base
         return False
 
     def extend(self, until: float) -> None:
@@ -80,6 +86,7 @@ class Walk:
         self._until, self.next_at = until, None
 
     def _has(self, frame: Frame) -> bool:
+        """Whether the state already includes a frame of its own cluster."""
         if frame.kind == "changes":
             # A large delete can begin without a revision of its own.
             return frame.revision < self.revision or (frame.revision == self.revision and not frame.sweeps)

@@ -79,13 +79,16 @@ async def inspect(target: Target, scratch: Scratch, reaches: int = 0) -> Inspect
                 result.findings.append(str(error))
             number = log.next_after(number, last)
             walks.skip_to(number)
-    broken_at = walks.finish()
+    _note_break(result, walks.finish())
+    result.spans = walks.spans
+    return result
+
+
+def _note_break(result: Inspection, broken_at: float | None) -> None:
     if broken_at is not None:
         result.notes.append(
             f"the log breaks off at {moment_text(broken_at)}, and no later backup continues from there yet"
         )
-    result.spans = walks.spans
-    return result
 
 
 def _note_lost_key(result: Inspection, error: LostKeyError) -> None:

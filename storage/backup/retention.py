@@ -1,7 +1,10 @@
-"""What a leader merges and deletes at its target. Pure: listings and times come in as arguments.
+"""Decides which files a leader merges and deletes at its backup target, for actors/backups/compaction.py.
 
-The anchor is the latest base from before the retained time. It stays with all of the log after it, however old it is.
-A later base may go if the log leads to it from the one before, so thinning costs no moment.
+A target holds *bases*, which are whole backups, and a log of changes in numbered *segments*. A *part* is a file of the
+log with one segment, or with several that were merged. Any moment can be restored from a base and the log after it.
+
+The *anchor* is the latest base from before the retained time. It stays with all of the log after it, however old it
+is. A later base may go if the log leads to it from the one before, because every moment can then still be restored.
 
 Segments with a gap or a takeover are never merged. So the name of a merged part proves that it has neither, and a new
 leader reads only the few single segments. It also keeps a takeover's number taken, which fences the writer before it.
@@ -64,8 +67,9 @@ class Content:
     @classmethod
     def of(cls, segments: Iterable[Segment]) -> Content:
         """The content of a part with these segments."""
-        turns = [frame for segment in segments for frame in segment.frames if frame.kind != "changes"]
-        return cls(not turns, next((one.base for one in turns if one.kind == "takeover" and one.parent), None))
+        events = [frame for segment in segments for frame in segment.frames if frame.kind != "changes"]
+        restored = next((frame.base for frame in events if frame.kind == "takeover" and frame.parent), None)
+        return cls(not events, restored)
 
 
 class Log:
@@ -115,9 +119,10 @@ def merges(log: Log) -> list[list[Part]]:
 
 
 def _runs(log: Log, width: int) -> Iterator[list[Part]]:
+    """Runs of small neighbouring parts, each within one aligned range of `width` numbers that the log has passed."""
     small = (part for part in log.chain if part.entry.size < SMALL_BYTES and log.may_be_plain(part))
     within = (part for part in small if part.first // width == part.last // width < log.last // width)
-    for _, parts in groupby(within, lambda one: one.first // width):
+    for _, parts in groupby(within, lambda part: part.first // width):
         run: list[Part] = []
         size = 0
         for part in parts:
@@ -136,12 +141,13 @@ def prune(
     good = [backup for backup in backups if backup.number and backup.is_good]
     anchor = _anchor(good, policy, clocks)
     retained = good[anchor or 0 :]
+    # The segments below `floor` are not needed.
     floor = 0 if anchor is None else min(backup.log_from for backup in retained)
 
     # A replaced owner may have uploaded the anchor late, so a takeover keeps the base that it has really restored.
     onwards = log.between(floor, log.last + 1)
-    to_read = log.unread_singles(backup for backup in onwards if backup.entry.size < SMALL_BYTES)
-    restored = {log.contents[backup.name].restored for backup in onwards if backup.name in log.contents}
+    to_read = log.unread_singles(part for part in onwards if part.entry.size < SMALL_BYTES)
+    restored = {log.contents[part.name].restored for part in onwards if part.name in log.contents}
     kept = {*retained[:1], *(backup for backup in good if backup.name in restored)}
     floor = 0 if "" in restored else min([floor, *(backup.log_from for backup in kept)])
 
@@ -152,6 +158,7 @@ def prune(
         else:
             to_read += log.unread_singles(log.between(before.log_from, base.log_from))
 
+    # A part goes if it is below the floor, or if a merged part holds it and has been read back whole.
     parts = []
     for part, holder in with_holders(log):
         if part.last < min(floor, log.last):
@@ -195,7 +202,7 @@ def _follows(before: Backup, base: Backup, log: Log, policy: RetentionPolicy, cl
 def with_holders(log: Log) -> Iterator[tuple[Part, Part]]:
     """Each part with the one that a restore reads in its place, which may be itself."""
     holder = None
-    for part in sorted(log.parts, key=lambda one: (one.first, -one.last)):
+    for part in sorted(log.parts, key=lambda part: (part.first, -part.last)):
         if holder is None or part.last > holder.last:
             holder = part
         yield part, holder

@@ -1,9 +1,12 @@
-"""Lone linearizable reads, asked of the leader and of enough followers for a majority at the same time.
+"""Makes a lone linearizable read in one round trip, by asking the leader and enough followers at the same time.
 
-transport/protocol.py says why their answers confirm a read. Only a read without other reads goes this way: the
-leader confirms many at once, which costs less. Reads on a slow link do not either: the next attempt would begin before
-the first value is there. If anything goes wrong, such as a follower that is paused or a leader that was deposed, the
-read is sent the common way, and so are those of the next `PAUSE_S`.
+A leader usually has to confirm with a majority that it still leads, before it answers a read. Here the client collects
+that evidence itself: each server reports its term, and the leader also sends the value. transport/protocol.py says why
+those *attestations* confirm the read.
+
+Only a read that comes alone goes this way, because the leader confirms many reads at once more cheaply. Reads on a slow
+link do not either, because the next attempt would begin before the first value has arrived. If anything goes wrong,
+such as a paused follower or a deposed leader, the read is sent the usual way, and so are those of the next `PAUSE_S`.
 """
 
 from __future__ import annotations

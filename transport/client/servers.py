@@ -6,6 +6,10 @@ connects to them too, and prefers the leader. It asks again every few seconds, a
 A seed is often not the address that its server advertises. For example, a server that binds 0.0.0.0 is 127.0.0.1 to the
 programs on its host. The client then has two connections to that server. `leader`, `followers` and `on_this_host` all
 name the same connection, so you can compare them. Calls for the leader or a quorum take the `route_to` that server.
+
+Once a client knows the id of its cluster, it names that id in every request, and servers of other clusters refuse those
+requests. Until then, the `origin` of its calls is `CLIENT`. Most clients belong to the first cluster that answers. A
+process without a server of its own instead searches its seeds for the cluster that it expects (expected_cluster.py).
 """
 
 from __future__ import annotations
@@ -43,7 +47,7 @@ REFRESH_S: Final = 5.0
 REFRESH_TIMEOUT_S: Final = 1.0
 REPLACED_S: Final = 2.0
 """If only another cluster answers for this long, calls wait no longer for the client's own."""
-MEANT_REFRESH_S: Final = 1.0
+EXPECTED_REFRESH_S: Final = 1.0
 """How often a process without a server asks whether its cluster serves, or searches for it."""
 SEARCH_S: Final = 2.0
 """How long a search waits for the addresses that do not answer."""
@@ -72,7 +76,7 @@ class KnownServers:
         self._calls, self._seeds, self._timeout_s = calls, seeds, timeout_s
         self._new_link, self._on_members = new_link, on_members
         self._pump_soon, self._tick_soon = pump_soon, tick_soon
-        self._meant: ExpectedCluster | None = None
+        self._expected: ExpectedCluster | None = None
         self.look_around = asyncio.Event()
         """Set this to have the members refreshed early."""
         self.links: dict[str, ClientLink] = {}
@@ -88,11 +92,11 @@ class KnownServers:
         self._question: tuple[str, Call] | None = None
         """The latest question for one server of this cluster, with its address."""
 
-    def open(self, loop: asyncio.AbstractEventLoop, meant: ExpectedCluster | None) -> None:
-        """Connect to the seeds. Without `meant`, the client belongs to the cluster that answers first."""
-        self._loop, self._meant, self.look_around = loop, meant, asyncio.Event()
-        if self._meant is not None and self._meant.cluster_id and self._calls.origin is CLIENT:
-            self._calls.origin = of_cluster(self._meant.cluster_id)
+    def open(self, loop: asyncio.AbstractEventLoop, expected: ExpectedCluster | None) -> None:
+        """Connect to the seeds. Without `expected`, the client belongs to the cluster that answers first."""
+        self._loop, self._expected, self.look_around = loop, expected, asyncio.Event()
+        if self._expected is not None and self._expected.cluster_id and self._calls.origin is CLIENT:
+            self._calls.origin = of_cluster(self._expected.cluster_id)
         for seed in self._seeds:
             self._open_link(seed)
 
@@ -107,7 +111,7 @@ class KnownServers:
 
     def best(self) -> ClientLink | None:
         """Return the connection to the leader, or else to the server that was asked last, or else to any server."""
-        if self._meant is not None and self._calls.origin is CLIENT:
+        if self._expected is not None and self._calls.origin is CLIENT:
             return None  # A server of any cluster would take the request.
         for address in (self.route_to(self.leader), self._preferred, *self.links):
             link = self.links.get(address)
@@ -124,7 +128,7 @@ class KnownServers:
 
     def links_for_reports(self, local: ClientLink | None) -> list[ClientLink]:
         """The connections to working servers. This host's server comes first, which spreads the reports."""
-        if self._meant is not None and self._calls.origin is CLIENT:
+        if self._expected is not None and self._calls.origin is CLIENT:
             return []  # A server of any cluster would take the report.
         up = [link for link in self.links.values() if link.is_up and not link.other_cluster]
         working = self._without_stalled(up)
@@ -157,7 +161,7 @@ class KnownServers:
 
     def refused(self, address: str, why: str) -> None:
         """Turn to another server after this server has refused a request."""
-        if self._meant is not None and self._question and self._question[0] == address:
+        if self._expected is not None and self._question and self._question[0] == address:
             # Strangers at all known addresses would delay the search by a timeout each.
             self._question[1].fail(NoLeader(why))
         if address == self._preferred:
@@ -185,44 +189,45 @@ class KnownServers:
 
     def check_cluster(self, now: float) -> None:
         """End all calls if another cluster has replaced the client's cluster, because a watch would wait for ever."""
+        # `other_cluster` is the text with which a server of another cluster has refused this client, or "".
         said = [link.other_cluster for link in self.links.values() if link.is_up]
-        if self._meant is not None and not self._is_place_taken(self._meant):
+        if self._expected is not None and not self._is_place_taken(self._expected):
             said = []
         self._replaced_at = min(self._replaced_at, now) if said and all(said) else inf
         if now >= self._replaced_at + REPLACED_S:
             why = f"the cluster was replaced, for example by a restore or a recovery ({said[0]})"
             advice = "restart the program, or make a new client"
-            if self._meant is not None:
+            if self._expected is not None:
                 advice += (
                     "; workers switch to the new cluster automatically if they have the same "
                     "QUORATE_CLUSTER_NAME as the servers"
                 )
             self._calls.end(ClusterReplaced(f"{why}: {advice}"))
 
-    def _is_place_taken(self, meant: ExpectedCluster) -> bool:
+    def _is_place_taken(self, expected: ExpectedCluster) -> bool:
         """Whether the seeds lead to a cluster that may have succeeded this client's, and has no name to prove it."""
         return any(
-            meant.may_be(one)
-            and one["cluster_id"] != self._calls.origin.cluster_id
-            and one.get("cluster_name") not in meant.names
-            for one in self.found.values()
+            expected.may_be(status)
+            and status["cluster_id"] != self._calls.origin.cluster_id
+            and status.get("cluster_name") not in expected.names
+            for status in self.found.values()
         )
 
     def why_unreachable(self) -> str:
         """Explain why no server has taken a request."""
-        if self._meant is not None and self.found and self._calls.origin is CLIENT:
-            return self._meant.why_none(self.found)
+        if self._expected is not None and self.found and self._calls.origin is CLIENT:
+            return self._expected.why_none(self.found)
         errors = [link.last_error for link in self.links.values() if not link.is_up]
         return "; ".join(errors[:3]) or "no server took the request in time"
 
     async def update(self, successor_of: Callable[[str], str]) -> str:
         """Refresh the members when that is due. Return the id of a cluster to which the client must move, or ""."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(REFRESH_S if self._meant is None else MEANT_REFRESH_S):
+            async with asyncio.timeout(REFRESH_S if self._expected is None else EXPECTED_REFRESH_S):
                 await self.look_around.wait()
         self.look_around.clear()
-        if self._meant is not None:
-            return await self._keep_to(self._meant)
+        if self._expected is not None:
+            return await self._keep_to(self._expected)
         await self._refresh()
         is_refused = any(link.other_cluster for link in self.links.values())
         return successor_of(self._calls.origin.cluster_id) if is_refused else ""
@@ -238,30 +243,30 @@ class KnownServers:
                 return link.address
         return ""
 
-    async def _keep_to(self, meant: ExpectedCluster) -> str:
+    async def _keep_to(self, expected: ExpectedCluster) -> str:
         """Record whether the cluster serves, and search the seeds if it has no leader. Return its successor, or ""."""
         if self._calls.origin is not CLIENT and (address := await self._refresh()):
             leader = self.links.get(self.route_to(self.leader))
             with contextlib.suppress(ClientError):
-                meant.hear(await self._ask_server(leader.address if leader and leader.is_up else address, "status"))
+                expected.hear(await self._ask_server(leader.address if leader and leader.is_up else address, "status"))
             return ""
-        meant.hear({})
+        expected.hear({})
         own = self._calls.origin.cluster_id
-        if chosen := await self._search(meant, own):
+        if chosen := await self._search(expected, own):
             if not own:
-                meant.cluster_id, self._calls.origin = chosen, of_cluster(chosen)
+                expected.cluster_id, self._calls.origin = chosen, of_cluster(chosen)
             self._preferred = next(at for at, status in self.found.items() if status["cluster_id"] == chosen)
-            meant.hear(self.found[self._preferred])
+            expected.hear(self.found[self._preferred])
             self._pump_soon()
             await self._learn_from(self._preferred)
-        elif own and (successor := meant.successor(self.found)):
+        elif own and (successor := expected.successor(self.found)):
             others = [link for link in self.links.values() if link.is_up and link.address not in self.found]
             if all(link.other_cluster for link in others):
-                meant.cluster_id = successor
+                expected.cluster_id = successor
                 return successor
         return ""
 
-    async def _search(self, meant: ExpectedCluster, own: str) -> str:
+    async def _search(self, expected: ExpectedCluster, own: str) -> str:
         """Ask each address of the seeds for its cluster. Return the id of the cluster to use, or "" if none fits."""
         listed = await self._link_to_seeds()
         found: dict[str, Status] = {}
@@ -273,9 +278,9 @@ class KnownServers:
                     found[at] = await self._ask_server(at, "status", of_any_cluster=True)
             is_final = len(found) == len(listed) or self._loop.time() >= until
             if own:
-                chosen = own if any(one["cluster_id"] == own for one in found.values()) else ""
+                chosen = own if any(status["cluster_id"] == own for status in found.values()) else ""
             else:
-                chosen = meant.choose(found, len(listed), is_final=is_final)
+                chosen = expected.choose(found, len(listed), is_final=is_final)
             if chosen or is_final:
                 self.found = found
                 return chosen
@@ -286,7 +291,7 @@ class KnownServers:
         addresses: dict[str, Address] = {}
         for seed in self._seeds:
             with contextlib.suppress(OSError):  # The seed's own link reports that.
-                addresses |= {str(one): one for one in await servers_of(seed, _BOTH_FAMILIES)}
+                addresses |= {str(address): address for address in await servers_of(seed, _BOTH_FAMILIES)}
         for at, link in [*self.links.items()]:
             is_crowded = len(self.links.keys() | addresses.keys()) > LINKS_MAX
             is_useless = link.other_cluster or (is_crowded and not link.is_up)
@@ -348,6 +353,7 @@ class KnownServers:
         return call, promise
 
     def _learn(self, rows: Sequence[Mapping[str, Any]]) -> bool:
+        """Open and close connections to match a list of members, and note their roles. Returns whether one leads."""
         live = [row for row in rows if row["status"] in _REACHABLE]
         known = {row["address"] for row in live} | {str(seed) for seed in self._seeds}
         leaders = [str(row["address"]) for row in live if row["role"] == "leader"]
@@ -361,14 +367,15 @@ class KnownServers:
         # A server whose raft actor answers late knows no roles. That does not say that the followers have gone.
         if all(row["role"] is not None for row in live):
             self.followers = [self._address_for(row["address"]) for row in live if row["role"] == "follower"]
+        old_leader = self.route_to(self.leader)
         if leaders:
             self.leader = self._address_for(leaders[0])
             self._resend_stalled()
             self._pump_soon()
-        elif self._is_stalled(stalled := self.route_to(self.leader)):
+        elif self._is_stalled(old_leader):
             # It leads no more. The others keep calls until they have a leader, which saves waiting for its name.
             self._prefer_another_server()
-            self._calls.leave(self._loop.time(), stalled)
+            self._calls.leave(self._loop.time(), old_leader)
             self._pump_soon()
         self._on_members()
         return bool(leaders)

@@ -70,7 +70,9 @@ class Journal(EngineJournal):
         self._unsaved = _Unsaved()
         self._issued: deque[_Issued] = deque()
         self.written_sequence = 0
+        """The number of the last write that is on disk."""
         self.issued_sequence = 0
+        """The number of the last write that was handed out. Those in between are in `_issued`."""
         self._hard_state_in = 0
         """The last write that holds a term and a vote."""
         self.durable_index = self.last_index
@@ -119,8 +121,11 @@ class Journal(EngineJournal):
 
     def entries(self, first: int, last: int) -> list[Entry]:
         """Entries first to last, both included, as far as they are here."""
-        base = self.anchor_index
-        return self._log[first - base if first > base else 1 : last - base + 1] if last > base else []
+        anchor = self.anchor_index
+        if last <= anchor:
+            return []
+        start = first - anchor if first > anchor else 1  # Position 0 is the anchor itself.
+        return self._log[start : last - anchor + 1]
 
     def run(self, first: int, bytes_max: int) -> list[Entry]:
         """Entries from ``first`` on, up to and including the one that reaches ``bytes_max``."""

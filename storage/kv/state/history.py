@@ -1,8 +1,11 @@
 """The latest changes of the key-value store, for watches and for reads at an earlier revision.
 
-They are a server's own, not replicated state: no command depends on them, so servers may keep different amounts. A
-question that reaches further back is told the revision from which on everything is known, and never gets a history with
-a gap. A watch may reach further back if its own keys have not changed since (tombstones.py).
+Each change has its revision, its key, and the key's records before and after it. To read a key as of revision 40, for
+example, `then` finds the key's first change after revision 40, and returns the record before that change.
+
+The changes are a server's own, not replicated state: no command depends on them, so servers may keep different amounts.
+The history knows everything after one revision, its *floor*. A question that reaches further back is told the floor,
+and never gets a history with a gap. A watch may reach further back if its own keys have not changed (tombstones.py).
 
 1. Changes stay while they are younger than the server's `Retention` says, as far as they fit into its size.
 2. Older ones stay within CHANGES_MAX and BYTES_MAX, so a quiet store has a long past.
@@ -114,7 +117,9 @@ class History:
         self._spared_before = 0, 0
         """The share of earlier periods."""
         self._held: list[HistoryBlock] = []
+        """The dropped blocks that the shipper has yet to read (rule 6)."""
         self._held_after = maxsize
+        """The revision up to which the shipper has read, or `maxsize` if it does not follow this history."""
         self._before_end: Callable[[], None] | None = None
         self._hurry: Callable[[], object] | None = None
         self._unread = 0
@@ -138,15 +143,24 @@ class History:
     def add(self, revision: int, key: bytes, before: bytes | None, after: bytes | None) -> None:
         """Add the change of a key, at the last revision or the next."""
         is_full = self._bytes * _BLOCKS > BYTES_MAX or len(self._keys) * _BLOCKS >= CHANGES_MAX
+        # A block never ends within a revision, so the history always drops whole revisions.
         if (is_full or self.grown > self._grown_max) and revision != self._revisions[-1]:
             self._end_block()
         self._revisions.append(revision)
         self._keys.append(key)
         self._before.append(before)
         self._after.append(after)
-        cost = CHANGE_BYTES + len(key) + (len(before) if before else 0)
+        cost = CHANGE_BYTES + len(key)
+        if before:
+            cost += len(before)
+            self.grown -= len(before)
+        else:
+            self.grown += len(key)  # The key is new.
+        if after:
+            self.grown += len(after)
+        else:
+            self.grown -= len(key)
         self._bytes += cost
-        self.grown += (len(after) if after else -len(key)) - (len(before) if before else -len(key))
         if after is None and self.period and self._spared < SPARED_WINDOWS * CHANGES_MAX:
             self._spared += 1
             self._spared_bytes += cost
@@ -173,8 +187,14 @@ class History:
         period = time_ms // SPARED_MS + 1
         if period == self.period:
             return
-        count, size = self._spared_before if period == self.period + 1 else (self._spared, self._spared_bytes)
-        self._spared_before = self._spared, self._spared_bytes = self._spared - count, self._spared_bytes - size
+        # The removals of the period that has just ended stay spared for one more. All earlier ones count from now on.
+        if period == self.period + 1:
+            count, size = self._spared_before
+            self._spared -= count
+            self._spared_bytes -= size
+        else:
+            self._spared = self._spared_bytes = 0
+        self._spared_before = self._spared, self._spared_bytes
         self.period, self._time_ms = period, time_ms
         self.views.expire(time_ms)
         self.call_views.expire(time_ms)
@@ -208,6 +228,7 @@ class History:
         return HistoryBlock(*columns, self._bytes, self._time_ms, self.grown)
 
     def _end_block(self) -> None:
+        """Move the open block to the full ones, and drop what the new block pushes out."""
         self._blocks.append(self._frozen_block())
         self._full_count, self._full_bytes = len(self), self.size
         if self._spared_bytes > self.retention.size // 2:
@@ -226,6 +247,7 @@ class History:
         self._drop()
 
     def _drop(self) -> None:
+        """Drop the oldest blocks that are due, as many as one step allows, and keep tombstones of their removals."""
         removals: list[tuple[bytes, int]] = []
         least = self._full_count - _CHANGES_PER_STEP
         while self._blocks and self._is_due(self._blocks[0]):
@@ -361,7 +383,7 @@ class History:
         for block in blocks:
             block.shed()
         self._held += blocks
-        if sum(one.size for one in self._held) > HELD_BYTES_MAX:
+        if sum(block.size for block in self._held) > HELD_BYTES_MAX:  # The shipper is too far behind, and gets a gap.
             self._held, self._held_after = [], maxsize
 
     @property
@@ -434,16 +456,19 @@ def _record_after(
     """The record after a change in a block that has shed it."""
     if block.after[place] is None:
         return None
-    if (following := block.next_place(place)) is not None:
+    following = block.next_place(place)
+    if following is not None:
         return block.before[following]
     key = block.keys[place]
     return _record_at(key, block.revisions[place], records.get(key), later)
 
 
 def _record_at(key: bytes, revision: int, now: bytes | None, later: Iterable[tuple[HistoryBlock, int]]) -> bytes | None:
+    """A key's record as of a revision, given its present record and the blocks with the changes since."""
     if now is None or revision_of(now) > revision:
         for block, first in later:
-            if (place := block.find(key, first)) is not None:
+            place = block.find(key, first)
+            if place is not None:
                 return block.before[place]
     return now
 

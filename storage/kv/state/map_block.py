@@ -71,7 +71,8 @@ class MapBlock(Struct, eq=False, gc=False):
         """Take a key that is not hot out of the pages; returns its value. `count` stays as it is."""
         if not self.pages or key in self.stale:
             return None
-        page = self.pages[number := self._number_of(key)]
+        number = self._number_of(key)
+        page = self.pages[number]
         value = page.get(key)
         if value is not None:
             if page.count == 1:
@@ -84,7 +85,8 @@ class MapBlock(Struct, eq=False, gc=False):
         """The hot keys of a range, in order."""
         if not self.hot:
             return []
-        if (order := self.order) is None:
+        order = self.order
+        if order is None:
             order = self.order = sorted(self.hot)
         return order[bisect_left(order, start) : bisect_left(order, end)]
 
@@ -169,7 +171,7 @@ class MapBlock(Struct, eq=False, gc=False):
         pages: list[CompressedPage] = []
         pairs: dict[bytes, bytes] = {}
         for number, page in enumerate(self.pages):
-            if pairs or number in touched:
+            if pairs or number in touched:  # `pairs` are those of the page before, if they were too few for a page.
                 pairs |= self._current(page) | changes[number]
                 if not is_scant(pairs):
                     pages += pages_of(pairs, pairs_max)
@@ -179,12 +181,14 @@ class MapBlock(Struct, eq=False, gc=False):
         return self.of_pages([*pages, *pages_of(pairs, pairs_max)])
 
     def _number_of(self, key: bytes) -> int:
+        """The position of the page in whose range a key lies. The first page also takes all lower keys."""
         return bisect_right(self.pages, key, 1, key=_FIRST) - 1
 
     def _numbers_of(self, start: bytes, end: bytes) -> range:
         return range(self._number_of(start), bisect_left(self.pages, end, 1, key=_FIRST))
 
     def _current(self, page: CompressedPage) -> dict[bytes, bytes]:
+        """The pairs of a page that are not stale."""
         pairs = page.unpack()
         for key in self.stale.keys() & pairs.keys():
             del pairs[key]

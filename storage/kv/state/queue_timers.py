@@ -1,5 +1,8 @@
 """The timers of waiting items by their queue, so that the backlog of one queue does not delay the others.
 
+Suppose that 10,000 delayed items of one queue fall due, and a moment later one item of another queue. In the order of
+the deadlines, that one item would wait for many steps. `in_turns` instead takes one item of each queue at a time.
+
 These maps follow from the timers (timers.py). They are rebuilt on load, and are in neither snapshots nor digests.
 """
 

@@ -130,9 +130,10 @@ class RecordMap(SortedMap):
 
     def finish_load(self, deadlines: Sequence[array[int]]) -> None:
         """Take a snapshot's `block_deadlines`, after the map and its timers were loaded."""
-        self._deadlines = [block_deadlines or _NO_DEADLINES for block_deadlines in deadlines] or [_NO_DEADLINES] * len(
-            self._blocks
-        )
+        if deadlines:
+            self._deadlines = [of_block or _NO_DEADLINES for of_block in deadlines]
+        else:
+            self._deadlines = [_NO_DEADLINES] * len(self._blocks)
         self.timed_count = sum(map(len, deadlines))
         if deadlines and self.HAS_TIMERS:
             self.timers.finish_load()
@@ -162,11 +163,12 @@ class RecordMap(SortedMap):
 
     def _split(self, number: int, new: bytes) -> None:
         super()._split(number, new)
-        if len(self._blocks) > len(self._deadlines):
-            halves = self._blocks[number : number + 2]
-            self._deadlines[number : number + 1] = (
-                map(_deadlines_of, halves) if self._deadlines[number] else [_NO_DEADLINES] * 2
-            )
+        if len(self._blocks) == len(self._deadlines):
+            return  # Packing the block has left too few pages to split.
+        halves = [_NO_DEADLINES, _NO_DEADLINES]
+        if self._deadlines[number]:
+            halves = [*map(_deadlines_of, self._blocks[number : number + 2])]
+        self._deadlines[number : number + 1] = halves
 
     def _join(self, number: int) -> None:
         super()._join(number)

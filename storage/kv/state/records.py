@@ -177,6 +177,9 @@ def any_revision_between(records: Iterable[bytes], after: int, until: int) -> bo
     return any(after < _READ_REVISION[record[0]](record)[0] <= until for record in suspects)
 
 
+# The next functions repeat `value_of` and `revision_of`, because a call for each record would slow every read down.
+
+
 def rows_of(records: Iterable[bytes | None]) -> list[tuple[bytes | None, int]]:
     """The value and the revision of each record; None and 0 for no record."""
     return [

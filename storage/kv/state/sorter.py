@@ -1,6 +1,9 @@
 """Sorts millions of pairs in short steps and little memory: an external merge sort, whose runs are compressed.
 
-A sorted map takes pairs in order quickly. In any other order it would unpack and pack a page for each.
+The build of an index uses it (indexes.py), because the rows yield their entries in no useful order. A sorted map takes
+pairs in order quickly, but in any other order it would unpack and pack a page for each. The sorter cuts its input into
+*runs*, sorts each run, and then merges them. Writes that come meanwhile are kept aside, and are laid over the output.
+
 Bare keys sort and pack much quicker than pairs, so only the values that differ from the usual one are kept.
 """
 
@@ -74,6 +77,7 @@ class Sorter:
         self._ahead: list[bytes] = []
         """Merged, but not yet taken."""
         self._changes = SortedMap()
+        """What `change` has set. An empty value stands for a removal."""
 
     @property
     def is_done(self) -> bool:
@@ -100,11 +104,13 @@ class Sorter:
         while self._runs and len(self._ahead) <= count:
             self._ahead += self._merge(count)
         changes = dict(islice(self._changes.pairs(self.next_key, _END), count + 1))
+        # The output ends where either the merged keys or the changes have given `count` keys.
         self.next_key = min((some[count] for some in (self._ahead, [*changes]) if len(some) > count), default=_END)
         keys = self._ahead[: bisect_left(self._ahead, self.next_key)]
         del self._ahead[: len(keys)]
         values = [*map(self._values.pop, keys, repeat(self._usual_value))]
-        if changes := {key: value for key, value in changes.items() if key < self.next_key}:
+        changes = {key: value for key, value in changes.items() if key < self.next_key}
+        if changes:
             pairs = dict(zip(keys, values, strict=True)) | changes
             keys = sorted(filter(pairs.get, pairs))
             values = [pairs[key] for key in keys]

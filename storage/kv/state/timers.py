@@ -48,6 +48,7 @@ class Timers:
             if timers is self._waiting_items:
                 self._queues.add(timer)
 
+        # The rest keeps the cached deadlines right.
         if old >= LOG_TIME_BASE:
             self.claim_count -= 1
             if old == self._first_claim_deadline:
@@ -102,7 +103,7 @@ class Timers:
     def claims_between(self, after_ms: int, until_ms: int) -> list[bytes]:
         """The claims with a deadline in this range that are not in log time yet: those of level 4, or of a backup."""
         timers = self._waiting_items.pairs(_timer(after_ms + 1), _timer(until_ms + 1))
-        return [key for timer, _ in timers if is_claim(key := timer[DEADLINE_BYTES:])]
+        return [*filter(is_claim, _keys(timers))]
 
     # --- by log time --------------------------------------------------------------------------------------------------
 

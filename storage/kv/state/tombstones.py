@@ -1,9 +1,10 @@
-"""Where keys were removed by changes that the history has dropped.
+"""Remembers roughly which keys were removed by changes that the history has dropped.
 
 A put leaves its revision in its key's record, but a removal leaves nothing. With records and tombstones together, a
 server can tell that a watch has missed nothing, however much was written to other keys.
 
 Their number is bounded: the closest ones are joined. So they may claim a removal that never was, but never hide one.
+For example, the removals of "a1" at revision 5 and of "a9" at revision 7 may become the one row ("a1", "a9", 7).
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class Tombstones(Struct, array_like=True, frozen=True):
 
     def plus(self, removals: Iterable[tuple[bytes, int]]) -> Tombstones:
         """These tombstones and those of more keys, each with the revision that removed it."""
-        new = [(short := key[:_KEY_BYTES], short, revision) for key, revision in removals]
+        new = [(key[:_KEY_BYTES], key[:_KEY_BYTES], revision) for key, revision in removals]
         if not new:
             return self
         rows: list[_Row] = []
@@ -57,7 +58,8 @@ def _joined(rows: list[_Row]) -> list[_Row]:
     """Merge the rows to half the limit, keeping the gaps where neighbours share the shortest prefix."""
     width = max(len(row[0]) for row in rows)
     numbers = [int.from_bytes(row[0].ljust(width, b"\0")) for row in rows]
-    gaps = [0, *((one ^ other).bit_length() for one, other in pairwise(numbers))]
+    # The earlier two keys differ, the more bits their XOR has.
+    gaps = [0, *((lower ^ upper).bit_length() for lower, upper in pairwise(numbers))]
     cuts = sorted(sorted(range(1, len(rows)), key=gaps.__getitem__)[-(TOMBSTONES_MAX // 2) :])
     parts = (rows[start:end] for start, end in pairwise([0, *cuts, len(rows)]))
     return [(part[0][0], part[-1][1], max(map(itemgetter(2), part))) for part in parts]

@@ -70,10 +70,12 @@ def apply_restore(keys: Keyspace, command: RestoreInstance) -> Changed | CommitC
     if not is_own and command.step != "begin":
         return Failed("not_found", frozen_texts.RESTORE_GONE.format(IDLE_MS // 60_000))
     if plan and plan.is_replacing:
-        return CommitConflict(_POLL_MS, is_blocked=True)
+        return CommitConflict(_POLL_MS, is_blocked=True)  # The client asks again until the replacement is complete.
     if plan is None or not is_own:
-        plan = RestorePlan(command.upload)
-    return Changed(keys.revision) if plan.phase == "done" else _go_on_with_upload(keys, instance, plan, command)
+        plan = RestorePlan(command.upload)  # A new upload replaces any other that has not been committed.
+    if plan.phase == "done":
+        return Changed(keys.revision)
+    return _go_on_with_upload(keys, instance, plan, command)
 
 
 def _go_on_with_upload(
@@ -149,6 +151,7 @@ def take_restore_step(keys: Keyspace) -> None:
 
 
 def _replace_some(keys: Keyspace, instance: bytes, plan: RestorePlan) -> None:
+    """Take one step with the present part. A part that is used up is removed, and the plan moves on to the next."""
     part_key = _part_key(instance, plan.upload, plan.part)
     if keys.overdue_ms:
         keys.settle([key_in(PLANS, instance), part_key, instance + _MARKER])
@@ -157,7 +160,7 @@ def _replace_some(keys: Keyspace, instance: bytes, plan: RestorePlan) -> None:
     if part is None:
         _finish(keys, instance, plan)
         return
-    if part.end is not None:
+    if part.end is not None:  # The part has the rows of a range. Otherwise it has waiting items.
         cursor = _replace_rows(keys, instance, part, plan.cursor)
         if cursor is not None:
             _save(keys, keys.revision + 1, instance, replace(plan, cursor=cursor))
@@ -180,7 +183,8 @@ def _finish(keys: Keyspace, instance: bytes, plan: RestorePlan) -> None:
 
 def _replace_rows(keys: Keyspace, instance: bytes, part: InstancePart, cursor: bytes) -> bytes | None:
     """Make the keys from the cursor on equal to the part's. Returns the next cursor, or None at the part's end."""
-    span = instance + cursor, instance + part.end if part.end else prefix_span(instance)[1]
+    end = instance + part.end if part.end else prefix_span(instance)[1]
+    span = instance + cursor, end
     wanted = {
         instance + name: (value, deadline)
         for name, value, deadline in part.rows
@@ -197,9 +201,10 @@ def _replace_rows(keys: Keyspace, instance: bytes, part: InstancePart, cursor: b
         if _stays(keys, instance, key, record, row):
             continue
         changes[key] = row
-        if keys.indexes.of_table:
-            room -= keys.indexes.step_cost(key, record) if record else 0
-            room -= keys.indexes.step_cost(key, first_head(1) + row[0]) if row else 0
+        if keys.indexes.of_table and record:
+            room -= keys.indexes.step_cost(key, record)
+        if keys.indexes.of_table and row:
+            room -= keys.indexes.step_cost(key, first_head(1) + row[0])
     _write(keys, changes)
     return following
 
@@ -229,7 +234,8 @@ def _write(keys: Keyspace, changes: dict[bytes, _Row | None]) -> None:
     if keys.overdue_ms:
         keys.settle(changes)
     revision = keys.revision + 1
-    if rows := {key: row for key, row in changes.items() if row}:
+    rows = {key: row for key, row in changes.items() if row}
+    if rows:
         deadlines = [deadline for _, deadline in rows.values()]
         has_deadlines = any(deadlines) or any(map(deadline_of, keys.records.get_all([*rows])))
         values = [value for value, _ in rows.values()]

@@ -40,7 +40,7 @@ def rules_of(keys: Keyspace) -> Rules:
 
 
 def _find_rules(keys: Keyspace) -> Rules:
-    """It leaps from one class to the next, so that the pages with rows stay packed."""
+    """Search the store for rules. The search leaps from one class to the next, so that pages with rows stay packed."""
     rules: Rules = {}
     start, end = prefix_span(_ROOT)
     while first := next(keys.records.pairs(start, end), None):
@@ -66,7 +66,7 @@ def ruled_tables(rules: Rules, written: list[bytes]) -> dict[bytes, list[bytes]]
     for key in written:
         if (table and key.startswith(table)) or not key.startswith(_ROOT):
             continue
-        parts = key.split(b"/", 4)
+        parts = key.split(b"/", 4)  # replicated/CLASS/INSTANCE/TABLE/ROW
         if len(parts) == 5 and parts[2] and (parts[1], parts[3]) in rules:
             table = key[: len(key) - len(parts[4])]
             tables[table] = rules[parts[1], parts[3]]
@@ -86,6 +86,7 @@ def follow_rules(keys: Keyspace, rules: Rules, written: list[bytes]) -> None:
             lacking = _lacking(keys, table, rule)
             is_undefined = any(not key.endswith(RAW_UNIQUE_FLAG) for key in lacking)
             if is_undefined and keys.records.count(*prefix_span(table)) > AT_ONCE_ROWS:
+                # The index would need a build, which is left to the leader.
                 keys.indexes.are_rules_spread = False
                 followed.discard(table)
                 continue
@@ -122,7 +123,8 @@ def spreading_step(keys: Keyspace, start: bytes, most: int) -> tuple[list[Txn], 
             if most == 0:
                 return commands, start
             most -= 1
-            if instance := instance_of(found[0]):
+            instance = instance_of(found[0])
+            if instance:
                 tables = {instance + table + b"/": some for (owner, table), some in rules.items() if owner == name}
                 commands += [command for table, some in tables.items() for command in _commands(keys, table, some)]
             start = prefix_span(instance)[1] if instance else found[0] + b"\0"

@@ -1,4 +1,8 @@
-"""How far a long wait has come and how long it will still take, for the log, `status`, `health` and the status page."""
+"""How far a long wait has come and how long it will still take, for the log, `status`, `health` and the status page.
+
+An actor gives its `ProgressTracker` a `WorkDone` about once a second.  If 400 of 1,000 units are done, and the last 100
+took five seconds, the tracker shows "40% done, about 30 s left".
+"""
 
 from __future__ import annotations
 
@@ -75,7 +79,8 @@ class ProgressTracker:
         if work.total <= 0:
             return Progress(work.what)
         # A finished part may drop out of both figures, as one of several indexes does. It still counts as done.
-        left, self._total = max(0, work.total - work.done), max(self._total, work.total)
+        self._total = max(self._total, work.total)
+        left = max(0, work.total - work.done)
         if self._samples and left > self._samples[0][1]:
             self._samples.clear()  # More work has come, so the samples no longer show the speed.
         if not self._samples or now >= self._samples[-1][0] + _SAMPLE_EVERY_S:

@@ -46,16 +46,22 @@ async def address_changes(own: Address, bind: Address, peers: Peers, *, can_move
     can_move: whether the caller follows the changes.  Otherwise it exits, which it cannot take back.
     """
     given = [] if own.is_loopback else await resolved(own, bind)
-    if not (hosts := [one.host for one in given if not one.is_loopback and _is_here(one.host)]):
+    hosts = [address.host for address in given if not address.is_loopback and _is_here(address.host)]
+    if not hosts:
         return  # The address cannot change, belongs to a router with NAT, or floats and is on another host now.
-    moves, loop, gone_at = _Moves(hosts[0], own.port, peers, can_move=can_move), asyncio.get_running_loop(), inf
-    listed_at, durations = loop.time(), deque([0.0], maxlen=2)
+    moves = _Moves(hosts[0], own.port, peers, can_move=can_move)
+    loop = asyncio.get_running_loop()
+    gone_at = inf  # When the host lost the present address; inf while it has it.
+    listed_at = loop.time()
+    durations = deque([0.0], maxlen=2)  # Of the last two listings of the interfaces.
     while True:
         await asyncio.sleep(_LOOK_S)
         is_here, now = any(map(_is_here, hosts)), loop.time()
         # The quicker of two listings counts, because a busy machine can delay any single listing.
         pause_s = (min(durations) - _QUICK_LISTING_S) / _LISTING_SHARE
-        should_list = not is_here or now - listed_at >= (min(pause_s, GONE_S) if moves.has_moved else pause_s)
+        if moves.has_moved:
+            pause_s = min(pause_s, GONE_S)
+        should_list = not is_here or now - listed_at >= pause_s
         if should_list:
             moves.observe()
             listed_at = now
@@ -82,7 +88,7 @@ class _Moves:
         interfaces, hosts = self._interfaces(), {*own_hosts(self._wildcard)}
         self._interface_of = {host: interfaces.get(host, "")}
         """The interface on which the server has used each address."""
-        siblings = [one for one in self._on_interfaces_of([host]) if one in hosts]
+        siblings = [sibling for sibling in self._on_interfaces_of([host]) if sibling in hosts]
         self._is_additional = len(siblings) > 1 and (self._wildcard.is_ipv6 or siblings[0] != host)
         """Whether the first address may have been added to the host's own.  IPv6 has no primary address to tell by."""
         self._at_start = hosts - {*siblings} if can_move else hosts
@@ -105,6 +111,7 @@ class _Moves:
             self._beside = hosts if self._used[-1] in hosts else self._beside & hosts
 
     def note(self, host: str) -> None:
+        """Record that the server uses this address from now on."""
         if self._is_guess and _is_here(self._used[0]):
             self._at_start.discard(self._used.pop())
         elif host in self._used:
@@ -154,13 +161,15 @@ class _Moves:
             if await _reaches(host, targets):
                 return "" if await _reaches(present, targets) else host
         # No peer answers if the server is alone, or if all hosts have got new addresses at once.
-        has_peers = any(one.host not in self._used for one in targets)  # --peer may name this server too.
+        has_peers = any(peer.host not in self._used for peer in targets)  # --peer may name this server too.
         if is_here and (has_peers or present in on_interface):
             return ""
         found = on_interface & routed
         if self._can_move and not found:
             found = {host for host in on_interface & gained if host not in self._beside or _has_subnet(host)}
-            found = found or (set() if has_peers or is_here else routed)
+            if not found and not has_peers and not is_here:
+                found = routed
+        # Without a peer's answer, there is no way to choose among several.
         return found.pop() if len(found) == 1 else ""
 
     def _candidates(self, on_interface: set[str]) -> set[str]:
@@ -192,7 +201,7 @@ class _Moves:
     async def _targets(self) -> list[Address]:
         """The peers on other hosts.  A peer on this host would answer through any address."""
         found = await self._addresses()
-        return [one for one in found if not _is_here(one.host)][:_PROBES_MAX]
+        return [peer for peer in found if not _is_here(peer.host)][:_PROBES_MAX]
 
     async def _addresses(self) -> list[Address]:
         async def look_up(peer: Address) -> list[Address]:
@@ -203,7 +212,7 @@ class _Moves:
                 return []
 
         found = await asyncio.gather(*map(look_up, await self._peers()))
-        return [*dict.fromkeys(one for addresses in found for one in addresses)]
+        return [*dict.fromkeys(address for addresses in found for address in addresses)]
 
 
 async def _reaches(host: str, targets: Sequence[Address]) -> bool:

@@ -1,4 +1,9 @@
-"""Changes on their way to watchers.  They are encoded once, and each watcher's id is put in front."""
+"""Encodes the events of etcd's watches, once for all watchers that get the same ones.
+
+Responses to a thousand watchers of `/jobs/` differ only in the field `watch_id`.  So feed.py gives them all one
+`EventBatch`, which keeps its encoded form without that field.  watch.py gathers the batches of one stream in a
+`Fanout`, which adds each watcher's id to the shared bytes.
+"""
 
 from __future__ import annotations
 
@@ -119,8 +124,10 @@ def _size(change: KeyChange) -> int:
 
 
 def _filtered(changes: list[KeyChange], filters: Collection[FilterType]) -> list[KeyChange]:
-    is_wanted = FilterType.NOPUT not in filters, FilterType.NODELETE not in filters
-    return [change for change in _with_first_records(changes) if is_wanted[change.after is None]]
+    wants_puts = FilterType.NOPUT not in filters
+    wants_deletes = FilterType.NODELETE not in filters
+    changes = _with_first_records(changes)
+    return [change for change in changes if (wants_deletes if change.after is None else wants_puts)]
 
 
 def _with_first_records(changes: list[KeyChange]) -> list[KeyChange]:
@@ -132,11 +139,13 @@ def _with_first_records(changes: list[KeyChange]) -> list[KeyChange]:
 
 
 def _json_fields(response: WatchResponse) -> bytes:
+    """The response as JSON without its outer braces, so that a field can be added."""
     return dumps(plain(response))[1:-1]
 
 
 @lru_cache(maxsize=1 << 14)
 def _id_field(watch_id: int) -> bytes:
+    """The field `watch_id` in protobuf: its tag, and then seven bits to a byte, the lowest first."""
     field, rest = bytearray([_WATCH_ID_TAG]), watch_id % (1 << 64)
     while rest >> 7:
         field.append(rest & 0x7F | 0x80)

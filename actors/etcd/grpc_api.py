@@ -1,4 +1,14 @@
-"""etcd's methods over gRPC: a call is admitted, read within its limits, handed to the services and answered."""
+"""Serves etcd's methods over gRPC.  grpc/connection.py parses HTTP/2, and hands each new call to `GrpcApi._begin`.
+
+A call such as `/etcdserverpb.KV/Range` usually gets a task, which takes these steps:
+
+1. Check the token, and take one of the client's slots for calls (`_serve`).
+2. Read the request.  A gRPC message has a prefix of five bytes: a flag for compression, and the length.
+3. Let services.py make the response.
+4. Send it.  A large request or response first waits for room in the server's memory budget.
+
+The most frequent calls are answered without a task (grpc_direct.py).  A *unary* call has one request and one response.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +105,7 @@ class GrpcApi:
         if not call.is_grpc:
             call.start(self._serve_json)
         elif call.stream.timeout_s < inf and not call.keep_deadline():
-            pass
+            pass  # Its timeout is invalid or over, and `keep_deadline` has ended the call.
         elif connection.is_refused and path != grpc_health.CHECK:
             call.end(errors.UNAVAILABLE, "quorate: this server has too many connections: try another server")
         elif path in (grpc_health.CHECK, grpc_health.WATCH):
@@ -106,6 +116,7 @@ class GrpcApi:
             connection.go_away()
 
     def _begin_direct(self, call: GrpcCall, method: Rpc | None) -> bool:
+        """Try to serve the call without a task.  Returns False if it has to take the usual way."""
         if method is None:
             return False
         caller = None
@@ -120,6 +131,7 @@ class GrpcApi:
         return False
 
     async def _repeat(self, call: GrpcCall, caller: EtcdCaller) -> None:
+        """Serve a direct call again in the usual way.  It has been admitted and counted already."""
         await self._unary(call, self._methods[call.headers[b":path"]], caller, is_counted=True)
 
     def _admit(self, call: GrpcCall, method: Rpc) -> EtcdCaller:
@@ -154,16 +166,21 @@ class GrpcApi:
             self._health_calls.release(host)
 
     async def _serve(self, call: GrpcCall) -> None:
-        method = self._methods.get(path := call.headers.get(b":path", b""))
+        path = call.headers.get(b":path", b"")
+        method = self._methods.get(path)
         if method is None:
             raise EtcdError(errors.UNIMPLEMENTED, f"quorate: unknown method {shortened(path.decode('latin-1'))}")
         caller = self._admit(call, method)
-        client, caller.last_grant_at = caller.client, last_grant_at(call.stream.deadline, call.stream.timeout_s)
+        client = caller.client
+        caller.last_grant_at = last_grant_at(call.stream.deadline, call.stream.timeout_s)
         if not self._calls.take(client, limits.WAITING_CALLS_MAX if method.name in WAITING else limits.CALLS_MAX):
             raise EtcdError(*errors.TOO_MANY_REQUESTS)
         try:
             with caller:
-                await (self._unary if method.kind is MethodKind.UNARY else self._stream)(call, method, caller)
+                if method.kind is MethodKind.UNARY:
+                    await self._unary(call, method, caller)
+                else:
+                    await self._stream(call, method, caller)
         except (asyncio.CancelledError, EtcdError):
             if caller.give_back:  # the client had no room for the answer
                 caller.give_back()
@@ -216,22 +233,31 @@ class GrpcApi:
 
 
 async def _only_message(call: GrpcCall, caller: EtcdCaller, bytes_max: int) -> bytes:
+    """Read the request of a call that has only one."""
+    stream = call.stream
     # Most requests come with their headers, and need no timer.
-    stream, prefix = call.stream, call.read(PREFIX_BYTES)
-    size = _size(await (prefix if len(stream.unread) >= PREFIX_BYTES else _in_time(prefix)), bytes_max)
+    if len(stream.unread) >= PREFIX_BYTES:
+        prefix = await call.read(PREFIX_BYTES)
+    else:
+        prefix = await _in_time(call.read(PREFIX_BYTES))
+    size = _size(prefix, bytes_max)
     if size > FREE_BYTES and not caller.body.take(size):
+        # The budget has no room for the request yet.  What the client sends during the wait has to be counted too.
         with _window(caller) as window:
             if not window.take(len(stream.unread) if stream.is_whole else limits.CALL_WINDOW_BYTES):
                 raise EtcdError(*errors.TOO_MANY_REQUESTS)
             await caller.body.wait(size)
-    reading = call.read(size)
-    message = await (reading if len(stream.unread) >= size else _in_time(reading))
+    if len(stream.unread) >= size:
+        message = await call.read(size)
+    else:
+        message = await _in_time(call.read(size))
     if stream.unread or not stream.is_whole:
         call.count_unread(_window(caller))
     return message
 
 
 def _window(caller: EtcdCaller) -> MemoryReservation:
+    """An empty reservation for bytes that HTTP/2's flow control lets the client send before they are read."""
     return MemoryReservation(caller.admission.memory.budget.windows, caller.client)
 
 
@@ -256,6 +282,7 @@ async def _send_in_parts(call: GrpcCall, caller: EtcdCaller, codec: Codec, found
 
 
 def _size(prefix: bytes, bytes_max: int) -> int:
+    """The length of the message that follows this prefix."""
     if prefix[0]:
         raise EtcdError(
             errors.UNIMPLEMENTED,

@@ -88,11 +88,14 @@ class JsonApi:
 
     async def answer_http1(self, request: web.BaseRequest) -> web.StreamResponse:
         """The handler for aiohttp, whose router and middlewares would add to the cost of every call."""
-        exchange, is_over = Http1Exchange(request), self._connections.heard(request.transport)
+        exchange = Http1Exchange(request)
+        is_over = self._connections.heard(request.transport)
         if reply := await self.answer(exchange, is_over):
             response: web.StreamResponse = web.Response(body=reply.body, status=reply.status, headers=reply.headers)
-        else:
-            response = web.StreamResponse(headers=STREAM_HEADERS) if exchange.response is None else exchange.response
+        elif exchange.response is not None:
+            response = exchange.response
+        else:  # A stream has ended without a line.
+            response = web.StreamResponse(headers=STREAM_HEADERS)
         if is_over or self.is_stopping:
             response.force_close()
         return response
@@ -133,7 +136,8 @@ class JsonApi:
         request = exchange.request
         caller = self._services.admit(method, *metadata(request), request.transport)
         with caller, json_limit(request.headers.get("Grpc-Timeout"), caller):
-            body = await _body(exchange, caller, SHORT_BYTES_MAX if method.needs is Needs.NOTHING else BODY_BYTES_MAX)
+            bytes_max = SHORT_BYTES_MAX if method.needs is Needs.NOTHING else BODY_BYTES_MAX
+            body = await _body(exchange, caller, bytes_max)
             answering: Awaitable[Any] = self._services.answer(
                 method, await caller.decode(_DECODERS[method.request], body), caller
             )
@@ -154,9 +158,11 @@ class JsonApi:
 
     async def _stream(self, method: Rpc, exchange: HttpExchange) -> None:
         caller = self._services.admit(method, *metadata(exchange.request), exchange.request.transport)
-        client, caller.is_json = caller.client, True
+        caller.is_json = True
+        client = caller.client
         # Watches must leave connections for other calls, and must not end leases.
-        if not self._counts.streams.take(client, maxsize if method.request is LeaseKeepAliveRequest else STREAMS_MAX):
+        streams_max = maxsize if method.request is LeaseKeepAliveRequest else STREAMS_MAX
+        if not self._counts.streams.take(client, streams_max):
             raise EtcdError(*errors.TOO_MANY_REQUESTS)
         try:
             with caller, json_limit(exchange.request.headers.get("Grpc-Timeout"), caller):
@@ -169,6 +175,7 @@ class JsonApi:
         except EtcdError as error:
             if not exchange.has_begun:
                 raise
+            # The status 200 has been sent, so the error becomes the stream's last line.
             if error.code in (errors.UNAUTHENTICATED, errors.PERMISSION_DENIED, errors.DEADLINE_EXCEEDED):
                 exchange.drop_unread()
             status = HTTPStatus(_status_of(error))
@@ -246,8 +253,11 @@ async def _encode(response: Any) -> bytes:
 
 
 async def _write_lines(exchange: HttpExchange, caller: EtcdCaller, message: Any) -> None:
-    for line in message.as_json() if type(message) is Fanout else [dumps({"result": plain(message)}) + b"\n"]:
-        await exchange.write(caller, line)
+    if type(message) is Fanout:
+        for line in message.as_json():
+            await exchange.write(caller, line)
+    else:
+        await exchange.write(caller, dumps({"result": plain(message)}) + b"\n")
 
 
 async def _parts(found: LongRange) -> AsyncIterator[bytes]:
@@ -263,8 +273,9 @@ async def _parts(found: LongRange) -> AsyncIterator[bytes]:
 
 
 async def _body(exchange: HttpExchange, caller: EtcdCaller, bytes_max: int) -> bytes:
-    told = exchange.body_bytes()
-    size = bytes_max if told is None else min(told, bytes_max)
+    """Read the body of a unary call, after reserving memory for the most that it may hold."""
+    announced = exchange.body_bytes()
+    size = bytes_max if announced is None else min(announced, bytes_max)
     if size > FREE_BYTES:
         await caller.body.wait(size)
     body: bytes | bytearray | None = exchange.whole_body()
@@ -280,7 +291,7 @@ async def _body(exchange: HttpExchange, caller: EtcdCaller, bytes_max: int) -> b
     if len(body) > size:
         raise EtcdError(*TOO_LARGE)
     if size > len(body):
-        caller.body.take(len(body))
+        caller.body.take(len(body))  # This shrinks the reservation.
     return bytes(body)
 
 
@@ -304,6 +315,7 @@ async def _requests(method: Rpc, exchange: HttpExchange, caller: EtcdCaller) -> 
         if len(rest) > SHORT_BYTES_MAX:
             raise EtcdError(*TOO_LARGE)
         await asyncio.sleep(0)
+    # The deadline is still set if the body has held no request.
     if deadline and not rest and method.request is Empty:
         yield Empty()
     elif rest or deadline:
@@ -316,8 +328,11 @@ def _split(text: bytes) -> Iterator[bytes]:
     """The JSON objects at the beginning of a text, and then the rest."""
     start = depth = 0
     for found in _BRACES.finditer(text):
-        depth += (found[0] == b"{") - (found[0] == b"}")
-        if found[0] == b"}" and depth <= 0:
-            yield text[start : found.end()]
-            start = found.end()
+        if found[0] == b"{":
+            depth += 1
+        elif found[0] == b"}":
+            depth -= 1
+            if depth <= 0:
+                yield text[start : found.end()]
+                start = found.end()
     yield text[start:].lstrip()

@@ -1,4 +1,9 @@
-"""Dispatches a call to its handler (methods.py): runs the checks before, and fills in the header after."""
+"""The part of etcd's API that gRPC (grpc_api.py) and JSON (json_api.py) have in common.
+
+A transport first calls `admit`, which checks the token.  It then decodes the request, and calls `answer` or `stream`.
+These run the handler that methods.py names for the method, such as a method of `KvService` for "KV/Range", and fill in
+the response's header.  Calls that change the cluster itself also get a line in the audit log.
+"""
 
 from __future__ import annotations
 
@@ -110,6 +115,7 @@ class Services:
 
 
 def _change(method: Rpc, caller: EtcdCaller, request: Any = None) -> AuditedChange:
+    """The audit log's record of a call, still without its outcome."""
     transport = caller.transport
     details: dict[str, object] = {"revision": getattr(request, "revision", 0)}
     if type(request) is AlarmRequest:
@@ -135,6 +141,7 @@ async def _audited(change: AuditedChange, answering: Awaitable[Any]) -> Any:
 
 
 def _outcome(error: EtcdError) -> str:
+    """How the audit log describes a failure.  After a timeout the change may still have been made."""
     failure = error.code, error.message
     if failure in (errors.NO_TOKEN, errors.BAD_TOKEN, errors.DENIED) or error.code == errors.UNIMPLEMENTED:
         return DENIED

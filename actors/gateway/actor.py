@@ -3,7 +3,10 @@
 It carries messages to the cores (actors/gateway/data/requests.py, actors/gateway/data/watches.py) and their effects
 out, and runs operators' requests (actors/gateway/operations/operations.py) as tasks.  Requests about data start no task
 and wait for no timer: handlers only note them, and `on_turn_end` sends what all messages of the turn led to.  So the
-puts of a turn reach Raft as one message.
+puts of a turn reach Raft as one message.  A *turn* is one batch of the messages in the actor's mailbox.
+
+To follow a request, start at `on_request`.  A large one first waits for its client's share of the time and is checked
+for its size (`_throttle`, `_screen`).  `_take` then admits it, and hands it to the core, the watches or an operation.
 """
 
 from __future__ import annotations
@@ -116,13 +119,14 @@ class Gateway(Actor):
         self._operations = Operations(context, server, self._core, self._leaderless, self._samples)
         self._operations_running = 0
         self._raft = context.ref("raft")
-        self._commits: dict[tuple[Sender, int], AuditedChange | None] = {}
+        self._restore_audits: dict[tuple[Sender, int], AuditedChange | None] = {}
         """Commits of restores whose audit line waits for their answer, by sender and request."""
         self._backlog = ThrottledWork(DecodeThrottle(context.now), self._limits.pending_bytes_max)
-        self._resumes = False
+        self._is_resume_due = False
         """Whether a `Resume` is on its way."""
         self._ticking = False
-        self._continues = False
+        """Whether a `GatewayTick` is on its way."""
+        self._is_continue_due = False
         """Whether a `GatewayContinue` is on its way, with which more requests are answered."""
         self._finishing: list[Sender] = []
         """The senders to tell when all requests are answered."""
@@ -148,6 +152,7 @@ class Gateway(Actor):
     @handles(Request, LocalRequest)
     def on_request(self, msg: Request, sender: Sender) -> None:
         """Handle a request with full rights, or one that the actor of HTTP or of etcd's API has checked."""
+        # Only clients have a routing id.  A small request must not overtake the large ones of its connection.
         if sender.routing_id and (len(msg.payload) > UNSCREENED_BYTES_MAX or sender.routing_id in self._backlog.queues):
             self._throttle(msg, sender, partial(self._take, msg, sender))
         else:
@@ -165,16 +170,17 @@ class Gateway(Actor):
     @handles(Resume)
     def on_resume(self, msg: Resume, sender: Sender) -> None:
         """Take the large requests that have waited long enough."""
-        self._resumes = False
+        self._is_resume_due = False
         self._backlog.resume()
         self._resume_later()
 
     def _resume_later(self) -> None:
-        if self._backlog.queues and not self._resumes:
-            self._resumes = True
+        if self._backlog.queues and not self._is_resume_due:
+            self._is_resume_due = True
             self.context.after(min(self._backlog.wait_s(), self._limits.tick_s), Resume())
 
     def _throttle(self, request: Request, sender: Sender, take: Callable[[], None]) -> None:
+        """Queue a request, so that one client's large requests cannot take all of the event loop's time."""
         work = partial(self._screen, request, sender, take, self.context.boot_now())
         if self._stopping.is_set():
             work()
@@ -183,6 +189,7 @@ class Gateway(Actor):
         self._resume_later()
 
     def _screen(self, request: Request, sender: Sender, take: Callable[[], None], came_at: float) -> None:
+        """Take a queued request, unless it has waited past its timeout, is too large or cannot be decoded."""
         if self.context.boot_now() - came_at > max(request.timeout_ms / 1000, self._limits.tick_s):
             self.context.reply(sender, refusal(request.id, Code.OVERLOADED))
             return
@@ -197,7 +204,7 @@ class Gateway(Actor):
 
     def _take(self, msg: Request | LimitedRequest, sender: Sender) -> None:
         request = self._calls.admit(msg)
-        if isinstance(request, Response):
+        if isinstance(request, Response):  # It is refused.
             if change := self._change_of(msg, sender):
                 if request.code == Code.REFUSED:
                     change.log(DENIED)
@@ -206,7 +213,7 @@ class Gateway(Actor):
             self.context.reply(sender, request)
         elif request.op in _FOR_RAFT:
             if request.op == RESTORE_STEP and not only_stages(request.payload):
-                self._commits[sender, request.id] = self._change_of(msg, sender)
+                self._restore_audits[sender, request.id] = self._change_of(msg, sender)
             self._core.request(self.context.boot_now(), sender, request)
         elif operation(request.op).answered_by == "watches":
             self._watches.request(self.context.boot_now(), sender, request)
@@ -230,6 +237,7 @@ class Gateway(Actor):
     @handles(RaftResults)
     def on_results(self, msg: RaftResults, sender: Sender) -> None:
         """Pass Raft's results to the watches and to the core."""
+        # The batch holds pairs of a key and a result.  The keys of watches are above those of all other requests.
         if msg.batch and max(msg.batch)[0] >= WATCH_KEYS_FROM:
             msg = replace(msg, batch=self._watches.results(msg.batch))
         self._core.results(self.context.boot_now(), msg)
@@ -275,7 +283,7 @@ class Gateway(Actor):
     @handles(GatewayContinue)
     def on_continue(self, msg: GatewayContinue, sender: Sender) -> None:
         """Other actors have had a turn: give up more requests, and answer more watches."""
-        self._continues = False
+        self._is_continue_due = False
         if self._core.has_more:
             self._core.tick(self.context.boot_now())
 
@@ -295,11 +303,11 @@ class Gateway(Actor):
         # What is refused leads to other effects: answers, or requests that wait.  So this loop ends.
         while self._carry_out(now, self._core.flush(now)):
             pass
-        if (self._watches.count or self._core.has_more) and not self._continues:
+        if (self._watches.count or self._core.has_more) and not self._is_continue_due:
             for of_watches in self._watches.flush():
                 self._carry_out_watch(of_watches)
-            self._continues = self._watches.has_more or self._core.has_more
-            if self._continues:
+            self._is_continue_due = self._watches.has_more or self._core.has_more
+            if self._is_continue_due:
                 # A timer, so that sockets are read first.
                 self.context.after(0.0, GatewayContinue())
         is_busy = self._core.is_busy or self._watches.count
@@ -316,8 +324,10 @@ class Gateway(Actor):
         is_refused = False
         for effect in effects:
             if isinstance(effect, AnswerClient):
-                if self._commits:
-                    log_answer(self._commits.pop((effect.sender, effect.response.id), None), effect.response.code)
+                if self._restore_audits:
+                    log_answer(
+                        self._restore_audits.pop((effect.sender, effect.response.id), None), effect.response.code
+                    )
                 if effect.response.code == _NO_LEADER:
                     self._leaderless.answer(effect)
                 else:
@@ -326,11 +336,11 @@ class Gateway(Actor):
                 if not self._raft.tell(effect.message) and not isinstance(effect.message, ExpectForwarded):
                     self._core.refused(now, [item[0] for item in effect.message.batch], Code.OVERLOADED)
                     is_refused = True
-            elif not self.context.ref(self.context.name, effect.address).tell(effect.message) and isinstance(
-                effect.message, Forward
-            ):
-                self._core.refused(now, [key for key, _ in effect.message.batch], NOT_LEADER)
-                is_refused = True
+            else:  # It is for another server's gateway.
+                is_sent = self.context.ref(self.context.name, effect.address).tell(effect.message)
+                if not is_sent and isinstance(effect.message, Forward):
+                    self._core.refused(now, [key for key, _ in effect.message.batch], NOT_LEADER)
+                    is_refused = True
         return is_refused
 
     def _carry_out_watch(self, effect: AnswerClient | Read | AwaitApplied) -> None:
@@ -358,7 +368,11 @@ class Gateway(Actor):
 
     def _change_of(self, msg: Request | LimitedRequest, sender: Sender) -> AuditedChange | None:
         """What the audit says of a request; None if it needs no line, or an actor of this server writes it."""
-        request, role = (msg.request, msg.grant.role) if isinstance(msg, LimitedRequest) else (msg, "all")
+        role: str
+        if isinstance(msg, LimitedRequest):
+            request, role = msg.request, msg.grant.role
+        else:
+            request, role = msg, "all"
         if not operation(request.op).is_audited:
             return None
         if isinstance(request, LocalRequest) and request.is_audited and sender.is_local:
@@ -412,7 +426,7 @@ class Gateway(Actor):
             self.context.reply(sender, response)
 
     async def _answer(self, request: OperatorRequest, prefixes: Prefixes, *, hop: bool) -> Response:
-        """The operation's answer.  A long poll ends when the server stops."""
+        """The operation's answer.  A long poll ends when the server stops.  hop: it may be passed to the leader."""
         if not operation(request.op).is_long_poll:
             return await self._operations.answer(request, prefixes, hop=hop)
         answering = asyncio.ensure_future(self._operations.answer(request, prefixes, hop=hop))

@@ -1,4 +1,9 @@
-"""The table of known members, with their addresses, the ages of their statuses, and the number of live members."""
+"""The table of the members that this server knows of through gossip: the latest `MemberRecord` of each, by id.
+
+Only the id is unique.  A server that restarts with an empty data directory has a new id, but its old name and address.
+So the table also tracks which member *holds* each name and each address.  All changes pass through `put` and `remove`,
+which keep those indexes, the count of live members and the digests up to date.
+"""
 
 from __future__ import annotations
 
@@ -32,10 +37,13 @@ class MemberTable:
         """The digest of all records, of dead members too.  Two servers with the same one have nothing to exchange."""
         self._records: dict[str, MemberRecord] = {own.id: own}
         self._since: dict[str, float] = {}
+        """By id, when the member's present status began."""
         self._holders: dict[str, str] = {own.address: own.id}
+        """By address, the id of the last member that was live there."""
         self._names: dict[str, tuple[str, ...]] = {own.name: (own.id,)}
         """The members of each name, in the order in which they came."""
         self._order: list[str] = []
+        """The ids of the other members, as a list from which `choose` can draw."""
         self._rng = rng
 
     def __len__(self) -> int:
@@ -74,6 +82,7 @@ class MemberTable:
 
     def last_holders(self) -> dict[str, MemberRecord]:
         """Who has each address, or had it last.  Members that had gone before this run knew them count too."""
+        # A later record replaces an earlier one in the dict, so live members and recent changes win.
         in_turn = sorted(self._records.values(), key=lambda record: (record.is_live, self._since.get(record.id, 0.0)))
         return {record.address: record for record in in_turn}
 
@@ -89,7 +98,9 @@ class MemberTable:
     def namesake(self, record: MemberRecord) -> MemberRecord | None:
         """The holder of a server's name, if it is another server at another address."""
         other = self.holder_of_name(record.name)
-        return None if other is None or other.id == record.id or other.address == record.address else other
+        if other is None or other.id == record.id or other.address == record.address:
+            return None
+        return other
 
     def name_of(self, member_id: str) -> str:
         """The name for people; the id of an unknown member."""
@@ -169,6 +180,7 @@ class MemberTable:
             self._names[record.name] = others
 
     def _count(self, record: MemberRecord | None, sign: int) -> None:
+        """Add a record to the count and the digests (sign 1), or take it out of them (sign -1)."""
         if record is None:
             return
         self.whole_digest = (self.whole_digest + sign * record.whole_digest) % DIGEST_MODULUS

@@ -1,4 +1,9 @@
-"""One server as a process: the main loop of `start`, `run` and `hosted`, and the lines that `start` prints first."""
+"""One server as a process: the main loop of the commands `start`, `run` and `hosted`.
+
+`ServerProcess.serve` starts a `Node`, waits until it is told to stop, and returns the exit code.  The first half of the
+file makes the banner that `start` prints.  Its last line, "one more", is a command that starts a second server of the
+same cluster on this machine, with free ports and with the options that the two have to share.
+"""
 
 from __future__ import annotations
 
@@ -37,17 +42,19 @@ _log = logger("quorate.node")
 
 def banner(config: NodeConfig, identity: Identity, remembered: Collection[str] = (), newer_key: str = "") -> str:
     """Where the server is, and the line that starts one more, at a port that no remembered member has."""
-    joined = (
-        ("joining by " + ", ".join(config.peers)) if config.peers else f"cluster {identity.cluster_id or 'to come'}"
-    )
+    if config.peers:
+        joined = "joining by " + ", ".join(config.peers)
+    else:
+        joined = f"cluster {identity.cluster_id or 'to come'}"
     scheme = "https://" if config.tls_cert else ""
     lines = [
         f"server    {identity.name} ({identity.id[:8]}), {joined}",
         f"address   {identity.address}" + (" (encrypted)" if config.key_file else ""),
         f"http      {scheme + config.http_address if config.http_address else 'off'}",
-        *([f"etcd      {config.etcd_advertised}"] if config.etcd else []),
-        f"data      {config.data_dir.absolute()}",
     ]
+    if config.etcd:
+        lines.append(f"etcd      {config.etcd_advertised}")
+    lines.append(f"data      {config.data_dir.absolute()}")
     if config.history_size is None and (size := config.history_bytes) < HISTORY_SIZE_DEFAULT:
         lines.append(f"history   {size >> 20} MiB, to fit this process's memory limit; --history-size sets it")
     if config.monitor_port:
@@ -61,6 +68,12 @@ def banner(config: NodeConfig, identity: Identity, remembered: Collection[str] =
     if is_closed(config):
         page = f"{PROGRAM} page --address {identity.address} --key {quote(str(config.key_file))}"
         lines.append(f"closed    to all but probes; for the status page: {page}")
+    lines.append(f"one more  {_second_start(config, identity, remembered, newer_key)}")
+    return "\n".join(lines)
+
+
+def _second_start(config: NodeConfig, identity: Identity, remembered: Collection[str], newer_key: str) -> str:
+    """The command that starts one more server of this cluster on this machine."""
     host = parse_address(identity.address).host
     port = second_port(config, ports_at(host, remembered))
     bind = format_address(host, port)
@@ -70,11 +83,8 @@ def banner(config: NodeConfig, identity: Identity, remembered: Collection[str] =
         options += "".join(f" --peer {quote(peer)}" for peer in config.peers if peer != identity.address)
     if config.etcd:
         options += f" --etcd {quote(str(_second_etcd(config, port)))}"
-    lines.append(
-        f"one more  {PROGRAM} start --bind {bind} --peer {identity.address} "
-        f"--data-dir {quote(f'{config.data_dir}-2')}{options}"
-    )
-    return "\n".join(lines)
+    data_dir = quote(f"{config.data_dir}-2")
+    return f"{PROGRAM} start --bind {bind} --peer {identity.address} --data-dir {data_dir}{options}"
 
 
 def _with_unit(name: str, value: object) -> str:
@@ -127,7 +137,8 @@ def _second_etcd(config: NodeConfig, port: int) -> Address:
     own = parse_address(config.etcd)
     first = own.port + port - parse_address(config.advertised).port
     near = chain(range(first, first + PORTS_TRIED_MAX), range(own.port - 1, own.port - PORTS_TRIED_MAX, -1))
-    fit = (one for one in near if 0 < one <= PORT_MAX and one not in (own.port, port, port + HTTP_PORT_OFFSET))
+    taken = own.port, port, port + HTTP_PORT_OFFSET
+    fit = (candidate for candidate in near if 0 < candidate <= PORT_MAX and candidate not in taken)
     return Address(own.host, next(filter(_is_free, fit), first))
 
 

@@ -3,6 +3,10 @@
 Commands are plain bytes here, and quorate.Client adds the key-value store. The first command opens a session, in which
 all commands are numbered. If a leader dies or a server is silent, the client resends a command with the same number
 until its deadline, and the cluster applies it only once (requests.py). servers.py finds the leader.
+
+To follow a call, start at `_ask`, which makes a `Call` and a future for its answer. `_begin` queues the call, unless it
+can take a shortcut such as a read from a server on this host. `_pump` sends the queue to the best server, with several
+calls in one request. `_on_answer` resolves the futures, and `_tick` enforces the deadlines.
 """
 
 from __future__ import annotations
@@ -132,15 +136,17 @@ class Client:
         )
         self._reports = MethodReports(self._calls, lambda: self._servers.links_for_reports(self._local.link))
         self._pump_due = False
+        """Whether a call of `_pump` is scheduled."""
         self._tick_due = False
+        """Whether a call of `_tick` is scheduled."""
         self._next_tick: asyncio.TimerHandle | None = None
         self._is_opening = False
         """Whether a session is being opened."""
         self._is_paused = False
         """Whether sending goes on by itself after a pause."""
         self._key_check: asyncio.Task[None] | None = None
-        self._home = 0
-        """The thread of its event loop, if that is a program's own."""
+        self._loop_thread = 0
+        """The id of the thread that runs its event loop, if that is a program's own; otherwise 0."""
         self.is_open = False
         """Whether it is connected, or trying to be: from the beginning of the `async with` to its end."""
 
@@ -169,7 +175,7 @@ class Client:
     def _open_here(self) -> None:
         tell_forks(self)
         self._open(asyncio.get_running_loop())
-        self._home = get_ident()
+        self._loop_thread = get_ident()
 
     def _open(self, loop: asyncio.AbstractEventLoop) -> None:
         """Start connecting in the background.  Calls wait until there is a connection."""
@@ -274,11 +280,13 @@ class Client:
 
     async def _propose_own(self, command: bytes, timeout_s: float | None) -> bytes:
         """`propose`, through the port of this host's follower while that proves quicker than the leader's."""
-        local, link, leader = self._local, self._local.link, self._servers.leader
-        # Commands in company share a request to the leader.  A short timeout has no room for a frozen follower.
+        local = self._local
+        link = local.link
+        # Concurrent commands share a request to the leader.  A short timeout has no room for a frozen follower.
         is_fit = (
             self._calls.is_lone and len(command) <= LOCAL_BYTES_MAX and (timeout_s or self._timeout_s) > 4 * STALL_S
         )
+        leader = self._servers.leader
         if not (is_fit and link and link.address != leader and local.is_ready(self._loop.call_soon_threadsafe)):
             return await self.propose(command, timeout_s=timeout_s)
         began, by_follower = self._loop.time(), local.commit_times.tries_follower()
@@ -295,7 +303,7 @@ class Client:
     def _ask(self, op: str, body: Any, timeout_s: float | None, via: str = "") -> tuple[Call, asyncio.Future[Any]]:
         if not self.is_open:
             raise Unreachable("the client is not connected, or was closed: use it inside an 'async with'")
-        if self._home and (self._home != get_ident() or not self._loop.is_running()):
+        if self._loop_thread and (self._loop_thread != get_ident() or not self._loop.is_running()):
             raise RuntimeError(
                 "this Client belongs to the event loop in which it was connected: create a Client for each loop, or "
                 "use a SyncClient from threads"
@@ -319,7 +327,7 @@ class Client:
         if call.op == OWN:
             self._own_reads.begin(self._loop.time(), call)
         elif (call.op == STALE and self._asks_own_server(call)) or (call.via and self._goes_via(call)):
-            pass
+            pass  # One of these two methods has taken the call.
         elif call.op != LINEARIZABLE or not self._calls.is_read_lone or not self._asks_quorum(call):
             # If others are about to leave, this one joins them.
             has_company = self._pump_due or not self._calls.is_lone
@@ -355,9 +363,9 @@ class Client:
     def _asks_quorum(self, call: Call) -> bool:
         """Ask the leader and enough other voters for a majority at the same time; False when that is not possible."""
         servers = self._servers
-        followers = map(servers.route_to, servers.followers)
-        up = [link.address for a in followers if (link := servers.links.get(a)) is not None and link.is_up]
-        wanted = (len(servers.followers) + 1) // 2
+        links = map(servers.links.get, map(servers.route_to, servers.followers))
+        up = [link.address for link in links if link is not None and link.is_up]
+        wanted = (len(servers.followers) + 1) // 2  # With the leader, these are a majority.
         if not 0 < wanted <= len(up):
             return False
         return self._quorum_reads.begin(self._loop.time(), call, servers.route_to(servers.leader), up[:wanted])
@@ -395,6 +403,7 @@ class Client:
         return link is not None and link.send(frame)
 
     def _on_answer(self, response: Response) -> None:
+        """Give a response to the part of the client that has sent its request."""
         if response.id in self._own_reads.asked:
             self._own_reads.answered(self._loop.time(), response)
             return
@@ -415,6 +424,7 @@ class Client:
             self._pump_soon()
 
     def _on_change(self, link: ClientLink) -> None:
+        """A connection has come up or has broken."""
         if link.is_up:
             if link.key is not None and link.key == self._offered_key:
                 self._held_key.key = link.key
@@ -435,6 +445,7 @@ class Client:
             self._loop.call_soon(self._pump)
 
     def _pump(self) -> None:
+        """Send the queued calls, unless the client is backing off after refusals."""
         self._pump_due = False
         if not self.is_open:
             return
@@ -458,6 +469,7 @@ class Client:
             self._next_tick = self._loop.call_later(TICK_S, self._tick)
 
     def _tick(self) -> None:
+        """Look after deadlines and silent servers. The timer runs only while a call is waiting."""
         self._tick_due = False
         if not self.is_open:
             return
@@ -511,6 +523,7 @@ class Client:
         if self._up.is_set() or self._key_check is not None:
             return
         for link in self._servers.links.values():
+            # A link that has been checked once needs only one more failure for the second check.
             if link.refusals >= (1 if link.asks_for_keys else FAILED_HANDSHAKES_MAX):
                 self._key_check = self._loop.create_task(self._check_key(link), name="quorate client's key")
                 return
@@ -568,7 +581,7 @@ def _checked_s(timeout_s: float | None) -> float:
 
 
 def _pause_s(refusals: int) -> float:
-    """The backoff after consecutive refusals."""
+    """The backoff after consecutive refusals. tenacity reads the number of attempts from a state object."""
     state = RetryCallState(Retrying(), None, (), {})
     state.attempt_number = refusals
     return _back_off(state)

@@ -1,4 +1,4 @@
-"""Which cluster a process without a server means.  It knows only addresses, and another cluster may reuse those.
+"""Which cluster a process without a server expects.  It knows only addresses, and another cluster may reuse those.
 
 client.py looks the names up, asks every address for its `status`, and lets this module choose.  Each later request
 has the chosen cluster's id, so a server of another cluster refuses it.

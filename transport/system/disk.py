@@ -1,4 +1,8 @@
-"""Syncs and locks of files, for servers and their commands.  Windows has the syncs, but not the locks."""
+"""Syncs and locks of files, for servers and their commands.  Windows has the syncs, but not the locks.
+
+A lock belongs to an *opening* of a file, which POSIX calls an open file description: the result of one `os.open`,
+shared by all copies of its descriptor.  So two openings exclude each other even within one process.
+"""
 
 from __future__ import annotations
 
@@ -157,7 +161,8 @@ def _control(descriptor: int, kind: int, at: int, *, is_test: bool = False) -> i
     """Set or test a lock; a test returns the type of the lock that is in its way."""
     if hasattr(os, "uname") and os.uname().sysname == "Darwin":
         request = _DARWIN_FLOCK.pack(at, 1, 0, kind, os.SEEK_SET)
-        return int(_DARWIN_FLOCK.unpack(fcntl.fcntl(descriptor, _DARWIN_GET if is_test else _DARWIN_SET, request))[3])
+        answer = fcntl.fcntl(descriptor, _DARWIN_GET if is_test else _DARWIN_SET, request)
+        return int(_DARWIN_FLOCK.unpack(answer)[3])
     request = _LINUX_FLOCK.pack(kind, os.SEEK_SET, at, 1, 0)
     answer = fcntl.fcntl(descriptor, fcntl.F_OFD_GETLK if is_test else fcntl.F_OFD_SETLK, request)
     return int(_LINUX_FLOCK.unpack(answer)[0])

@@ -53,7 +53,9 @@ def with_texts(value: Any, change: Callable[[str], str]) -> Any:
 
 def shortened(text: str, limit: int = SHOWN_CHARS_MAX) -> str:
     """The text, escaped, in quotes, and cut when it is long: for an error about it."""
-    return f"'{escaped(text if len(text) <= limit else text[: limit - 3] + '...')}'"
+    if len(text) > limit:
+        text = text[: limit - 3] + "..."
+    return f"'{escaped(text)}'"
 
 
 def text_of(error: BaseException) -> str:
@@ -71,8 +73,12 @@ def shell_quoted(text: str) -> str:
     if text.isprintable():
         return quote(text)
     plain = text.replace("\\", "\\\\").replace("'", "\\'")
-    escapes = "".join(c if c.isprintable() else "".join(f"\\x{byte:02x}" for byte in c.encode()) for c in plain)
+    escapes = "".join(char if char.isprintable() else _escape_bytes(char) for char in plain)
     return f"$'{escapes}'"
+
+
+def _escape_bytes(char: str) -> str:
+    return "".join(f"\\x{byte:02x}" for byte in char.encode())
 
 
 def is_utf8(text: str) -> bool:
@@ -88,7 +94,9 @@ def is_utf8(text: str) -> bool:
 
 def _escape(char: str) -> str:
     code = ord(char)
-    return f"\\x{code - _BYTE_OFFSET if _BYTES_BEGIN <= code <= _BYTES_END else code:02x}"
+    if _BYTES_BEGIN <= code <= _BYTES_END:
+        code -= _BYTE_OFFSET
+    return f"\\x{code:02x}"
 
 
 # --- text files -------------------------------------------------------------------------------------------------------
@@ -118,6 +126,7 @@ def content_of(file: BinaryIO) -> bytes:
 
 def encoding_of(data: bytes) -> str:
     """The common name of the encoding: UTF-8, UTF-16 or UTF-32."""
+    # Drop the suffix of "utf-8-sig" or "utf-16-le".
     return detect_encoding(data).upper()[:6].removesuffix("-")
 
 
@@ -140,6 +149,7 @@ def decoded_text(data: bytes) -> str:
 def toml_of(data: bytes) -> dict[str, Any]:
     """The tables in a file's content. Raises ValueError."""
     text = decoded_text(data)
+    # Look for overlong dotted keys before tomllib meets them. Only such a key sets `lastgroup`.
     for token in re.finditer(_TOKEN, text, re.DOTALL):
         if token.lastgroup and len(re.findall(_PART, token[0])) > KEY_PARTS_MAX:
             line = text.count("\n", 0, token.start()) + 1

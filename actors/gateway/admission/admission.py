@@ -107,7 +107,9 @@ class Admission:
         self.identity = identity
         self._keyring = keyring or Keyring(None)
         self._proven: dict[KeyGrant, str] = {}
+        """The names of the key files whose proof has been checked."""
         self._proven_by = (self._keyring.ring, self._keyring.applied)
+        """The keys with which those proofs were checked."""
         self.memory = ClientMemory()
         self.etcd_watchers = Slots()
         self.open_calls: dict[Caller, Serving] = {}
@@ -117,7 +119,8 @@ class Admission:
 
     def key_file_name(self, grant: KeyGrant) -> str:
         """The name under which limits count a limited key file.  Its proof is checked once for each ring of keys."""
-        if self._proven_by != (rings := (self._keyring.ring, self._keyring.applied)):
+        rings = self._keyring.ring, self._keyring.applied
+        if self._proven_by != rings:
             self._proven_by, self._proven = rings, {}
         name = self._proven.get(grant)
         if name is None:
@@ -158,6 +161,7 @@ class Admission:
         return ""
 
     def _review(self) -> None:
+        """The tokens have changed: end the open calls that have lost their rights."""
         for caller, task in self.open_calls.items():
             # A second cancellation would interrupt a call that is leaving the queue of a lock.
             if not task.cancelling() and caller.has_lost_rights():
@@ -173,6 +177,7 @@ class Caller:
     _reservations: tuple[MemoryReservation, ...] = ()
     _grant: TokenGrant | None = None
     _found_in: list[TokenGrant] | None = None
+    """The server's list of grants when `_grant` was looked up.  A new list means that the file has changed."""
 
     # What the call has relied on.  A stream may name any number of keys, so only their common prefix is kept.
     _admitted_by: TokenGrant | None = None
@@ -248,7 +253,9 @@ class Caller:
             raise self.error(
                 DenialReason.FORBIDDEN, f"no token matches the name in the client's certificate, {shortened(name)}"
             )
-        advice = "; if you have the cluster key, `quorate page` opens the status page" * self.admission.is_closed
+        advice = ""
+        if self.admission.is_closed:
+            advice = "; if you have the cluster key, `quorate page` opens the status page"
         raise self.error(
             DenialReason.NO_TOKEN, f"a token is required: send the header Authorization: Bearer TOKEN{advice}"
         )
@@ -265,7 +272,8 @@ class Caller:
 
     def require(self, role: Role, keys: Iterable[str] = ()) -> None:
         """Raise unless it has this role for these keys or prefixes.  The call ends if it loses the role later."""
-        if (grant := self.grant()) is None:
+        grant = self.grant()
+        if grant is None:
             return
         keys = tuple(keys)
         if why := grant.refusal(role, keys):
@@ -324,6 +332,7 @@ class Caller:
             error.__traceback__ = None  # its frames would keep what was just released
         task = self.admission.open_calls.pop(self, None)
         is_cancelled = kind is asyncio.CancelledError
+        # If the task was also cancelled for another reason, that cancellation has to go on.
         if self._ended_by and isinstance(task, asyncio.Task) and task.uncancel() == 0 and is_cancelled:
             raise self.why_ended() from None
 

@@ -1,4 +1,9 @@
-"""Precautions for a program's own state machine: a command may end the process, and a factory may reuse its object."""
+"""Precautions for a state machine that a program supplies in place of the built-in store.
+
+- A command may hang or end the process, again after each restart.  `ApplyingHint` lets the log say which entry it is.
+- The server sometimes needs an empty state machine, but a factory such as `lambda: book` returns the same object each
+  time.  `OwnMachines` then empties that object, with a snapshot that it took before the first command.
+"""
 
 import os
 from collections.abc import Callable, Iterable
@@ -81,10 +86,11 @@ class _InitialState:
     """The state of a reused object before its first command."""
 
     def __init__(self, machine: StateMachine) -> None:
-        self.is_left = False
-        """Whether the object may have changed since."""
+        self.may_have_changed = False
         self.chunks: list[bytes] | None = None
+        """The object's first snapshot, or None if that has failed."""
         self._containers: dict[str, Any] = {}
+        """Copies of the object's lists, dicts and sets, by attribute."""
         # A machine whose `snapshot` fails still works until it has to be emptied.
         with suppress(Exception):
             self.chunks = list(machine.snapshot())
@@ -93,9 +99,9 @@ class _InitialState:
                 with suppress(Exception):
                     self._containers[name] = deepcopy(value)
 
-    def leave(self) -> None:
+    def note_use(self) -> None:
         """Note that the object is about to change."""
-        self.is_left = True
+        self.may_have_changed = True
 
     def go_back(self, machine: StateMachine) -> None:
         """Empty the object. Raises an exception if its methods cannot do that."""
@@ -114,7 +120,7 @@ class _InitialState:
         # The lengths, since equal states may give their parts in another order.
         if sum(map(len, machine.snapshot())) > sum(map(len, self.chunks)):
             raise ValueError("its restore method does not replace the whole state")
-        self.is_left = False
+        self.may_have_changed = False
 
 
 _initial_states: Final[dict[int, _InitialState]] = {}
@@ -142,17 +148,17 @@ class OwnMachines:
         # The plain store must behave as on servers that were given no factory.
         store = self.empty() if type(self._first) is KeyValueStore else None
         machine = RestorableStore(store) if isinstance(store, KeyValueStore) else RestorableMachine(self)
-        if beginning := _initial_states.get(id(machine.inner)):
-            machine.on_use = beginning.leave
+        if initial := _initial_states.get(id(machine.inner)):
+            machine.on_use = initial.note_use
         return machine
 
     def empty(self) -> StateMachine:
         """An empty state machine without sessions."""
         inner = self._factory()
-        beginning = _initial_states.get(id(inner))
-        if beginning is not None and beginning.is_left:
+        initial = _initial_states.get(id(inner))
+        if initial is not None and initial.may_have_changed:
             try:
-                beginning.go_back(inner)
+                initial.go_back(inner)
             except Exception as error:
                 raise ReusedMachineError(
                     f"the factory returned the same {type(inner).__name__} again, and that object cannot be emptied "
@@ -162,4 +168,6 @@ class OwnMachines:
 
     def empty_snapshot(self) -> Iterable[bytes]:
         """The snapshot of an empty state machine."""
-        return (_initial_states[id(self._first)].chunks or ()) if self.is_reused else self._first.snapshot()
+        if self.is_reused:
+            return _initial_states[id(self._first)].chunks or ()
+        return self._first.snapshot()

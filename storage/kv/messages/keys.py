@@ -1,8 +1,8 @@
 """Keys as the store has them, which is as bytes; their spelling as text; and ranges of them.
 
 Quorate's own API names keys by text, and etcd's by any bytes. A key that is UTF-8 is its text. In any other key, each
-stray byte is spelled as U+FFFD, "x" and two hex digits. Every key has one text and every text one key, so clients,
-HTTP and backups handle all keys without knowing of this.
+stray byte is spelled as U+FFFD, "x" and two hex digits: the byte 0xFF becomes U+FFFD and "xff". Every key has one text
+and every text one key, so clients, HTTP and backups handle all keys without knowing of this.
 """
 
 from __future__ import annotations
@@ -60,13 +60,19 @@ def _spelled(key: bytes) -> str:
 
 def span_of(key: bytes, range_end: bytes = b"") -> Span:
     """A key alone, or a range as etcd writes it."""
-    return key, _ABOVE_ALL if range_end == b"\0" else range_end or key + b"\0"
+    if not range_end:
+        return key, key + b"\0"  # This is the very next key.
+    if range_end == b"\0":  # etcd's way to say "from the key on".
+        return key, _ABOVE_ALL
+    return key, range_end
 
 
 def prefix_span(prefix: bytes) -> Span:
-    """All keys with a prefix."""
-    stem = prefix.rstrip(b"\xff")
-    return prefix, stem[:-1] + bytes([stem[-1] + 1]) if stem else _ABOVE_ALL
+    """All keys with a prefix. The span ends where the last byte is one higher: b"jobs/" gives (b"jobs/", b"jobs0")."""
+    stem = prefix.rstrip(b"\xff")  # No byte is higher than these.
+    if not stem:
+        return prefix, _ABOVE_ALL
+    return prefix, stem[:-1] + bytes([stem[-1] + 1])
 
 
 def is_one_key(span: Span) -> bool:
@@ -79,5 +85,6 @@ def shared_prefix(span: Span) -> bytes:
     if is_one_key(span):
         return span[0][:KEY_BYTES_MAX]
     shared = commonprefix([span[0][:KEY_BYTES_MAX], span[1]]) or b""  # noqa: RUF071 - of bytes, not paths
+    # The ends of (b"jobs/", b"jobs0") share only b"jobs", but all keys between them have one more byte in common.
     longer = span[0][: len(shared) + 1]
     return longer if prefix_span(longer)[1] == span[1] else shared

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 
@@ -74,12 +74,20 @@ async def test_a_message_of_endless_parts_ends_its_connection(caplog):
     async with Server() as server:
         with ExitStack() as stack:
             endless, one = await connected(server, stack), part(MIB, sent=MIB, more=True)
-            for _ in range(1_000):
-                if not await send(endless, one):
-                    break
-                await asyncio.sleep(0.002)
-            else:
+
+            async def flood():
+                for _ in range(1_000):
+                    if not await send(endless, one):
+                        return
+                    await asyncio.sleep(0.002)
                 pytest.fail("the server holds a gigabyte")
+
+            # A sender whose window is full can take two minutes to notice the end, while a reader sees it at once.
+            flooding = asyncio.create_task(flood())
+            await until(lambda: flooding.done() or has_ended(endless), "the connection ends")
+            flooding.cancel()
+            with suppress(asyncio.CancelledError):
+                await flooding
 
     assert DROPPED in caplog.text
     assert "of its requests wait to be read" in caplog.text

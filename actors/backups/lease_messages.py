@@ -1,4 +1,9 @@
-"""What the actors of a server ask of its `mark` actor (ownership_actor.py).  A `Permit` answers the first three."""
+"""What the actors of a server ask of its `mark` actor (ownership_actor.py).  A `Permit` answers the first three.
+
+The *ownership lease* is the file `quorate.mark` at the backup target.  It says which cluster may write there, and that
+cluster's leader renews it.  The *founders* of a new cluster may claim it once it is released or has expired, and then
+restore the data.  That makes their cluster the *successor* of the old one.
+"""
 
 from typing import Final
 

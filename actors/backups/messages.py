@@ -1,4 +1,9 @@
-"""The messages of the actors `backups`, `backup_key` and `shipper`."""
+"""The messages of the actors `backups`, `backup_key` and `shipper`.
+
+They keep the *target* up to date, which is the folder or bucket of --backup-to. `backups` uploads *bases*, which are
+whole backups. `shipper` uploads the changes in between, as a log of numbered *segments*. If it cannot continue that
+log, it writes a *gap*, and only a new base makes later changes restorable. `backup_key` has the keys for encryption.
+"""
 
 from __future__ import annotations
 
@@ -83,7 +88,9 @@ class BackupKeyChanged(Struct, frozen=True):
 
 @message("shipper.ship_tail", retry=False)
 class ShipTail(Struct, frozen=True):
-    """Ship all that this server has applied, whether it leads or not. A Tail answers, also at the first failure.
+    """Ship all that this server has applied, whether it leads or not.
+
+    The answer is a ShippingStatus. It comes when all is shipped, or at the first failure.
 
     catches_up: a leader first waits for what its followers have committed. That takes a quorum.
     """
@@ -131,7 +138,7 @@ class ShippingStatus(Struct, frozen=True):
 
 @message("shipper.tail_request")
 class ShippingStatusRequest(Struct, frozen=True):
-    """From a follower, which drops what is shipped. The answer is a Tail."""
+    """From a follower, which drops what is shipped. The answer is a ShippingStatus."""
 
 
 @message("shipper.based", retry=False)

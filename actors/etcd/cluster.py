@@ -1,4 +1,8 @@
-"""The services Cluster and Maintenance, made of the gateway's operations."""
+"""etcd's services Cluster and Maintenance, which `etcdctl member list` and `etcdctl endpoint status` call.
+
+Most methods ask the gateway for one of Quorate's own operations, such as `members` or `status`, and put the answer
+into etcd's message.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +58,8 @@ class ClusterService:
             async with asyncio.timeout(2 * CATCH_UP_S):
                 header.revision = (await self._backend.revisions()).revision
         status = ServerStatus.from_json(await self._backend.ask("status", {}))
-        size = int(sum(size for _, size in (await self._backend.ask("metrics", {})).get("storage_bytes", ())))
+        metrics = await self._backend.ask("metrics", {})
+        size = int(sum(file_bytes for _, file_bytes in metrics.get("storage_bytes", ())))
         problems = [why for _, why in _alarms(status.raft)]
         return m.StatusResponse(
             header,
@@ -96,6 +101,7 @@ class ClusterService:
     async def hash_kv(self, request: m.HashKVRequest, _caller: EtcdCaller) -> m.HashKVResponse:
         """Get a checksum of this server's keys at a revision.  Compare it only with other Quorate servers."""
         now = await self._backend.revisions()
+        # In etcd's API, the range from b"\0" to b"\0" is all keys.
         query = RangeRequest(b"\0", b"\0", 1_000, request.revision or now.revision, serializable=True)
         checksum = 0
         while True:

@@ -1,4 +1,8 @@
-"""A request of JSON on a stream of HTTP/2: the `HttpExchange` of exchanges.py on a `GrpcCall`."""
+"""Lets json_api.py serve a request that has come over HTTP/2, as from `curl --http2`.
+
+grpc/connection.py makes a `GrpcCall` of every stream of HTTP/2, even if it is no gRPC.  `Http2Exchange` adapts such a
+call to the interface `HttpExchange`, whose methods exchanges.py describes.
+"""
 
 from __future__ import annotations
 
@@ -99,7 +103,9 @@ class Http2Exchange:
 
     async def finish(self, caller: Caller, reply: SmallResponse | None) -> None:
         """End the response.  Half of one must not pass for a whole one, so a reply after a part cuts it off."""
-        call, reply = self._call, reply or (None if self.has_begun else SmallResponse(b""))
+        call = self._call
+        if reply is None and not self.has_begun:
+            reply = SmallResponse(b"")  # Even an empty response needs its headers.
         if reply is None:
             call.end_with()
         elif self.has_begun or not caller.answer.take(len(reply.body)):

@@ -556,7 +556,7 @@ class SendEvent(Struct, frozen=True, forbid_unknown_fields=True):
 
 @message("gossip.send_query", retry=False)
 class SendQuery(Struct, frozen=True, forbid_unknown_fields=True):
-    """Ask the members (an ask). timeout_s: 0 for the usual one. The fields are those of Query.
+    """Ask the members (an ask). timeout_s: 0 for the usual one. The fields are those of UserQuery.
 
     Answered by Json {"ok": True, "id", "timeout_s", "expected": [names]} or {"ok": False, "reason"}.
     """

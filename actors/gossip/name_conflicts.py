@@ -154,7 +154,7 @@ class NameConflicts:
         )
         judges = [record.id for record in self._members.others() if record.is_live and record.id != rival.id]
         conflict.sequence = self._shared.sequence()
-        # Both ask the same.
+        # The lowest ids are chosen, so that both rivals ask the same members.
         conflict.answers = dict.fromkeys(nsmallest(ASKED_MAX, judges))
         self._ask(now, conflict)
         if not judges:
@@ -173,12 +173,13 @@ class NameConflicts:
         if rival is None:
             return
         answers = list(conflict.answers.values())
-        mine, theirs, open_ = answers.count(self._members.own_id), answers.count(rival.id), answers.count(None)
-        counted = (frozenset(conflict.answers), mine, theirs, open_)
-        if counted != conflict.counted:
+        mine, theirs, silent = answers.count(self._members.own_id), answers.count(rival.id), answers.count(None)
+        counted = (frozenset(conflict.answers), mine, theirs, silent)
+        if counted != conflict.counted:  # Only two equal counts in a row decide, so count again later.
             self._conflict = NameConflict(rival.id, now + self._config.join_timeout_s, counted=counted)
             return
-        loses = theirs > mine + open_ or (mine == theirs and not open_ and self._members.own_id > rival.id)
+        is_tie = mine == theirs and not silent
+        loses = theirs > mine + silent or (is_tie and self._members.own_id > rival.id)
         count = (
             f"{mine} of {len(answers)} members know this server by that name, and {theirs} know the other server by it"
         )

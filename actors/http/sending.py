@@ -1,4 +1,9 @@
-"""Responses over HTTP/1 within the memory budget: they are written in parts, as the client takes them."""
+"""Sends large responses over HTTP/1 within the server's memory budget (actors/gateway/admission/budget.py).
+
+A large response is written in parts, as the client takes them, so that the connection holds no second copy of it.  The
+middleware `send_within_budget` does this for the handlers of /v1/.  If the budget has no room for the answer to a GET,
+it drops the answer, waits for room, and runs the handler again.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +54,8 @@ class ResponseWriter:
 
     def taken(self) -> object:
         """A value that changes while the client reads.  On a slow link one part may take long."""
-        if not (transport := self._request.transport):
+        transport = self._request.transport
+        if not transport:
             return 0
         acknowledged = bytes_moved(transport.get_extra_info("socket").fileno())[0]
         # If the kernel does not count bytes, the only sign is that it takes more of them.

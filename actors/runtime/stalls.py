@@ -64,9 +64,9 @@ class HandlerWatch:
         self._reported: Running | None = None
         self.excused: Running | None = None
         """A handler that logs itself how long it takes."""
-        self.explain: Callable[[], str] = str
+        self.explain: Callable[[], str] = lambda: ""
         """Says what a blocked loop is busy with, and the way out; "" if that is not known."""
-        self.overdue_s: Callable[[], float] = float
+        self.overdue_s: Callable[[], float] = lambda: 0.0
         """How long the loop has been late for a timer."""
         self._late_looks = 0
         self._block: tuple[float, float, str] = (-inf, 0.0, "")
@@ -108,8 +108,8 @@ class HandlerWatch:
         blocked_s = self._late_looks * self._period_s
         if blocked_s < BLOCKED_S:
             return
-        where = self._block[2]
-        if blocked_s - self._period_s < BLOCKED_S:
+        _, _, where = self._block
+        if blocked_s - self._period_s < BLOCKED_S:  # This is the first look that finds the loop blocked.
             stack = stack_of(self._watched_thread)
             where = stack[-1].name
             if why := self.explain():

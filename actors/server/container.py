@@ -34,6 +34,7 @@ class ContainerWatch:
         self._read_shell = read_shell
         self._reading: MemoryReading | None = None
         self._of_shell = self._of_memory = ""
+        """The two warnings; "" for a danger that does not exist at present."""
         self._has_logged_shell = False
         self._logged_share = 0.0
         self._timer: asyncio.TimerHandle | None = None
@@ -58,22 +59,28 @@ class ContainerWatch:
         self._reading = self.meter.newer_than(self._reading)
         self.memory = self._reading.fullest
         self.others_bytes = max(0, self.memory.used - self._reading.own) if self.memory else 0
-        if self.memory and self.memory.is_machine and (own := resident_bytes()) < _OWN_SHARE * self.memory.limit:
-            self.memory, self.others_bytes = self.memory._replace(used=own), 0
+        if self.memory and self.memory.is_machine:
+            own = resident_bytes()
+            if own < _OWN_SHARE * self.memory.limit:
+                self.memory, self.others_bytes = self.memory._replace(used=own), 0
         self._note_memory(self.memory)
 
     def _note_shell(self, shell: str) -> None:
-        self._of_shell = shell and (
+        if not shell:
+            self._of_shell = ""
+            return
+        self._of_shell = (
             f"process 1 is the shell {shell}, which does not pass on SIGTERM. Stopping the container will therefore "
             "kill this server without a handover or a final backup. Put `exec` before the command, or write CMD "
             '["program", "argument"]'
         )
-        if shell and not self._has_logged_shell:
+        if not self._has_logged_shell:
             self._has_logged_shell = True
             _log.warning("%s", self._of_shell)
 
     def _note_memory(self, use: MemoryUse | None) -> None:
-        if use is None or use.share < (_CLEAR_SHARE if self._of_memory else _NEAR_SHARE):
+        warning_share = _CLEAR_SHARE if self._of_memory else _NEAR_SHARE
+        if use is None or use.share < warning_share:
             if use is not None and self._of_memory:
                 _log.info("memory use is down to %d of %d MiB", use.used >> 20, use.limit >> 20)
             self._of_memory, self._logged_share = "", 0.0

@@ -1,4 +1,9 @@
-"""One connection of an asyncio client to one server: a DEALER read in bounded batches, and its monitor."""
+"""One connection of an asyncio client to one server.  client.py has a `ClientLink` for each server that it uses.
+
+A link has two ZeroMQ sockets: a DEALER for requests and answers, and a *monitor*, on which ZeroMQ reports that the
+connection has opened or ended.  The event loop watches the descriptors of both.  Such a descriptor signals only once
+for any number of messages, and a send may use up that signal, so the link also looks for answers after each send.
+"""
 
 from __future__ import annotations
 
@@ -127,6 +132,7 @@ class ClientLink:
         self._on_answer = on_answer
         self._on_change = on_change
         self._due = False
+        """Whether a call of `_read` is scheduled."""
         self._closed = False
         self._pause_ms = RECONNECT_MS
         self._is_pausing = False
@@ -234,7 +240,7 @@ class ClientLink:
                 self.is_on_this_host = stays_on_host(fd)
                 continue
             is_lost = bool(event & DISCONNECTED)
-            if is_lost and not self.is_up:
+            if is_lost and not self.is_up:  # The connection has ended during the handshake.
                 has_hung_up = self._loop.time() - self._opened_at < HUNG_UP_WITHIN_S
                 self.last_error = handshake_error(self.where, self.key) if has_hung_up else silence_error(self.where)
                 self._is_key_refused = True
@@ -244,6 +250,7 @@ class ClientLink:
             self._reconnect()
 
     def _reconnect(self) -> None:
+        """Disconnect, and connect again after a pause that doubles with each failure."""
         self._progress = None
         if not self._is_pausing:
             self._is_pausing = True

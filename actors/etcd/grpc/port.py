@@ -36,7 +36,7 @@ class ProtocolSniffer(asyncio.BufferedProtocol):
     def data_received(self, data: bytes) -> None:
         self._data = data = self._data + data
         if len(data) < len(PREFACE) and PREFACE.startswith(data):
-            return
+            return  # It may still turn out to be the preface with which every client of HTTP/2 begins.
         self._silence.cancel()
         protocol = cast("asyncio.Protocol", self._grpc() if data.startswith(PREFACE) else self._http())
         self._transport.set_protocol(protocol)
@@ -57,6 +57,7 @@ class NoGrpc(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
         self._data = bytearray()
         self._at = len(PREFACE)
+        """Where in the data the next frame begins."""
         self._end = asyncio.get_running_loop().call_later(IDLE_S, self._transport.abort)
         self._transport.write(frame(SETTINGS) + frame(SETTINGS, ACK))  # the client's come with the preface
 
@@ -65,9 +66,9 @@ class NoGrpc(asyncio.Protocol):
         if len(self._data) > 128 << 10:
             self._transport.abort()
         while not self._transport.is_closing() and len(self._data) >= self._at + HEAD_BYTES:
-            first, _, stream = HEAD.unpack_from(self._data, self._at)
-            self._at += HEAD_BYTES + (first >> 8)
-            if first & 0xFF == HEADERS:
+            length_and_type, _, stream = HEAD.unpack_from(self._data, self._at)  # Three bytes and one.
+            self._at += HEAD_BYTES + (length_and_type >> 8)
+            if length_and_type & 0xFF == HEADERS:
                 self._transport.write(frame(HEADERS, END_HEADERS | END_STREAM, stream, _REFUSAL))
 
     def connection_lost(self, exc: Exception | None) -> None:

@@ -1,4 +1,9 @@
-"""Calls wait here for their part of the budget (budget.py), and readers that take nothing are dropped."""
+"""Calls wait here for their part of the memory budget, and clients that stop reading are dropped.
+
+budget.py decides who gets memory, and never waits.  This file adds the waiting: a call with a request of 1 MiB awaits
+`MemoryReservation.wait(1 << 20)` before it reads the request.  An answer holds its memory until the client has read
+it, so `ClientMemory.send` watches the client meanwhile.
+"""
 
 from __future__ import annotations
 
@@ -87,7 +92,8 @@ class ClientMemory:
     async def send(self, client: Hashable, reader: ResponseReader, sending: Awaitable[None]) -> None:
         """Wait for `sending`, and drop the reader if it stalls meanwhile."""
         self._readers[reader] = client, Stall()
-        self._timer = self._timer or asyncio.get_running_loop().call_later(STALL_CHECK_S, self._drop_stalled)
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(STALL_CHECK_S, self._drop_stalled)
         try:
             await sending
         except ConnectionError as error:
@@ -105,7 +111,8 @@ class ClientMemory:
             if stall.is_over_limit(now, reader.taken(), is_crowded=is_crowded):
                 del self._readers[reader]
                 host = reader.drop()
-                dropped[host if host == client else f"{client} at {host}"] = now - stall.since
+                name = host if host == client else f"{client} at {host}"
+                dropped[name] = now - stall.since  # A client gets one line, however many calls it has.
         for name, stalled_s in dropped.items():
             log.warning(
                 "dropped the client %s, because it has not read any of its response for %.0f s",

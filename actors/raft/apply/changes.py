@@ -30,7 +30,7 @@ class ChangesWaiting(Struct, frozen=True):
 
 @message("raft.cut", retry=False)
 class ChangeBatchRequest(Struct, frozen=True):
-    """Ask Raft for the store's changes after a revision. The answer is a Json with a Cut.
+    """Ask Raft for the store's changes after a revision. The answer is a Json with a ChangeBatch.
 
     frame_bytes: a frame ends once it has this size. bytes_max: a gap stands for the changes beyond this size.
     is_recall: only the first frame is wanted, and the next cut begins where it would have.

@@ -1,4 +1,9 @@
-"""The messages with which replicas are compared (comparison.py), and which servers differ by their digests."""
+"""The messages with which replicas are compared (comparison.py), and which servers differ by their digests.
+
+The leader sends `CompareReplicas`, each server answers with its `Digests`, and the leader tells all of them the
+`ComparisonResult`. If servers A and B have one digest and C has another, C is *outvoted*, but only if A and B are
+independent copies (actors/raft/core/lineage.py). A server that got its store from another repeats that one's faults.
+"""
 
 from collections.abc import Iterator, Mapping
 
@@ -23,7 +28,10 @@ class CompareReplicas(Struct, frozen=True, array_like=True):
 
 @message("raft.digests")
 class Digests(Struct, frozen=True, array_like=True):
-    """The answer to Compare. results: a checksum an entry, the last of its index. What is not known is empty."""
+    """The answer to CompareReplicas. What is not known is empty.
+
+    results: one checksum for each entry, in order. The last is that of the entry at the request's ``index``.
+    """
 
     term: int
     round: int
@@ -127,11 +135,12 @@ def unequal_results(answers: Mapping[str, Digests], index: int) -> Iterator[tupl
     runs = {server: answer.results for server, answer in answers.items()}
     longest = max(runs.values(), key=len)
     # The runs end together and begin where a server restored its snapshot, so places count from the end.
-    places = {
-        next(at for at in range(-len(run), 0) if run[at] != longest[at]) // CHECKSUM_BYTES
-        for run in set(runs.values())
-        if not longest.endswith(run)
-    }
+    places = set()
+    for run in set(runs.values()):
+        if not longest.endswith(run):
+            first_unequal = next(at for at in range(-len(run), 0) if run[at] != longest[at])
+            places.add(first_unequal // CHECKSUM_BYTES)
     for place in sorted(places):
         at = place * CHECKSUM_BYTES
-        yield index + 1 + place, {server: run[at:][:CHECKSUM_BYTES] for server, run in runs.items() if len(run) >= -at}
+        checksums = {server: run[at:][:CHECKSUM_BYTES] for server, run in runs.items() if len(run) >= -at}
+        yield index + 1 + place, checksums  # Place -1 is the entry at `index`.

@@ -1,4 +1,4 @@
-# Publishes a tag of make release. docs/internals/releasing.md says what the repository needs for that.
+# Publishes a tag of make release. RELEASING.md says what the repository needs for that.
 name: Publish
 
 on:

@@ -1,4 +1,4 @@
-# The long suites that nightly.yml leaves out. docs/internals/releasing.md names those that need their own machine.
+# The long suites that nightly.yml leaves out. RELEASING.md names those that need their own machine.
 name: Weekly suites
 
 on:

@@ -14,7 +14,8 @@ _HEADING_OR_BLOCK = re.compile(r"^#+ ([^\n]+)$|^( *)```(\w*)\n(.*?)^ *```", re.M
 
 README = ROOT / "README.md"
 CHANGELOG = ROOT / "CHANGELOG.md"
-PAGES = {path: path.read_text("utf-8") for path in (README, CHANGELOG, *sorted((ROOT / "docs").rglob("*.md")))}
+MANUAL = sorted((ROOT / "docs").rglob("*.md"))
+PAGES = {path: path.read_text("utf-8") for path in (README, CHANGELOG, ROOT / "RELEASING.md", *MANUAL)}
 
 
 @frozen

@@ -62,13 +62,13 @@ def scheduled_targets():
 
 def targets_of_a_release():
     """The targets of make that the steps of a release ask for, in a sentence that gives the reason."""
-    steps = (ROOT / "docs/internals/releasing.md").read_text("utf-8")
+    steps = (ROOT / "RELEASING.md").read_text("utf-8")
     for request in re.findall(r"Run (`make [^.]+), because ", " ".join(steps.split())):
         yield from re.findall(r"`make ([\w-]+)`", request)
 
 
 def test_each_long_suite_runs_on_a_schedule_or_before_a_release():
-    """A suite that nobody runs decays. Add it to a workflow, say why not in docs/internals/releasing.md, or drop it."""
+    """A suite that nobody runs decays. Add it to a workflow, say why not in RELEASING.md, or drop it."""
     printed = make("--eval=suites: ; @echo $(LONG_SUITES); echo $(CI_SUITES)", "suites").stdout
     long, of_ci = (set(line.split()) for line in printed.splitlines())
 

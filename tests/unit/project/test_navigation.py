@@ -23,7 +23,7 @@ def navigation():
 def test_the_navigation_has_every_page_once():
     """A new page needs a line in docs/README.md."""
     pages = [name(page) for page in (ROOT / "docs").rglob("*.md")]
-    pages += ["CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "bench/README.md"]
+    pages += ["CHANGELOG.md", "CONTRIBUTING.md", "RELEASING.md", "SECURITY.md", "bench/README.md"]
 
     assert sorted(page for page, _ in navigation()) == sorted(pages)
 

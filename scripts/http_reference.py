@@ -10,6 +10,7 @@ from typing import Any, Final
 from actors.http.openapi import DOCUMENT, NO_METHOD, SCHEMAS
 
 METHODS: Final = ("get", "put", "post", "delete")
+ANY_OBJECT: Final = "an object"
 HEAD: Final = """\
 # HTTP
 
@@ -18,8 +19,8 @@ HEAD: Final = """\
 Every server answers the requests on this page, by default at `http://127.0.0.1:7947`. You can get the same reference as
 an OpenAPI document from `GET /v1/openapi.json`.
 
-- Responses are JSON unless this page names another type. An error has the form `{"error": CODE, "message": TEXT}`, and
-  comes with one of the [status codes](#status-codes) below.
+- A response is a JSON object unless this page names another type. An error has the form
+  `{"error": CODE, "message": TEXT}`, and comes with one of the [status codes](#status-codes) below.
 - Every path accepts a `timeout` parameter, in seconds. The default is 5, and the maximum is 60.
 - If the server was started with `--http-tokens`, send the header `Authorization: Bearer TOKEN`
   (see [tokens](../operations/security.md#tokens-for-http)).
@@ -55,7 +56,10 @@ def _parameters(title: str, parameters: list[dict[str, Any]], described: dict[tu
     for one in parameters:
         if one["name"] != "timeout":
             row = f"`{one['name']}`", one["description"]
-            by_request.setdefault(described.setdefault(row, title), []).append(row)
+            first = described.setdefault(row, title)
+            # The title already shows a parameter of the path, so a later request needs no note about it.
+            if first == title or one["in"] != "path":
+                by_request.setdefault(first, []).append(row)
     table = _rows(("parameter", "what it does"), by_request.pop(title, []))
     notes = []
     for other, rows in by_request.items():
@@ -66,7 +70,6 @@ def _parameters(title: str, parameters: list[dict[str, Any]], described: dict[tu
 
 def _section(title: str, operation: dict[str, Any], parameters: list[str], common: set[str]) -> list[str]:
     body = operation.get("requestBody")
-    otherwise = ", ".join(code for code in operation["responses"] if code not in common)
     example = body["content"].get("application/json", {}).get("example") if body else None
     return [
         f"## `{title}`",
@@ -74,9 +77,20 @@ def _section(title: str, operation: dict[str, Any], parameters: list[str], commo
         *parameters,
         f"Request body: {_shapes(body['content'])}. {body.get('description', '')}".rstrip() if body else "",
         f"```json\n{_lines(example)}\n```" if example else "",
-        f"Response: {_shapes(operation['responses']['200']['content'])}."
-        + (f" Other statuses: {otherwise}." if otherwise else ""),
+        _responses(operation["responses"], common),
     ]
+
+
+def _responses(responses: dict[str, Any], common: set[str]) -> str:
+    """What a request's responses add to the head of the page."""
+    sentences = []
+    shapes = _shapes(responses["200"]["content"])
+    if shapes != ANY_OBJECT:
+        sentences.append(f"Response: {shapes}.")
+    others = [code for code in responses if code not in common]
+    if others:
+        sentences.append(f"Other statuses: {', '.join(others)}.")
+    return " ".join(sentences)
 
 
 def _shapes(content: dict[str, Any]) -> str:
@@ -95,7 +109,7 @@ def _shape(schema: dict[str, Any]) -> str:
     if schema.get("type") == "array":
         return f"a list of {_shape(schema['items'])}"
     keys = ", ".join(schema.get("properties", ()))
-    return f"`{{{keys}}}`" if keys else "an object"
+    return f"`{{{keys}}}`" if keys else ANY_OBJECT
 
 
 def _name(reference: dict[str, Any]) -> str:

@@ -30,7 +30,7 @@ You will probably meet only the limits of the first table, and the memory of you
   answers 503.
 
 The [glossary](glossary.md#words-with-three-meanings) explains the different meanings of *command*, *query* and *key*.
-1 KiB is 1,024 bytes, and 1 MiB is 1,024 KiB. Text is counted in bytes of UTF-8."""
+Text is counted in bytes of UTF-8."""
 
 
 def _count(number: float) -> str:
@@ -766,15 +766,12 @@ quarters of each limit.
 The server reads a long range at one revision, as fast as the client takes the answer. Only gRPC limits the size of the
 range, to 2 GiB. If the server loses that revision in the meantime, the call fails and you can repeat it.
 
-Clients can also send to Quorate's own port faster than the server reads. When the server has been behind for 0.2 s, it
-pauses each client that gets another 64 KiB ahead. If the process grows by 128 MiB while the server is behind, the
-server pauses all clients until it has caught up. A Python thread applies both kinds of pause, so they do not work while
-a C extension in the server's process holds Python's interpreter lock. If the unread requests exceed their limit anyway,
-the server drops the connections with the most unread bytes and logs them. A `Client` then connects again and repeats
-its calls. The server checks this up to ten times a second, so the memory can exceed the limit by what arrives between
-two checks.
+If clients send to Quorate's own port faster than the server reads, the server pauses them. A Python thread does that,
+so it does not work while a C extension in the server's process holds the interpreter lock. If the unread requests
+exceed their limit anyway, the server drops the connections with the most unread bytes and logs them. A `Client` then
+connects again and repeats its calls. The server checks this up to ten times a second, so the memory can exceed the
+limit by what arrives between two checks.
 
 A server allows an eighth more than its limits on commands in progress, watches and calls. Only clients that hold at
-most a sixteenth of the limit may use this reserve, so one client cannot shut the others out. For example, a client that
-has used up the limit on watches is turned away, while a client with a few watches can still open more.
+most a sixteenth of the limit may use this reserve, so one client cannot shut the others out.
 {_tables(INTERNAL_SECTIONS)}"""

@@ -110,8 +110,7 @@ data before you correct the setting. `NodeConfig` does not clean up its values a
 ### Values that need a unit
 
 A duration without a unit counts seconds, and a size without a unit counts bytes. For the following options, a small
-number is refused unless it has a unit, because `--backup-retain 30` hardly means 30 seconds. Write `30d`, or `30s` if
-you do mean that. The value 0 needs no unit.
+number other than 0 is refused unless it has a unit, because `--backup-retain 30` hardly means 30 seconds.
 
 | Option | Least number without a unit |
 |---|---|
@@ -126,10 +125,8 @@ These options also refuse three digits after a point, because `1.500MB` is 1500 
 ## Misplaced and misspelt settings
 
 Write a server's settings above the first table, because in TOML every key below a table's heading belongs to that
-table. To catch this mistake, a server refuses to start if it finds one of its settings under `[client]`, unless client
-commands have the same option. Even then it refuses a `backup-key` there if its own backups would be unencrypted. It
-also refuses a setting under `[tag]`, except for `name`, `app` and `profile`. If you really want a tag with such a name,
-write `tag = ["peer=VALUE"]`.
+table. A server refuses to start if a setting seems to have slipped under `[client]` or `[tag]`, and says what to write.
+It cannot notice that for an option that client commands have too, or for the tags `name`, `app` and `profile`.
 
 A server refuses to start if a variable resembles a setting, as `QUORATE_PEERS` or `QUORATE_KEY_FILE` does, because it
 would run without that setting. Other commands do the same for their own settings. The server logs any other unknown
@@ -203,7 +200,8 @@ def _section(context: click.Context, described: dict[Option, str]) -> list[str]:
     heading = f"{'#' * (1 + len(name.split()))} `{name}`"
     help_text = inspect.cleandoc(command.help or "").replace("\b\n", "")
     if isinstance(command, click.Group):
-        return [heading, help_text]
+        common = _common_options(context)
+        return [heading, help_text, "Each of these commands takes the options in this table." if common else "", _table(common)]
     pieces = command.collect_usage_pieces(context)
     usage = f"    {name} {' '.join(pieces)}" if pieces != ["[OPTIONS]"] else ""
 
@@ -218,13 +216,26 @@ def _section(context: click.Context, described: dict[Option, str]) -> list[str]:
             notes.append(f"`--timeout` defaults to {timeout.default:g} s.")
 
     by_command: dict[str, list[Option]] = {}
-    for option in _options(context, shared):
+    for option in _own_options(context, shared):
         by_command.setdefault(described.setdefault(option, name), []).append(option)
     table = _table(by_command.pop(name, []))
     for other, options in by_command.items():
         flags = _listed([flag for flag, _ in options]).replace("\\|", "|")
         notes.append(f"It takes {flags} as [`{other}`](#{other.replace(' ', '-')}) does.")
     return [heading, usage, help_text, " ".join(notes), table]
+
+
+def _common_options(group: click.Context) -> list[Option]:
+    """The options that all of a group's commands have, apart from the client options."""
+    first, *others = (_options(inner, REMOTE) for inner in _commands(group))
+    return [option for option in first if all(option in options for options in others)] if others else []
+
+
+def _own_options(context: click.Context, shared: Container[str | None]) -> list[Option]:
+    """A command's options, but for those that its group's section or another table describes."""
+    assert context.parent is not None, "only the root has no group"
+    common = _common_options(context.parent) if context.parent.parent else []
+    return [option for option in _options(context, shared) if option not in common]
 
 
 def _listed(items: list[str]) -> str:

@@ -17,7 +17,7 @@ HEAD: Final = """\
 <!-- made by make reference -->
 
 Every server answers the requests on this page, by default at `http://127.0.0.1:7947`. You can get the same reference as
-an OpenAPI document from `GET /v1/openapi.json`.
+an OpenAPI document from `GET /v1/openapi.json`, which also says which status codes each request can get.
 
 - A response is a JSON object unless this page names another type. An error has the form
   `{"error": CODE, "message": TEXT}`, and comes with one of the [status codes](#status-codes) below.
@@ -31,9 +31,7 @@ an OpenAPI document from `GET /v1/openapi.json`.
 
 def http_reference() -> str:
     """docs/reference/http.md."""
-    operations = [item[method] for item in DOCUMENT["paths"].values() for method in METHODS if method in item]
-    common = set[str].intersection(*(set(operation["responses"]) for operation in operations))
-    parts = [f"{HEAD}\n- Any request can get the statuses {', '.join(sorted(common))}. Its section lists any others."]
+    parts = [HEAD]
     described: dict[tuple[str, str], str] = {}
     codes = {str(NO_METHOD[0]): NO_METHOD[1]}
     for path, item in DOCUMENT["paths"].items():
@@ -42,7 +40,7 @@ def http_reference() -> str:
                 operation = item[method]
                 title = f"{method.upper()} {path}"
                 parameters = _parameters(title, [*item.get("parameters", []), *operation["parameters"]], described)
-                parts += _section(title, operation, parameters, common)
+                parts += _section(title, operation, parameters)
                 codes |= {code: one["description"] for code, one in operation["responses"].items() if code not in codes}
     for name in LINKED:
         parts += [f"## {name}", _fields(SCHEMAS[name])]
@@ -68,8 +66,9 @@ def _parameters(title: str, parameters: list[dict[str, Any]], described: dict[tu
     return [" ".join(notes), table]
 
 
-def _section(title: str, operation: dict[str, Any], parameters: list[str], common: set[str]) -> list[str]:
+def _section(title: str, operation: dict[str, Any], parameters: list[str]) -> list[str]:
     body = operation.get("requestBody")
+    response = _shapes(operation["responses"]["200"]["content"])
     example = body["content"].get("application/json", {}).get("example") if body else None
     return [
         f"## `{title}`",
@@ -77,20 +76,8 @@ def _section(title: str, operation: dict[str, Any], parameters: list[str], commo
         *parameters,
         f"Request body: {_shapes(body['content'])}. {body.get('description', '')}".rstrip() if body else "",
         f"```json\n{_lines(example)}\n```" if example else "",
-        _responses(operation["responses"], common),
+        f"Response: {response}." if response != ANY_OBJECT else "",
     ]
-
-
-def _responses(responses: dict[str, Any], common: set[str]) -> str:
-    """What a request's responses add to the head of the page."""
-    sentences = []
-    shapes = _shapes(responses["200"]["content"])
-    if shapes != ANY_OBJECT:
-        sentences.append(f"Response: {shapes}.")
-    others = [code for code in responses if code not in common]
-    if others:
-        sentences.append(f"Other statuses: {', '.join(others)}.")
-    return " ".join(sentences)
 
 
 def _shapes(content: dict[str, Any]) -> str:

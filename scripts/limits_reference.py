@@ -522,24 +522,6 @@ INTERNAL_SECTIONS: Final = {
             "the leader makes a new full backup",
         ),
         Limit(
-            "time for which a slow batch of calls delays the next batch",
-            _time,
-            "quorate.replicated.calls.batchers PERMIT_MAX_S",
-            "both batches run at the same time",
-        ),
-        Limit(
-            "calls with many fetches that an event loop runs at once on one instance, each in a thread",
-            _count,
-            "quorate.replicated.calls.batchers LONG_CALLS_MAX",
-            "further calls wait for up to half of their remaining time, and then run anyway",
-        ),
-        Limit(
-            "batches of one instance in a process that wait for contested rows while other calls go on",
-            _count,
-            "quorate.replicated.calls.batchers WAITING_BATCHES_MAX",
-            "a further such batch holds up the instance's other commands for up to a second",
-        ),
-        Limit(
             "the writes of a `Client` that wait for an answer, together; the same for its reads",
             _size,
             "transport.limits BYTES_UNDER_WAY_MAX",
@@ -558,24 +540,6 @@ INTERNAL_SECTIONS: Final = {
             "turned away",
         ),
         Limit(
-            "a write that counts as small, and so does not wait behind other clients' large writes",
-            _size,
-            "actors.gateway.data.write_window SMALL_WRITE_BYTES",
-            "the write counts as large",
-        ),
-        Limit(
-            "large writes that a server replicates at a time; the last one may exceed it",
-            _size,
-            "actors.gateway.admission.request_limits GatewayLimits.write_window_bytes",
-            "further writes wait; an unanswered write frees its room after 0.5 s",
-        ),
-        Limit(
-            "pages of lists that a server reads at the same time",
-            _count,
-            "actors.gateway.admission.request_limits GatewayLimits.long_reads_max",
-            "further pages wait; gets and writes do not",
-        ),
-        Limit(
             "answers that wait for one slow client of Quorate's own port",
             _size,
             "transport.limits LinkLimits.unread_bytes_max",
@@ -586,24 +550,6 @@ INTERNAL_SECTIONS: Final = {
             _size,
             "transport.limits LinkLimits.all_unread_bytes_max",
             "their reads are turned away; half of the room is kept for clients that are not slow",
-        ),
-        Limit(
-            "connections to the local socket",
-            _count,
-            "transport.limits LinkLimits.local_connections_max",
-            "further calls go to the port",
-        ),
-        Limit(
-            "connections of one client to the local socket",
-            _count,
-            "transport.client.local_route CONNECTIONS_MAX",
-            "further calls go to the port",
-        ),
-        Limit(
-            "a request by the local socket",
-            _size,
-            "transport.local_socket LOCAL_BYTES_MAX",
-            "the request goes to the port",
         ),
         Limit(
             "lease renewals in progress by etcd's API; one stream may have a quarter of them",
@@ -741,9 +687,7 @@ and logs a line such as `dropped the client token:viewer at 10.0.0.7`. While mem
   delay doubles on a slow host, and grows if the client sends to several servers at the same time.
 - At Quorate's own port, each client has its own queue for large writes. Over HTTP and etcd's API, all tokens share one
   queue for writes of a similar size, so a bulk load delays another token's writes of about the same size.
-- A client with an unlimited key file, or a client of a server without keys, gets another share with each connection.
-
-For these reasons, give a program that you do not trust a token for HTTP or etcd's API, and not a key file."""
+- A client with an unlimited key file, or a client of a server without keys, gets another share with each connection."""
 
 
 def _buffers() -> str:

@@ -83,7 +83,8 @@ key = "/etc/quorate/key"
 
 ## Server settings
 
-In the file, each option is a top-level key without the leading dashes. A switch is off unless its row gives a
+In the file, each option is a top-level key without the leading dashes. Write `N` as a whole number, `SECONDS` as a
+number or as text, a switch as `true` or `false`, and anything else as text. A switch is off unless its row gives a
 default."""
 
 CONFIG_TAIL: Final = """\
@@ -138,13 +139,6 @@ CLIENT_HEAD: Final = f"""\
 Commands that talk to a running server read the [client options](cli.md#client-options) from the table
 `[{CLIENT_TABLE}]`, and from `QUORATE_ADDRESS`, `QUORATE_KEY`, `QUORATE_TIMEOUT` and `QUORATE_FORMAT`. You can also set
 their other options in that table."""
-TYPES: Final = {
-    "integer": "whole number",
-    "integer range": "whole number",
-    "float range": "number",
-    "boolean": "boolean",
-    "seconds": "seconds, or text",
-}
 
 
 @click.command()
@@ -201,7 +195,12 @@ def _section(context: click.Context, described: dict[Option, str]) -> list[str]:
     help_text = inspect.cleandoc(command.help or "").replace("\b\n", "")
     if isinstance(command, click.Group):
         common = _common_options(context)
-        return [heading, help_text, "Each of these commands takes the options in this table." if common else "", _table(common)]
+        return [
+            heading,
+            help_text,
+            "Each of these commands takes the options in this table." if common else "",
+            _table(common),
+        ]
     pieces = command.collect_usage_pieces(context)
     usage = f"    {name} {' '.join(pieces)}" if pieces != ["[OPTIONS]"] else ""
 
@@ -281,20 +280,13 @@ def _ranges(text: str) -> str:
 
 
 def _settings(command: click.Command) -> str:
-    """The options with their variables, and their types in a file."""
+    """The options with their variables."""
     rows = []
     shown = [one for one in command.params if isinstance(one, click.Option) and not one.hidden and one.name != "config"]
     for option, (flag, text) in zip(shown, _options(click.Context(command), {"config"}), strict=True):
         long = next(name for name in option.opts if name.startswith("--"))
-        rows.append((flag, _code(environment(long)), _type(option), text))
-    return _rows(("option", "environment", "type in the file", "what it does"), rows)
-
-
-def _type(option: click.Option) -> str:
-    kind = TYPES.get(option.type.name, "text")
-    if option.name == "tags":
-        return "table"
-    return f"{kind}, or a list of it" if option.multiple else kind
+        rows.append((flag, _code(environment(long)), text))
+    return _rows(("option", "environment", "what it does"), rows)
 
 
 def _rows(head: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> str:

@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from quorate import Replicated, Table, run_query
 from quorate.replicated.following.partial_copy import Miss, PartialCopy
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX, OffsetPage
 from storage.kv.messages.protocol import PutMany, encode
@@ -88,6 +89,15 @@ def test_an_offset_from_a_url_may_be_anything(way):
     for wrong in -1, 1.5, "1":
         with pytest.raises(ValueError, match="offset must be 0 or more rows"):
             site.ask(keys_at, way, wrong)
+
+
+@pytest.mark.parametrize("wrong", [-1, 1.5, "1"])
+def test_a_wrong_limit_from_a_url_is_named(wrong):
+    class Shelf(Replicated, name="shelf"):
+        books: Table[int, str]
+
+    with pytest.raises(ValueError, match=f"limit must be 0 or more rows, not {wrong!r}"):
+        run_query(Shelf.in_memory(), lambda shelf: [*shelf.books.range(limit=wrong)])
 
 
 def test_a_local_copy_does_not_count_across_a_gap():

@@ -4,7 +4,8 @@ import asyncio
 import sys
 from dataclasses import dataclass
 from heapq import merge
-from itertools import count
+from itertools import count, islice
+from random import Random
 from uuid import uuid4
 
 import pytest
@@ -214,6 +215,17 @@ def test_a_long_loop_is_not_restarted_for_each_request():
             == 0
         )
     assert cost.runs <= 5 < cost.requests <= 9
+
+
+@pytest.mark.parametrize("order", [reversed, sorted, lambda names: islice(names, 0, None, 7)])
+def test_a_loop_takes_few_requests_in_whatever_order_it_goes_through_its_list(order):
+    def count_likes(state, names):
+        return sum(state.likes.count(prefix=(name,)) for name in order(names))
+
+    names = [str(number) for number in Random(1).sample(range(700), 700)]
+    with count_requests() as cost:
+        assert Blog.in_memory().ask(count_likes, names) == 0
+    assert cost.requests <= 14
 
 
 def test_a_value_that_a_loop_passes_over_fails_no_fetch():

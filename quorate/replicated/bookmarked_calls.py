@@ -10,6 +10,8 @@ through. Inside one, suppose that the visitor has seen revision 7:
 
 Before that, a call also waits until the listeners that its task has just created know where they begin
 (following/listener_starts.py).
+
+`BLOCK` has the open `with Bookmark():` block, or None. `STARTS` has the futures of those listeners.
 """
 
 from __future__ import annotations
@@ -70,7 +72,11 @@ async def run_at_bookmark_async(backend: Backend, call: Invocation[R]) -> R:
 
 @contextmanager
 def block_at_bookmark(backend: Backend, call: MethodCall) -> Iterator[None]:
-    """Do for a `transaction` block what `run_at_bookmark` does for a method."""
+    """Do for a `transaction` block what `run_at_bookmark` does for a method.
+
+    A block does not go through `backend.run`. So this also does what that does after a success or an unknown outcome.
+    `call.is_sent` says whether the block's commit may have been applied.
+    """
     if STARTS.get():
         for start in starts_of(backend.client):
             wait_for(start)
@@ -90,6 +96,7 @@ def block_at_bookmark(backend: Backend, call: MethodCall) -> Iterator[None]:
 
 
 def _begin_at_bookmark(client: Client | None, scope: BookmarkScope, call: Invocation[Any]) -> BookmarkedCall:
+    """Give the call its `at_least`, which stays None unless the call is a query that may read an old state."""
     # For a singleton or a job, an old state could show a lock or a claim that has been lost.
     bookmarked = BookmarkedCall(scope, _cluster_of(client), may_lag=call.is_query and FENCE.get() is None)
     call.at_least = bookmarked.at_least
@@ -97,7 +104,9 @@ def _begin_at_bookmark(client: Client | None, scope: BookmarkScope, call: Invoca
 
 
 def _advance_bookmark(client: Client | None, bookmarked: BookmarkedCall, outcome: CallOutcome[R]) -> R:
-    if outcome.revision or not outcome.transaction.runs_once:  # Such a run knows no revision if it made no request.
+    """Move the bookmark to the call's revision, and return the call's value."""
+    # A block, or another run that is not repeated, has no revision if it has made no request. The bookmark then stays.
+    if outcome.revision or not outcome.transaction.runs_once:
         bookmarked.end(_cluster_of(client), outcome.revision, has_written=bool(outcome.transaction.writes))
     return outcome.value
 
@@ -108,4 +117,5 @@ def _client_with_cluster_id(backend: Backend) -> Client | None:
 
 
 def _cluster_of(client: Client | None) -> str:
+    """The id that a bookmark keeps with a revision, because revisions of different clusters cannot be compared."""
     return "memory" if client is None else cluster_id_of(client)

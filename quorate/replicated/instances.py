@@ -8,7 +8,8 @@ notes the names on it, and skips to the end of the last instance, like a loose i
 a round trip for each large instance. So it also splits the rest of the range where it guesses that other names begin,
 and searches all parts with one fetch.
 
-`delete_instance` deletes the instance's range of keys, except for the counters of `Table.add` and of topics.
+`delete_instance` deletes the instance's range of keys, except for the counters of `Table.add` and of topics. Those
+stay, so that no key or id is handed out twice.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ from transport.protocol import ForStore
 from transport.util.decoding import Decode, decoder
 
 _INTERNAL: Final = (RESERVATIONS_KEY, INDEXES, CHANGES, SCHEDULES, KEY_BLOCKS, KEY_COUNTERS)
-"""How the keys of an instance begin that hold none of its data."""
+"""The beginnings of the keys in which Quorate keeps its own records. An instance with only such keys is not listed."""
 _PAGE_ROWS: Final = 8
 
 _decode_step: Decode[etcd.DeleteStep | etcd.Refusal | Failed] = decoder(etcd.DeleteStep | etcd.Refusal | Failed)
@@ -131,15 +132,20 @@ def check_listing(function: str, cls: object) -> None:
 
 
 def _listing(cls: type[Replicated], client: AnyClient | Replicated) -> tuple[Backend, Invocation[list[str]]]:
+    """The query that lists the instances, and the backend to run it on."""
     check_listing("list_instances", cls)
     backend = backend_of(cls.on(client), "list_instances")
     prefix = class_prefix(backend.prefix)
     query = Invocation(partial(names_in, prefix), "list_instances", is_query=True, is_built_in=True)
-    return backend_for(backend.client, prefix), query  # Its own batcher: a long list must not hold up an instance.
+    # With the class's prefix, the query gets a batcher of its own, so a long list holds up no instance's calls.
+    return backend_for(backend.client, prefix), query
 
 
 def names_in(prefix: str, transaction: Transaction) -> list[str]:
-    """Search the keys of a class in rounds. Each round fetches one page of every range that is left."""
+    """Search the keys of a class in rounds. Each round fetches one page of every range that is left.
+
+    Returns the sorted names of the instances. prefix: that of the class, as in `replicated/room/`.
+    """
     transaction.is_query = True
     names: set[str] = set()
     end = prefix_end(prefix)
@@ -147,6 +153,7 @@ def names_in(prefix: str, transaction: Transaction) -> list[str]:
     while searches:
         # The servers skip an instance that is being deleted only if every page reaches to the end of its class.
         transaction.require_pages((search.start, end, False, search.rows) for search in searches)
+        # `require_pages` has fetched all pages together, so these scans make no further requests.
         rests = []
         for search in searches:
             page = islice(transaction.scan(search.start, end, wanted=search.rows), search.rows)
@@ -157,9 +164,13 @@ def names_in(prefix: str, transaction: Transaction) -> list[str]:
 
 
 def _read_page(prefix: str, search: _SearchRange, keys: list[str], names: set[str]) -> list[_SearchRange]:
-    """Add the names on a range's first page, skip the rest of its last instance, and return what is left."""
+    """Add the instances on a range's first page to `names`, and return the ranges that remain to be searched.
+
+    A *segment* is an instance's name as it is escaped in a key. `start` moves past each key, and past the whole
+    instance as soon as a key shows that it has data.
+    """
     start, segment = search.start, ""
-    segments = set()  # Deleted instances count too, because each may have left its counters.
+    segments = set()  # This includes deleted instances, whose counters fill a page just as small instances do.
     for key in keys:
         segment, _, rest = key[len(prefix) :].partition("/")
         segments.add(segment)
@@ -170,20 +181,23 @@ def _read_page(prefix: str, search: _SearchRange, keys: list[str], names: set[st
             # No class reaches a key that was put by hand under another spelling.
             if path_segment(name, "an instance") == segment:
                 names.add(name)
+    # A short page has reached the end of the range.
     if len(keys) < search.rows or start >= search.stop:
         return []
     if len(segments) > 2:  # Small instances are quicker to read in large pages.
         return [_SearchRange(start, search.stop, min(16 * len(segments), LIST_LIMIT_MAX))]
+    # The instances are large, so split the rest of the range. The next round then finds an instance in each part.
     guesses = (prefix + guess for guess in _later_names(search.start[len(prefix) :], segment))
     bounds = [start, *sorted({guess for guess in guesses if start < guess < search.stop}), search.stop]
     return [_SearchRange(low, high, _PAGE_ROWS) for low, high in pairwise(bounds)]
 
 
 def _later_names(sought: str, found: str) -> Iterator[str]:
-    """Guess how later names begin: they differ from the one found no later than it differs from the one sought.
+    """Guess how later names begin, after a search from `sought` has found the name `found`.
 
-    If a search from "t1" has found "t20", the guesses are "u", "w" and "}", and then "t3", "t5" and "t;". A wrong guess
-    only costs an empty page.
+    For each character up to the first in which the two differ, it tries a few higher characters. If a search from "t1"
+    has found "t20", the guesses are "u", "w" and "}", and then "t3", "t5" and "t;". A wrong guess only costs an empty
+    page.
     """
     if not found.isascii():
         return
@@ -195,15 +209,23 @@ def _later_names(sought: str, found: str) -> Iterator[str]:
 
 
 class _Deletion:
-    """Chooses the commands that delete an instance. Its caller sends them, blocking or not, for as long as `start` is
-    set.
+    """Chooses the commands that delete an instance. The caller sends them, blocking or not, until `start` is empty.
 
-    Each command deletes a part of the range from `start` to `_end`, and its answer says where to go on. The `with`
-    around each command turns a failure after the first one into OutcomeUnknown.
+    Each command asks to delete the range from `start` to `_end`. The first range has all keys after the counters, and
+    the second those before them. The `next` of an answer is one of these:
+
+    - empty, if the range is gone
+    - `start`, if the servers cannot begin yet, or are still at work
+    - `_end`, if the range is large, so that the servers delete the rest by themselves, in steps
+    - the key at which to continue
+
+    The caller puts `with deletion:` around each command. That turns a failure after the deletion has begun into
+    OutcomeUnknown, and makes a visitor's next query linearizable, so that it cannot see the deleted rows.
     """
 
     def __init__(self, instance: Replicated) -> None:
         _refuse_in_method("delete_instance")
+        # These checks raise LeaseLost if the caller knows that it has lost a lock or its claim.
         current_guard()
         for hold in HOLDS.get():
             hold.check()
@@ -214,6 +236,7 @@ class _Deletion:
         self._later = [(first, counters)]
         """The ranges that follow, the next one last. Only keys that were put by hand sort before the counters."""
         self._definitions = prefix_span(key_bytes(backend.prefix + INDEXES))
+        """The range of the keys that define the instance's indexes."""
         self._has_begun = False
         self._called_at = time.monotonic()
 

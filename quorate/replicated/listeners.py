@@ -61,12 +61,15 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
         self._taken: deque[Message] = deque()
         """The messages up to the position that the loop has yet to get."""
         self._revision: int | None = None
-        """The revision of the listener's last page."""
+        """The revision of the last page that the listener has fetched from the store, or None before the first."""
         self._is_at_end = False
         """Whether the position was the topic's last id at `_revision`, so that only a new message can help."""
         self._is_waiting = False
+        """Whether a caller is inside `_next`. A second caller is refused."""
         # Without `after`, the listener begins at the topic's last id, and asks for that at once.
         self._fetching: Future[MessagePage] | None = None if after else self._feed().fetch("")
+        # On an event loop this must not block. The task's next calls wait for the answer instead, so that none of them
+        # can publish a message before the listener's start.
         if self._fetching and (is_on_loop() or isinstance(topic.backend.client, Client)):
             note_start(topic.backend.client, self._fetching)
         elif self._fetching:
@@ -88,7 +91,11 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
         return await self._next(blocks=False)
 
     async def _next(self, *, blocks: bool) -> tuple[str, V]:
-        """A cancellation or an interrupt loses no message, so a program may wait with a timeout, and then go on."""
+        """Wait for the next message, and return it with its id.
+
+        A cancellation or an interrupt loses no message, because `_taken` and `_fetching` outlast this call. So a
+        program may wait with a timeout, and then go on.
+        """
         if self._is_waiting:
             raise RuntimeError("another task or thread is waiting on this listener. Call listen once for each of them")
         try:
@@ -113,6 +120,7 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
     async def _advance(self, *, blocks: bool) -> None:
         """Take the next messages from the feed or from the store, or else wait until there may be some."""
         feed = self._feed()
+        # The head is the topic's last id as the feed knows it. The feed replaces it for each new message.
         head = feed.head
         # The first page always comes from the store, because the feed may still have messages that are gone there.
         if self._revision is not None and head.revision > self._revision and not self._fetching:
@@ -126,11 +134,15 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
             head.wait_in_thread()
         else:
             await head.wait_in_task()
+        # Each listener raises a copy, because an exception collects the traceback of whoever raises it.
         if feed.error:
             raise copy(feed.error)
 
     async def _fetch(self, feed: TopicFeed, *, blocks: bool) -> None:
-        """Take the page after the position from the store. Raises Compacted if the next message is gone."""
+        """Take the page after the position from the store. Raises Compacted if the next message is gone.
+
+        `current_guard` raises LeaseLost in a singleton or a job that has lost its lock or its claim.
+        """
         current_guard()
         if self._fetching is None or self._fetching.cancelled():
             self._fetching = feed.fetch(self._position)
@@ -147,6 +159,7 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
                 await asyncio.sleep(RETRY_S)
             return
         self._fetching = None
+        # A listener without `after` learns its start here.
         self._position = self._position or page.last_id
         self._take(page)
         if not (page.messages or self._is_at_end):
@@ -157,6 +170,7 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
             )
 
     def _take(self, page: MessagePage) -> None:
+        """Move the position past the messages of a page, and keep them for the loop."""
         if page.messages:
             self._taken, self._position = deque(page.messages), page.messages[-1].id
         self._revision, self._is_at_end = page.revision, self._position == page.last_id

@@ -39,7 +39,11 @@ def record_write(revision: int) -> None:
 
 
 def record_possible_write(*, is_unknown: bool) -> None:
-    """Tell the loops around the caller that it may have written. is_unknown: the command may also have been lost."""
+    """Tell the loops around the caller that it may have written.
+
+    is_unknown: Whether the command has ended with OutcomeUnknown. The loop must then not wait for a change, because
+        none will come if the command was lost.
+    """
     for reference in _BODIES.get():
         if body := reference():
             body.may_have_written = True

@@ -61,7 +61,7 @@ class _ResultFilter:
         self._heads: dict[str, str] = {}
         """The key of the first item of each queue that the query has read."""
         self._last_write = 0
-        """The value of LAST_WRITE when the loop got its last answer."""
+        """The revision of this thread's or task's last write when the loop got its last answer (own_writes.py)."""
         self._body: LoopBody | None = None
         """The current pass of the loop, or None before the first answer."""
 
@@ -72,14 +72,17 @@ class _ResultFilter:
         table or a list have no such identity: there it is news after a write of the loop itself.
         """
         body, watcher = self._body, self._watcher
+        # After a write of the loop, the answer must come from a run that began after that write.
         has_written = body is not None and (body.may_have_written or self._last_write != LAST_WRITE.get())
         if has_written:
             watcher.refuse_earlier_runs()
-        # If a command was lost, no change will come.
+        # The first answer needs no wait. Neither does one after OutcomeUnknown, since no change comes if the command
+        # was lost.
         if body is not None and not body.has_unknown_outcome:
             await watcher.until_changed()
         while True:
             answer = await watcher.next_answer()
+            # A queue that is empty now keeps its last head, so that an empty queue alone does not count as a new item.
             heads = {**self._heads, **answer.outcome.transaction.heads}
             if has_written or heads != self._heads or self._value != answer.outcome.value:
                 self._heads = heads

@@ -8,6 +8,14 @@ Most of the complexity here is for jobs with a key, as in `append(mail, key="ann
 each such key, which says where its waiting job is (storage/kv/messages/job_keys.py). At the commit, a new job takes the
 place of the waiting one. Until then the transaction has both, so a method that reads the queue after such an append
 must be shown only the new job, in the old one's place (`_shown_at`).
+
+A job's *tag* is a digest of its key, with which the keys of the job and of its locator end. Within a transaction, the
+locator is written with the key of the new job, and `transaction.added_job(locator)` returns that key.
+`transaction.pending.locators` has all such locators, so the extra work is skipped if it is empty.
+
+A view has the queue's prefix in `_key`, and the decoded rows of the run in `_rows` (tables/rows.py). `reader`,
+`writer`, `before_write` and `flushed` all return the run's transaction. The two for writes refuse a query, and
+`flushed` first shows the transaction the rows that the method has added.
 """
 
 from __future__ import annotations
@@ -43,7 +51,7 @@ _numbers: Final = count()
 
 
 class _JobKeys(KeyCodec):
-    """Lets the locators of a queue be fetched ahead like the rows of a table."""
+    """Turns a job's key into the last part of its locator, so that locators can be prefetched like a table's rows."""
 
     def encode(self, key: Any) -> str:
         """The digest with which the key's locator ends."""
@@ -119,11 +127,15 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
             self._rows.append(self._key, self._codec, item)
 
     def _new_delayed_key(self) -> str:
+        """A unique key for a delayed item. The item gets an expiry, at which the store moves it into the queue."""
         # Items that are due together join the queue in the order of their keys.
         return f"{state_prefix(self._key, 'delayed')}{next(_numbers):016x}{secrets.token_hex(8)}/"
 
     def _append_keyed(self, item: V, delay_ms: int, tag: str) -> None:
-        """This replaces only a job of the same commit. The store finds a stored job, so nothing has to be read."""
+        """Append a job with a key, in place of any job with that key that this commit has already added.
+
+        A job that is already stored needs no read here, because the store itself replaces it at the commit.
+        """
         rows, locator = self._rows, locator_key(self._key, tag)
         transaction = rows.before_write(self._codec.label)
         job = transaction.added_job(locator)
@@ -155,9 +167,13 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         return bool(job)
 
     def _fetch_ahead(self, key: str, locator: str) -> None:
-        """A loop needs two fetches for many keys: one for their locators, and one for the jobs that are ready."""
+        """Read a locator, and have the same fetches bring what a loop over `cancel` will probably need next.
+
+        Such a loop then needs two fetches for many keys: one for their locators, and one for the jobs that are ready.
+        """
         rows = self._rows
         transaction = rows.reader()
+        # A source without `speculation`, such as a store in memory, does no prefetching.
         if transaction.speculation is None or transaction.added_job(locator):
             return
         if rows.lacks(locator):
@@ -297,11 +313,13 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
                 elif job:
                     yield key, self._rows.get(job, self._codec)
         except TypeError as error:
-            # An error that is not about the item, such as the use of a view after its call, comes again here.
+            # An item could not be decoded, so find its index for the advice. If the error had another cause, such as
+            # the use of a view after its call, this line raises that error again.
             index = self._rows.count(self._key, passed)
             name = self._codec.label.rpartition(".")[2]
             remedy = f"to drop the item, catch this error in a command and run `del self.{name}[{index}]` there"
-            # A singleton's loop ends with this error, and only its log tells of that.
+            # The second text is for the log, and leaves out the error, which may show the item. A singleton's loop ends
+            # with this error, and only its log can give the advice.
             raise with_log_text(
                 TypeError(f"{error}; {remedy}, or remove its key with `quorate kv delete`"),
                 f"{self._codec.label} cannot read its item {index}; {remedy}",
@@ -322,12 +340,14 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         job = self._rows.reader().added_job(locator_key_of(key))
         if not job:
             return key
-        if job in shown or not (job.startswith(self._key) and self._rows.has(job)):  # or it is no longer ready
+        # The place is empty if the new job has already been shown, is delayed, or has been removed again.
+        if job in shown or not (job.startswith(self._key) and self._rows.has(job)):
             return ""
         shown.add(job)
         return job
 
     def _remove(self, key: str) -> None:
+        """Delete the item at a place that `_items` or `_places` has yielded."""
         self._rows.delete(key, self._codec)
         transaction = self._rows.reader()
         if not transaction.pending.locators:

@@ -4,6 +4,12 @@ A loop over instances makes a round trip for each, because nothing can predict w
 runs on all instances side by side, as the calls of a batch do. Each run stops at the first row that it lacks, and one
 fetch brings what all of them have missed. So the number of requests follows the steps of the function, and not the
 number of instances.
+
+The rounds need a thread that can wait for each fetch, and a *working set* of their own, which is a batch's cache of
+rows at one revision. Only a long call has both (calls/batch.py). So the first run of a report raises `NeedsThread` at
+once, and the runner continues it as a long call.
+
+A run that lacks a row adds it to the working set's `missed`, and is stopped by `Restart`.
 """
 
 from __future__ import annotations
@@ -112,15 +118,19 @@ class _Report(Generic[S, R]):
     def _run(self, transaction: Transaction) -> dict[str, R]:
         """The report as one run of a query. It takes the instances in groups, each of which fits into one fetch."""
         working_set = transaction.speculation.working_set if transaction.speculation else None
-        # The rounds below wait for their fetches, in a working set that no other call uses. Only a long call has that.
+        # `on_miss` is set if a run can wait for its rows. A direct call has that too, and differs by `is_near`. A fast
+        # path has no working set, like a store in memory, and differs by `keeps_pages`.
         is_long_call = working_set is not None and working_set.on_miss is not None and not working_set.is_near
         is_in_memory = working_set is None and not transaction.keeps_pages
         if not (is_long_call or is_in_memory):
             raise NeedsThread
         names = names_in(class_prefix(self.backend.prefix), transaction) if self._names is None else self._names
         if working_set is None:
+            # A store in memory needs no fetches, so each instance simply runs once, in a new transaction on that store.
             return {name: self._run_one(self._handle(name), name, transaction.beside()) for name in names}
-        working_set.spares_small_tables = True  # Otherwise it would define an index in each of many tiny instances.
+        # Scan a small table that lacks an index. Otherwise the report would define an index in each of many tiny
+        # instances.
+        working_set.spares_small_tables = True
         results: dict[str, R] = {}
         for first in range(0, len(names), RANGES_MAX):
             results |= self._run_side_by_side(names[first : first + RANGES_MAX], working_set)
@@ -139,12 +149,14 @@ class _Report(Generic[S, R]):
                     misses = len(working_set.missed)
                     if self._finishes(handle, name, working_set, results):
                         del waiting[name]
-                    elif is_long_scan(working_set.missed[-1]):  # It would begin its scan anew for each page.
+                    # In rounds, a long scan would begin anew for each page. So it goes on alone afterwards.
+                    elif is_long_scan(working_set.missed[-1]):
                         del working_set.missed[misses:]
                         alone[name] = waiting.pop(name)
             if not waiting:
                 break
             working_set.fetch_missed()
+        # Outside `collecting_misses`, a run waits for each row that it lacks, and so finishes.
         for name, handle in (alone | waiting).items():
             results[name] = self._run_one(handle, name, _transaction_on(working_set))
         return results
@@ -175,4 +187,5 @@ class _Report(Generic[S, R]):
 
 
 def _transaction_on(working_set: WorkingSet) -> Transaction:
+    """A new transaction that prefetches, but never guesses that a key is absent."""
     return Transaction(working_set, speculation=Speculation(working_set, None, is_allowed=False))

@@ -49,7 +49,11 @@ def savepoint(state: Replicated, /) -> AbstractContextManager[None, None]:
 
 
 class Savepoint:
-    """Undoes its block if that raises. arguments: as for `Rows.save`."""
+    """Undoes the changes of its block if that raises.
+
+    arguments: For a nested command, all objects through which it can reach the rows that its caller holds. None means
+        that the block may reach any of them.
+    """
 
     def __init__(self, rows: Rows, arguments: tuple[Any, ...] | None = None) -> None:
         self._rows, self._arguments = rows, arguments
@@ -67,7 +71,7 @@ class Savepoint:
 
 
 class _WrittenSavepoint(Savepoint, NeedsStart):
-    """One that the program has written, and so may have forgotten to enter."""
+    """A savepoint from `savepoint(self)`. It warns if the program drops it without having entered it with `with`."""
 
     def __init__(self, rows: Rows) -> None:
         super().__init__(rows)

@@ -53,20 +53,25 @@ _UNREAD_VARIABLES: Final = ("quorate", "current_context")
 """How the names of the context variables begin that no query depends on: Quorate's own, and OpenTelemetry's."""
 
 _tick: Final = count(1).__next__
-"""Orders the beginnings and ends of runs and writes. Revisions would not do: a write's may be unknown."""
+"""Returns the next *tick*, a number that orders the runs and the writes of this process.
+
+Revisions would not do, because the revision of a write may be unknown.
+"""
 
 
 class SharedResult:
-    """The outcome of one run.  It is watched for changes until its last holder lets go."""
+    """The *answer* of one run. The change feed watches what the run has read, until the last holder lets go."""
 
     def __init__(self, backend: Backend, outcome: CallOutcome[Any], began: int) -> None:
         self._backend, self.outcome = backend, outcome
         self.began, self.ended = began, _tick()
         """The ticks at which the run began and ended."""
         self.is_shared = False
+        """Whether other loops may get this answer too, so that each needs a copy of the value (query_watch.py)."""
         self.holders: set[object] = set()
         """The watchers whose last answer it is, and the shared query while it is the latest."""
         self.pid = os.getpid()
+        """The process that has made the run. In a forked child, nothing watches the answer any more."""
         self._changed: Future[None] | None = None
 
     def changed(self) -> Future[None]:
@@ -88,10 +93,17 @@ class _SharedRun:
     def __init__(self, backend: ClusterBackend) -> None:
         self.answer: SharedResult | None = None
         self.has_met_outage = False
+        """Whether the run has failed for lack of a cluster. The waiting watchers then pause, and share another run."""
         self.is_private = False
-        """Whether it came to something that cannot be shared."""
+        """Whether the run has ended with an exception or a value that cannot be shared.
+
+        Each watcher then runs alone.
+        """
         self.over = submit(async_client(backend.client), partial(asyncio.sleep, timeout_of(backend.client)))
-        """The run's end cancels it.  It is a timer, so that no watcher waits for ever for one that is stuck."""
+        """A future that is done when the others should stop waiting. It is a timer, which the end of the run cancels.
+
+        So no watcher waits for ever for a run that is stuck.
+        """
 
 
 class _SharedQuery:
@@ -102,10 +114,14 @@ class _SharedQuery:
         self.watchers: set[QueryWatcher] = set()
         self.latest: SharedResult | None = None
         self._run: _SharedRun | None = None
+        # `original` gives the real lock even if gevent has patched it.
         self._lock = original("_thread", "RLock")()
 
     def find(self, not_before: int) -> tuple[SharedResult | _SharedRun, bool]:
-        """An answer to take, or else a run; and whether the caller has to make that run."""
+        """Return the latest answer if it is still current and began after this tick, or else the run to wait for.
+
+        The second result is True if there was no such run, so that the caller has to make it.
+        """
         with self._lock:
             # In this order, since a run publishes its answer before it is over.
             running = self._run if self._run and not self._run.over.done() else None
@@ -153,7 +169,7 @@ class QueryWatcher(ABC):
         self._not_before = _tick()
 
     async def until_changed(self) -> None:
-        """Wait until the last answer may be outdated.  In a forked child it is."""
+        """Wait until the last answer may be outdated. In a forked child, this returns at once."""
         if self._answer and self._answer.pid == os.getpid():
             await self._wait(_own_future(self._answer.changed()))
 
@@ -178,7 +194,11 @@ class QueryWatcher(ABC):
         self._leave()
 
     async def _try_once(self) -> SharedResult | None:
-        """Take a shared answer, wait for one, or make a run. Returns None if the run that it waited for was no use."""
+        """Take a shared answer, wait for one, or make a run. Returns None if the run that it waited for was no use.
+
+        `current_guard` raises LeaseLost in a singleton or a job that has lost its lock or its claim. A watcher that
+        takes another's answer makes no call, which would otherwise check that.
+        """
         current_guard()
         shared = self._join()
         if shared is None or len(shared.watchers) == 1 or self._answer is None:
@@ -221,7 +241,10 @@ class QueryWatcher(ABC):
             run.over.cancel()
 
     def _join(self) -> _SharedQuery | None:
-        """Join the watchers of equal queries.  Each run does, since arguments, variables and stand-ins may change."""
+        """Join the watchers of equal queries, and return their group, or None if this query cannot be shared.
+
+        This is repeated for each answer, because the program may have changed an argument or a context variable.
+        """
         identity = self._identity()
         if self._shared is None or self._shared.identity != identity:
             self._leave()
@@ -241,6 +264,7 @@ class QueryWatcher(ABC):
             shared.leave(self)
 
     def _hold(self, answer: SharedResult | None) -> None:
+        """Make this the watcher's last answer, and let go of the one before it."""
         earlier, self._answer = self._answer, answer
         if answer:
             answer.holders.add(self)
@@ -249,7 +273,7 @@ class QueryWatcher(ABC):
 
     @abstractmethod
     def _home(self) -> object:
-        """The watcher's event loop, or None.  Runs are shared only within one, since another may be blocked."""
+        """The watcher's event loop, or None for a thread. A loop shares runs with no other, which may be blocked."""
 
     @abstractmethod
     async def _run(self) -> CallOutcome[Any]: ...
@@ -299,7 +323,10 @@ class ThreadWatcher(QueryWatcher):
 
 
 def _own_future(shared: Future[None]) -> Future[None]:
-    """A future that ends with a shared one, and can be cancelled alone."""
+    """A future that ends when a shared one does.
+
+    A watcher can cancel it without cancelling the other watchers' waits.
+    """
     own: Future[None] = make_future()
 
     def end(_: object) -> None:
@@ -349,9 +376,11 @@ class _Same:
 
 
 def _fingerprint(value: Any, other: Callable[[object], Hashable]) -> Hashable:
-    """Equal only for data that a query cannot tell apart: not for 1 and True, nor for one time in two zones.
+    """A hashable form of a value, which is equal only for data that a query cannot tell apart.
 
-    other: gives the fingerprint of what is not data.
+    So it differs for 1 and True, and for one moment in two time zones, although `==` finds those equal.
+
+    other: Gives the fingerprint of an object that is not plain data, such as a client.
     """
     kind: Any = type(value)
     if kind in (float, bytearray):  # 0.0 equals -0.0, and a bytearray has no hash.

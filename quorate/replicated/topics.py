@@ -38,6 +38,7 @@ class Topic(Container, Generic[V]):
     _codec: ValueCodec
 
     def __init__(self, *, keep_s: float) -> None:
+        # A view has the topic's prefix in `_key`. A declaration has none, so it gets words for its `repr` instead.
         self._key, self._keep_ms = "of a class", delay_ms_of(keep_s, "the keep_s of a Topic")
         if not self._keep_ms:
             raise ValueError("the keep_s of a Topic must be above 0, because listeners need time to fetch a message")
@@ -45,6 +46,7 @@ class Topic(Container, Generic[V]):
     def publish(self, message: V) -> None:
         """Send a copy of the message to all listeners, if the command commits. Publishers never conflict."""
         codec = self._codec
+        # The fields that the class lists in `dropped=` are left out of the message.
         value = codec.without_dropped(codec.encode(message))
         if len(value) > VALUE_BYTES_MAX:
             raise TooLarge(

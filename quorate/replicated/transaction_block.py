@@ -4,6 +4,10 @@ This file is the block as its caller sees it, and calls/interactive_batch.py mak
 transaction(shop) as tx:`, `tx` is a new object of the shop's class, whose fields read and write the block's `Rows`,
 just as `self` does in a command. Each read that lacks its row waits for a fetch, and the end of the block commits.
 
+Such an object has the rows in `_quorate_rows`, which is None for a *handle*, the ordinary object from `on`. The context
+variable `RUNNING` has the `self` of the running method or block, so that calls through handles become a part of its
+transaction (methods.py).
+
 Unlike a method, a block does not have its thread to itself until it ends: it may be in a generator that pauses, or may
 hand `tx` to another thread. So `_BlockRows` checks at each use that the caller is still inside the block.
 """
@@ -70,6 +74,8 @@ def _joined_or_new(handle: Any) -> Iterator[Any]:
     """Open a savepoint if a transaction is running already, and otherwise a new block."""
     backend: Backend = handle._quorate_backend
     running = RUNNING.get()
+    # `is_inside` is False if that transaction has ended, or if a signal's handler has only interrupted it. `join` turns
+    # the handle into a `self` with the rows of that transaction.
     if handle._quorate_rows is None and running is not None and is_inside(running, backend):
         handle = join(running, handle, "the transaction")
     if handle._quorate_rows is not None:
@@ -89,14 +95,20 @@ def _joined_or_new(handle: Any) -> Iterator[Any]:
 def _new_block(handle: Replicated, backend: Backend, opener: FrameType) -> Iterator[Any]:
     """Run one block from its start to its commit. opener: the frame with the `with` statement."""
     label, profile = _label_and_profile(type(handle).__name__, opener.f_code)
+    # A batch works on calls, so the block poses as the call of a command whose method nobody runs.
     invocation = Invocation(_never_run, label, is_query=False)
     call = MethodCall(invocation, backend.guard_of(invocation), timeout_of(backend.client), WaitClock())
-    place = id(backend.client), backend.prefix, opener.f_code  # A retry of this block has the same.
+    # If the program retries the block after a Conflict, the batch recognizes the retry by this value, and reserves its
+    # rows.
+    place = id(backend.client), backend.prefix, opener.f_code
     batch = InteractiveBatch(backend.link_for(call), backend.prefix, call, place)
+    # `Table.add` takes its keys through `run_aside`, outside the transaction, so that two blocks do not conflict over
+    # the table's counter.
     call.transaction.runs_once, call.transaction.run_aside = True, partial(_run_aside, backend, batch)
     rows = _BlockRows(call.transaction, backend.prefix, label, profile, opener)
-    # The program gets `state`, which becomes an ordinary handle at the end. `running` keeps its closed rows, because a
-    # task that the block has started may still find it in its copy of the context.
+    # Two objects have the rows, because they end differently. The program gets `state`, which loses the rows at the end
+    # and becomes a handle. `running` goes into RUNNING, and keeps them. A task that the block has started may find it
+    # in its copy of the context much later, and has to see that the rows are closed.
     state, running = object.__new__(type(handle)), object.__new__(type(handle))
     for copy in state, running:
         vars(copy).update(vars(handle), _quorate_rows=rows)
@@ -105,10 +117,12 @@ def _new_block(handle: Replicated, backend: Backend, opener: FrameType) -> Itera
     try:
         with block_at_bookmark(backend, call):
             RUNNING.set(running)
+            # This makes `client.lock` refuse to be taken inside the block (quorate/held_locks.py).
             OPEN_BLOCK.set(rows)
             yield state
             rows.reader()  # This raises if the block is ending in another thread.
             backend.guard_of(invocation)  # This raises if the caller knows that it has lost its lock.
+            # This encodes the changed rows, and makes them the transaction's writes.
             if not rows.finish():
                 raise AssertionError("a block makes no guess, and so needs no second run")
             backend.confirm_schema_check(call.transaction, rows.classes)
@@ -120,6 +134,7 @@ def _new_block(handle: Replicated, backend: Backend, opener: FrameType) -> Itera
         rows.close()
         call.transaction.run_aside = None
         del vars(state)["_quorate_rows"]  # After `with transaction(shop) as shop`, that is an ordinary object again.
+        # A block in a generator may be closed from another context, whose own transaction must stay in place.
         if RUNNING.get() is running:
             RUNNING.set(outer)
             OPEN_BLOCK.set(outer_block)
@@ -143,12 +158,15 @@ class _BlockRows(Rows):
     """Open only to the code inside the block: not to another thread or context, nor while its generator is paused."""
 
     def __init__(self, run: Transaction, scope: str, label: str, profile: MethodProfile, opener: FrameType) -> None:
-        # A block has its keys in its variables, where a method has them in its arguments.
+        # Prefetching looks for keys among a method's arguments. For a block, the caller's variables take their place.
+        # The None says that these are not the rows of a query, so they may be changed.
         super().__init__(run, scope, None, profile, tuple(filter(_may_hold_keys, opener.f_locals.values())))
         self.avoid_second_run()
         self.opened_in, self._label = opener.f_code, label
         self._thread: tuple[int, int] | None = _this_thread()
+        """The process and the thread that have opened the block, or None once it is closed."""
         self._generator = opener if opener.f_code.co_flags & inspect.CO_GENERATOR else None
+        """The frame with the `with` statement, if that is in a generator."""
 
     @property
     def is_open(self) -> bool:
@@ -159,9 +177,10 @@ class _BlockRows(Rows):
 
     @is_open.setter
     def is_open(self, _: bool) -> None:
-        """Only `close` ends a block."""
+        """Ignore the assignment in `Rows.__init__`. The getter computes the answer, and only `close` ends a block."""
 
     def close(self) -> None:
+        """End the block. This also drops `spare_keys`, the keys that `Table.add` has taken ahead and not used."""
         self._thread = self._generator = self.spare_keys = None
 
     def reader(self) -> Transaction:

@@ -7,6 +7,10 @@ server. A thread waits for it inside the method. A task cannot do that, so its m
 The server may have moved on meanwhile. Suppose that the query has read the row A at revision 7, and the fetch of B
 comes back at revision 9. If A is still the same at 9, the query moves along to 9. If it is not, or if anything else
 goes wrong, the run is discarded and a batch runs the query.
+
+The base class (single_fetch.py) runs the method, keeps what the run has read in `answers`, and calls `_miss` for
+anything else. Its `fetch` calls `_exchange`. A *generation* is the cache's present contents, which are all true at the
+generation's revision.
 """
 
 from __future__ import annotations
@@ -31,7 +35,8 @@ UNCACHED_CALLS: Final = 32
 class CachedQuery(SingleFetchQuery):
     """One call of a query with a bookmark, and the source of its rows.
 
-    read: None if the method cannot wait. Its caller may then use `begin_fetch` and `finish_fetch`.
+    read: The function for a blocking read at this host's server, or None if the method must not wait. The caller may
+        then use `begin_fetch` and `finish_fetch`.
     """
 
     missed: list[ReadRequest] | None = None
@@ -48,6 +53,7 @@ class CachedQuery(SingleFetchQuery):
         # revision, so reading them in the opposite order gives a revision that is at least as new as that time says.
         if real_monotonic() < generation.fresh_until:
             revision, at_least = generation.revision, query.at_least
+            # The cache must have reached the bookmark, and this client's own last write.
             if at_least is not None and revision >= at_least and revision >= read_cache.written:
                 self.revision = revision
 
@@ -70,6 +76,7 @@ class CachedQuery(SingleFetchQuery):
             if not missing:
                 return
             requests = missing
+        # A query with many fetches or a long scan is better off in a batch, and so are its next calls.
         if self.fetches >= FETCHES_MAX or (type(requests[0]) is tuple and is_long_scan(requests[0])):
             self._query.profile.uncached_calls = UNCACHED_CALLS
         elif not self._has_failed and self.fetch(requests):
@@ -78,6 +85,10 @@ class CachedQuery(SingleFetchQuery):
         raise Restart
 
     def _exchange(self, requests: list[ReadRequest]) -> bool:
+        """Fetch these answers if the method can wait.
+
+        Otherwise leave them in `missed` for the caller, and return False.
+        """
         self.missed = requests
         if self._waiting_read is None:
             return False

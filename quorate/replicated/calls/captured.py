@@ -44,7 +44,7 @@ from transport.util.interrupts import is_from_signal
 
 R = TypeVar("R")
 Shared: TypeAlias = tuple[str, Any]
-"""An object that all runs use, after the words that name it in a message."""
+"""The words that name an object in a message, and that object, which all runs use."""
 
 _CODE: Final = (FunctionType, type)
 _CONSTANTS: Final = (date, time, timedelta, tzinfo, Decimal, UUID, range, type, ModuleType)
@@ -72,7 +72,8 @@ class SharedObjects:
         self._label, self._history, self._is_query = label, history, is_query
         self._needs_check = False
         """Whether a run may have changed the objects since they were last found to be unchanged."""
-        # A short query has no conflicts, so it does not pay for a large snapshot that it would never use.
+        # `history` has what the method's earlier calls have shown. If those were queries that never had to run again,
+        # the snapshot gets a size limit, so that this call does not pay for a large one that it will not use.
         is_short_query = is_query and history.has_answered and not history.may_lose
         budget = _Budget() if is_short_query else None
         try:
@@ -81,7 +82,10 @@ class SharedObjects:
             self._before = None  # Nobody can tell whether the objects change, so the call never runs again.
         is_contested = history.contested_until > 0 and monotonic() < history.contested_until
         self.runs_once = self._before is None or not is_contested
-        """Whether the next run has to wait for its rows."""
+        """Whether the next run waits for its rows (first_run.py), instead of joining a batch that may repeat it.
+
+        It joins a batch after a conflict, and from the start if the method has had a conflict within `_CONTESTED_S`.
+        """
 
     @property
     def is_empty(self) -> bool:
@@ -100,13 +104,16 @@ class SharedObjects:
         return next(self._before.changes(), None)
 
     def begin_run(self) -> None:
-        """Raise Conflict if an earlier run may have changed the objects."""
+        """Call this before each run. It raises Conflict if an earlier run may have changed the objects."""
         if self._needs_check:
             self._check_unchanged("")
         self._needs_check = True
 
     def note_answer(self, *, was_long: bool) -> None:
-        """Note that the first run has answered the call."""
+        """Note that the first run has answered the call.
+
+        was_long: it was so long that it could have lost its revision.
+        """
         self._history.has_answered = True
         self._history.may_lose |= was_long
 
@@ -115,7 +122,8 @@ class SharedObjects:
         self._history.may_lose = True
         self._check_unchanged(contested)
         self.runs_once = self._needs_check = False
-        # A batch also repeats a run for a fetch, which would fail a call that changes its objects and has no conflict.
+        # Let the method's next calls go straight to a batch, unless it is known to change its objects. A batch also
+        # repeats a run for a fetch, which would make such a call fail without any conflict.
         if not (self._is_query or self._history.has_seen_change):
             self._history.contested_until = monotonic() + _CONTESTED_S
 
@@ -149,7 +157,11 @@ def run_checked(label: str, function: object, shared: Iterable[Shared], changed:
 
 
 def shared_function(function: Callable[..., Any]) -> Shared:
-    """The function of a call. Only a bound method, a `partial` or a callable object is ever named by these words."""
+    """The function of a call as a shared object.
+
+    The words appear only for a bound method, a `partial` or a callable object. For a plain function, a message names
+    the variable instead.
+    """
     return "the data that is bound to its function", function
 
 
@@ -168,7 +180,10 @@ def _refusal(label: str, why: str) -> TypeError:
 
 
 class _Budget:
-    """How much more a short query's snapshot may pickle. It is also the file that gets the bytes."""
+    """How much more a short query's snapshot may pickle.
+
+    It is also the file that gets the bytes, so it can count them.
+    """
 
     objects, _size, _written = _QUERY_OBJECTS_MAX, _QUERY_BYTES_MAX, b""
 
@@ -185,7 +200,12 @@ class _Budget:
 
 
 class _Snapshot:
-    """The shared objects as they are before a run, including those that the functions among them capture."""
+    """The shared objects as they are before a run, including those that the functions among them capture.
+
+    It works off a queue. An object is pickled, a function is searched for the objects that its variables hold, and a
+    class offers its methods. Raises TypeError if an object cannot be pickled, or a function assigns to an outer
+    variable.
+    """
 
     def __init__(self, label: str, function: object, shared: Iterable[Shared], budget: _Budget | None = None) -> None:
         self._label = label
@@ -223,6 +243,7 @@ class _Snapshot:
     def changes(self) -> Iterator[str]:
         """The names of the objects that have changed since."""
         for name, value, before in self.pickles:
+            # An object that can no longer be pickled has changed too.
             with suppress(TypeError):
                 if self._pickled(name, value) == before:
                     continue
@@ -260,7 +281,11 @@ class _Snapshot:
 
 @lru_cache(maxsize=1_024)
 def _is_library(file: str, module: str, own_module: str) -> bool:
-    """own_module: that of the call's function or method, because the program may be installed like a library."""
+    """Whether code in this file and module is a library's, which the snapshot does not search.
+
+    own_module: The module of the call's function or method. Its package is searched even if it is installed like a
+        library.
+    """
     package = module.partition(".")[0]
     is_installed = "-packages" in file or file.startswith(_STANDARD_LIBRARY)
     return package == "quorate" or (is_installed and package != own_module.partition(".")[0])
@@ -278,6 +303,10 @@ class _Pickler(pickle.Pickler):
     budget: _Budget | None
 
     def reducer_override(self, value: Any) -> Any:
+        """Pickle calls this for each object.
+
+        It returns a stand-in, or NotImplemented to have the object pickled as usual.
+        """
         if self.budget:
             self.budget.objects -= 1
             if self.budget.objects < 0:
@@ -303,7 +332,7 @@ class _CodeNames(NamedTuple):
     assigned: set[str]
     attributes: set[str]
     dotted: set[tuple[Any, str]]
-    """The attributes that it reads straight from a variable, each after that variable's name."""
+    """The pairs of a variable and an attribute that is read straight from it, as in `("flask", "session")`."""
 
 
 @lru_cache(maxsize=1_024)

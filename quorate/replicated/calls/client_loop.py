@@ -27,7 +27,10 @@ T = TypeVar("T")
 
 
 def make_future() -> Future[Any]:
-    """A future that real threads can share.  gevent's lock would take a wait for another one for a deadlock."""
+    """A future that real threads can share, even under gevent.
+
+    gevent patches the future's lock, and would mistake a wait for another real thread for a deadlock.
+    """
     future: Future[Any] = Future()
     future._condition = Condition(original("_thread", "RLock")())
     return future
@@ -90,5 +93,6 @@ def wait_for(future: Future[T]) -> T:
         future.cancel()
         raise
     finally:
+        # In uWSGI's master, which must have no thread when it forks, this ends the threads of idle clients.
         rest_loops()
     return future.result()

@@ -6,6 +6,8 @@ needed many fetches or commits, `_cause` picks the most likely reason, which is 
 
 A warning or a span names a method and a field, which are the program's own words. A warning also names the instance.
 Neither holds a row's key, an argument or a value.
+
+A query on a fast path has no batch, and so no meter. The runner calls `check_fast_query` for it instead.
 """
 
 from __future__ import annotations
@@ -181,9 +183,14 @@ def _attributes(call: MethodCall) -> dict[str, str | int]:
 
 
 def _cause(call: MethodCall, took_s: float, error: BaseException | None) -> Cause | None:
-    """Why a call deserves a warning, if it does."""
+    """The most likely reason why a call was costly, or None if it deserves no warning.
+
+    Many conflicts or many fetches draw a warning even if the call was quick. For a slow call, the reason is whatever
+    explains more than half of its time, or a number of rows that would take so long.
+    """
     if call.conflicts >= MANY_LOSSES:
         return Cause.CONFLICTS
+    # The call's counts are sums over all its attempts, while its transaction shows only the last.
     attempts = max(1 + call.losses, call.commits)
     if call.fetches >= MANY_FETCHES * attempts:
         if _lacks_index(call):
@@ -239,6 +246,8 @@ def _advice(call: MethodCall, cause: Cause) -> str:
     lookups = counts + len(run.read_spans) + sum(len(reads.spans) for reads in indexes)
     fetches = call.fetches / max(1 + call.losses, call.commits)
     uses_index = any(run.longest_scan.key.startswith(reads.index.table) for reads in indexes)
+    # Each remedy comes with whether it may help. The fractions ask whether that kind of read has caused a good part of
+    # the fetches.
     counting = {"use count() if you only need a number": bool(run.scanned) and not counts}
     remedies = {
         Cause.CONFLICTS: {
@@ -267,6 +276,7 @@ def _advice(call: MethodCall, cause: Cause) -> str:
 
 def _warn(call: MethodCall, scope: str, took_s: float, cause: Cause) -> None:
     is_built_in = isinstance(call.method, Invocation) and call.method.is_built_in
+    # The program cannot change one of Quorate's own methods, so only a slow cluster is worth a warning there.
     if (call.label, cause) in _warned or (is_built_in and cause is not Cause.CLUSTER):
         return
     scan, counts = _scan_of(call), (call.runs, call.fetches, call.losses)
@@ -280,6 +290,7 @@ def _warn(call: MethodCall, scope: str, took_s: float, cause: Cause) -> None:
 def _warn_once(
     label: str, scope: str, cause: Cause, took_s: float, counts: tuple[int, int, int], **details: object
 ) -> None:
+    """Log a warning, unless this method has had one with this cause. counts: its runs, fetches and losses."""
     # One `setdefault` both tests and sets, so two threads cannot both log.
     first = object()
     if _warned.setdefault((label, cause), first) is first:
@@ -289,7 +300,7 @@ def _warn_once(
 
 
 def traced_for(calls: list[MethodCall]) -> AbstractContextManager[None]:
-    """Within it, a request gets a span under each of these calls that waits for it, whichever task sends it."""
+    """A context in which each request gets a span under each of these calls that waits, whichever task sends it."""
     if not tracing.is_on():
         return nullcontext()
     from transport.telemetry.spans import on_behalf_of

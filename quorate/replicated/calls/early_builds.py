@@ -2,13 +2,14 @@
 
 Otherwise the first lookup in a large table would have to wait for a whole build (index_builds.py). The backend
 (quorate/replicated/backends.py) calls `EarlyBuilds.note_use` after calls, and that starts a *check* of the instance in
-the background: at its first use, and again after every `AT_ONCE_ROWS` written keys. A check does two things:
+the background: at its first use, and again after every `AT_ONCE_ROWS` written keys. That is also the size up to which a
+table is *small*, because the servers index so many rows in one step. A check does two things:
 
 - It counts the rows of the tables with indexes, and defines the indexes that a large table lacks. A small table gets no
   definition, because its index is ready as soon as a lookup defines it, and a scan of it costs little.
 - It makes the servers enforce the unique indexes (storage/kv/tables/unique.py). They do that for an index that has a
-  *unique flag*, which is a key beside its definition. A *rule* is a key of the class that gives the index to all other
-  instances.
+  *unique flag*, which is a key beside its definition. A *rule* is a key of the whole class, which makes the servers
+  give the unique index to all other instances too.
 
 A process with thousands of instances would make too many requests. So most checks wait for a *round*, which checks many
 instances together, once a second. The release that brings an index also checks all large instances of its class.
@@ -56,10 +57,11 @@ _FIRST_INSTANCES: Final = 8
 """A process checks so many instances at once, because a script may exit before the next round."""
 _ROUND_S: Final = 1.0
 _ROUND_TABLES: Final = 128
-"""Other checks share one request for each round. An instance that does not fit in waits for its next call."""
+"""A round checks at most so many tables, with one request. An instance that does not fit in waits for its next call."""
 _POLL_S: Final = 0.02
 _SLOWEST_POLL_S: Final = 1.0
 _LISTED_KEYS: Final = 2 * AT_ONCE_ROWS
+"""The size of a page in `check_everywhere`. It is enough to show that an instance is large."""
 
 _log = logger("quorate.calls")
 
@@ -122,6 +124,7 @@ class _Builder:
     def __init__(self, tables: dict[str, list[IndexLayout]]) -> None:
         self._tables = tables
         self._notes = lru_cache(_INSTANCES_KEPT)(lambda _prefix: IndexCheckState())
+        """Gives the state of an instance by its prefix, and remembers the instances that were used last."""
         self._waiting: dict[str, None] = {}
         """The instances of the next round."""
         self._round_at = -inf
@@ -133,6 +136,7 @@ class _Builder:
         self._has_written = False
         """Whether this client has written to the class. One that only queries must leave no key behind."""
         self._has_seen_rules = False
+        """Whether a check has found or added the rules for the class's unique indexes."""
         self._has_unique = any(layout.is_unique for layouts in tables.values() for layout in layouts)
 
     def note_use(self, client: Client, prefix: str, written: Collection[str]) -> IndexCheckState:
@@ -144,12 +148,15 @@ class _Builder:
         needs_rules = is_first_write and self._has_unique and not self._has_seen_rules
         if notes.writes_left > 0 and not needs_rules:
             return notes
+        # A check is urgent if the call has written to a table that was small, if this is one of the first instances of
+        # the process, or if the class's first write may need its rules.
         is_growing = any(key.startswith(notes.small_tables) for key in written) if notes.small_tables else False
         is_early = notes.small_tables is None and self._notes.cache_info().currsize <= _FIRST_INSTANCES
         if not may_write(client, prefix):  # It could not define anything.
             notes.writes_left = AT_ONCE_ROWS
         elif is_growing or is_early or needs_rules:
             notes.writes_left = AT_ONCE_ROWS
+            # A short script would otherwise close its client before the check has ended.
             finish_before_close(client, submit(client, partial(self._check, client, [prefix])))
         else:
             if len(self._waiting) * len(self._tables) < _ROUND_TABLES:
@@ -169,7 +176,11 @@ class _Builder:
             await self._check(client, prefixes)
 
     async def check_everywhere(self, client: Client, of_class: str) -> None:
-        """Take one instance after the other. Builds share the servers' time, and a call may be waiting for one."""
+        """Page through the keys of a class, and check each instance that has enough keys to have a large table.
+
+        It takes one instance after the other, because builds share the servers' time, and a call may be waiting for
+        one.
+        """
         start = of_class
         with _retried_later(of_class):
             while start:
@@ -187,6 +198,7 @@ class _Builder:
 
     async def _check(self, client: Client, prefixes: list[str]) -> None:
         """Check these instances with one fetch, and add what they lack."""
+        # The fetch counts the rows of each table, and reads the rules, definitions and flags of the unique indexes.
         tables = [(prefix, name) for prefix in prefixes for name in self._tables]
         spans = [(prefix + name, prefix_end(prefix + name)) for prefix, name in tables]
         with _retried_later(prefixes[0], *map(self._notes, prefixes)):
@@ -202,11 +214,13 @@ class _Builder:
 
             defined = [index for index in unique if index.key in stored]
             await _add_unique_flags(client, [index for index in defined if index.unique_flag not in stored], answer)
-            # A query must leave no key, and a late check must not bring back a rule that has been dropped.
+            # Add missing rules only if a unique index is in use here, or after the client's first write. A client that
+            # only queries must leave no key, and a late check must not bring back a rule that has been dropped.
             if defined or (self._has_written and not self._has_seen_rules):
                 await add_rules(client, [index for key, index in rules.items() if key not in stored])
                 self._has_seen_rules = True
 
+            # Build the indexes of the large tables, and remember the small ones.
             large = {table: None for table, count in zip(tables, answer.counts, strict=True) if count > AT_ONCE_ROWS}
             for prefix in prefixes:
                 small = (prefix + name for name in self._tables if (prefix, name) not in large)
@@ -214,7 +228,10 @@ class _Builder:
             await asyncio.gather(*(self._build(client, prefix, name) for prefix, name in large))
 
     async def _build(self, client: Client, prefix: str, name: str) -> None:
-        """Unique indexes go first and alone, because writes of new values have to wait for those."""
+        """Define the indexes that a large table lacks, and wait for their builds.
+
+        Unique indexes go first and alone, because writes of new values have to wait for those.
+        """
         table = prefix + name
         if table in self._busy_tables:
             return
@@ -248,6 +265,7 @@ async def add_rules(client: Client, indexes: Iterable[StoredIndex]) -> None:
     for key, index in {rule_key(index.key): index for index in indexes}.items():
         if not may_write(client, class_prefix(_instance_prefix(index.table))):
             continue
+        # Compare it with the table's other rules. A default that differs at each start would add a rule each time.
         items = (await plain_store(client).list(key.removesuffix(index.definition.digest))).items
         others = [definition for item in items if (definition := definition_in(item.value))]
         if all(item.key != key for item in items) and not has_changing_default(index, others):
@@ -270,6 +288,7 @@ async def _lacking(client: Client, indexes: list[StoredIndex]) -> list[StoredInd
     items = (await plain_store(client).list(folder)).items
     stored = {item.key: definition for item in items if (definition := definition_in(item.value))}
     lacking = [index for index in indexes if index.key not in stored and index.layout and not index.layout.is_scanned]
+    # A default that differs at each start of the program would cost a whole build each time.
     lacking = [index for index in lacking if not has_changing_default(index, stored.values())]
     return lacking[: max(0, INDEXES_MAX - len(stored))]
 
@@ -316,7 +335,7 @@ async def becomes_ready(fetch: Callable[[Fetch], Awaitable[Fetched]], index: Sto
 
 
 async def _fetch(client: Client, query: Fetch) -> Fetched:
-    """As with `plain_store`, a test that wraps the client's `read` sees only its own requests."""
+    """Fetch through `Client.read` itself, so that a test which wraps its client's `read` does not see this."""
     answer: Fetched = decoded(await Client.read(client, ForStore(encode(query))), Fetched)
     return answer
 

@@ -54,13 +54,19 @@ class Fence:
 
     @property
     def comparison(self) -> Compare:
-        """The guard as a condition of a transaction. A claim holds for as long as its key exists."""
+        """The guard as a condition for `client.kv.txn`.
+
+        A lock's key must have its token, and a claim's key must exist.
+        """
         if self.guard.revision is None:
             return Compare(self.guard.key, "revision", ">", 0)
         return Compare(self.guard.key, "revision", "==", self.guard.revision)
 
     def applies(self) -> bool:
-        """True, because the tasks of the work stay fenced after it has ended."""
+        """Always True.
+
+        A `with client.lock(...)` has this method too, but a fence still applies after its work has ended.
+        """
         return True
 
     def end(self) -> None:
@@ -100,6 +106,7 @@ class Fence:
             if timeout_s is None or timeout_s > TIMEOUT_MAX:
                 self.wait(future)
                 continue
+            # Nobody completes the future. The timer or `end` cancels it, and either one ends the wait.
             timer = Timer(timeout_s or _RENEWAL_WAIT_S, future.cancel)
             timer.daemon = True
             timer.start()
@@ -141,7 +148,10 @@ class Fence:
 
 
 class ClaimFence(Fence):
-    """A consumer's claim of an item, from when this process gets it until the handler has to end."""
+    """A consumer's claim of an item, from when this process gets it until the handler has to end.
+
+    It has no `name` and no `lock`, so it does not call the base's `__init__`.
+    """
 
     def __init__(self, client: object, key: str) -> None:
         self.client = client
@@ -177,7 +187,9 @@ def current_guard() -> Guard | None:
 def guard_of_command(client: Client, cluster_id: str = "") -> Guard | None:
     """Like `current_guard`, for a command that this client sends: it includes the locks around the caller.
 
-    cluster_id: that of the client, if `needs_cluster_id`. Its servers cannot check a lock of another cluster.
+    A lock in memory or in another cluster is checked only here, because this client's servers cannot see it.
+
+    cluster_id: The id of the client's cluster, if the caller has had to ask for it (`needs_cluster_id`).
     """
     guard, cluster_id = current_guard(), cluster_id or cluster_id_of(client)
     for hold in HOLDS.get():

@@ -10,6 +10,9 @@ The runner uses one of two classes:
 - `FirstRunBatch` runs the method like a block.
 - `FastFirstRun` begins a query on its fast path, so that it can use the read cache. Where that path would discard the
   run, a `FirstRunBatch` takes over in the midst of the method, at the same revision.
+
+The method must not be able to catch the error of a request, and go on without its row. So that error becomes the call's
+`ending`, and the method is stopped by `Restart` instead.
 """
 
 from __future__ import annotations
@@ -48,7 +51,11 @@ def run_once(method: Invocation[Any], transaction: Transaction, context: Context
 
 
 class FirstRunBatch(InteractiveBatch):
-    """The batch of that first run. It gives the call its ending, which is `Handoff.AGAIN` if it may run again."""
+    """The batch for the first run of a call that shares objects.
+
+    It gives the call its ending, which is `Handoff.AGAIN` if the call has lost and may run again. The base class makes
+    the requests. It knows a block's retry by its `place`, which here is the instance and the method.
+    """
 
     def __init__(self, link: BatchLink, call: MethodCall, method: Invocation[Any]) -> None:
         super().__init__(link, method.scope, call, place=(method.scope, method.profile))
@@ -57,6 +64,7 @@ class FirstRunBatch(InteractiveBatch):
     def run(self, run_command: RunCommand) -> None:
         """Run the method, and commit it. An exception of the method passes through."""
         call, began = self._call, perf_counter()
+        # `Table.add` takes its keys through this, outside the transaction.
         call.transaction.run_aside = partial(self._run_aside, run_command, copy_context())
         try:
             try:
@@ -89,6 +97,7 @@ class FirstRunBatch(InteractiveBatch):
             return
         # This raises Conflict unless the shared objects are unchanged.
         sharing.note_loss(call.contested)
+        # The call goes on in its batcher, so it must not leave a reservation for a block's retry.
         self.expect_no_retry()
         call.ending, call.fresh_revision = Handoff.AGAIN, None
 
@@ -118,8 +127,9 @@ class FirstRunBatch(InteractiveBatch):
 class FastFirstRun:
     """The first run of a query on its fast path.
 
-    It is also the source of that run's rows. Each method asks the fast path first, which raises Restart if it cannot
-    answer, and then asks the batch that has taken over.
+    It is also the source of that run's rows, and forwards each read to `_source`. At first that is the fast path, which
+    raises Restart if it cannot answer. `_take_over` then makes a batch's working set the source, and the read is
+    repeated there, so the method notices nothing.
 
     new_call: Makes the call and its link for a batch, which most queries never need.
     """
@@ -146,6 +156,7 @@ class FastFirstRun:
             if self._batch is None:
                 assert self._query.sharing, "only such a call runs once"
                 self._query.sharing.note_answer(was_long=False)
+                # The fast path was enough. It has no revision if the query has read nothing.
                 return CallOutcome(value, fast.revision or 0, transaction)
             self._call.value = value
             self._batch.finish()
@@ -165,6 +176,7 @@ class FastFirstRun:
             self._batch.take_over(self._transaction, self._fast.revision, self._fast.answers)
             self._source = self._batch.working_set
             if self._fast.interrupt:
+                # The fast path has given up because its fetch has raised, so the caller gets that exception.
                 self._call.end(error=self._fast.interrupt)
         if self._call.ending is not None:
             raise Restart

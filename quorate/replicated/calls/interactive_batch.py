@@ -15,6 +15,10 @@ A loser cannot tell whether its caller will retry, and reservations that nobody 
 2. If the caller's next block at the same place loses over the same rows, the caller is evidently retrying. That block
    reserves the rows, and waits for its turn before it raises Conflict.
 3. The block after that takes the reservation over.
+
+The base class has the single steps. `begin_only_run` makes the working set call `_fetch_for_run` at each miss,
+and `fetch_or_wait` and `refetch` are at the end of batch.py. A call's *guards* are the locks or the claim that it must
+still hold when it commits (fence.py).
 """
 
 from __future__ import annotations
@@ -81,6 +85,7 @@ class _BlockContention(Contention):
         """A loser polls its rows while it waits. That must not move the run's working set to a later revision."""
         super().__init__(link, contender, self._polled, earlier_losses)
         self._has_taken_over = self.has_reservation
+        """Whether the block has begun with the reservation that its earlier try has left."""
 
     def poll_for(self, requests: set[ReadRequest]) -> None:
         """Set the rows to poll if the next commit is rejected."""
@@ -124,7 +129,10 @@ class InteractiveBatch(Batch):
         self.begin_only_run(self._fetch_for_run, contention)
 
     def take_over(self, run: Transaction, revision: int | None, answers: dict[ReadRequest, Any]) -> None:
-        """Continue a query that has begun on its fast path, and has got these answers at this revision."""
+        """Continue a query that has begun on its fast path, and has got these answers at this revision.
+
+        The running method keeps its transaction `run`, which gets the prefetching of the batch's unused one.
+        """
         run.speculation = run.prefetch_hints = self._call.transaction.speculation
         self._call.transaction = run
         if answers and revision is not None:
@@ -136,7 +144,9 @@ class InteractiveBatch(Batch):
         Each wait gets the whole timeout, because a block may take any time between its requests.
         """
         call, began = self._call, monotonic()
-        if self._is_waiting:  # The commit is fetching the key of a lock.
+        # This is a wait inside another, because the commit has to fetch the key of a lock. The outer one handles
+        # errors.
+        if self._is_waiting:
             return work()
         if call.ending is None:
             call.extend(call.timeout_s - call.time_left)
@@ -164,6 +174,7 @@ class InteractiveBatch(Batch):
         last = _last_loss.get()
         if last and last.contender is self._contender:
             _last_loss.set(None)
+            # Only from its second loss on has a block left a reservation.
             if last.losses > 1:
                 self.contention.take_back()
 
@@ -188,7 +199,10 @@ class InteractiveBatch(Batch):
             raise RetryLookup  # The run has to decide again whether it asks the index or scans the table.
 
     async def _fetch_or_catch_up(self) -> bool:
-        """Return whether the fetch was answered."""
+        """Fetch what the run has missed, and return whether that was answered.
+
+        If not, the batch has waited for an index or a deletion, or has lost its revision. The run then has to catch up.
+        """
         read_set = self.read_set()
         result = await self.fetch_or_wait()
         if result is FetchResult.ANSWERED:
@@ -229,7 +243,10 @@ class InteractiveBatch(Batch):
         return {held.key for held in guard.with_outer()} if guard else set()
 
     def _check_guards(self) -> None:
-        """The guards are read last, and anew for each commit, because a lock may be released while a block runs."""
+        """Raise LeaseLost if the call has lost a lock or its claim, and otherwise have the commit check them.
+
+        The guards are read last, and anew for each commit, because a lock may be released while a block runs.
+        """
         for key in self._guard_keys():
             self._call.transaction.read.pop(key, None)
         self._call.check_guards(self.working_set)
@@ -238,9 +255,11 @@ class InteractiveBatch(Batch):
         """Commit. If the block loses, leave a note for its retry."""
         took_s = monotonic() - self._began
         earlier_losses = 0
+        # This block is a retry only if it has read something over which the earlier one has lost.
         if self._earlier and not self.working_set.used.isdisjoint(self._earlier.changed):
             earlier_losses = self._earlier.losses
         self.contention.reserve_for(_HOLD_MS if earlier_losses else 0)
+        # This makes the run's writes those of the batch's commit.
         self._call.transaction.keep()
         try:
             await self._commit_until_ended(took_s)
@@ -264,8 +283,10 @@ class InteractiveBatch(Batch):
             if call.is_over:
                 return
             self.contention.note_rejection()
-            # A loss may only mean that the revision was too old to validate. After a mere wait for a reservation, the
-            # store judges a scan, because a page has more rows than the block has read.
+            # `_catch_up` raises Conflict if a read has really changed, because a loss may only mean that the revision
+            # was too old to validate. It is skipped for a scan that has merely waited for a reservation. A fetched page
+            # has more rows than the block has read, so comparing pages could find a false conflict. The next commit
+            # decides.
             has_lost = call.losses > losses_before
             has_scanned = run.read_spans or run.indexes
             if has_lost or not has_scanned:

@@ -65,7 +65,9 @@ class CacheGeneration:
     def __init__(self, history: int = 0, prefixes: tuple[str, ...] = (), revision: int = 0) -> None:
         self.history, self.prefixes, self.revision = history, prefixes, revision
         self.fresh_until = 0.0
+        """Until when queries may use the generation without asking the server (rule 3)."""
         self.size = 0
+        """About how many bytes the entries take."""
         self._entries: OrderedDict[ReadRequest, _Entry] = OrderedDict()
         self._spans: dict[bytes, dict[Span, set[ReadRequest]]] = {}
         """The pages and counts that depend on each span of keys, under the prefix that all those keys share."""
@@ -141,6 +143,7 @@ class CacheGeneration:
         size += _RANGE_BYTES + 3 * (len(start) + len(end))
         if size > _ANSWER_BYTES_MAX:
             return
+        # For the range of an index, `guarded` gives the range of its table. Any other range stays as it is.
         table = guarded(start, end)
         if table[0] != start:  # It is the range of an index, which any row of the table may enter.
             start, end = table
@@ -196,7 +199,10 @@ def _common_prefix(one: bytes, other: bytes) -> bytes:
 
 
 class PendingFetch(Struct, frozen=True):
-    """A fetch that is on its way to this host's server. body: the request."""
+    """A fetch that is on its way to this host's server, with the generation and the time at which it has begun.
+
+    `body` is the encoded request, which has the query and asks what has changed since the generation's revision.
+    """
 
     body: bytes
     query: Fetch
@@ -214,11 +220,12 @@ class ReadCache:
         """The revision of the client's last write."""
         self._lock = RLock()
         self._is_learning = False
-        """A signal's handler may make a call while its thread holds the lock."""
+        """Whether `_update` is running. A signal's handler may make a call meanwhile, and pass the reentrant lock."""
 
     def begin_fetch(self, query: Fetch, prefixes: tuple[str, ...]) -> PendingFetch:
         """Prepare a local read of the present. prefixes: those of the keys that the client may read."""
         generation, now = self.generation, real_monotonic()
+        # After a change of rights, name no history. The server then lists no changes, which begins a new generation.
         history = generation.history if generation.prefixes == prefixes else 0
         return PendingFetch(
             encode(CacheFetch(query, history, generation.revision, prefixes)), query, generation, prefixes, now
@@ -248,6 +255,7 @@ class ReadCache:
         elif revision > generation.revision:
             # The list may begin before the generation's revision, which only drops more.
             generation.move_on(answer.changed, revision)
+        # An answer that a later one has overtaken may be outdated already, so it is not cached.
         if answer.history and revision == generation.revision:
             generation.add(fetch.query, answer.fetched)
             generation.fresh_until = fetch.began + FRESH_S

@@ -85,7 +85,10 @@ class ReadSnapshot:
         return None
 
     async def ask_leader(self, query: Fetch) -> Fetched:
-        """Fetch from the leader. If the leader lacks the revision, fall back on the view at this host's server."""
+        """Fetch from the leader. If the leader lacks the revision, fall back on the view at this host's server.
+
+        If the revision is gone there too, this raises Compacted, and the call's next attempt asks for a view at once.
+        """
         try:
             answer: Fetched = decoded(await self._link.read(ForStore(self._encoded(query))), Fetched)
         except Compacted:
@@ -110,6 +113,10 @@ class ReadSnapshot:
             self._view_id = 1 + secrets.randbits(52)
 
     def _encoded(self, query: Fetch) -> bytes:
+        """The request for a fetch, with the view's id if there is one.
+
+        A fetch from an index has its own field for that.
+        """
         if self._view_id:
             kind = type(query) if isinstance(query, IndexFetch) else ViewFetch
             return encode(kind(query.keys, query.pages, query.counts, query.revision, self._view_id))

@@ -17,7 +17,10 @@ from storage.kv.messages.commit_protocol import Range
 
 
 class WaitingBatch:
-    """A batch that waits for contested rows, and the calls that are parked behind it."""
+    """A batch that waits for contested rows, and the calls that are parked behind it.
+
+    queue: The batcher's queue, to which the parked calls return.
+    """
 
     def __init__(self, queue: deque[MethodCall], until: float) -> None:
         self.rows: list[Range] = []
@@ -25,13 +28,17 @@ class WaitingBatch:
         self.until = until
         """When the parked calls go on anyway, by the batcher's clock."""
         self.thread = threading.get_ident()
+        """The thread that drives the batch. A call that this thread makes meanwhile must not wait for the batch."""
         self.parked: deque[MethodCall] = deque()
         self._queue = queue
 
     def park(self, call: MethodCall, calls: list[MethodCall]) -> None:
         """Take a call out of `calls`. Its old batch must then leave it alone, because another thread may run it."""
+        # What the call has guessed and timed belongs to its old batch.
         call.history, call.batch_clock = RunHistory(), None
-        if call.followers:  # Its next batch has to unpack the chain again.
+        # A consumer's call may bring the calls for further jobs, which its batch has unpacked into `followers`. Pack
+        # them up again for its next batch.
+        if call.followers:
             call.chained, call.followers = [(job.method, job.guard) for job in call.followers], ()  # type: ignore[misc]
         # This is a single step, so an interrupt can neither lose the call nor leave it in both places.
         self.parked.extend(map(calls.pop, [calls.index(call)]))
@@ -45,5 +52,6 @@ class WaitingBatch:
             self._unpark()
 
     def _unpark(self) -> None:
+        """Move the parked calls to the front of the queue, in their order. The IndexError means that none is left."""
         with suppress(IndexError):
             self._queue.extendleft(iter(self.parked.pop, None))

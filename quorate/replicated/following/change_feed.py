@@ -12,6 +12,9 @@ the readers of each changed key.
 4. A reader comes with the revision of its run, which the poll may have passed. So a poll remembers its latest keys, and
    goes back if those are too few. A reader that is far behind gets polls of its own, and holds up no other.
 
+A `_WaitingQuery` is a reader, and `_WatchedKeys` is a target. A `_ScopeFeed` has the polls of one *scope*, which is an
+instance, or the part of it that the client may read. A change that wakes no reader is *unread*.
+
 All of this runs on the client's loop.
 """
 
@@ -39,7 +42,9 @@ FIELD_POLLS_MAX: Final = 16
 UNREAD_MAX: Final = 16
 """A poll is split after so many changes that nobody has read."""
 GATHER_S: Final = 0.025
+"""The pause of a poll that keeps bringing only unread changes."""
 RECENT_KEYS_MAX: Final = 1_024
+"""A poll remembers the latest change of so many keys, for the readers that come late."""
 _RECENT_VALUE_BYTES_MAX: Final = 1_024
 REWIND_MAX: Final = 4_096
 """A shared poll goes back by at most so many revisions for a new reader."""
@@ -95,6 +100,7 @@ async def until_changed(client: Client, read: Transaction, revision: int) -> Non
 
 
 def _feed_for(client: Client, scope: str, revision: int) -> _ScopeFeed:
+    """The client's shared feed for a scope, or a private one for a reader that is too far behind it."""
     shared: _ScopeFeed = feeds_of(client).setdefault(scope, _ScopeFeed(client, scope))
     return _ScopeFeed(client, scope) if shared.is_far_ahead_of(revision) else shared
 
@@ -140,6 +146,7 @@ class _ScopeFeed:
         self.client, self._scope = client, scope
         self._polls: list[_Poll] = []
         self._is_split = False
+        """Whether a poll has brought too many unread changes. From then on, targets get polls of their own."""
         self._sweep: asyncio.TimerHandle | None = None
 
     def is_far_ahead_of(self, revision: int) -> bool:
@@ -152,7 +159,11 @@ class _ScopeFeed:
         (poll or self._make_poll(subscription)).add(subscription)
 
     def _make_poll(self, subscription: _Subscription) -> _Poll:
-        """A poll for the target alone, or one that replaces its siblings if they are too many."""
+        """Make a poll for a target that no poll covers.
+
+        Its *siblings* are all polls of the scope, or after a split those of the same field. If there are too many, the
+        new poll replaces them, and asks for the prefix that all their targets share.
+        """
         if self._is_split:
             siblings = [poll for poll in self._polls if _field(poll.target) == _field(subscription.target)]
             siblings_max = FIELD_POLLS_MAX
@@ -175,6 +186,7 @@ class _ScopeFeed:
 
     def split(self, poll: _Poll) -> None:
         """Replace a poll by narrower ones, if there are any."""
+        # A split gains nothing if a reader needs the whole target, or if the field's polls would only be merged again.
         is_narrowest = poll.target in poll.readers or (self._is_split and len(poll.readers) > FIELD_POLLS_MAX)
         if not is_narrowest:
             self._is_split = True
@@ -229,8 +241,12 @@ class _Poll:
         self._recent: OrderedDict[str, int] = OrderedDict()
         """The revision of each key that has changed after `recent_after`, the latest last."""
         self._values: dict[str, bytes | None] = {}
-        """The small ones among their values, which tell whether a lookup would show them."""
+        """The new values of those keys, if they are small.
+
+        A value tells whether a query's lookup would find the row.
+        """
         self.recent_after = after
+        """The revision after which `_recent` has every changed key."""
         self._task: asyncio.Task[None] | None = spawn(self._feed.client, self._follow())
         self._task.add_done_callback(self._ended)
 
@@ -264,6 +280,7 @@ class _Poll:
         self._has_new_reader.set()
 
     def _has_missed(self, subscription: _Subscription) -> bool:
+        """Whether the poll has already passed a change that the reader's run has not seen."""
         if not subscription.target.is_prefix:
             return self._recent.get(subscription.target.key, 0) > subscription.revision
         later = takewhile(lambda key: self._recent[key] > subscription.revision, reversed(self._recent))
@@ -331,12 +348,20 @@ class _Poll:
         return unread
 
     def _readers_of(self, key: str, value: bytes | None) -> Iterator[_WaitingQuery]:
+        """The readers that a change concerns.
+
+        Under a prefix, the reader's transaction says whether it has read the row.
+        """
         yield from self.readers.get(_WatchedKeys(key, False), ())
         for length in self._prefix_lengths:
             readers = self.readers.get(_WatchedKeys(key[:length], True), ())
             yield from (reader for reader in readers if reader.read.is_changed_by(key, value))
 
     def _ended(self, task: asyncio.Task[None]) -> None:
+        """After the poll's task has ended, restart it or close the poll.
+
+        After Compacted, the readers just run again.
+        """
         error = None if task.cancelled() else task.exception()
         if task is not self._task:  # The poll has been stopped, or has begun anew.
             return

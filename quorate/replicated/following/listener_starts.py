@@ -3,6 +3,9 @@
 On an event loop, `listen` cannot wait for the topic's last id. If the task's next command reached the cluster first,
 the listener would begin after that command's messages. A chat's visitor would then miss their own greeting. Queries
 wait too, because a message that falls between a query's answer and the listener's start would be in neither.
+
+So `listen` calls `note_start` with its request for that id. quorate/replicated/bookmarked_calls.py makes each call wait
+for the futures from `starts_of`.
 """
 
 from __future__ import annotations

@@ -44,6 +44,7 @@ COPIES_MAX: Final = 256
 COPIES_BYTES_MAX: Final = 32 << 20
 
 FIRST_ROWS: Final = 1_000
+"""A new copy loads so many rows, so a small instance is copied whole."""
 HEARTBEAT_S: Final = 0.25
 """How often the copy of a quiet object renews its age."""
 GATHER_S: Final = 0.005
@@ -52,7 +53,9 @@ IDLE_S: Final = 600.0
 """A copy that no query has used for this long is dropped."""
 
 _GROWTH_BYTES: Final = 256 << 10
+"""Once new rows have added this much, and half of the copy's size, the copy stops taking in rows unasked."""
 _RECENT_BYTES: Final = LIST_BYTES_MAX // 4
+"""The limit for the latest changes that a copy keeps."""
 
 _decode_changes: Decode[KeyChanges | Failed] = decoder(KeyChanges | Failed)
 
@@ -84,11 +87,16 @@ class LocalCopy:
         self._grown = 0
         """The bytes that changes have added, as opposed to queries."""
         self._watch: asyncio.Task[None] | None = None
+        """The long poll that wakes `_follow` at the next change."""
         self._copies[prefix] = self
         spawn(client, self._follow()).add_done_callback(self._end)
 
     def keep(self, request: Fetch, fetched: Fetched, size: int) -> None:
-        """Keep an answer of this size.  It joins the rows with the next changes, or sooner if many answers wait."""
+        """Keep the answer to a query's fetch. It joins the rows with the next changes, or sooner if many answers wait.
+
+        Until then, the view serves it from its `answers`, which hold only at the view's revision and are limited in
+        size.
+        """
         # The copy follows the changes of its own instance alone, and cannot update an index.
         starts = [*request.named_keys, *(start for start, _ in request.named_spans)]
         if not isinstance(request, IndexFetch) and all(key.startswith(self._prefix) for key in starts):
@@ -147,7 +155,8 @@ class LocalCopy:
                 self._publish_fetched()
                 await asyncio.sleep(HEARTBEAT_S)
                 continue
-            # The leader tells of a change before this host's server has it, and would tell a new watch at once.
+            # The watch asks the leader, which may report a change before the server that is read has it. A new watch
+            # would then return at once, so pause before the next try.
             was_woken = self._watch is not None and self._watch.done()
             if was_woken:
                 self._watch = None
@@ -181,6 +190,7 @@ class LocalCopy:
                 raise exception_of(answer)
             await self._begin_anew()
             return True
+        # A restore of an instance takes several steps, during which this key exists.
         marker = key_bytes(self._prefix + BEING_RESTORED)
         if any(change.key == marker for change in answer.changes):
             await self._begin_anew()  # Until the restore is complete, queries read the state before it.
@@ -188,6 +198,7 @@ class LocalCopy:
         rows, fresh_at = self._with_fetched(), self.view.fresh_at
         size_before = rows.size
         size = len(stale.answer) + CHANGE_BYTES * len(answer.changes)
+        # An answer below the size limit has all changes, so the copy is now as fresh as the server.
         if size < LIST_BYTES_MAX:
             fresh_at = max(fresh_at, _fresh_at(asked_at, stale.age_s))
         else:
@@ -204,6 +215,7 @@ class LocalCopy:
         return bool(answer.changes)
 
     def _remember(self, answer: KeyChanges, size: int) -> None:
+        """Add an answer to the recent changes, and drop the oldest ones beyond the limit."""
         if answer.changes:
             self._recent.append((answer, size))
             self._recent_bytes += size
@@ -232,7 +244,10 @@ async def open_view(client: Client, prefix: str) -> CopyView:
 
 
 async def load(client: Client, prefix: str, limit: int, seen: int = 0) -> CopyView:
-    """The first rows with a prefix, as one server has them now.  seen: a revision that queries have read."""
+    """The first rows with a prefix, as one server has them now. This waits while the instance is being restored.
+
+    seen: A revision that queries have already read. If the server is behind that, a quorum is asked instead.
+    """
     until = boot_time() + timeout_of(client)
     while (view := await _load_unless_mixed(client, prefix, limit, seen)) is None:
         if boot_time() >= until:
@@ -251,6 +266,7 @@ async def _load_unless_mixed(client: Client, prefix: str, limit: int, seen: int)
     if any(row.key == prefix + BEING_RESTORED for row in page.items):
         return None
     rows = PartialCopy(page.revision)
+    # The copy has all rows up to the key at which the next page would begin.
     rows.set_span((start, key_bytes(page.next) or end))
     for row in page.items:
         rows.set_row(key_bytes(row.key), row.value)

@@ -27,6 +27,7 @@ from storage.kv.state.records import deadline_of, value_of
 from storage.kv.state.sorted_map import HotMap
 
 ANSWERED_BYTES_MAX: Final = 256 << 10
+"""The limit for a copy's `answers`."""
 
 _ENTRY_BYTES: Final = 120
 """About what a key takes in memory beside its own bytes and its value's."""
@@ -42,7 +43,10 @@ class Miss(BaseException):
 
 
 class PartialCopy:
-    """A source for a transaction.  size: about how many bytes it takes."""
+    """The known keys at one revision. A transaction reads from it through `get`, `page`, `count` and the like.
+
+    `size` is about how many bytes it takes. A `HotMap` is a sorted map whose copies share their memory.
+    """
 
     def __init__(self, revision: int) -> None:
         self.revision = revision
@@ -52,6 +56,7 @@ class PartialCopy:
         self.answered_bytes = 0
         self._rows = HotMap()
         self._absent = HotMap()
+        """The keys outside the known spans that are known not to exist."""
         self._edges: list[bytes] = []
         """Start, end, start, end, ... of the spans in which every row is known, in order.
 
@@ -59,12 +64,12 @@ class PartialCopy:
         """
         self._counts: dict[Span, int] = {}
         self._sort_keys: dict[str, list[tuple[str, bytes]]] = {}
-        """The indexes that queries have made of tables which it knows whole, by their keys."""
+        """By the key of an index, its sorted entries. They are computed here, for a table whose rows are all known."""
         self._evict_from = b""
         """Eviction goes round the keys in order, and continues at this one."""
 
     def copy(self) -> PartialCopy:
-        """An equal partial copy that can be changed."""
+        """An equal partial copy that can be changed. It begins without `answers`, which hold only at one revision."""
         made = copy(self)
         made._rows, made._absent = self._rows.copy(), self._absent.copy()
         made._edges, made._counts = self._edges.copy(), self._counts.copy()
@@ -88,6 +93,8 @@ class PartialCopy:
     def page(self, start: str, end: str, reverse: bool, limit: int, /) -> tuple[list[tuple[str, bytes]], bool]:
         """The first rows of a span, and whether there may be more."""
         span = key_bytes(start), key_bytes(end)
+        # Prefer a fetched page. Otherwise return the known rows from the start of the span, even if they are fewer than
+        # `limit`, and say that more may follow. Only if there are none is it a miss.
         is_answered = (start, end, reverse, limit) in self.answers
         known = None if is_answered else self._known_part(span, reverse=reverse)
         pairs = self._rows.pairs(*known, reverse=reverse) if known else ()
@@ -135,6 +142,7 @@ class PartialCopy:
             places = places[offset:]
             return [sort_keys[place] for place in places[:limit]], len(places) > limit
         known = None if index else self._known_part(span, reverse=reverse)
+        # The rows that are skipped must all be known, and so must the first one after them.
         if known and (known == span or self._rows.count(*known) > offset):
             low, high = self._rows.skip(*span, offset, reverse=reverse)
             return self.page(key_text(low), key_text(high), reverse, limit)
@@ -250,6 +258,9 @@ class PartialCopy:
                 continue
             if self._knows(change.key):
                 self.set_row(change.key, None if change.after is None else value_of(change.after))
+            # The deleted row had an expiry, or may have had one, since the server has left out its old record. Reads
+            # skip an expired row before it is deleted, so a count may lack it already. Such counts are dropped, and not
+            # lowered.
             if change.after is None and (change.before == LEFT_OUT or deadline_of(change.before)):
                 # In a mass expiry, reads pass over a row before it is deleted. So a count may lack it already.
                 self._counts = {span: n for span, n in self._counts.items() if not span[0] <= change.key < span[1]}
@@ -278,6 +289,7 @@ class PartialCopy:
             self._evict(1 + (len(self._rows) + len(self._absent)) // 128)
 
     def _evict(self, count: int) -> None:
+        """Drop the next so many keys, and note that their span is no longer known. At the end, start over."""
         ahead = (islice(keys.pairs(self._evict_from, ALL_KEYS[1]), count) for keys in (self._rows, self._absent))
         doomed = sorted(key for key, _ in chain(*ahead))[:count]
         if not doomed:

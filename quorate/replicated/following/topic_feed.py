@@ -116,11 +116,14 @@ class TopicFeed:
     def __init__(self, client: Client, topic: str) -> None:
         self._client, self._topic = client, topic
         self.listeners: WeakSet[object] = WeakSet()
+        """Listeners add themselves, and leave by being garbage collected. The feed ends when none is left."""
         self.head = TopicHead("", -1)
         self.error: BaseException | None = None
+        """Why the feed has ended, if it has failed. Its listeners raise this."""
         self._recent: OrderedDict[str, Message] = OrderedDict()
         """The latest messages, each under the id that it follows."""
         self._recent_bytes = self._added_since_sweep = 0
+        """The size of `_recent`, and how many of its messages have come since the last `_sweep`."""
         self._fetches: dict[str, asyncio.Task[MessagePage]] = {}
         """The fetches that are under way, by the id that they begin after. Listeners at the same id share one."""
 
@@ -150,6 +153,7 @@ class TopicFeed:
         return await asyncio.shield(self._fetches[position])
 
     async def _fetch(self, position: str) -> MessagePage:
+        # The slots limit how many pages the client fetches at once, over all its topics.
         slots = page_slots_of(self._client)
         if not position or slots.locked():
             # The last id is cheap to read, so neither a quiet topic nor the error of an outage waits for a slot.
@@ -172,6 +176,7 @@ class TopicFeed:
         last_id = last_id_in(fetched.rows[0][0])
         successors = self._by_predecessor(row for rows, _ in fetched.pages for row in rows)
         messages = _chain(successors, position, last_id, _PAGE_MESSAGES)
+        # An id contains its message's running number. A chain that reaches the last number must end at the last id.
         if messages and messages[-1].id != last_id and number_of(messages[-1].id) >= number_of(last_id):
             messages = []  # They do not lead to the last id, so a restore or an import has undone them.
         return MessagePage(messages, last_id, fetched.revision)
@@ -192,6 +197,7 @@ class TopicFeed:
         return successors
 
     async def _follow(self) -> None:
+        """Watch the topic until `_sweep` finds no listener, and ends the watch by letting `lifetime` expire."""
         with suppress(TimeoutError):
             async with asyncio.timeout(None) as lifetime:
                 self._sweeper = loop_of(self._client).call_later(LINGER_S, self._sweep, lifetime)
@@ -201,6 +207,7 @@ class TopicFeed:
                     self._sweeper.cancel()
 
     async def _watch_for_ever(self) -> None:
+        """After a gap, a compaction or an outage, forget the chain, and begin again at the topic's last id."""
         while True:
             try:
                 await self._watch_until_gap()

@@ -1,6 +1,18 @@
 """Work in the background: the jobs of a queue, and work for one replica.
 
-To follow a job, begin with consumers.py.
+To follow a job, begin with consumers.py. These words come up in most files:
+
+- A *slot* is a task of a consumer that handles one item after another. A *chore* is any other task of a consumer.
+- A *token* is the random text with which a consumer asks for one item.
+- A job's *ending* says how its claim is to end: "done", "retry" (which counts a failure), "give_back" (which does not),
+  or "set_aside" (which dead-letters the item).
+- An item's *place* is where it sorts in its queue. It keeps that through all its attempts.
+- An item is *lost* if its claim has run out. After repeated losses it is a *suspect*, and runs alone (failures.py).
+- A handler or a singleton is *fenced*: its commands take effect only while it still has its claim or its lock.
+- `run` is the command `quorate run`. When that is told to stop, it gives the program a *grace period*, and then kills
+  it.
+
+The files are:
 
 - background.py: starts and stops a singleton, a consumer or a schedule
 - consume.py: `consume`, as a program calls it

@@ -33,7 +33,8 @@ _LAST_S: Final = 1.5
 """A task stops by itself so long before `run` kills its process, or in the last third of a shorter time."""
 
 _listening: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakValueDictionary()
-"""Only one task of each loop looks for the notice of `run`."""
+"""A lock for each loop, so that only one of its tasks at a time polls for the file by which `run` announces its stop.
+"""
 
 
 class BackgroundTask(NeedsStart, ABC):
@@ -50,8 +51,10 @@ class BackgroundTask(NeedsStart, ABC):
         self._ended: Future[None]
         self._ask_to_stop: Callable[[], None]
         self._pid = 0
+        """The process in which the task runs, or 0 while it does not. So a forked child sees it as not started."""
         form = f"{self._NAME}(...)"
         remedy = f"`with {form}:` or `{form}.start()`" if isinstance(client, SyncClient) else f"`async with {form}:`"
+        # This warns if the program drops the object without having started it.
         expect_start(self, self._NAME, remedy)
 
     async def __aenter__(self) -> Self:
@@ -79,7 +82,9 @@ class BackgroundTask(NeedsStart, ABC):
             raise TypeError(
                 f"start() and a plain `with` need a SyncClient. With a Client, write `async with {self._NAME}(...)`"
             )
-        atexit.register(self.stop)  # Before `_submit`, whose own hook then runs first.
+        # Hooks run in reverse order. A consumer's `_submit` adds one that stops all consumers together, which must run
+        # first.
+        atexit.register(self.stop)
         self._begin(None)
         return self
 
@@ -123,9 +128,12 @@ class BackgroundTask(NeedsStart, ABC):
 
 
 async def until_stop(stopping: asyncio.Event, on_notice: Callable[[], None] = lambda: None) -> None:
-    """Wait until the program asks for the stop, or until `run` is about to kill it.
+    """Wait until the program asks for the stop, or until `run` is about to kill the process.
 
-    A web server asks only after its last request, and a stream never ends. on_notice: called when `run` begins to stop.
+    The program may not ask in time, because a web server leaves its `with` blocks only after its last request, and a
+    streamed response may never end.
+
+    on_notice: Is called as soon as `run` begins to stop.
     """
 
     async def listen() -> None:

@@ -135,8 +135,10 @@ class consume(BackgroundTask):  # noqa: N801 - it is used like a function, as co
         self._consumer = consumer = RunningConsumer(self._settings, client, executor, stopping)
         ended = submit(client, consumer.serve)
         prefix, is_for_all = self._settings.queue.prefix, self._settings.is_for_all_instances
+        # A store in memory has to know its consumers, so that a test's `drain` can wait for them.
         note_consumer(client, Consumer(prefix, is_for_all, consumer.has_token), ended)
         consumer.stop.register(ended)
+        # `stop` waits for this future. It can be done before `ended`, if a plain function runs on beyond `stop_s`.
         return consumer.stop.released
 
     def _end(self) -> Future[None] | None:
@@ -147,7 +149,11 @@ class consume(BackgroundTask):  # noqa: N801 - it is used like a function, as co
 
 
 def _queue_and_instances(queue: object, client: AnyClient | None) -> tuple[QueueReference, Callable[[str], Any] | None]:
-    """The queue of some instance. For that of a class, also a function that makes the object for a queue's prefix."""
+    """Check the `queue` argument, and return a reference to the queue.
+
+    For the queue of a class, that is the queue of the default instance. The second result is then a function that makes
+    the object of any instance from the prefix of its queue. Otherwise it is None.
+    """
     if isinstance(queue, QueueReference):
         if client is not None:
             raise TypeError("consume takes client= only with the queue of a class, because an object has its client")

@@ -1,4 +1,8 @@
-"""The due times of a cron expression in a time zone. All times are whole seconds since 1970."""
+"""The due times of a cron expression in a time zone. All times are whole seconds since 1970.
+
+The library cronsim does the calendar. This file adds nicknames such as "@daily", an optional first field for the
+seconds, and ranges of weekdays that wrap around, such as SAT-SUN.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +52,7 @@ class Cron:
 
     def next_after(self, time_s: int) -> int:
         """The first due time after this one."""
+        # Begin a minute earlier, because the present minute may have due seconds left.
         minutes = CronSim(self._minutes, datetime.fromtimestamp(time_s - 60, self._zone))
         times = (int(minute.timestamp()) + second for minute in minutes for second in self._seconds)
         # Within a repeated hour, cronsim begins with times of the hour's first pass.
@@ -56,11 +61,13 @@ class Cron:
     def last_between(self, after_s: int, until_s: int) -> int | None:
         """The last due time after one time and up to another, if there is any. A long span costs little."""
         span = range(self.next_after(after_s), until_s + 1)
+        # Search for the first second whose next due time is after `until_s`. That second is the last due time.
         return span[bisect_right(span, until_s, key=self.next_after)] if span else None
 
     def nearest(self, time_s: int) -> int:
         """The due time that is nearest to this time, or the earlier of two that are equally near."""
         next_s = self.next_after(time_s)
+        # Look back only as far as the next time lies ahead.
         return self.last_between(2 * time_s - next_s - 1, time_s) or next_s
 
 

@@ -54,7 +54,11 @@ def _has_django() -> bool:
 
 
 def _close_connections(*, is_last: bool = False, keeps_sound: bool = False) -> None:
-    """is_last: the thread ends, so all go.  keeps_sound: others share the thread, so only dead ones go."""
+    """Close this thread's dead and old connections.
+
+    is_last: The thread is about to end, so all its connections are closed.
+    keeps_sound: Other code shares the thread, so none is closed now. A dead one is replaced at its next use.
+    """
     if not _has_django():
         return
     for connection in sys.modules["django.db"].connections.all(initialized_only=True):

@@ -24,7 +24,9 @@ from transport.client.errors import ClientError
 OFFER_S: Final = 0.5
 """Other consumers have so long to take an item."""
 _RECENT: Final = 100
+"""The lengths of so many jobs are remembered."""
 _MARGIN: Final = 1.5
+"""A new job is expected to take up to so many times as long as the slowest recent one."""
 
 
 class DrainPolicy:
@@ -57,13 +59,16 @@ class DrainPolicy:
         return self._is_needed and self._has_time()
 
     async def _offer(self, *, was_empty: bool) -> None:
+        """Leave the oldest item to others for a moment, and note whether one of them has taken it."""
         if oldest := await self._oldest():
             await asyncio.sleep(OFFER_S)
             self._is_needed = oldest == await self._oldest()
+        # Another consumer has taken the offered item, or the new item that has just woken this consumer.
         if (oldest or was_empty) and not self._is_needed:
             self._has_others = True
 
     async def _oldest(self) -> str | None:
+        """The key of the first item in the queue that is next, or None if that queue is empty."""
         queues = self._claims.queues
         if queue := queues.peek():
             found = await self._claims.client.kv.list(queue, limit=1)
@@ -73,7 +78,11 @@ class DrainPolicy:
         return None
 
     def _has_time(self) -> bool:
-        """Whether a new job would end in time. That is judged by the slowest job, unless a request depends on it."""
+        """Whether a new job would end before the grace period does.
+
+        Normally the slowest recent job must fit. But if an open request probably waits for the item, and no other
+        consumer would take it, it is enough that the quickest would fit.
+        """
         if self._has_backlog or self._has_others:
             running_s = [monotonic() - job.began_at for job in self._claims.jobs() if not job.is_over]
             return _MARGIN * max([0, *self._lengths_s, *running_s]) < time_for_jobs_s()

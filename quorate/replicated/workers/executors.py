@@ -8,6 +8,13 @@ to its consumer's `HandlerExecutor`, and awaits the result:
 
 `HandlerThreads` is that pool, and the consumers of one client share it. Each thread takes its calls from an *inbox* of
 its own, so that a consumer can go back to the same thread, where its handler may keep a connection.
+
+A trip from a thread to the loop and back costs more than a quick job does. So a thread that has finished a job asks for
+the next one of the same slot, and runs that too. Only the last job's result goes back to the loop. The earlier jobs
+have all succeeded, and the consumer has recorded that when it was asked (`go_on` in consumers.py).
+
+A job with a time limit is in `timed_runs` while its handler runs. That is how overdue.py knows which handlers are still
+running after their limit.
 """
 
 from __future__ import annotations
@@ -33,9 +40,11 @@ Inbox: TypeAlias = queue.SimpleQueue[Callable[[], None] | None]
 OwnLoop: TypeAlias = asyncio.Future[tuple[asyncio.AbstractEventLoop, asyncio.Event]]
 """A loop on a thread, once it runs, and the event that ends it."""
 Starter: TypeAlias = Callable[[Callable[[], object]], object]
+"""Starts a function on a new thread, or under gevent on a new greenlet."""
 ThreadCall: TypeAlias = tuple[ClaimedJob, Context, Callable[[], object]]
+"""A job, the context to run it in, and the call of its handler."""
 _LOOPS_MAX: Final = 8
-"""A coroutine that blocks its loop holds up other consumers only if the client has more of them than this."""
+"""Up to so many consumers of a client get a loop each, so a coroutine that blocks holds up no other consumer."""
 _IDLE_THREADS: Final = 16
 _IDLE_S: Final = 5.0
 """A client keeps `_IDLE_THREADS` without work. Further ones end when they have had none for so long."""
@@ -47,7 +56,7 @@ class HandlerThreads:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._idle: dict[Inbox, float] = {}
-        """Since when each has had no work, oldest first."""
+        """The inboxes of the threads without work, each with the time since when, oldest first."""
         self._trimming: asyncio.TimerHandle | None = None
         self._all: set[Inbox] = set()
         self._users: dict[OwnLoop, int] = {}
@@ -81,7 +90,10 @@ class HandlerThreads:
             self._trimming = self._loop.call_later(_IDLE_S / 4, self._trim)
 
     def join_loop(self, start_thread: Starter) -> OwnLoop:
-        """A loop for a consumer's coroutines. It keeps that one, since what they open is bound to it."""
+        """Choose a loop for a consumer's coroutines: a new one if there is room, or else the one with the fewest users.
+
+        The consumer keeps that loop, because the connections that its coroutines open are bound to it.
+        """
 
         async def serve(started: asyncio.Future[Any]) -> None:
             closing = asyncio.Event()
@@ -125,11 +137,15 @@ class HandlerExecutor:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, home: asyncio.AbstractEventLoop | None) -> None:
         self.threads: HandlerThreads
+        """The client's pool. `RunningConsumer.serve` sets it when the consumer starts."""
         self.start_thread, self._is_green = thread_starter(), hub_of_caller() is not None
+        """`_is_green` says whether the program uses gevent. Each call then gets a new greenlet, and not the pool."""
         self._loop, self._home = loop, home
         self._own_loop: OwnLoop | None = None
         self._last: Inbox | None = None
+        """The thread of the last call."""
         self._tasks: set[asyncio.Future[Result]] = set()
+        """A future for each coroutine that has not ended."""
 
     async def on_thread(
         self,
@@ -138,7 +154,10 @@ class HandlerExecutor:
         function: Callable[[], object],
         next_call: Callable[[], ThreadCall | None] = lambda: None,
     ) -> Result:
-        """Call a function and those that follow it, on the thread of the last call if that is free."""
+        """Call a function on a thread, and return its result. It uses the thread of the last call if that is free.
+
+        next_call: The thread calls this after each success, and runs the job that it returns too.
+        """
         done: asyncio.Future[Result] = self._loop.create_future()
 
         def call() -> None:
@@ -152,7 +171,8 @@ class HandlerExecutor:
                     if result[0] is not None and inspect.isawaitable(result[0]):  # The rest of the job needs a loop.
                         break
                     job.note("return")
-                    # A greenlet must not wait for a lock that the loop's thread holds.
+                    # `next_call` takes the consumer's `_handover` lock, which the loop's thread takes too. A greenlet
+                    # must not wait for that.
                     following = None if self._is_green else next_call()
                     if following is None:
                         break
@@ -169,7 +189,7 @@ class HandlerExecutor:
                 self.threads.put_back(inbox)
             if not done.done():
                 done.set_result(result)
-            elif result[1] is not None:  # Nobody waits for this error any more.
+            elif result[1] is not None:  # Nobody waits for this error any more, so free what its traceback keeps.
                 drop_frames(result[1])
 
         try:
@@ -186,13 +206,17 @@ class HandlerExecutor:
     async def on_loop(
         self, job: ClaimedJob, context: Context, function: Callable[[], Any], *, is_cancellable: bool = True
     ) -> Result:
-        """Await what a function returns."""
+        """Run a coroutine function on the program's loop, and return its result.
+
+        is_cancellable: Whether the job may cancel the task when it times out or loses its item. A command passes False,
+            because its commit is fenced anyway.
+        """
         try:
             home = self._home or await self._join_loop()
         except RuntimeError as error:  # no thread is to be had
             return None, error
         done: asyncio.Future[Result] = self._loop.create_future()
-        # The wait for the loop is not the job's time.
+        # Another job may be blocking the loop. That wait must not count, so the time limit is off until `begin`.
         deadline, job.deadline, asked_at = job.deadline, inf, monotonic()
 
         def begin() -> None:
@@ -228,6 +252,7 @@ class HandlerExecutor:
             begin()
         else:
             call_soon(home, begin)
+        # `done` has to outlast a cancelled slot, because `wait_for_tasks` waits for it.
         return await asyncio.shield(done)
 
     async def _join_loop(self) -> asyncio.AbstractEventLoop:
@@ -241,7 +266,7 @@ class HandlerExecutor:
             self.threads.leave_loop(self._own_loop)
 
     def needs_caller(self) -> bool:
-        """Whether coroutines run on the loop that the caller is about to block."""
+        """Whether the caller is on the loop of unfinished coroutines, which could not end while it blocks to wait."""
         with suppress(RuntimeError):  # it has none
             return bool(self._tasks) and not self._is_green and asyncio.get_running_loop() is self._home
         return False

@@ -41,7 +41,7 @@ UNLIMITED: Final = sys.maxsize
 PAUSE_MAX_S: Final = 3_600.0
 """Pauses between retries grow up to this, or `retry_s` if that is more."""
 ALONE_S: Final = 30.0
-"""A suspect waits so long for the other jobs to end, and then keeps new ones from beginning for so long."""
+"""A suspect waits up to so long for the other jobs to end. Once it runs, no new job begins for up to as long."""
 _TURN_MAX_S: Final = 600.0
 """A suspect that hangs holds up the next one for so long."""
 LOST: Final = "its claim ran out: the consumer died, was cut off, or stood still or held the GIL for longer than ttl_s"
@@ -58,6 +58,7 @@ class RetryPolicy:
         """The ending of a job whose handler has raised; None if it has to wait for room in the store."""
         causes = causes_of(error)
         try:
+            # A timeout is excused if the job's commit may have gone through, or if an outage explains it.
             if job.state == "timed_out" and not (job.may_have_committed or self._claims.has_seen_outage()):
                 limit_s = job.deadline - job.began_at
                 return self.failure(job, f"TimeoutError: it ran for longer than time_limit_s={limit_s:g}")
@@ -82,7 +83,11 @@ class RetryPolicy:
             drop_frames(error)
 
     def failure(self, job: ClaimedJob, why: BaseException | str, *, stored: str = "") -> ClaimOutcome:
-        """Count an attempt. stored: the error for `failed()`, if it may show the item, which the log must not."""
+        """Count a failed attempt, log it, and return the ending: a retry after a pause, or else the dead letter.
+
+        why: The handler's exception, or a description.
+        stored: Another text for the queue's `failed()`. It may show the item's data, which the log must not.
+        """
         failures = job.item_name.failures + 1
         if isinstance(why, str):
             error, text = None, why
@@ -122,9 +127,11 @@ class JobQuarantine:
     def clear(self) -> None:
         """Begin without consumers, as a forked child does."""
         self.consumers: set[Claims] = set()
+        """The claims of each running consumer, which show what other jobs there are."""
         self._line: list[ClaimedJob] = []
         """The suspects that wait for their turn or have it, in order."""
         self._closed_until = -inf
+        """Until when consumers take no new items, so that the first suspect can be alone."""
 
     def is_closed(self) -> bool:
         """Whether consumers must take no items."""
@@ -132,7 +139,10 @@ class JobQuarantine:
 
     @asynccontextmanager
     async def turn(self, job: ClaimedJob) -> AsyncIterator[None]:
-        """Wait until no other job runs. Every wait has a bound, since jobs may hang or wait for each other."""
+        """Wait until the suspect is first in line and no other job runs, and keep others out during the block.
+
+        Every wait has a bound, because jobs may hang or wait for each other.
+        """
         self._line.append(job)
         try:
             while not self._is_first(job):  # noqa: ASYNC110 - the others may be on other loops
@@ -148,6 +158,7 @@ class JobQuarantine:
 
     def _is_first(self, job: ClaimedJob) -> bool:
         """Whether no suspect is ahead of this one, except for those that hang."""
+        # `began_at` is infinite until a suspect's turn begins, so one that still waits never counts as hung.
         not_hung = (suspect for suspect in self._line.copy() if monotonic() < suspect.began_at + _TURN_MAX_S)
         return next(not_hung) is job
 
@@ -185,5 +196,5 @@ def _requested_delay_ms(error: BaseException) -> int:
 
 
 def is_from_exit(error: BaseException) -> bool:
-    """An ending program cancels its tasks, and Python then refuses new threads and work for pools."""
+    """Whether the error comes from the program's end, which cancels tasks and refuses new threads."""
     return isinstance(error, asyncio.CancelledError) or (isinstance(error, RuntimeError) and PYTHON_EXITS in str(error))

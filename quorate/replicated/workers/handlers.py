@@ -38,7 +38,7 @@ from transport.client.errors import ClientError
 from transport.util.annotations import signature_of
 
 HELD_S: Final = 0.05
-"""A slow item holds up those that were taken with it for so long."""
+"""A slow item may hold up the items that were claimed with it for so long. Then those are given back."""
 _REPEAT_S: Final = 0.1
 
 
@@ -74,6 +74,7 @@ class JobHandler:
                     f"{inner!r} cannot commit together with its queue, because they use different clients. Bind both "
                     "objects to the same client"
                 )
+            # This is only for checking the signature, with None in the place of `self`.
             function = partial(method, None, *self._args, **self._kwargs)
         elif self._method is not None:
             function = partial(self._method.function, **self._kwargs)
@@ -122,9 +123,15 @@ class JobHandler:
     ) -> PendingWrites | BaseException:
         """Call the command for these items in order. Returns the writes of their one commit, or the first call's error.
 
-        The commit may end before any item but the first. It has the request `take_next` only if it gets to the last. It
-        is repeated until its outcome is known, which is safe because it ends the claims, so only one can take effect.
+        The commit always has the first item, but may leave out the rest from any item on, for example if the command is
+        slow or raises for that item. The caller sees from the writes which claims have ended.
+
+        After an outage the call is repeated until its outcome is known. That is safe because the commit ends the
+        claims, so only one such commit can take effect.
+
+        take_next: The request that claims the next items. It goes along only if the commit includes the last item.
         """
+        # A ClientError that the method itself raises is a failure of the job. Any other is an error of the commit.
         raised: list[BaseException] = []
         spent_s: dict[ClaimedJob, float] = {}
 
@@ -133,11 +140,12 @@ class JobHandler:
             if job is not jobs[0] and sum(spent_s.values()) > HELD_S:
                 return  # Writing nothing ends the chain here. Other consumers may be idle, and can take the rest.
             began = monotonic()
+            # The time limit belongs to the first job. Note which item its handler is really at, in case it hangs there.
             timed_runs.move(jobs[0], job.item_id)
             try:
                 invocation.run(transaction)
             except ClientError as error:
-                raised.append(error)  # the method's own, which is a failure and no outage
+                raised.append(error)
                 raise
             finally:
                 spent_s[job] = spent_s.get(job, 0) + monotonic() - began

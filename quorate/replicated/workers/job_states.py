@@ -8,6 +8,19 @@
     parked      The job keeps its claim without a slot. It waits for room in the store, for an earlier attempt, for its
                 turn to run alone, or for the request that ends its claim.
 
+A *slot* is the consumer's task that runs the handler, and a *suspect* is an item that may have killed its process. The
+events are:
+
+    isolate       A suspect is about to run alone.
+    enter_thread  The job is handed to a thread.
+    return        The function has returned, and has left no coroutine to await.
+    leave_thread  The thread is done with the job. Unless `return` came first, it has raised or has left a coroutine.
+    time_out      The time limit has passed.
+    park, resume  The job gives up its slot, or gets one again.
+
+"alone" matters only before the handler begins, where it keeps the item's loss from being judged a second time. So the
+job does not return to that state after its thread.
+
 A job can lose its claim in any state, so its fence records that separately (quorate/replicated/calls/fence.py).
 """
 

@@ -9,6 +9,9 @@ Three texts name a job:
 - Its `token` is the random text with which the consumer has asked for an item.
 - Its `claim` is the token and the item's name, as in `TOKEN/NAME`. It is different for each attempt.
 - Its `item_id` is the same for all attempts, so it shows whether an earlier attempt still runs (overdue.py).
+
+The file also has `timed_runs`, the process's list of the running handlers that have a time limit, and two functions for
+a handler's errors.
 """
 
 from __future__ import annotations
@@ -45,7 +48,11 @@ Result: TypeAlias = tuple[Any, BaseException | None]
 
 
 class TimedRuns:
-    """The jobs with a time limit whose handlers run in this process, by the item that each is at (overdue.py)."""
+    """The jobs with a time limit whose handlers are running in this process, even if that limit has passed.
+
+    A retry looks here for earlier attempts at its item (overdue.py). A handler is normally *at* its job's own item. But
+    a command handles several items in one commit, under the first one's job, and moves from item to item.
+    """
 
     def __init__(self) -> None:
         self.clear()
@@ -104,7 +111,11 @@ if hasattr(os, "register_at_fork"):
 
 
 class ClaimedJob(ClaimFence):
-    """A claimed item in this process. prefix: that of its queue's claims."""
+    """A claimed item in this process.
+
+    prefix: The prefix of the keys of its queue's claimed items.
+    value: The item as it is stored.
+    """
 
     client: Client
     queue: str
@@ -112,7 +123,8 @@ class ClaimedJob(ClaimFence):
     ttl_s: float
     state: State = "claimed"
     began_at = deadline = lost_at = inf
-    """When its handler was called, when its time limit passes, and when its claim was found to be lost."""
+    """When its handler was called, when its time limit passes, and when its claim was found to be lost; inf until then.
+    """
     logged_s = 0.0
     """How long it had run when the log last said so."""
     poison_flag = ""
@@ -128,6 +140,9 @@ class ClaimedJob(ClaimFence):
         self.item_json = value
         """The value as the class reads it, once it is decoded: without dropped fields, and with today's names."""
         self.token, self.item_name = claim.partition("/")[0], ItemName.of_claim(claim)
+        """The item's name has its `place` in the queue, its number of `failures`, and whether its last claim `is_lost`.
+        """
+        # The tag is a digest of the `key=` with which the job was appended.
         tag = tag_in(claim) if TAG_START in claim else ""
         self.item_id = prefix + (tag or self.item_name.place)
         """It is the same at each attempt, and for all jobs with one key."""
@@ -148,7 +163,10 @@ class ClaimedJob(ClaimFence):
         self.state = NEXT_STATE[self.state][event]
 
     def new_context(self) -> Context:
-        """An empty context with this fence and a new span. The job does not keep it, since that would be a cycle."""
+        """A context for the handler, with nothing but this job as its fence, and a new span.
+
+        The job does not keep the context, because that would be a reference cycle.
+        """
         context = Context()
         context.run(FENCE.set, self)
         if tracing.is_on():

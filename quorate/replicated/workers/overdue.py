@@ -2,6 +2,9 @@
 
 Such a handler is *overdue*. It may only be slow, and then more work would make things worse. So its item's retry waits
 in this process, and it may keep its slot. After `HUNG_LIMITS` limits it counts as *hung*, and nothing waits for it.
+
+A handler is listed in `timed_runs` (jobs.py) for as long as it really runs. An earlier attempt at an item that is still
+listed there is a *copy* of the new attempt.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ HUNG_LIMITS: Final = 8
 HUNG_MAX: Final = 100
 """A consumer takes no items while so many of its handlers hang."""
 COPIES_MAX: Final = 2
-"""No more attempts at one item run in a process."""
+"""At most so many attempts at one item run in a process. A further attempt fails at once, with STILL_HUNG."""
 STILL_HUNG: Final = "TimeoutError: two earlier attempts still hang in this process, beyond time_limit_s"
 
 
@@ -35,7 +38,10 @@ class OverdueHandlers:
         self._jobs.append(job)
 
     def slots(self) -> int:
-        """How many slots they keep. The first `concurrency` keep none, so that a few do not hold up the queue."""
+        """How many of the consumer's slots the overdue handlers take up, apart from those that hang.
+
+        The first `concurrency` of them take none, so that a few slow jobs do not hold up the queue.
+        """
         return max(0, sum(map(may_end, self._jobs)) - self._concurrency) if self._jobs else 0
 
     def is_full(self) -> bool:
@@ -57,6 +63,7 @@ class OverdueHandlers:
 def copies_of(job: ClaimedJob) -> list[ClaimedJob]:
     """The earlier attempts at its item that still run, under any consumer of this process."""
     alike = timed_runs.at(job.item_id)
+    # The same id in another cluster is another item.
     return [run for run in alike if may_share_store(run.client, job.client)] if alike else []
 
 

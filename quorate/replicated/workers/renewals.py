@@ -4,6 +4,9 @@ Every renewal is a `_Renewal`. The client's loop sends it if it can. Otherwise a
 
 - While the program blocks the loop, the `Watchdog` does it for all consumers of that client.
 - After the client was closed, `Renewer.run_after_close` does it for the functions that still run.
+
+A *spare client* is a second connection to the cluster, which blocks and so needs no loop. `Renewer.run` also logs the
+jobs that run for very long.
 """
 
 from __future__ import annotations
@@ -72,11 +75,16 @@ class Renewer:
         return monotonic() <= job.renewed_at + claims.ttl_s / 2 and job.item_name.place not in claims.longer_ttls_s
 
     def _unrenewed_for(self, age_s: float) -> list[ClaimedJob]:
-        """The jobs whose claims are at least so old. One that is over counts until the store has got its ending."""
+        """The jobs whose claims were last renewed at least so long ago.
+
+        A job that is over still needs its claim if the store has yet to get its ending. Without an ending, it has lost
+        its item or has been cut off, and its claim is left to run out.
+        """
         since = monotonic() - age_s
         return [job for job in self._claims.jobs() if job.renewed_at <= since and (job.ending or not job.is_over)]
 
     def _renewals(self, jobs: list[ClaimedJob]) -> Iterator[_Renewal]:
+        """The requests that renew these jobs. One request has one queue and one TTL."""
         groups: dict[tuple[float, str], list[ClaimedJob]] = defaultdict(list)
         for job in jobs:
             groups[job.ttl_s, job.queue].append(job)
@@ -122,11 +130,13 @@ class Renewer:
                 raise error
 
     async def _renew(self, renewal: _Renewal) -> None:
+        """Send a renewal, and wait for its answer until about when the first of its claims would run out."""
         first_end = min(job.renewed_at for job in renewal.jobs) + self._claims.ttl_s
         timeout_s = max(RESEND_MAX_S, first_end - renewal.sent_at)
         renewal.apply(await self._claims.sender.send(renewal.request, timeout_s))
 
     def _cancel_expired_tasks(self) -> None:
+        """After a failed renewal, cancel the coroutines whose claims have run out by this process's clock."""
         # Others may have these items by now. A function runs on anyway, and its claim may outlast an outage.
         for job in self._claims.jobs():
             if job.task and monotonic() >= job.renewed_at + job.ttl_s:
@@ -145,7 +155,8 @@ class Renewer:
         for job in claims.jobs():
             if not job.ending and monotonic() >= job.deadline:
                 job.time_out()
-        # The loop may have yet to read the answer that brings a token's item.
+        # A token without a job may have got an item, in an answer that the blocked loop has yet to read. The store also
+        # renews a claim by its token alone.
         unread: dict[str, list[str]] = defaultdict(list)
         for token, queue in claims.queue_of.copy().items():
             if claims.tokens.get(token, False) is None:
@@ -158,11 +169,16 @@ class Renewer:
                 _send(spare, replace(claims.request(queue), renewals=tokens))
 
     def run_after_close(self, spare: SyncClient, ended: Future[None]) -> None:
-        """Keep the claims of functions that still run, and end each when its function returns."""
+        """Keep the claims of functions that still run, and end each when its function returns.
+
+        ended: The interpreter's exit waits for this future, so that the remaining items are given back first.
+        """
         try:
             while jobs := self._claims.jobs():
                 for job in jobs:
-                    if job.is_over:  # It is lost, or is beyond its limit and runs out as a failure.
+                    # The job has lost its item, or has passed its time limit. In that case its claim is left to run
+                    # out, which counts as a failure.
+                    if job.is_over:
                         self._claims.forget(job.token)
                     elif is_exiting() or job.state != "on_thread":
                         self._end_claim(spare, job)

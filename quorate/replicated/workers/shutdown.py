@@ -7,7 +7,12 @@
 3. It cancels the coroutines and fences the commands. A plain function cannot be interrupted, so it keeps its item, or
    else that item would run twice at once. The program may go on meanwhile.
 4. When the client or the process ends, it gives back what is left. If the process lives on with such a function, a
-   thread keeps renewing its claim (renewals.py).
+   thread keeps renewing its claim over a second client (renewals.py). That is not possible with `hosted()`, whose
+   server may end with its client, nor with a store in memory, so there the item goes back too.
+
+To *cut* a job is to end it before it has finished. Normally that costs its item nothing. But a web server *recycles*
+its workers regularly, so a job that takes longer than a worker lives would begin again for ever. There, a cut counts as
+a failed attempt.
 """
 
 from __future__ import annotations
@@ -46,7 +51,9 @@ class Shutdown:
     _executor: HandlerExecutor
     _handler: JobHandler
     _slots: set[asyncio.Task[Any]]
+    """The consumer's tasks that run handlers. A task leaves this set when it ends."""
     _chores: set[asyncio.Task[Any]]
+    """The consumer's other tasks, such as the one that takes new items."""
 
     async def abort(self) -> None:
         """Give all items back without waiting for their jobs."""
@@ -56,9 +63,10 @@ class Shutdown:
     async def run(self, taking: list[str]) -> None:
         """Wait for the running jobs, and give the rest back. taking: the tokens of a request that was cancelled."""
         stop, claims = self._stop, self._claims
-        # Return the unstarted items now, so that other consumers can take them.
+        # Step 1. A parked job has a claim, but is not running.
         idle = [*taking, *(job.token for job in claims.jobs() if job.state == "parked")]
         await claims.give_back(idle, self._request_s())
+        # Step 2. The time left can shrink meanwhile, so it is asked again after each short wait.
         while self._slots:
             left_s = stop.left_s(has_last_attempt=self._has_last_attempt())
             if left_s <= 0:
@@ -66,7 +74,8 @@ class Shutdown:
             await asyncio.wait(self._slots, timeout=min(left_s, POLL_S))
         stop.is_waiting = False
 
-        # A command needs no waiting, even on a thread, because its commit is fenced.
+        # Step 3. `running_on` has the plain functions, which keep their items. A command can be cut even on a thread,
+        # because it cannot commit without its claim.
         running_on = [] if self._handler.is_command else self._functions()
         self._cut([job for job in claims.jobs() if job not in running_on])
         if running_on and not stop.ends_process():
@@ -75,22 +84,26 @@ class Shutdown:
                 self._claims.queue,
                 len(running_on),
             )
+            # Let the program's `stop` return. If the client is being closed, step 4 follows at once anyway.
             if not stop.is_closing:
                 stop.release()
+        # Keep their claims until they return, or until the client or the process is about to end.
         while running_on and self._slots and not stop.is_last_call():
             await asyncio.wait(self._slots, timeout=POLL_S)
 
-        # The server of `hosted` may end with its client.
+        # Step 4.
         may_outlive = not (stop.ends_process() or isinstance(self._claims.client, HostedClient | AsyncMemoryClient))
         running_on = self._functions() if running_on and may_outlive else []
         self._cut([job for job in claims.jobs() if job not in running_on])
         await self._give_back_all_but(running_on)
         if running_on:
+            # The interpreter's exit has to wait until that thread has given the items back.
             hold_exit(ended := make_future())
             self._executor.start_thread(
                 partial(self._renewer.run_after_close, second_client(self._claims.client), ended)
             )
         elif not stop.is_hurried:
+            # Let the cancelled coroutines finish their cleanup, for a limited time. A hurried close has none.
             await self._executor.wait_for_tasks(min(claims.ttl_s, stop.cleanup_s()))
 
     def _has_last_attempt(self) -> bool:
@@ -116,6 +129,7 @@ class Shutdown:
             job.cancel()
 
     async def _give_back_all_but(self, running_on: list[ClaimedJob]) -> None:
+        """Cancel the consumer's tasks, and end all its claims except those of these jobs."""
         for task in (*self._slots, *self._chores):
             task.cancel()
         if self._claims.client.is_open:
@@ -124,4 +138,5 @@ class Shutdown:
             await self._claims.give_back(tokens, self._request_s())
 
     def _request_s(self) -> float:
+        """The timeout for giving items back. It fits into the grace period, but always leaves a request a chance."""
         return min(timeout_of(self._claims.client), max(_CANCEL_S, self._stop.cleanup_s()))

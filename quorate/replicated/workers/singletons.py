@@ -2,6 +2,10 @@
 
 A task on the client's loop waits for a lock.  While it holds the lock the function runs, with the lock as the fence of
 its commands (quorate/replicated/calls/fence.py).
+
+The task is `_contend`. Each time it gets the lock, it starts a `_WorkThread`, which calls the work and waits for it.
+`_supervise` holds the lock until the work fails, the lock is lost, or the singleton stops. The last two arrive as a
+cancellation. Work that simply returns does not end that wait, so no other process starts it again.
 """
 
 from __future__ import annotations
@@ -85,7 +89,8 @@ class singleton(BackgroundTask):  # noqa: N801 - it is used like a function, as 
     async def __aexit__(self, *_: object) -> None:
         client, stopping = self._owner, super().__aexit__()
         if isinstance(client, Client) and loop_of(client) is asyncio.get_running_loop():
-            # The caller may be cancelled, and close the client next.
+            # The caller may be cancelled, and close the client next. So the stop runs as a task that survives this, and
+            # for which `close` waits a moment, so that the lock is released.
             await outcome(release(client, stopping))
         else:
             await stopping
@@ -146,6 +151,7 @@ class singleton(BackgroundTask):  # noqa: N801 - it is used like a function, as 
         assert task is not None
         while client.is_open:
             run = None
+            # A release whose classes do not fit the stored data must leave the work to the old release.
             await until_schemas_checked(client)
             try:
                 async with client.lock(self._name, ttl_s=self._ttl_s, value=holder) as lock:
@@ -153,6 +159,7 @@ class singleton(BackgroundTask):  # noqa: N801 - it is used like a function, as 
                     self._start_thread(partial(run.call, self._work, home))
                     await self._supervise(client, run)
             except ClientError as error:
+                # A new cluster that is still forming is no reason for a warning.
                 if not awaits_founders(client, error) and client.is_open:
                     _log.warning("singleton %r does not hold its lock, and will try again: %s", self._name, error)
             if task.cancelling():
@@ -190,9 +197,13 @@ class _WorkThread:
             call_soon(self._task.get_loop(), self._task.cancel)
 
     def call(self, work: Callable[[], object], home: asyncio.AbstractEventLoop | None) -> None:
-        """Call the work.  If it gives an awaitable, that runs on `home`, or without one on a new loop."""
+        """On the thread: call the work.
+
+        If it returns an awaitable, run that on the program's loop, or on a new loop.
+        """
         FENCE.set(self._fence)
         try:
+            # This also drops Django's dead database connections, if the program uses Django.
             result = call_as_request(work)
             if inspect.isawaitable(result):
                 rest = await_as_request(partial(self._await, result))

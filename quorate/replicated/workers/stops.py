@@ -9,6 +9,10 @@ Unless the program has passed `stop_s`, the jobs get:
 - the rest of the *grace period* if `run` is stopping, apart from a reserve for giving items back
 - RECYCLED_S in a worker that its web server *recycles*, because the worker has served its limit of requests
 - STOP_S otherwise
+
+A program stops nested consumers one after another, and their times must not add up. So a consumer whose stop ends tells
+the others when that stop began and ended (`release` sets their `_previous`). If another stop follows at once, it counts
+its time from the same beginning (`until_asked`).
 """
 
 from __future__ import annotations
@@ -47,14 +51,17 @@ _IN_A_ROW_S: Final = 0.25
 _stops: dict[ConsumerStop, None] = {}
 """The stops of all consumers that have not ended."""
 _holding: dict[Future[None], int] = {}
-"""What the exit of each process waits for."""
+"""The work for which the interpreter's exit waits besides the consumers, each with the id of its process."""
 _exiting_pid = 0
+"""The id of this process once it has begun to exit. It is no flag, because a forked child would inherit that."""
 
 
 class ConsumerStop:
     """The stop of one consumer.
 
-    blocks_jobs: whether the caller is one that the consumer's jobs cannot end without.
+    asked: The event that begins the stop.
+    blocks_jobs: Tells whether the calling code would wait for ever if it waited for the jobs. That is so if it is one
+        of the jobs, or runs on the event loop that their coroutines need.
     """
 
     def __init__(
@@ -78,12 +85,17 @@ class ConsumerStop:
         self.is_waiting = False
         """Whether the consumer is waiting for its jobs, within their time."""
         self.is_recycled = False
+        """Whether the consumer stops because its web server is replacing this worker."""
         self.is_announced = grace_left_s() is not None
-        """Whether `run` has begun to stop."""
+        """Whether `run` has begun to stop. The consumer then goes on, but takes fewer items (draining.py).
+
+        `_killed_at` records the same event, but is set only once some consumer of the process is really stopping.
+        """
         self._asked, self._stop_s = asked, stop_s
         self._made_at, self._began_at = monotonic(), inf
+        """When the consumer was started, and when its jobs' time began to run, which is inf before its stop."""
         self._previous = -inf, -inf
-        """When the stop of another consumer began and ended."""
+        """When the latest stop of another consumer began and ended."""
         self._killed_at, self._reserve_s = inf, 0.0
         """When `run` will kill the process, or inf if it is not stopping, and how long before that the jobs end."""
 
@@ -91,10 +103,13 @@ class ConsumerStop:
         """Stop with the client and with the process. Call it in the program's thread."""
         self.ended = ended
         _stops[self] = None
+        # A SIGTERM without a handler would end the process at once. Have it wait for the consumers.
         delay_sigterm(_terminate)
         ended.add_done_callback(self._forget)
         before_close(self.client, _close_blocking if isinstance(self.client, SyncClient) else _close)
-        before_pools_end(_exit)  # Jobs need them, if only to resolve a name.
+        # At the exit, stop before Python shuts its thread pools down. Jobs may need those, if only to resolve a host
+        # name.
+        before_pools_end(_exit)
         # The last to register runs first, and jobs need all that was set up before their consumer.
         atexit.unregister(_exit)
         atexit.register(_exit)
@@ -121,10 +136,11 @@ class ConsumerStop:
         self.is_announced = True
 
     def release(self, error: BaseException | None = None) -> None:
-        """Let the program go on."""
+        """Let `consume.stop` return, or raise this error."""
         if self.released.done():
             return
         times = self._began_at, monotonic()
+        # Only a consumer that was already running when this stop began can share its time.
         for other in _running():
             if other._made_at <= self._began_at < inf:
                 other._previous = times
@@ -159,7 +175,10 @@ class ConsumerStop:
         return is_exiting() or self.is_recycled or self._killed_at < inf
 
     def is_last_call(self) -> bool:
-        """Whether the client or the process ends next, with no other consumer to wait for."""
+        """Whether this is the consumer's last chance to give its items back.
+
+        That is so if its client is being closed, or if the process is ending and no consumer waits for jobs any more.
+        """
         if self.ends_process():
             return not any(other.is_waiting for other in _running())
         return self.is_closing
@@ -193,7 +212,7 @@ def _has_served_its_requests() -> bool:
     worker: Any = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
     with suppress(AttributeError, TypeError):  # gunicorn
         return bool(worker.nr >= worker.max_requests)
-    with suppress(AttributeError, TypeError):  # uvicorn
+    with suppress(AttributeError, TypeError):  # uvicorn. `should_exit` means that a signal has stopped it instead.
         return not worker.should_exit and worker.server_state.total_requests >= worker.config.limit_max_requests
     return False
 
@@ -221,6 +240,7 @@ def _running() -> list[ConsumerStop]:
 
 
 def _ask_to_close(client: AnyClient, *, is_hurried: bool = False) -> list[Future[None]]:
+    """Stop the consumers of a client that is being closed, and return the futures of their ends."""
     stops = [stop for stop in _running() if stop.client is client]
     for stop in stops:
         stop.is_closing, stop.is_hurried = True, is_hurried or stop.blocks_jobs()
@@ -229,6 +249,7 @@ def _ask_to_close(client: AnyClient, *, is_hurried: bool = False) -> list[Future
 
 
 async def _close(client: AnyClient) -> None:
+    """The hook for closing an asyncio client. It waits until the client's consumers have ended."""
     assert isinstance(client, Client)
     try:
         await asyncio.shield(asyncio.gather(*map(asyncio.wrap_future, _ask_to_close(client)), return_exceptions=True))
@@ -241,7 +262,10 @@ async def _close(client: AnyClient) -> None:
 
 
 def _close_blocking(client: AnyClient) -> None:
-    # A signal's handler may have interrupted a call, and the loop then stands still until it returns.
+    """The hook for closing a SyncClient. It blocks until the client's consumers have ended."""
+    # A thread holds the loop's lock while it begins a call. If this thread holds it, the close comes from a signal's
+    # handler that has interrupted such a call. The loop cannot run until the handler returns, so waiting would hang.
+    # The consumers then get no orderly stop here.
     if not any(isinstance(stop.loop, EnteredLoop) and stop.loop.is_held() for stop in _running()):
         _wait_for_all(_ask_to_close(client))
         release_sigterm()
@@ -255,6 +279,7 @@ def _wait_for_all(futures: list[Future[None]]) -> None:
 
 
 def _ask_to_exit() -> list[Future[None]]:
+    """Stop all consumers because the process is ending, and return the futures that it has to wait for."""
     global _exiting_pid  # noqa: PLW0603 - a fact of the process
     _exiting_pid = os.getpid()
     stops = [stop for stop in _running() if stop.loop.is_running()]
@@ -269,7 +294,10 @@ def _exit() -> None:
 
 
 def _terminate() -> bool:
-    """Whether SIGTERM has to wait. It is sent again when the last consumer has ended."""
+    """The hook for SIGTERM. It stops all consumers, and returns whether the process has to wait for them.
+
+    In that case, the signal is sent again when the last one has ended.
+    """
 
     def send_again(_: object) -> None:
         if all(future.done() for future in futures):

@@ -17,6 +17,13 @@ one for weekends.
 
 A release that brings a schedule, or brings it back, appends nothing for the times before its start. The exception is a
 run that the schedule before it has missed, because that is an outage.
+
+The first key is called the *record*, and the second the *last run*. A *period* is the time from one due time to the
+next. The schedules of one item that a process runs together are *siblings*.
+
+For example, a release moves the daily job from 03:00 to 04:00, and is deployed at 03:30. The last run says that the
+item was appended at 03:00, and that the next run was planned for 03:00 tomorrow. The new schedule's nearest time to
+that is 04:00 tomorrow, so it skips 04:00 today.
 """
 
 from __future__ import annotations
@@ -41,9 +48,12 @@ from storage.kv.messages.layout import SCHEDULES
 from transport.util.decoding import UNDECODABLE
 
 SET_BACK_S: Final = 60
-"""A record further ahead of the cluster's time stems from a wrong clock. Waiting for it could take years."""
+"""A record that is further ahead of the cluster's time comes from a wrong clock, and is ignored.
+
+Waiting for it could take years.
+"""
 _ITEM_BYTES_MAX: Final = 64 << 10
-"""`_identity` decodes an item once for each of its parts."""
+"""Items are limited, because `_identity` decodes an item once for each of its parts."""
 
 _Time: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 36)]
 """Seconds since 1970, well within what a `datetime` can hold."""
@@ -57,15 +67,23 @@ class LastRun(msgspec.Struct, frozen=True):
     due_s: _Time
     next_s: _Time
     cron: str
+    """The `Cron.text` of the schedule that has dealt with it."""
     siblings: frozenset[str] = frozenset()
     """The other schedules of the item in the same process, by their `Cron.text`."""
 
     def planned(self, cron: Cron) -> int:
-        """The time of another schedule that is nearest to the planned next run."""
+        """The due time of `cron` that takes the place of this run's planned successor.
+
+        That is the one nearest to `next_s`, but never one from before this run.
+        """
         return max(cron.nearest(self.next_s), cron.next_after(self.due_s))
 
     def is_of_another(self, cron: Cron, siblings: Collection[Cron]) -> bool:
-        """Whether it belongs to a sibling of a schedule. If a release has moved several, that is the nearest one."""
+        """Whether this run belongs to a sibling of `cron`, so that it must not hold `cron` back.
+
+        That is plain if the run and the schedule know each other as siblings. If a release has moved several schedules
+        at once, their texts have changed. The run then belongs to the one that is due nearest to its time.
+        """
         if cron.text in self.siblings or any(sibling.text == self.cron for sibling in siblings):
             return True
 
@@ -76,13 +94,14 @@ class LastRun(msgspec.Struct, frozen=True):
         return any(distance_s(sibling) < own_s for sibling in siblings if sibling.text not in self.siblings)
 
     def has_followed(self, cron: Cron, recorded_s: int | None) -> bool:
-        """Whether it is of another schedule, which has taken over since this one has last recorded a time."""
+        """Whether another schedule has made this run, later than the time `recorded_s` in the record of `cron`."""
         return self.cron != cron.text and recorded_s is not None and recorded_s < self.due_s
 
     def next_due(self, cron: Cron) -> int:
-        """When the next period's run is due by another schedule.
+        """The earliest time at which `cron` may append the item after this run.
 
-        A schedule with shorter periods does not wait that long. It goes on as if the last run had been its own.
+        Normally that is the planned next run. But if `cron` has shorter periods, it does not wait that long, and goes
+        on as if this run had been its own.
         """
         return min(self.planned(cron), cron.next_after(cron.nearest(self.due_s)))
 
@@ -95,7 +114,7 @@ class Timetable:
 
     queue: the prefix of the ready items.
     max_late_s: a due time that is further back is skipped. It is no part of the key, so a deploy may change it.
-    tag: that of the jobs' key, if they have one. A deploy may change it too.
+    tag: the digest of the schedule's `key`, if it has one. A deploy may change it too.
     """
 
     def __init__(
@@ -121,7 +140,11 @@ class Timetable:
         check_key(self.last_run_key)
         self.fetch = Fetch([self.key, self.last_run_key], [], [])
         self.idle = range(0)
-        """The seconds in which there is nothing to do. They end at the next due time."""
+        """The seconds in which there is nothing to do. They end at the next due time.
+
+        While commits are needed, the range is empty. Its start is still the time up to which this process has seen
+        everything dealt with, or 0 before the first `plan`.
+        """
         self.skipped = ""
         """Which due time the latest planned commit skips, and why; "" if it skips none."""
 
@@ -150,6 +173,7 @@ class Timetable:
         writes: dict[str, Write] = {self.key: b"%d" % (due_s or last_s)}
         if due_s:
             not_before_s = previous.next_due(self.cron) if previous else 0
+            # A time that is skipped only for being late still counts as this period's run.
             if due_s >= not_before_s:
                 sibling_texts = frozenset(sibling.text for sibling in siblings)
                 run = LastRun(due_s, self.cron.next_after(due_s), self.cron.text, sibling_texts)
@@ -165,11 +189,16 @@ class Timetable:
             appends=[(self.queue, self._item)] if due_s and not self.skipped else [],
         )
         if isinstance(commit, KeyedCommit) and commit.appends:
+            # The commit's first and only append is the job with this key.
             commit.jobs[self._locator] = 0
         return commit
 
     def _last_handled(self, record: bytes | None, previous: LastRun | None, now_s: int) -> tuple[int, bool]:
-        """The time up to which nothing is due any more, and whether the record must be rewritten even if nothing is."""
+        """The time up to which nothing is due any more, and whether the record must be rewritten even if nothing is.
+
+        That is normally the time in the record. Without a usable record, it is the time at which this process has last
+        looked, or now. `previous` is the item's last run.
+        """
         is_first_plan = not self.idle.start
         # What this process has seen stands in for a record that was deleted, or that a full store has refused.
         seen_s = min(self.idle.start or now_s, now_s)

@@ -144,7 +144,7 @@ def _listing(cls: type[Replicated], client: AnyClient | Replicated) -> tuple[Bac
 def names_in(prefix: str, transaction: Transaction) -> list[str]:
     """Search the keys of a class in rounds. Each round fetches one page of every range that is left.
 
-    Returns the sorted names of the instances. prefix: that of the class, as in `replicated/room/`.
+    Returns the sorted names of the instances. The prefix is the class's, as in `replicated/room/`.
     """
     transaction.is_query = True
     names: set[str] = set()

@@ -162,7 +162,7 @@ class QueryWatcher(ABC):
         self._answer: SharedResult | None = None
         self._shared: _SharedQuery | None = None
         self._not_before = 0
-        """It takes only the answer of a run that began after this tick."""
+        """The watcher takes another's answer only if its run began after this tick."""
 
     def refuse_earlier_runs(self) -> None:
         """Take no answer from a run that has begun by now."""

@@ -99,7 +99,7 @@ class EarlyBuilds:
         return IndexCheckState()
 
     def note_writes(self, caller: AnyClient, prefix: str, written: Collection[str]) -> None:
-        """`note_use` for each instance of the class that has one of these keys. prefix: that of any instance."""
+        """Call `note_use` for each instance of the class that has a written key. prefix: any instance's prefix."""
         of_class, instances = class_prefix(prefix), dict[str, list[str]]()
         for key in written if self.tables else ():
             if key.startswith(of_class):
@@ -283,7 +283,10 @@ async def _add_unique_flags(client: Client, unflagged: list[StoredIndex], answer
 
 
 async def _lacking(client: Client, indexes: list[StoredIndex]) -> list[StoredIndex]:
-    """Those indexes of a table that it lacks and has room for. Only a lookup may drop another index to make room."""
+    """Those of a table's indexes that are not defined yet, as far as the table has room for them.
+
+    Only a lookup may drop another index to make room (index_builds.py).
+    """
     folder = indexes[0].key.removesuffix(indexes[0].definition.digest)
     items = (await plain_store(client).list(folder)).items
     stored = {item.key: definition for item in items if (definition := definition_in(item.value))}

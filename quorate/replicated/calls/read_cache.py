@@ -223,7 +223,7 @@ class ReadCache:
         """Whether `_update` is running. A signal's handler may make a call meanwhile, and pass the reentrant lock."""
 
     def begin_fetch(self, query: Fetch, prefixes: tuple[str, ...]) -> PendingFetch:
-        """Prepare a local read of the present. prefixes: those of the keys that the client may read."""
+        """Prepare a read of the local server's present state. prefixes: the key prefixes that the client may read."""
         generation, now = self.generation, real_monotonic()
         # After a change of rights, name no history. The server then lists no changes, which begins a new generation.
         history = generation.history if generation.prefixes == prefixes else 0

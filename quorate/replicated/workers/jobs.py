@@ -126,7 +126,7 @@ class ClaimedJob(ClaimFence):
     """When its handler was called, when its time limit passes, and when its claim was found to be lost; inf until then.
     """
     logged_s = 0.0
-    """How long it had run when the log last said so."""
+    """How long the job had run when the log last warned that it is still running."""
     poison_flag = ""
     """The key which says in the store that the job runs alone, if there may be such a key."""
     hung_at = ""
@@ -145,7 +145,7 @@ class ClaimedJob(ClaimFence):
         # The tag is a digest of the `key=` with which the job was appended.
         tag = tag_in(claim) if TAG_START in claim else ""
         self.item_id = prefix + (tag or self.item_name.place)
-        """It is the same at each attempt, and for all jobs with one key."""
+        """Names the item in the same way at each attempt. All jobs that were appended with one key have the same id."""
         self.item: Any = None
         """The value, once it is decoded."""
         self.renewed_at = monotonic()

@@ -42,7 +42,7 @@ from transport.system.threads import before_pools_end
 STOP_S: Final = 8.0
 """How long jobs go on where no grace is known. `docker stop` kills after 10 s."""
 RECYCLED_S: Final = 2.0
-"""How long they go on in a worker that is recycled. Its web server starts the next one only when it has ended."""
+"""How long jobs go on in a worker that is recycled. It is short, because the next worker starts only afterwards."""
 _RESERVE_S: Final = 2.0
 """The end of the grace, up to a third of it, is kept to give items back and to let the program end."""
 _IN_A_ROW_S: Final = 0.25

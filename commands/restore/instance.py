@@ -91,8 +91,9 @@ def _checked_rows(
 ) -> Iterator[ExportRow]:
     """The keys to restore. After the last one, it raises BackupError if today's class cannot serve them."""
     prefix = backup.prefix
-    then, now = _registry_in(prefix, backup.shapes), _registry_in(prefix, _present_shapes(cluster, backup))
+    # The instance is read first, so that a key file for another instance is refused for that reason.
     old_indexes, indexes = definitions_in(backup.index_folder), definitions_in(_stored(cluster, prefix + INDEXES))
+    then, now = _registry_in(prefix, backup.shapes), _registry_in(prefix, _present_shapes(cluster, backup))
     present = [*indexes.values()]
     with suppress(Refused):  # The recorded versions name the unique indexes too, though without their defaults.
         present += definitions_in(_stored(cluster, rule_key(prefix + INDEXES)), are_rules=True).values()
@@ -144,15 +145,18 @@ def _registry_in(prefix: str, shapes: dict[str, bytes]) -> Registry:
 
 def _present_shapes(cluster: ClusterConnection, backup: InstanceBackup) -> dict[str, bytes]:
     shapes: dict[str, bytes] = {}
+    unreadable: list[str] = []
     for key in shape_keys(backup.prefix):
         try:
             shapes |= _stored(cluster, key)
         except Refused:
             if key in backup.shapes:
-                raise Refused(
-                    f"your key file may not read {key}, which tells whether today's class fits the old rows. Use a "
-                    f"key file that also has this prefix; {_UNCHANGED}"
-                ) from None
+                unreadable.append(key)
+    if unreadable:
+        raise Refused(
+            f"your key file may not read {' and '.join(unreadable)}, so the command cannot tell whether today's class "
+            f"fits the old rows. Use a key file with a prefix for each key that is named here; {_UNCHANGED}"
+        )
     return shapes
 
 

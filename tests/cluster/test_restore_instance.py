@@ -268,6 +268,13 @@ def test_a_key_for_one_tenant_restores_only_that_one(cluster, target, tmp_path):
         words = "--at", before, "--replace", "--instance", instance, "--key", key, "--address", server.address
         return run("restore", str(target), *words)
 
+    shapes, class_key = ["replicated/~shape.desk", "replicated/desk/~shape"], tmp_path / "desk.key"
+    rights = "--role", "write", "--prefix", "replicated/desk/"
+    assert run("keys", "generate", str(class_key), "--client-of", str(cluster.key), *rights).code == 0
+    with SyncClient(server.address, key=class_key) as client:
+        Desk.on(client, "third").open("by a program that may use only this class")
+        wait_until("its version is recorded", lambda: server.get(shapes[1]))
+
     with SyncClient(server.address, key=cluster.key) as client:
         desks = [Desk.on(client, name) for name in ("acme", "other")]
         for title in "old", "new":
@@ -275,9 +282,10 @@ def test_a_key_for_one_tenant_restores_only_that_one(cluster, target, tmp_path):
             before = shipped(server)
             for desk in desks:
                 desk.open(title)
-        assert "may not read replicated/~shape.desk" in restore("desk/acme", "replicated/desk/acme/").err
-        assert restore("desk/other", "replicated/desk/acme/", "replicated/~shape.desk").code != 0
-        done = restore("desk/acme", "replicated/desk/acme/", "replicated/~shape.desk")
+        assert f"may not read {' and '.join(shapes)}," in restore("desk/acme", "replicated/desk/acme/").err
+        assert "only allows keys that begin with" in restore("desk/other", "replicated/desk/acme/").err
+        assert restore("desk/other", "replicated/desk/acme/", *shapes).code != 0
+        done = restore("desk/acme", "replicated/desk/acme/", *shapes)
         assert [desk.titles() for desk in desks] == [["old"], ["old", "new"]], done
         undo(done.err)
         assert desks[0].titles() == ["old", "new"]

@@ -113,6 +113,7 @@ class _Report(Generic[S, R]):
             self._method.label,
             is_query=True,
             is_built_in=True,
+            counted_under=class_prefix(self.backend.prefix),
         )
 
     def _run(self, transaction: Transaction) -> dict[str, R]:

@@ -9,7 +9,7 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from quorate import Client, Queue, Replicated, SyncClient, Table, command, consume, query
+from quorate import Client, Queue, Replicated, SyncClient, Table, command, consume, query, query_instances
 from tests.support.command import ROOT, environment, typed
 from tests.support.pages import commands
 from tests.support.waiting import wait_until
@@ -202,6 +202,8 @@ def test_the_busiest_instances_are_added_up_over_the_servers_within_the_readers_
             Till.on(client, odd).fill(0, 3_000)
             with pytest.raises(KeyError):
                 Till.on(client, odd).get(-1)
+            query_instances(Till, client, Till.total)  # A report is no call of any one instance.
+            query_instances(Till, client, Till.total, instances=[odd, "small"])
     with SyncClient(first.address, key=tmp_path / "small", timeout_s=60) as client:
         Till.on(client, "small").total()
         forged = [["the till", "Till.total"], *first.ask("methods.local")["methods"][0][1:-1]]

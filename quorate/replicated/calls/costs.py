@@ -162,6 +162,8 @@ def stop_meter(
                 count.fetches += call.fetches
                 count.commits += call.commits
                 count.runs += call.runs
+    if type(call.method) is Invocation and call.method.counted_under:
+        scope = call.method.counted_under
     if statistics is not None:
         count_call(statistics, scope, call, took_s, error)
     is_costly = call.conflicts or call.fetches >= MANY_FETCHES or took_s >= SLOW_S

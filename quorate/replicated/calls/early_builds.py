@@ -3,7 +3,7 @@
 Otherwise the first lookup in a large table would have to wait for a whole build (index_builds.py). The backend
 (quorate/replicated/backends.py) calls `EarlyBuilds.note_use` after calls, and that starts a *check* of the instance in
 the background: at its first use, and again after every `AT_ONCE_ROWS` written keys. That is also the size up to which a
-table is *small*, because the servers index so many rows in one step. A check does two things:
+table is *small*, because its index is ready at once. A check does two things:
 
 - It counts the rows of the tables with indexes, and defines the indexes that a large table lacks. A small table gets no
   definition, because its index is ready as soon as a lookup defines it, and a scan of it costs little.

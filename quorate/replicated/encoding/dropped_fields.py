@@ -5,6 +5,9 @@ A field that a record no longer declares normally stays in the store (unknown_fi
 
 The class's shape leads the way through the JSON. So a key of a dict, or a field of another record, stays even if it is
 called "phone" too.
+
+In the shape (shapes.py), `Type.options()` gives the members of a union, and a record with `positions` is stored as an
+array, so its fields are called "0", "1" and so on. `check_dropped` refuses a mistaken path when the class is declared.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ def check_dropped(shape: Shape, label: str) -> None:
     """Raise TypeError if a dropped path leads nowhere, or to a field that exists.  label: the class."""
     for path in shape.dropped:
         outer, _, name = path.rpartition(".")
+        # These are the records at `outer`, of which a union has several.
         records = [shape.records[holder] for holder in shape.holders(path)]
         # In a union, some records may keep a field that the others have dropped.
         is_in_all_records = bool(records) and all(record.place_of(name) in record.fields for record in records)
@@ -85,7 +89,11 @@ class Dropper:
         return has_changed
 
     def _records_for(self, items: dict[str, Any], options: list[Type], *, is_array: bool) -> dict[str, RecordShape]:
-        """The records of a union that these stored fields may belong to."""
+        """Return the records of a union that these stored fields may belong to.
+
+        If several have the right form, we keep those whose required fields are there and whose tags match. A tag is a
+        field with only one possible value. If none fits, all of them stay possible.
+        """
         records = {option.name: self._records[option.name] for option in options if option.kind == "record"}
         records = {name: record for name, record in records.items() if (record.positions is not None) == is_array}
         if len(records) < 2:

@@ -36,7 +36,7 @@ class Envelope(dict[str, Any]):
 
 
 def canonical(tree: Any) -> bytes:
-    """Bytes that are equal for trees which differ only in the order of their names or items."""
+    """Return bytes that are equal for two trees which differ only in the order of their names or items."""
     if isinstance(tree, dict):
         return b"{%b}" % b",".join(sorted(to_json(name) + canonical(item) for name, item in tree.items()))
     if isinstance(tree, list):
@@ -96,7 +96,10 @@ def members(record: Any) -> dict[Any, Any]:
 
 
 def parts_of(value: Any) -> list[Any]:
-    """A value, and every record and collection in it.  Commands call this for each row, so it skips what it can."""
+    """Return a value, and every record and collection in it.
+
+    Commands call this for each row, so it skips the fields and items that can only be scalars.
+    """
     found = [value]
     flat_records: list[Any] = []
     for part in found:  # The list grows during the loop, which makes this a breadth-first search.
@@ -152,7 +155,10 @@ def wire_names(kind: Any) -> dict[str, str]:
 
 @lru_cache(maxsize=1024)
 def constants(kind: Any) -> list[Any]:
-    """The defaults and the `Literal` values of a class.  Records that have nothing to do with each other share them."""
+    """Return the defaults and the `Literal` values of a class.
+
+    Two records may share such an object without one being a copy of the other, which unknown_fields.py has to know.
+    """
     if hasattr(kind, "model_fields"):
         fields = kind.model_fields.values()
         return [item for field in fields for item in (field.default, *_literals(field.annotation))]
@@ -190,6 +196,8 @@ def children(value: Any, tree: Any) -> dict[Any, Any] | None:
     python_names, held = wire_names(kind), members(value)
     found = {name: held.get(python_names.get(name, name)) for name in tree}
     for name, item in tree.items():
+        # If the JSON has an object under a name that is no field, and that object has only the record's own fields,
+        # then a serializer has wrapped them.
         is_made_up = isinstance(item, dict) and python_names.get(name, name) not in held
         if is_made_up and item and item.keys() <= held.keys():
             found[name] = Envelope({field: held[field] for field in item})
@@ -197,7 +205,10 @@ def children(value: Any, tree: Any) -> dict[Any, Any] | None:
 
 
 def omitted(record: Any, tree: dict[str, Any]) -> dict[str, tuple[Any, Any]]:
-    """The records that a record's JSON leaves out since they equal a default, each with its own tree."""
+    """Return the fields that hold records and that a record's JSON leaves out, as `omit_defaults` does.
+
+    Each is under its name in JSON, with its value and the tree that it would have had.
+    """
     kind: Any = type(record)
     names, held = wire_names(kind), members(record)
     if any(isinstance(item, dict | list) and name not in names and name not in held for name, item in tree.items()):
@@ -257,8 +268,11 @@ def stored_items(value: Any, items: dict[Any, Any], known: list[Any], stored: li
         return known  # No item has unknown fields.
     is_set = isinstance(value, set | frozenset)
     may_be_in_order = len(known) == len(stored) and (not is_set or len(known) == 1)
+    # A single item can only have come from the single stored tree.
     if may_be_in_order and len(known) == 1:
         return stored
+    # An item's *content* is its class and its JSON. A stored tree's *reading* is the set of those contents that it
+    # gives when it is decoded alone.
     contents = [(type(item), to_json(tree)) for item, tree in zip(items.values(), known, strict=True)]
     kinds, distinct_contents = {kind for kind, _ in contents}, set(contents)
     # A tree may give no item when it is read alone: it is generic, has a random default, or a validator changes it.
@@ -269,6 +283,7 @@ def stored_items(value: Any, items: dict[Any, Any], known: list[Any], stored: li
             return contents[index] in readings[index]
         return _agree(stored[index], known[index]) or is_dump_of(items[index], stored[index], known[index])
 
+    # Usually nothing has moved. Otherwise we search the stored trees for each item's content.
     if may_be_in_order and all(map(is_in_place, range(len(stored)))):
         return stored
     sources: dict[tuple[type, bytes | None], list[Any]] = defaultdict(list)
@@ -286,7 +301,10 @@ def stored_items(value: Any, items: dict[Any, Any], known: list[Any], stored: li
 
 
 def is_dump_of(value: Any, tree: Any, known: Any) -> bool:
-    """Whether a tree means the same as `known`, the value's JSON.  A model's serializer may encrypt each dump anew."""
+    """Whether `tree` stands for the same value as `known`, which is the value's present JSON.
+
+    The two may differ although nothing has changed, because a model's serializer may encrypt a field anew each time.
+    """
     kind: Any = type(value)
     if hasattr(kind, "model_fields"):
         try:

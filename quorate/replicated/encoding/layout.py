@@ -81,7 +81,8 @@ _PLAIN: dict[type, tuple[str, Callable[[str], Any]]] = {
     date: ("[0-9]{4}-[0-9]{2}-[0-9]{2}", date.fromisoformat),
     datetime: (r"[0-9]{4}-[0-9]{2}-[0-9]{2}T(?!24)[0-9]{2}:[0-9]{2}:[0-9]{2}\.[0-9]{6}Z", datetime.fromisoformat),
 }
-"""Texts without escapes that are written back as they are, and how to read them.  They need no other check."""
+"""For each class, a pattern for texts that are surely valid keys and have no escapes, and the function that reads such
+a text. `decode` need not encode such a key again to check its spelling."""
 _NEVER_PLAIN = "(?!)", str
 """The entry for an enum. Its pattern matches nothing."""
 
@@ -100,9 +101,10 @@ def _enum_format(kind: Any, base: type) -> tuple[Callable[[Any], str], Callable[
 
 
 def from_json(value: Any, kind: Any) -> Any:
-    """What a key or an indexed value was before it went through JSON. kind: its class, or a list for a tuple's parts.
+    """Restore a key or an indexed value that has been through JSON, such as a UUID that has become a text.
 
-    Anything else is returned as it is, for its encoder to take or refuse.
+    kind: its class, or a list of classes for the parts of a tuple. A value that does not fit is returned as it is, so
+    that its encoder can take or refuse it.
     """
     if isinstance(kind, list):
         fits = isinstance(value, list | tuple) and len(value) == len(kind)
@@ -131,6 +133,7 @@ class KeyCodec:
         self._is_int = annotation is int
         self._is_tuple = get_origin(annotation) is tuple
         parts = get_args(annotation) if self._is_tuple else (annotation,)
+        # A NewType counts as its base. `real_class` undoes freezegun's replacement of `date` and `datetime`.
         self._types: list[Any] = [
             real_class(part.__supertype__ if isinstance(part, NewType) else part) for part in parts
         ]
@@ -197,6 +200,7 @@ class KeyCodec:
     def decode(self, row: str, start: int = 0) -> Any:
         """The key whose text is `row[start:]`.  Raises TypeError if no key has exactly this text."""
         text = row[start:]
+        # U+FFFD is the only character that a stored text key escapes, so any other text is the key itself.
         if self._is_str and "\ufffd" not in text:
             return text
         if self._is_int and len(text) == DIGITS and text.isascii() and text.isdigit():

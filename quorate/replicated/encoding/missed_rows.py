@@ -3,6 +3,9 @@
 Say that a row was stored with "Ann@example.org", and a later release adds a validator that lowers the case. The servers
 have indexed the stored text, so `find("ann@example.org")` misses the row, although that is the value which the program
 sees. A call that reads such a row logs a warning, and the check of a changed class refuses the release.
+
+An index files a row under *entries*, which are texts that its `definition` derives from the row's JSON. So we compare
+the entries of the stored JSON (`raw`) with those of the JSON that the class would write for what it has read (`known`).
 """
 
 from __future__ import annotations
@@ -26,7 +29,8 @@ class MissedRows:
         self._layouts, self._renamer = layouts, renamer
         self._indexed_fields = _decoder_of_indexed_fields(layouts)
         self._harmless_end = b"}"
-        """The fields that reading has added to an old row, without changing an entry. Most rows get the same."""
+        """The bytes that reading has last appended to an old row without changing an entry, such as `,"age":0}` for a
+        new field with a default. Most old rows get the same, so one comparison of bytes settles them."""
 
     def report(self, raw: bytes, value: Any, known: bytes | None = None) -> bool:
         """Warn of each index that misses a stored row; returns whether any does. known: the JSON of its value."""
@@ -60,6 +64,8 @@ def _decoder_of_indexed_fields(layouts: list[IndexLayout]) -> Callable[[bytes], 
     positions = [place for place in defaults if isinstance(place, int)]
     # A record that is stored as an array has to be read up to its last indexed position.
     places = range(max(positions) + 1) if positions else defaults
+    # We define a Struct with only these fields, so that msgspec skips all others. A stored name need not be an
+    # identifier, and so the fields are called f0, f1 and so on.
     by_field = {f"f{number}": place for number, place in enumerate(places)}
     fields = [(name, msgspec.Raw, msgspec.Raw(defaults.get(place) or b"")) for name, place in by_field.items()]
     indexed = msgspec.defstruct(

@@ -24,10 +24,11 @@ from quorate.replicated.encoding.values import SCALARS, field_names
 
 _UNSET: Final = object()
 _OF_PYDANTIC: Final = ("__pydantic_extra__", "__pydantic_fields_set__")
+"""A Pydantic model keeps these collections beside its fields, and an assignment changes them in place too."""
 
 
 class ObjectSnapshot:
-    """The contents of these values as of now, and unless `is_deep` is false, those of their parts at any depth."""
+    """What these values hold right now. Unless `is_deep` is false, this includes their parts at any depth."""
 
     __slots__ = ("_attributes", "_collections", "_slots", "_tuples", "kinds")
 
@@ -47,6 +48,7 @@ class ObjectSnapshot:
             column = columns.pop()
             kinds = {*map(type, column)}
             self.kinds |= kinds
+            # Scalars cannot change, so only the other classes are saved, each as one group.
             for kind in kinds - SCALARS:
                 group = column
                 if len(kinds) > 1:
@@ -93,7 +95,10 @@ class ObjectSnapshot:
         self._slots += [(slot, group, _read(slot, group)) for slot in _slots_of(kind)]
 
     def parts(self) -> list[Any]:
-        """Each object through which the contents can be changed, once."""
+        """Return each object through which the contents can be changed, once.
+
+        Those are the records, their `__dict__`s, the collections, and the tuples that hold any of these.
+        """
         groups = [group for group, _ in self._collections + self._attributes]
         groups += [records for _, records, _ in self._slots]
         groups += [[*map(vars, records)] for records, _ in self._attributes]
@@ -105,9 +110,10 @@ class ObjectSnapshot:
         return [*parts.values()]
 
     def referents(self) -> list[Any]:
-        """The saved objects, once for each reference that is kept here.
+        """Return the saved objects, each as often as this snapshot refers to it.
 
-        A caller subtracts them from reference counts.
+        A savepoint uses reference counts to find out whether the method still holds a row, and must not take these
+        references for the method's.
         """
         holders = [self._tuples]
         for group, copies in self._collections + self._attributes:

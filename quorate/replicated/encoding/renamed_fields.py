@@ -6,6 +6,10 @@ rename at each level of the JSON, and `_translated` only follows that plan.
 
 Names are exchanged, and never overwritten. If a stored row also has a `full_name`, the record sees that value as the
 unknown field `name`. So a translation loses nothing, and can always be reversed.
+
+The plans are made from the class's shape (shapes.py), in which a `Type` has a `kind`, its inner types in `of`, and the
+members of a union in `options()`. `StoredNames.by_record` maps a record's name in that shape to its renames, such as
+`{"users": {"full_name": "name"}}`.
 """
 
 from __future__ import annotations
@@ -66,10 +70,11 @@ class _Plan:
     names: dict[str, str] = field(default_factory=dict)
     """The new name of each step that changes."""
     inner: dict[str, _Plans] = field(default_factory=dict)
-    """For the values at these steps."""
+    """The plans for the values at these steps."""
     rest: _Plans = field(default_factory=dict)
-    """For all other values, such as the items of a list."""
+    """The plans for the values at all other steps, such as the items of a list."""
     tag: str = ""
+    """In a union of records, the step whose value tells them apart, such as "kind"."""
     by_tag: dict[str, _Plan] = field(default_factory=dict)
     """In a tagged union, the plan for each value at the step `tag`."""
 
@@ -79,7 +84,10 @@ _Plans = dict[type, _Plan]
 
 
 def _translated(tree: Any, plans: _Plans, read_tag: Callable[[Any], Any]) -> Any:
-    """A tree with other names. It may be raw JSON, which is parsed only as deep as the plans go."""
+    """Return a tree with other names. It may be raw JSON, which is parsed only as deep as the plans go.
+
+    read_tag: turns a tag as the tree has it, such as raw JSON, into its plain value.
+    """
     try:
         parts: Any = _split(tree) if type(tree) is Raw else tree
     except (msgspec.DecodeError, ValueError):
@@ -100,6 +108,8 @@ def _translated(tree: Any, plans: _Plans, read_tag: Callable[[Any], Any]) -> Any
 
 
 class _Step(NamedTuple):
+    """The name that a step has after the translation, and the type of its value."""
+
     new_name: str
     type: Type
 
@@ -113,6 +123,7 @@ class _Planner:
 
     def plans(self, types: list[Type]) -> _Plans:
         """The plans for a place that has one of these types."""
+        # Nothing is renamed here, at any depth.
         if self._shape.records_in(types).isdisjoint(self._names.by_record):
             return {}
         options = {repr(option): option for kind in types for option in kind.options()}

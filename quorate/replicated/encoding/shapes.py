@@ -11,6 +11,9 @@ use them to understand rows without the program's code.
 A shape has nothing that is not stored, such as the names of Python's classes, the order of named fields, or the values
 of defaults. We cannot use msgspec's own description, because it ends at a Pydantic model, and refuses that one's
 unions.
+
+An enum or a `Literal` is a "union" of "member" types, each of which has its value's JSON as its `name`. `ShapeBuilder`
+makes a shape by walking the annotations, and the functions after it list the fields of each kind of record.
 """
 
 from __future__ import annotations
@@ -94,6 +97,7 @@ class RecordShape(Struct, frozen=True, omit_defaults=True):
     positions: tuple[str, ...] | None = None
     """The names in Python of an array's fields.  Only they show that two fields have changed places."""
     forbids_unknown: bool = False
+    """Whether reading fails if the JSON has a field that the record does not declare."""
 
     def tags(self) -> dict[str, str]:
         """The fields that have only one value, which tells the records of a union apart."""
@@ -107,12 +111,17 @@ class RecordShape(Struct, frozen=True, omit_defaults=True):
 
 
 class Shape(Struct, frozen=True, omit_defaults=True):
-    """A class's fields by their stored names.  A record is named after the first path to it, so it can hold itself."""
+    """The fields of a class by their stored names, and the records that they hold.
+
+    A type refers to a record by its name, so that a record can hold itself. That name is the first path that leads to
+    the record, such as "users.address".
+    """
 
     name: str
     fields: dict[str, Type]
     records: dict[str, RecordShape] = {}
     dropped: tuple[str, ...] = ()
+    """The paths that the class lists in `dropped=`."""
 
     def __post_init__(self) -> None:
         for fields in (self.fields, *(record.fields for record in self.records.values())):
@@ -175,13 +184,14 @@ class ShapeBuilder:
         self._renames = renames
         self.records: dict[str, RecordShape] = {}
         self.names: list[tuple[Any, str]] = []
-        """The name of each record's annotation, which need not be hashable."""
+        """Each record's annotation with its name in the shape. It is no dict, because an annotation need not be
+        hashable."""
         self.members: dict[str, set[tuple[str, str]]] = {}
         """The name and the JSON of the members of the enums at each path."""
         self.recursive_aliases: list[Type] = []
-        """The types that have "any" where they contain themselves."""
+        """The types that have "any" where they contain themselves. `stored_as=` cannot rename a field inside these."""
         self.json_texts: list[Type] = []
-        """The types that Pydantic's `Json` stores as text."""
+        """The types that Pydantic's `Json` stores as text. `stored_as=` cannot rename a field inside these either."""
         self._open_aliases: list[Any] = []
         """The aliases that are being described right now, since the innermost record began."""
         self._repeated_aliases: list[Any] = []
@@ -222,6 +232,7 @@ class ShapeBuilder:
         return self.type_of(base, path)
 
     def _class(self, annotation: Any, cls: Any, path: str) -> Type:
+        """Return the type for a class. `annotation` is that class with its type arguments, such as `list[int]`."""
         if issubclass(cls, Enum):
             self.members.setdefault(path, set()).update(
                 (name, _member(member).name) for name, member in cls.__members__.items()
@@ -242,9 +253,9 @@ class ShapeBuilder:
         return Type("set" if issubclass(cls, Set) else "list", (*parts, ANY)[:1])
 
     def _alias(self, alias: Any, meaning: Any, path: str) -> Type:
-        """The type that an alias or a RootModel stands for.
+        """Return the type that an alias or a RootModel stands for.
 
-        Unlike a record, it has no name by which to refer to itself.
+        Unlike a record, it has no name in the shape by which it could refer to itself. So it is "any" where it recurs.
         """
         if alias in self._open_aliases:
             self._repeated_aliases.append(alias)
@@ -315,6 +326,7 @@ def _fields(annotation: Any, cls: Any) -> dict[str, _DeclaredField]:
     if issubclass(cls, Struct):
         config: Any = cls.__struct_config__
         fields = {}
+        # A tag is stored like a field with one possible value. Only an array cannot be read without it.
         if config.tag is not None:
             fields[config.tag_field] = _DeclaredField(Literal[config.tag], config.array_like)
         for field in msgspec.structs.fields(annotation):
@@ -345,6 +357,7 @@ def _hints(annotation: Any) -> dict[str, Any]:
     try:
         hints = get_type_hints(cls, include_extras=True)
     except NameError:
+        # A class that is defined in a function may name itself or its type parameters, which its module does not have.
         hints = get_type_hints(cls, localns=local_names, include_extras=True)
     for base in vars(cls).get("__orig_bases__", cls.__bases__):
         origin = get_origin(base) or base
@@ -368,7 +381,10 @@ def _union(types: Iterable[Type]) -> Type:
 
 
 def _limited(plain: Type, notes: Iterable[Any]) -> Type:
-    """A type with the constraints among the notes of an `Annotated`.  One such as `date.today()` is left out."""
+    """Return a type with the constraints that the notes of an `Annotated` give it.
+
+    Only numbers and texts count, because a limit such as `date.today()` would change the shape each day.
+    """
     notes = [inner for note in notes for inner in (note, *getattr(note, "metadata", ()))]
     found = ((name, getattr(note, name, None)) for note in notes for name in _LIMITS)
     limits = {name: str(limit) for name, limit in found if isinstance(limit, int | float | str)}

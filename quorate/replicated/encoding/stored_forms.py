@@ -7,6 +7,11 @@ field's *form*. index_layout.py asks for it when a class declares an index.
 A serializer can hide in a union, a type alias or the model's config, and only the model knows them all. So we never
 interpret a serializer. We put the value into a blank instance, and have the model write that. Sample values then show
 in which *order* the servers can index the result (`Kind` in storage/kv/messages/index_entries.py).
+
+An order is "plain" for a bool, an int or a text, "json" for any other JSON, or "time:" with a format of `strftime`.
+Some classes have their own, such as "uuid". A field's *usual* order is the one that it would have without a serializer.
+An order suits a stored value if the servers can make an *entry* of it, which is the text under which they index it. In
+this file, `kind` is the Python class of the field's values.
 """
 
 from __future__ import annotations
@@ -27,6 +32,7 @@ from storage.kv.messages.index_entries import TIME_KIND, IndexDefinition, IndexP
 Form: TypeAlias = Callable[[Any], Any]
 """Turns an attribute's value into its decoded JSON, or into OMITTED."""
 OMITTED: Final = object()
+"""What a form returns if the model does not write the value."""
 
 _MOMENT: Final = real_class(datetime)(2031, 2, 3, 4, 5, 6, 789_012, UTC)
 _EAST: Final = timezone(timedelta(hours=2))
@@ -36,8 +42,9 @@ _SAMPLES: Final = {
 }
 _MIDNIGHTS: Final = [real_class(datetime)(year, 1, 1, tzinfo=zone) for year in (2024, 2091) for zone in (UTC, None)]
 _SPARE_SAMPLES: Final = ("1", "1.5", "a", 0, 100, 10**6, False, *_MIDNIGHTS, *(day.date() for day in _MIDNIGHTS))
-"""For a serializer that refuses the sample of its class."""
+"""Further values to try if a serializer refuses the one in _SAMPLES."""
 _TELLING_MOMENT: Final = real_class(datetime)(2031, 11, 23, 16, 57, 38, 789_012, _EAST)
+"""A time whose parts all differ, so that its text shows in which format it was written."""
 _SPELLINGS: Final = {
     "z": r"(?:UTC|GMT)?\+02:?00",
     "Y": "2031",
@@ -53,7 +60,7 @@ _SPELLINGS: Final = {
     "S": "38",
     "f": "789(?:012)?",
 }
-"""What each directive of `strftime` makes of that moment. They all differ, so a text shows its format."""
+"""For each directive of `strftime`, a pattern for what it makes of that moment."""
 
 
 def is_converted(model: Any, name: str) -> bool:
@@ -70,7 +77,10 @@ def is_converted(model: Any, name: str) -> bool:
 
 
 def form_of(model: Any, name: str, kind: Any) -> Form | None:
-    """How a model stores a field. None if its own `model_dump` moves that out of the servers' reach."""
+    """Return the form of a model's field, or None if the model's own `model_dump` stores it under another name.
+
+    A serializer that refuses our sample raises ValueError. That proves nothing, so the field then gets a form too.
+    """
     with suppress(ValueError):
         tree = _dumped(model, name, _sample(kind))
         if tree and name not in tree:
@@ -92,12 +102,17 @@ def item_form_of(model: Any, name: str, kind: Any, collection: type) -> Form | N
 
 
 def order_of(form: Form, kind: Any, usual: Kind) -> Kind | None:
-    """How servers can index this form of a class's values, judged by a sample. None if it differs each time."""
+    """Return the order in which the servers can index a form, as far as a sample shows.
+
+    We write the sample twice, and take the first order that gives both results the same entry. The result is None if
+    there is no such order, as when a serializer encrypts the value anew each time.
+    """
     sample = _sample(kind)
     try:
         stored, again = form(sample), form(sample)
         is_steady = stored == again
-        # A text with an offset has several spellings for one instant.
+        # If the form depends on the time zone, one instant may have several spellings. So the second result is that
+        # instant in another zone, and the order has to give it the same entry.
         if sample is _MOMENT and form(_MOMENT.replace(tzinfo=_EAST)) != stored:
             again = form(_MOMENT.astimezone(_EAST))
     except ValueError:  # The serializer takes only the program's own values.
@@ -129,7 +144,7 @@ def has_entry(order: Kind, stored: Any) -> bool:
 
 
 def takes_samples(form: Form, kind: Any) -> bool:
-    """Whether a serializer shows its form for some sample. If not, it may need other fields."""
+    """Whether a serializer takes any of our samples. If not, we do not know what it stores."""
     for sample in (_sample(kind), *_spares(kind)):
         with suppress(ValueError):
             form(sample)
@@ -142,6 +157,7 @@ def _spares(kind: Any) -> list[Any]:
 
 
 def _order_by_spares(form: Form, kind: Any, usual: Kind) -> Kind:
+    """Return the first order that suits the first spare sample which the serializer takes, or else the usual one."""
     for sample in _spares(kind):
         with suppress(ValueError):
             stored = form(sample)

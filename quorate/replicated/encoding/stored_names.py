@@ -2,6 +2,9 @@
 
 For `stored_as={"users.full_name": "name"}`, the result is `by_record == {"users": {"full_name": "name"}}`. This runs
 once for each class. renamed_fields.py then uses the result to translate each row.
+
+The paths are followed through the class's shape (shapes.py), which names each record after the first path that leads to
+it. That is why the record `User` is called "users" above.
 """
 
 from __future__ import annotations
@@ -53,12 +56,14 @@ class StoredNames:
         return generic_model or get_origin(annotation) or annotation
 
     def by_annotation(self) -> list[tuple[Any, dict[str, str]]]:
-        """The renames in the form that `describe` takes."""
+        """Return each record's annotation with its renames, which shapes.py needs for the stored shape."""
         return [(self._annotations[record], names) for record, names in self.by_record.items()]
 
     def stored_path(self, path: str) -> str:
         """A path of `dropped=` with the stored names of the fields that it leads through."""
         steps = path.split(".")
+        # The first step is a field of the class, and the last is the dropped field, which no record has any more. We go
+        # backwards, so that the steps before `depth` are still as the user wrote them.
         for depth in reversed(range(1, len(steps) - 1)):
             for record, name in self._fields_at(steps[: depth + 1]):
                 steps[depth] = self.by_record.get(record, {}).get(name, steps[depth])

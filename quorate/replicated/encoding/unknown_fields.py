@@ -15,6 +15,26 @@ phone number of the person whom it erases. If we cannot tell whose fields are wh
 wrong guess would give one person's data to another.
 
 A `TypedDict` drops unknown keys too, so a dict counts as a record here.
+
+These words recur below:
+
+- A *tree* is parsed JSON, and a *place* is a name or an index in it. `children(value, tree)` gives the object that was
+  written to each place, and `parts_of(value)` lists all records and collections in a value.
+- An object is *alive* if some row holds it after the command, and *gone* if none does.
+- An *heir* is a new record that inherits unknown fields. An *orphan* is a gone record whose fields have no heir.
+- A part is *opaque* if it has unknown fields that we cannot assign to a record, as when a serializer has changed its
+  form. It can only be written back as it was stored.
+- An `Envelope` stands for an object into which a serializer has wrapped a record's fields.
+
+A record that a command writes gets its unknown fields in the first of these ways that applies:
+
+1. If it was read, it keeps its own.
+2. If it is new, it inherits those of the record that was at its place, provided that this one is gone or that the new
+   record was clearly made from it. In a list, `_earlier_items` decides which record that is.
+3. Otherwise it gets none. `refuse_stray_copies` and `refuse_moved_equals` then check that it is no copy of an orphan.
+
+We recognise a copy by identity, because `replace` and its like put the very same objects into the new record's fields.
+At the end, `_merged_row` checks that the added fields do not change what this release reads.
 """
 
 from __future__ import annotations
@@ -97,9 +117,10 @@ class RowWrite:
     raw: bytes
     """The value's JSON, still without unknown fields."""
     gaps: MissingFields
-    """They are filled last, because the JSON of the rows that were read lacks them too, and the two are compared."""
+    """The fields that `raw` lacks because their default is only in the class (values.py). They are filled in last,
+    because the JSON of the rows that were read lacks them too, and the two are compared."""
     before: DecodedPart | None
-    """What the store has at the key."""
+    """The part of the row that the store has at this key, if that row has unknown fields."""
     displaced: list[Any]
     """The values that the run has overwritten at the key."""
     was_deleted: bool
@@ -119,7 +140,9 @@ _ADVICE_FOR_WHOLE_ROWS = (
 class UnknownFields(msgspec.Struct, eq=False):
     """The unknown fields of all rows that one run has read.
 
-    lists_all: list the objects of each row, also before any unknown field is found. That is slow, and mostly in vain.
+    `merge` needs a list of the objects in every row that was read, to tell them from new ones. Listing them is slow and
+    mostly in vain, so a run begins with it only once it has `found` an unknown field. If it `has_skipped` a row by
+    then, the caller runs the method again with `lists_all`, which lists them from the start.
     """
 
     lists_all: bool
@@ -128,7 +151,7 @@ class UnknownFields(msgspec.Struct, eq=False):
     has_skipped: bool = False
     """Whether it has left out the objects of a row, and so cannot `merge`."""
     _read: list[list[Any]] = []
-    """The objects of each row.  A record without unknown fields is no heir either, if it was read."""
+    """The objects of each row. A record that was read never inherits, even if it has no unknown fields of its own."""
     _parts: dict[int, DecodedPart] = {}
     """By the `id` of each object in a row with unknown fields. A part keeps its object alive, so no id is reused."""
     _in_opaque: set[int] = set()
@@ -139,7 +162,10 @@ class UnknownFields(msgspec.Struct, eq=False):
     _counted_parts: int = 0
 
     def read(self, value: Any, stored: bytes, known: bytes) -> tuple[list[Any] | None, DecodedPart | None]:
-        """Note a value before the method gets it.  Returns its objects, and its part if it has unknown fields."""
+        """Note a value before the method gets it. stored, known: its JSON in the store, and as this code writes it.
+
+        Returns its objects, or None if they were not listed, and its part if it has unknown fields.
+        """
         part = None if stored == known else self.replaced(value, stored, known)
         if not (self.found or self.lists_all):
             self.has_skipped = True
@@ -151,7 +177,10 @@ class UnknownFields(msgspec.Struct, eq=False):
         return objects, part
 
     def replaced(self, value: Any, stored: bytes, known: bytes) -> DecodedPart | None:
-        """The part of a value that is overwritten unseen, if it has unknown fields."""
+        """Return the part of a stored value if it has unknown fields, without noting its objects.
+
+        That is all that is needed for a row which the method overwrites without reading it.
+        """
         if stored == known:
             return None
         stored_tree, known_tree = parse(stored), parse(known)
@@ -175,7 +204,10 @@ class UnknownFields(msgspec.Struct, eq=False):
         return ((write.key, _merged_row(write, *plan)) for write, plan in plans)
 
     def references(self) -> Counter[int]:
-        """How many references to each object are kept here until the run ends, by the object's id."""
+        """Count the references that this object keeps to each object of the rows, by the object's id.
+
+        A savepoint uses reference counts to find out whether the method still holds a row, and has to discount these.
+        """
         if self._references is None:
             self._references = Counter()
         for objects in self._read[self._counted_rows :]:
@@ -212,6 +244,8 @@ def _decoded_part(value: Any, known: Any, stored: Any) -> DecodedPart:
     part = DecodedPart(value, known, stored, held=members(value) if is_record(value) else {})
     if type(known) is not type(stored) or not isinstance(known, dict | list):
         return part
+    # `inner` has the object at each place of `known`, and `places` the stored tree at the same place. In a collection,
+    # the stored items may be in another order, so `stored_items` has to match them.
     inner = children(value, known)
     places: Any = stored
     if inner is not None and isinstance(known, list) and not is_record(value):
@@ -260,7 +294,10 @@ class _Addition:
 
 
 class _Merge:
-    """Finds the owners of unknown fields in the rows that a command writes."""
+    """Finds the owners of unknown fields in the rows that a command writes.
+
+    parts, in_opaque: as in `UnknownFields`. were_read: the ids of all objects that were read.
+    """
 
     def __init__(
         self, parts: dict[int, DecodedPart], in_opaque: set[int], were_read: set[int], alive: set[int]
@@ -272,7 +309,7 @@ class _Merge:
         self._new: list[tuple[RowWrite, Any, DecodedPart | None]] = []
         """The records that the method made, and the part that each inherits."""
         self._unplaced: list[tuple[RowWrite, Any, Any]] = []
-        """Those that inherit nothing, each with its JSON."""
+        """The new records that inherit nothing, each with its JSON."""
 
     def plan(self, write: RowWrite) -> tuple[Any, list[_Addition]]:
         """A row's new JSON, and what to add to it."""
@@ -321,7 +358,11 @@ class _Merge:
         return _is_made_from(record, gone) if write.was_deleted else _may_be_copy(record, gone)
 
     def refuse_moved_equals(self) -> None:
-        """Raise TypeError if a new record equals one that had unknown fields elsewhere in the stored row."""
+        """Raise TypeError if a new record that inherits nothing equals an orphan in the same row.
+
+        It is then probably that record at another place, as after the row has been to a browser and back, and its
+        unknown fields would be lost.
+        """
         lost: dict[str, dict[tuple[type, bytes], DecodedPart]] = {}
         for write, record, tree in self._unplaced:
             if write.key not in lost:
@@ -346,6 +387,7 @@ class _Merge:
     ) -> None:
         """Collect the additions for a value and all that it holds. before: the part that was read at this place."""
         value = unwrapped(value)
+        # First we find the value's part. An opaque one can only be written back whole.
         part = self._part_for(value, before)
         if part is not None and part.is_opaque:
             if self._is_unchanged(value, tree, part):
@@ -362,12 +404,15 @@ class _Merge:
             if part is not None and part.fields:
                 is_heir = part.value is not value and bool(part.removed)
                 additions.append(_Addition(part.for_heir() if is_heir else part, value, tree))
+        # `earlier` has the part that was read at each place inside the value, from which a new item may inherit.
         earlier = {} if part is None else part.inner
         if part is not None and part.has_unknown and isinstance(tree, list) and not is_record(value):
             earlier = self._earlier_items(value, inner, tree, part)
         for place, item in inner.items():
             if type(item) not in SCALARS or isinstance(tree[place], dict | list):
                 self._visit(write, item, tree[place], earlier.get(place), additions)
+        # Where a serializer has written something that we cannot match with an object, a record with unknown fields may
+        # be hidden in it.
         shown = [*inner.values(), *self._visit_omitted(write, value, tree, earlier, additions)]
         has_made_up_places = any(item is None and tree[place] is not None for place, item in inner.items())
         if has_made_up_places:
@@ -376,7 +421,10 @@ class _Merge:
     def _visit_omitted(
         self, write: RowWrite, value: Any, tree: Any, earlier: dict[Any, DecodedPart], additions: list[_Addition]
     ) -> list[Any]:
-        """A record that equals a default is written after all, if it has unknown fields.  Returns all such records."""
+        """Visit the records that a record's JSON leaves out because they equal a default, and return them.
+
+        If such a record has unknown fields, it is added to `tree` after all, so that those have a place.
+        """
         left_out = omitted(value, tree) if isinstance(tree, dict) else {}
         for name, (item, inner) in left_out.items():
             count = len(additions)
@@ -426,7 +474,10 @@ class _Merge:
         return None  # The fields have moved away with their record.
 
     def _refuse_hidden(self, value: Any, shown: Iterable[Any] = (), part: DecodedPart | None = None) -> None:
-        """Refuse a value if its serializer's output has no place for the unknown fields of a record in it."""
+        """Refuse a value if its serializer's output has no place for the unknown fields of a record in it.
+
+        shown: the objects in the value that do have a place, and so have been visited.
+        """
         if part is not None and any(inner.is_opaque for inner in part.inner.values()):
             return  # They are kept with the opaque part.
         reached = {id(item) for child in shown for item in parts_of(child)} | ({id(value)} if shown else set())
@@ -441,7 +492,10 @@ class _Merge:
                 )
 
     def _can_inherit(self, item: Any, collections: bool) -> bool:
-        """Whether an item is a new record or has one.  A new dict or list counts only with `collections`."""
+        """Whether an item is a new record or holds one.
+
+        collections: whether a new dict or list counts too, because a gone one had unknown keys.
+        """
         if type(item) in SCALARS or id(item) in self._were_read:
             return False
         new = (inner for inner in parts_of(item) if id(inner) not in self._were_read)
@@ -460,6 +514,7 @@ class _Merge:
 
         A position alone does not tell, because the method may have inserted, removed or sorted items too.
         """
+        # Here `gone` are the old items that have left this collection, and `new` the places of the possible heirs.
         old = part.inner
         items = {place: unwrapped(item) for place, item in items.items()}
         present = {id(item) for item in items.values()}
@@ -468,6 +523,8 @@ class _Merge:
         new = [place for place, item in items.items() if self._can_inherit(item, collections)]
         if not new or not any(inner.has_unknown for inner in gone.values()):
             return {}  # There is no heir, or nothing to inherit.
+        # The collection keeps its places if it has an order and its old length, and each remaining item is where it
+        # was.
         keeps_places = (
             not isinstance(value, set | frozenset)
             and len(tree) == len(part.known)
@@ -479,6 +536,7 @@ class _Merge:
         if not any(map(self._has_orphans, gone.values())):
             return {}  # The old items have moved elsewhere, with their fields.
         gone = {place: inner for place, inner in gone.items() if id(inner.value) not in self._alive}
+        # We pair the equal items first, and then the rest by their positions if those can be trusted.
         found = _pair_equal({place: (items[place], tree[place]) for place in new}, gone, keeps_places)
         taken = set(found.values())
         unpaired_old = {place: inner for place, inner in gone.items() if inner not in taken}
@@ -573,7 +631,11 @@ def _may_be_copy(record: Any, part: DecodedPart) -> bool:
 
 
 def _suggests_copy(item: Any, record: Any) -> bool:
-    """Whether sharing this object suggests a copy. None, flags, constants, zeros and empty values do not."""
+    """Whether two records that share this object may be copies.
+
+    That does not follow for None, a bool, a member, an empty value or a constant of the class, because unrelated
+    records share those too.
+    """
     kind: Any = type(record)
     if item is None or isinstance(item, bool | Enum) or any(item is constant for constant in constants(kind)):
         return False
@@ -596,6 +658,7 @@ def _merged_row(write: RowWrite, tree: Any, additions: list[_Addition]) -> bytes
         _add_defaults(tree, parse(whole))
     plain = [addition.tree.copy() for addition in additions]
 
+    # `keeps` chooses the unknown fields to add, by the record's class and the field's name.
     def encode(keeps: Callable[[tuple[type, Any]], bool]) -> bytes:
         for addition, original in zip(additions, plain, strict=True):
             _fill(addition, original, keeps)
@@ -614,6 +677,8 @@ def _merged_row(write: RowWrite, tree: Any, additions: list[_Addition]) -> bytes
         raw = encode({*kept, (kind, name)}.__contains__)
         if write.codec.reads_back(write.value, raw):
             kept.add((kind, name))
+        # The field may be left out if it only changes a value, or if a validator has used it when the row was read.
+        # Otherwise leaving it out would lose data.
         elif not (_has_same_classes(write, raw) or _was_used(part, name)):
             why = f"this release cannot read a {kind.__name__} that has {name!r:.80}"
             raise _refusal(write, f"{why}; run this command with a release that knows that field")
@@ -662,6 +727,7 @@ def _was_used(part: DecodedPart, name: Any) -> bool:
     if not isinstance(part.stored, dict) or isinstance(part.value, dict):
         return False
     without = {other: item for other, item in part.stored.items() if other != name}
+    # `read_as` decodes a tree as a class, and returns the JSON of the result.
     return read_as(type(part.value), without) != read_as(type(part.value), part.stored)
 
 

@@ -27,16 +27,17 @@ The place is KEY, ROW, or the stored name of a record's field at any depth.
 KEY: Final = "~key"
 ROW: Final = ""
 KEYS: Final = "~keys"
-"""Follows a place in a Pydantic model, and stands for the keys of the dicts there."""
+"""A suffix for a place in a Pydantic model. "prices~keys" stands for the keys of the dicts in `prices`."""
 
 CONVERTED: Final = "converted"
 """The program's own code sees the value first, and may take anything."""
 LAX: Final = "lax"
 """Pydantic reads it, and takes "7" for 7."""
 FLAG: Final = "flag"
-"""Its members combine."""
+"""The value is an `enum.Flag`, so any combination of its members is valid too."""
 LIMITED: Final = "limited"
-"""msgspec enforces its constraints.  A shape also has those that nothing enforces."""
+"""msgspec enforces the value's constraints, such as `max_length`. A shape also has constraints that nothing
+enforces."""
 RUST_ENGINE: Final = "engine:rust-regex"
 PYTHON_ENGINE: Final = "engine:python-re"
 """Some model in the row matches patterns with this engine.  The place of both notes is ROW."""
@@ -101,11 +102,15 @@ def _outline(part: Any) -> str:
 
 
 def _converted(place: str, schema: Mapping[str, Any] | None = None) -> list[tuple[str, str]]:
+    """Return the notes for a place where any value may pass, with the digest of the schema that reads it."""
     return [(place, CONVERTED), (place, schema_note(schema or {}))]
 
 
 def coercions_of(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Renames = ()) -> set[CoercionNote]:
-    """The notes of fields, each given as its kind and its annotations."""
+    """Return the notes of a class. fields: the kind and annotations of each, as in {"users": ("Table", (int, User))}.
+
+    renames: the records whose fields `stored_as=` renames, each with the stored name of each such field.
+    """
     notes: set[CoercionNote] = set()
     for field, (_, types) in fields.items():
         # The last annotation is that of the rows, and only a table has another one before it.
@@ -122,6 +127,7 @@ def coercions_of(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Ren
 
 
 def _has_own_defaults(field: str, annotation: Any) -> bool:
+    """Whether any record in a type may replace a default. The builder is used only to list those records."""
     builder = ShapeBuilder()
     builder.type_of(annotation, field)
     return any(_may_replace_defaults(get_origin(record) or record) for record, _ in builder.names)
@@ -149,6 +155,7 @@ def _may_replace_defaults(cls: Any) -> bool:
 
 
 def _of_renames(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Renames) -> Iterator[CoercionNote]:
+    """Yield a note with the name in Python for each renamed field in the rows."""
     for field, (_, types) in fields.items():
         builder = ShapeBuilder()
         builder.type_of(types[-1], field)
@@ -173,6 +180,7 @@ def _of_type(info: Any, place: str, seen: set[int]) -> Iterator[tuple[str, str]]
         yield from _of_enum(info.cls, place)
     elif isinstance(info, msgspec.inspect.CustomType) and hasattr(info.cls, "model_validate_json"):
         model: Any = info.cls
+        # A model that overrides this method can do anything with a row before Pydantic sees it.
         is_usual = model.model_validate_json.__module__.startswith("pydantic.")
         yield from [(place, LAX)] if is_usual else _converted(place)
         yield from _of_schema(model.__pydantic_core_schema__, place, {})
@@ -188,19 +196,26 @@ def _of_type(info: Any, place: str, seen: set[int]) -> Iterator[tuple[str, str]]
 def _of_enum(cls: Any, place: str) -> Iterator[tuple[str, str]]:
     if issubclass(cls, Flag):
         yield place, FLAG
+    # `_missing_` is the hook by which an enum turns an unknown value into a member.
     if any("_missing_" in vars(base) for base in cls.__mro__ if base is not Enum):
         yield from _converted(place)
 
 
 def _of_schema(schema: Any, place: str, known: dict[Any, Any]) -> Iterator[tuple[str, str]]:
-    """The notes in a core schema of Pydantic.  known: its definitions, and the places that have used each."""
+    """Yield the notes for a core schema, which is the tree of dicts by which Pydantic validates a value.
+
+    known: the schemas that others can refer to, by their `ref`. It also has a key `(ref, place)` for each reference
+    that we have followed.
+    """
     kind = schema["type"]
     known |= {definition["ref"]: definition for definition in schema.get("definitions", ())}
     yield from _of_constraints(schema, place)
     yield from _of_other_members(schema, place)
+    # This is the schema that Pydantic makes for `SkipValidation`.
     skips_validation = kind == "any" and "serialization" in schema
     if kind not in _PLAIN_SCHEMAS or schema.get("custom_init") or "on_error" in schema or skips_validation:
         yield from _converted(place, schema)
+    # Pydantic's own types, such as `AwareDatetime` and `EmailStr`, get a digest by which the import recognises them.
     elif kind == "datetime" or (kind == "function-after" and _is_of_pydantic(schema["function"]["function"])):
         yield place, schema_note(schema)
     elif "keys_schema" in schema:
@@ -214,6 +229,7 @@ def _of_schema(schema: Any, place: str, known: dict[Any, Any]) -> Iterator[tuple
     elif kind == "definition-ref" and (schema["schema_ref"], place) not in known:
         known[schema["schema_ref"], place] = None  # A model may contain itself.
         yield from _of_schema(known[schema["schema_ref"]], place, known)
+    # These keys hold the inner schemas, which describe the same place.
     for name in ("schema", "items_schema", "values_schema", "choices"):
         inner = [*schema[name].values()] if (kind, name) == ("tagged-union", "choices") else schema.get(name, [])
         for part in inner if isinstance(inner, list) else [inner]:

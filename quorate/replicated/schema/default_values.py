@@ -38,7 +38,7 @@ def redacted(tree: Any, is_public: Callable[[Any], bool], digits: int) -> Any:
 
 
 def digest_of(tree: Any, digits: int) -> str:
-    """What stands for a value. That of a digest is its beginning."""
+    """Return the digest that stands for a value. A value that is already a digest is shortened to `digits`."""
     if _is_digest(tree):
         return f"<digest {tree.removeprefix('<digest ').removesuffix('>')[:digits]}>"
     text = to_json(tree)
@@ -59,6 +59,7 @@ def is_same(old: Any, new: Any, *, has_records: bool, is_dict: bool = False) -> 
     is_dict: whether the outermost one is known to be no record.
     """
     if isinstance(old, dict) and isinstance(new, dict):
+        # A key may be a digest on one side only, so we cannot simply look it up.
         pairs = [(old[key], new[other]) for key in old for other in new if is_same(key, other, has_records=False)]
         has_same_keys = len(pairs) == len(old) == len(new)
         may_be_record = has_records and not is_dict

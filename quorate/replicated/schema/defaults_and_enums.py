@@ -6,6 +6,13 @@ that, the registry records the value of each default. But some defaults are mean
 COMPUTED for them.
 
 A *place* is a field of the class, or a record's name in the shape, a dot and a field of that record: "users.role".
+
+`DefaultsAndEnums` is what gets stored, and `Defaults` works the values out in this process. It keeps each value as a
+*tree*, which is decoded JSON. A factory may be slow or have side effects, so it is called as seldom as possible:
+
+- At first, constants are in `known`, and factories are only in `factories`.
+- To confirm a recorded value, a factory is called once, and its result goes into `_called_once`.
+- If that is not enough, `value` calls it several times, and puts the result or COMPUTED into `known`.
 """
 
 from __future__ import annotations
@@ -34,16 +41,20 @@ _DEFAULT_BYTES_MAX: Final = 1_000
 """A larger default is recorded as one digest."""
 _FACTORY_CALLS_MAX: Final = 9
 _FACTORY_S: Final = 0.05
-"""A factory that has given one value twice is not asked again after so long."""
+"""The time after which we stop calling a slow factory, once it has given the same value twice."""
 _DAY_S: Final = 86_400
 _BEFORE_START: Final = time.time() - 600
-"""The program has not yet read the clock at this time."""
+"""Ten minutes before this import. A number between this time and now is taken to have come from the clock."""
 _MICROSECONDS: Final = re.compile(r":\d\d\.\d{6}")
 RANDOM_ID: Final = re.compile(r"[0-9a-f]{8}-?[0-9a-f]{4}-?[147][0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}")
+"""Matches a UUID of version 1, 4 or 7, which are the versions that differ each time."""
 
 
 class DefaultsAndEnums(msgspec.Struct, omit_defaults=True):
-    """Its JSON is a stored format. It is no part of the shape, so that a shape of 0.10.0 still equals its class."""
+    """The defaults and members of one release, as the registry has them. Its JSON is a stored format.
+
+    It is no part of the shape, so that a shape which 0.10.0 has stored still equals its class.
+    """
 
     members: dict[str, list[tuple[str, str]]] = {}
     """By place, the name and the JSON of each member."""
@@ -99,8 +110,10 @@ class Defaults:
         return place in self.known or place in self.factories
 
     def is_still(self, place: str, old: Any, *, has_records: bool, is_sorted: bool, is_dict: bool = False) -> bool:
-        """Whether a default has a recorded value. A factory that still gives that value is called only once.
+        """Whether a default still equals the recorded value `old`. A factory that still gives it is called only once.
 
+        has_records: whether dicts in the value may be records, which can gain or lose fields without counting as
+        changed.
         is_sorted: whether the old value may have been sorted, as 0.11.0 did wherever the source showed a set.
         is_dict: whether the default is itself no record, so that its keys count even if it has records.
         """
@@ -111,7 +124,8 @@ class Defaults:
         may_be_shuffled = is_sorted or all(map(self._may_be_from_set, _lists_in(new)))
         if may_be_shuffled and is_same(in_order(old), in_order(new), has_records=has_records, is_dict=is_dict):
             return True
-        self.value(place)  # One value of a factory that varies must not be recorded as its default.
+        # This finds out whether the factory varies. If so, `recorded` must give COMPUTED and not its first value.
+        self.value(place)
         return False
 
     def value(self, place: str) -> Any:
@@ -122,11 +136,19 @@ class Defaults:
         return self.known[place]
 
     def varies_by_call(self, place: str) -> bool:
-        """Whether a factory gives ever new values. One that needs the record's other fields follows from those."""
+        """Whether a factory gives a new value at each call.
+
+        A factory that raises when it is called alone does not count. It usually needs the record's other fields, and
+        then gives the same value for the same row.
+        """
         return bool(self._first_value(place) != COMPUTED and self.value(place) == COMPUTED)
 
     def recorded(self) -> dict[str, Any]:
-        """The values for the registry. A field of the class may have a secret default that no row has."""
+        """Return the values for the registry.
+
+        The defaults of the class's own fields, whose places have no dot, are redacted. Such a default may be a secret
+        that is stored nowhere else.
+        """
         trees = self._called_once | self.known
         for place in trees:
             if "." not in place:
@@ -134,13 +156,16 @@ class Defaults:
         return trees
 
     def is_public(self, leaf: Any) -> bool:
-        """Whether a key or a value in a default can be shown."""
+        """Whether a key or a value in a default is no secret, because it is empty, small, or in the source."""
         if isinstance(leaf, str):
             return not leaf or leaf in self._public or self._files.mentions(leaf)
         return leaf is None or abs(leaf) < 10**6 or self._files.mentions(str(leaf))
 
     def _may_be_from_set(self, items: list[Any]) -> bool:
-        """Only texts have another hash in each process."""
+        """Whether a list may have come from a set, so that its order differs between processes.
+
+        That takes a list of texts, because only their hashes differ, and one that the source does not spell out.
+        """
         return all(isinstance(item, str) for item in items) and not self._files.spells_out(items)
 
     def _first_value(self, place: str) -> Any:
@@ -175,6 +200,7 @@ class Defaults:
             return COMPUTED
 
     def _tree_of(self, default: Any) -> Any:
+        """Return a default as it is recorded: with stored names and sorted sets, or as one digest if it is large."""
         try:
             raw = _json_of(default)
         except Exception:  # Some defaults cannot be stored.

@@ -5,6 +5,14 @@ old class read what the new one writes, as it must during a deploy and after a r
 `age: int | None`, the first answer is yes and the second no, so the finding is that "users.age breaks a rollback".
 
 Only types count here. compatibility.py adds defaults, enums and validators, and says which rows confirm a finding.
+
+A shape (quorate/replicated/encoding/shapes.py) has a `Type` for each field, and a `RecordShape` for each record.
+`Type.kind` is a name such as "Table", "int" or "record", `of` has the inner types, and `options()` gives the members of
+a union. An enum is a union of "member" types. A record's *tags* are its fields with only one possible value, and it has
+`positions` if it is stored as an array. `Shape.holders(path)` names the records that have a path's last field.
+
+This file also defines `SchemaFinding`, which all checks report, and `Place`, by which compatibility.py pairs the fields
+of two versions. The rest gives advice, such as the likely new name of a field that is gone.
 """
 
 from __future__ import annotations
@@ -101,12 +109,12 @@ class Place(NamedTuple):
 
     @property
     def name(self) -> str:
-        """Its key in `DefaultsAndEnums`."""
+        """The key under which its default and its members are recorded (defaults_and_enums.py)."""
         return f"{self.record}.{self.key}" if self.record else self.key
 
     @property
     def type(self) -> Type | None:
-        """None if this version lacks the field."""
+        """The field's type, or None if this version lacks the field."""
         return self.siblings.get(self.key)
 
     @property
@@ -116,7 +124,7 @@ class Place(NamedTuple):
 
     @property
     def table(self) -> str:
-        """The same for a field of a record, and "" for all of the class's own fields."""
+        """The field of the class that holds its record, or "" if it is itself a field of the class."""
         return self.field if self.record else ""
 
 
@@ -181,14 +189,17 @@ def _paired_records(old: Shape, new: Shape, field: str) -> dict[tuple[str, str],
 
 
 def misspelled_drops(old: Shape, new: Shape, removed: list[str]) -> Iterator[SchemaFinding]:
-    """The newly dropped names that no field has had, but that resemble one.  removed: the paths of earlier fields.
+    """Yield a finding for each new name in `dropped=` that no field has had, but that resembles one.
 
     A name that resembles none passes, since its field may have gone before the first shape was saved.
+
+    removed: the paths of the fields that earlier versions had.
     """
     for path in sorted({*new.dropped} - {*old.dropped}):
         outer, dot, name = path.rpartition(".")
         holders = old.holders(path)
         known = {field for holder in holders for field in old.records[holder].fields} if outer else {*old.fields}
+        # The fields that the same record had earlier count as known too.
         for other in (*removed, *old.dropped):
             if other.rpartition(".")[0] == outer or {*holders} & {*old.holders(other)}:
                 known.add(other.rpartition(".")[2])
@@ -211,7 +222,7 @@ def _field_changes(old: Shape, new: Shape, name: str) -> Iterator[SchemaFinding]
 
 
 def _key_form(key: Type) -> object:
-    """A value that is equal for the types of keys that are spelled alike."""
+    """Return a value that is equal for two types of keys if the store spells their keys alike."""
     if key.kind == "tuple":
         return [*map(_key_form, key.of)]
     kind = _plain_kind(key.options()[0])
@@ -251,7 +262,11 @@ class _ReadCheck:
                 yield self._misfit(option, written, read, path)
 
     def _misfit(self, option: Type, written: Type, read: Type, path: str) -> SchemaFinding:
-        """The finding for a member of the written type that no member of the reading type can read."""
+        """Make the finding for a member of the written type that no member of the reading type can read.
+
+        If the reader has other members or records, this one is simply gone or new. Otherwise the whole type has
+        changed, and the advice depends on whether the field can stay or has to be migrated.
+        """
         if option.kind in ("member", "record") and any(reader.kind == option.kind for reader in read.options()):
             what = f"the member {option}"
             if option.kind == "record":
@@ -276,6 +291,7 @@ class _ReadCheck:
         """Whether two types fit, whatever their parts are."""
         if written.kind == "record":
             record = self._writer.records[written.name]
+            # A dict can read a record that is stored as an object, and a list one that is stored as an array.
             if read.kind != "record":
                 return read.kind == ("dict" if record.positions is None else "list")
             other = self._reader.records[read.name]
@@ -288,7 +304,11 @@ class _ReadCheck:
         )
 
     def _likeness(self, written: Type, read: Type) -> tuple[int, ...]:
-        """Ranks the members of a union that could read a type."""
+        """Rank a member of a union that could read a type. The highest rank is taken to be its new version.
+
+        A shape has no names of classes. So among records, the best one shares the most field names, then has the most
+        fields of the same type, and then has the fewest fields.
+        """
         if not written.kind == read.kind == "record":
             return 0, str(written) == str(read), written == read
         mine, theirs = self._writer.records[written.name].fields, self._reader.records[read.name].fields
@@ -313,6 +333,7 @@ class _ReadCheck:
 
     def _records(self, written: RecordShape, reader: str, path: str) -> Iterator[SchemaFinding]:
         read = self._reader.records[reader]
+        # In an array, a field that has moved would silently get the value of another.
         for position, name in enumerate(written.positions or ()):
             place = read.place_of(name)  # It is the name itself if the reader has no such field.
             if self._is_upgrade and place not in (name, str(position)):

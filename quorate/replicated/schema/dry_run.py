@@ -2,6 +2,10 @@
 
 The test has no store. So `refusals` makes a registry with one entry from the shape file, and asks the file's sample
 rows in place of the stored ones. `notes_for` writes what that entry needs beside the shape.
+
+A deploy's check (compatibility.py) gives *risks*. A risk becomes a finding if a stored row satisfies its predicate
+`is_shown_by`. The parameter `declared` is always the class of this process, and its `entry` describes it in the
+registry's form (registry.py).
 """
 
 from __future__ import annotations
@@ -27,10 +31,13 @@ class SavedRelease(msgspec.Struct, omit_defaults=True):
     """What the file has of the class's entry in the registry. Its JSON is a stored format."""
 
     members: dict[str, list[tuple[str, str]]] = {}
+    """By field, the name and the JSON of each member of its enums."""
     defaults: dict[str, object] = {}
-    """Only those that some stored value may read. Those that may be secrets are redacted."""
+    """By field, the defaults that some stored value may read. Those that may be secrets are replaced with digests."""
     unenforced: list[str] = []
+    """The paths of the values that are declared as unique, but that Quorate does not keep unique."""
     text_bytes: list[str] = []
+    """The fields whose bytes Pydantic stores as text, where msgspec would store base64."""
     unique: dict[str, list[list[tuple[str | int, bool]]]] = {}
     """By table, the parts of each unique index: the name, and whether it has a default other than None."""
 
@@ -52,6 +59,7 @@ def notes_for(declared: ClassSchema, samples: Mapping[str, SampleHistory]) -> Sa
             if place in defaults and place not in varying:
                 notes.defaults[place] = redacted(defaults.value(place), defaults.is_public, SHORT_DIGEST)
         for layout in sorted(declared.codecs[field].indexes, key=lambda layout: layout.names):
+            # The servers enforce only these indexes, so only these are in the way when their field is removed.
             if layout.is_unique and layout.is_stored_as_indexed:
                 parts = [(part.name, part.default not in (None, b"null")) for part in layout.definition.parts]
                 notes.unique.setdefault(field, []).append(parts)
@@ -65,13 +73,18 @@ def refusals(
     removed: list[str],
     samples: Mapping[str, SampleHistory] | None,
 ) -> list[SchemaFinding]:
-    """What a deploy would refuse after the class that wrote the file. The arguments after `declared` come from that."""
+    """Return what a deploy of the class would refuse, if the last release were the class that wrote the file.
+
+    All arguments after `declared` come from the file. `notes` is None in a file of 0.11.0 or earlier, and `samples` in
+    one of 0.5.0.
+    """
     own = declared.entry
     last = SchemaVersion(own.by, old, is_script=own.is_script, removed=removed, reads=DefaultsAndEnums())
     last.text_bytes = notes.text_bytes if notes else own.text_bytes
     if notes:
         last.reads = DefaultsAndEnums(notes.members, notes.defaults, notes.unenforced)
-    # The file has no fingerprints, because those differ between versions of Python. So any validator may be new.
+    # The file has no fingerprints of validators, because those differ between versions of Python. So we give the last
+    # release one that differs from the class's own in each field, and any validator counts as new.
     last.validators = {field: "" if field in own.validators else "unknown" for field in old.fields}
     check = CompatibilityCheck(declared, Registry([last]))
     found = [finding for risk in check.risks(()) for finding in _confirmed(risk, samples)]
@@ -79,6 +92,7 @@ def refusals(
         found += [finding for finding in declared.unenforced if finding.path not in notes.unenforced]
         for table, indexes in notes.unique.items():
             for index in indexes:
+                # `still_unique` asks only for each part's name and whether it has a default, so b"0" stands for any.
                 parts = [IndexPart(name, "", b"0" if has_default else None) for name, has_default in index]
                 if finding := still_unique(old.name, table, parts, check.removed_from_rows()):
                     found.append(finding)
@@ -88,7 +102,9 @@ def refusals(
 def _confirmed(risk: SchemaRisk, samples: Mapping[str, SampleHistory] | None) -> Iterator[SchemaFinding]:
     """The finding of a risk, if the samples bear it out."""
     if risk.finding.is_of_table:
-        yield risk.finding  # It only lends its id to what the review of the samples has found.
+        # The review of the samples (samples/review.py) finds what validators and indexes do. shape_file.py reports this
+        # finding only if that review has found the harm, and then uses its id.
+        yield risk.finding
         return
     rows = _rows_of((samples or {}).get(risk.field))
     # Only the defaults depend on which rows there are. Any other change harms some row that the old class can write.

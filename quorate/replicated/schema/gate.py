@@ -15,6 +15,10 @@ An outage gives no verdict, and so changes no state. The call fails as any call 
 
 The functions at the end answer for all gates of a client. `hosted` asks them for `is_ready()`, and the workers wait for
 them, so that a refused release gets neither requests nor jobs.
+
+The check compares the class with the *registry*, which is the stored list of its earlier versions, also called its
+*shapes* (registry.py). A gate has one more job: after a program's first write, `note_writes` adds its class to that
+list, so that the next release has something to be compared with.
 """
 
 from __future__ import annotations
@@ -97,9 +101,12 @@ class SchemaGate:
         self._check: StoreCheck | None = None
         """The check that is under way in `_task`. Both are None between checks."""
         self._recheck_at = 0.0
+        """The time before which a refusal is not checked again."""
         self._has_been_called = False
         """Whether a call has waited here. If not, only a probe or a worker has asked for the check."""
         self._has_seen_restore = False
+        """Whether the store has been restored under this process. Its next checks then do not count as the start of a
+        release."""
         self._revision: float = 0 if key else inf
         """The latest revision at which the verdict is known to hold."""
 
@@ -113,7 +120,11 @@ class SchemaGate:
         self.is_open = state is _GateState.OPEN
 
     def holds_at(self, revision: int) -> bool:
-        """Whether the class may use what it has read at a revision. If not, a new check has to tell."""
+        """Note the revision at which a call has read, and return whether the gate is still open.
+
+        If the revision has leapt as it does in a restore, this closes the gate, so that a new check has to pass.
+        PLAUSIBLE_US has the revisions that can be a time in microseconds.
+        """
         if revision > self._revision and self.is_open:
             if revision > self._revision + _RESTORE_LEAP and revision >= PLAUSIBLE_US.start:
                 # The restore may have brought back rows that the class would misread, and an earlier registry.
@@ -156,6 +167,7 @@ class SchemaGate:
             assert task, "only a refusal delays the next check"
             assert check
             while not task.done():
+                # `heard_at` is when the servers last answered the check, so a long check of many rows is no timeout.
                 left_s = max(began, check.heard_at) + timeout_of(client) + _GRACE_S - monotonic()
                 if left_s <= 0:
                     raise NoLeader(self._timeout_message(client))
@@ -198,12 +210,14 @@ class SchemaGate:
         self.refusal, self._revision = None, check.revision
         self._enter(_GateState.OPEN)
         self.of_stale._enter(_GateState.OPEN)
+        # The release has a new index. We have the servers build it in all large instances now, so that the first
+        # lookups need not wait.
         if check.brings_index and not self._is_stale:
             self.declared.early_builds.begin_everywhere(client, self._prefix)
         return None
 
     def note_writes(self, client: Client, prefix: str, written: Collection[str]) -> None:
-        """Store the class's shape in the background, if a call has changed its instance."""
+        """Add the class to the registry in the background, the first time that a call has written below `prefix`."""
         if not self.is_open:  # After a restore, the entry would let the class pass its new check as a restart.
             return
         # uWSGI's master must have no thread when it forks.
@@ -238,6 +252,8 @@ class _ClientGates:
         self.was_asked = False
         """Whether `are_schemas_checked` has had its one wait."""
         self.has_been_ready = False
+        """Whether there has been a moment at which each class had passed or plainly fitted. It never becomes False
+        again."""
         self.plainly_fitting: set[ClassSchema] = set()
         """The classes that will pass their check, as `look_ahead` has found."""
 
@@ -255,6 +271,8 @@ def schema_gate_of(client: Client, declared: ClassSchema, prefix: str) -> Schema
     """The gate for an instance. The instances share one, unless the client's key is limited to some of them."""
     granted = granted_prefixes(client)
     # The shapes are as far from the rows as the rights allow, because a program may list or watch its class's prefix.
+    # The list can be at one of three keys: outside the class's prefix, inside that, or inside the instance's. We take
+    # the first that the client may read.
     key = next((key for key in shape_keys(prefix) if key.startswith(granted)), "")
     gates = _of(client).by_class.setdefault(declared, {})
     return gates.get(key) or gates.setdefault(key, SchemaGate(declared, prefix, key))

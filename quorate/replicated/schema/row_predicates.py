@@ -3,6 +3,13 @@
 If the default of `users.role` has changed, the question is `lacks_field`: only a row without a role reads the default.
 Each predicate takes the row's key, or None for a plain field, and its JSON. It returns True if the change harms the
 row.
+
+Some predicates take further arguments first, which compatibility.py binds with `partial`. Those of `RowPredicates`
+decode a row with the new class and encode it again. They then compare the `stored` JSON with that `read` JSON, which
+shows what the class has made of each value.
+
+The class's shape leads the way through a row (quorate/replicated/encoding/shapes.py). The last of a field's inner
+types, `of[-1]`, is that of its rows, and `of[0]` is that of a table's keys.
 """
 
 from __future__ import annotations
@@ -46,6 +53,8 @@ class ShapePredicates:
         self._shape = shape
         self._field = shape.fields[path.partition(".")[0]]
         self._holders, self._name = shape.holders(path), path.rpartition(".")[2]
+        """The records that have the path's last field, and that field's name. A path without a dot has no such
+        records."""
 
     def has_field(self, _key: str | None, raw: bytes) -> bool:
         """Whether a record in the row has the field."""
@@ -85,7 +94,10 @@ class ShapePredicates:
         return False
 
     def _values_in_key(self, key: str) -> list[Any]:
-        """Without the key's type, each of its parts may be a text or a number."""
+        """Return the values that a stored key may stand for, if its type has members of an enum.
+
+        We do not have the key's class here, so each part counts both as a text and as a number.
+        """
         if '"member"' not in to_json(self._field.of[0]).decode():
             return []
         parts = [unquote(part) for part in key.split(SEPARATOR)]
@@ -110,6 +122,7 @@ class RowPredicates(ShapePredicates):
         """The classes in the shape whose equal values may be different texts, such as "1.5" and "1.50"."""
 
     def _values_in_key(self, key: str) -> list[Any]:
+        """Return the key as the class reads it, or nothing if the class cannot read it."""
         with suppress(TypeError):
             return [tree_of(to_json(self._codec.key_of(key)))] if self._codec.key_of else []
         return []
@@ -139,7 +152,10 @@ class RowPredicates(ShapePredicates):
         return _rewritten(self._codec, raw) is None and not any(test(key, raw) for test in other_causes)
 
     def is_converted(self, defaults: list[tuple[Place, Any]], _key: str | None, raw: bytes) -> bool:
-        """Whether the class reads any value of the row as another one, or one of these defaults that the row lacks."""
+        """Whether the class reads some value of the row as another one, as a validator that lowers the case does.
+
+        defaults: the defaults that have not changed. If the row lacks such a field, it must read that default.
+        """
         read = _rewritten(self._codec, raw)
         if read is None or read == raw:
             return False
@@ -166,6 +182,7 @@ class RowPredicates(ShapePredicates):
         return self._differs(stored, read)
 
     def _surely_fits(self, row: Any) -> bool:
+        """Whether the shape alone shows that each value at the path is valid for its new type."""
         kinds = [self._shape.records[name].fields.get(self._name) for name in self._holders] or [self._field.of[-1]]
         return all(kind and _is_plainly_of(kind, value) for kind in kinds for value in self._values(row))
 
@@ -190,6 +207,7 @@ class RowPredicates(ShapePredicates):
         if isinstance(stored, dict | list) or isinstance(read, dict | list):
             # Only a validator that was written for the old form can make a collection of a plain value.
             return None in (stored, read)
+        # Two texts may spell the same time or number, so we compare them as the first class that parses both.
         for cls in self._spellings:
             with suppress(msgspec.ValidationError):
                 return bool(_parsed(stored, cls) != _parsed(read, cls))
@@ -197,7 +215,7 @@ class RowPredicates(ShapePredicates):
 
 
 def _tree_of(raw: bytes) -> Any:
-    """A failed job, or a row from `kv put`, need not be JSON."""
+    """Decode a row, or return _ABSENT if it is no JSON, as can happen with a failed job or a row from `kv put`."""
     tree = tree_of(raw)
     return tree if isinstance(tree, dict | list | str | int | float | None) else _ABSENT
 
@@ -225,6 +243,8 @@ def records_in(shape: Shape, kind: Type, tree: Any, name: str) -> Iterator[Any]:
                 yield from records_in(shape, inner, item, name)
             continue
         record = shape.records[option.name]
+        # In a union, the JSON is this record only if it has the record's tags, which are its fields with one possible
+        # value, and the record's form as an object or an array.
         if kind.kind == "union":
             tags = record.tags().items()
             has_its_tags = all(to_json(parts[key]).decode() == tag for key, tag in tags if key in parts)
@@ -238,7 +258,7 @@ def records_in(shape: Shape, kind: Type, tree: Any, name: str) -> Iterator[Any]:
 
 
 def _parsed(leaf: Any, cls: type) -> Any:
-    """Pydantic writes a long span in years of 365 days, which msgspec does not read."""
+    """Parse a value as a class. Pydantic writes a long timedelta in years of 365 days, which msgspec does not read."""
     in_years = re.fullmatch(r"(-?)P(\d+)Y(.*)", str(leaf)) if cls is timedelta else None
     if in_years is None:
         return msgspec.convert(leaf, cls)

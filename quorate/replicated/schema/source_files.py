@@ -2,6 +2,9 @@
 
 Values alone cannot tell a restart from a release: a default of 9 may come from an edit, or from the environment. So the
 registry notes a digest of these files for each release that has served. A change without an edit counts as a restart.
+
+The files have a second use. `mentions` and the `spells_out` methods search their text, because a default that the
+source spells out is a constant, and is neither a secret nor random.
 """
 
 from __future__ import annotations
@@ -58,6 +61,8 @@ class SourceFiles:
                 continue
             file = _file_of(module)
             digests[name] = file.digest
+            # A module outside site-packages or dist-packages is the program's own, as is one in the package of one of
+            # the classes. We follow only the imports of those. A library that they import still counts in the digest.
             if package in own_packages or "-packages" not in _path_of(module):
                 self.own_modules[name] = module
                 waiting += file.imports
@@ -85,7 +90,7 @@ class SourceFiles:
 
 
 def _globals_of(module: ModuleType) -> dict[str, Any]:
-    """A lazy module would load itself if it were asked for an attribute."""
+    """Return a module's variables without asking it for an attribute, which would make a lazy module load itself."""
     names: dict[str, Any] = object.__getattribute__(module, "__dict__")
     return names
 

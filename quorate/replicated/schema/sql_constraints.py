@@ -2,6 +2,9 @@
 
 A SQLModel class may say `email: str = Field(unique=True)`. That means nothing outside SQL, so the program would get
 duplicates without any error. The check of the class reports it instead. This imports neither SQLModel nor SQLAlchemy.
+
+The second case is a `Table(unique=...)` on a field whose stored form the servers cannot index, for example because a
+serializer encrypts it.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ def unenforced_in(table: str, row_type: Any, layouts: Iterable[IndexLayout]) -> 
     """A finding for each unique value that Quorate ignores or cannot enforce."""
     unique = {layout.names: layout for layout in layouts if layout.is_unique}
     for names in dict.fromkeys(_unique_in_sql(row_type)):
+        # A unique index on some of the attributes makes their combination unique too.
         if not any({*declared} <= {*names} for declared in unique):
             advice = f"declare it with Table(unique={[names[0] if len(names) == 1 else names]})"
             yield SchemaFinding(f"{table}.{'+'.join(names)}", Harm.UNENFORCED, "it is unique only for SQL", advice)

@@ -9,6 +9,16 @@
 4. It adds the release to the registry, so that the next process skips steps 2 and 3.
 
 An index is unique for the servers once it has its *unique flag*, which is an empty key beside its definition.
+
+A flag covers one table of one instance. A *rule* (`add_rules`) has the servers keep an index unique in all instances of
+the class, also in those that have no rows yet.
+
+The *registry* is the stored list of the class's versions (registry.py). A *risk* is a finding that counts only if the
+data confirms it: its `is_shown_by` tests a value of its `field`. A risk without a field always counts, and one without
+a test is confirmed by an instance that lacks the field.
+
+All reads are a `Fetch(keys, pages, counts)`, in which a page is `(start, end, reverse, limit)`, and a count is a range
+of keys.
 """
 
 from __future__ import annotations
@@ -68,15 +78,15 @@ class StoreCheck:
         """The prefix whose rows are checked: that of all instances, unless the client may read only its own."""
         self._may_write = not is_stale and may_write(client, self._scope)
         self.heard_at = monotonic()
-        """When the servers last answered."""
+        """When the servers last answered. The gate counts a waiting call's timeout from then."""
         self._progress_at = monotonic() + _FIRST_PROGRESS_S
         self.revision: float = inf
         """The revision at which it has read the registry, or infinity if it has not."""
         self.brings_index = False
-        """Whether the class has an index that no version has had. That is so only for a moment after a deploy."""
+        """Whether the class has an index that no version has had. The gate then has the servers start building it."""
 
     async def has_shapes(self) -> bool:
-        """Whether any version has written."""
+        """Whether the registry has any entry, which it has once some version of the class has written."""
         return any(value for value, _ in await self._read_registries())
 
     async def _read_registries(self) -> list[Row]:
@@ -98,14 +108,19 @@ class StoreCheck:
         return not (self._unique_indexes() or check.removed_from_rows() or await self._new_unenforced(registry.entries))
 
     async def run(self, *, is_starting: bool) -> None:
-        """Raise HarmfulChange, or prepare the class for its calls. is_starting: False after a restore."""
+        """Raise HarmfulChange, or prepare the class for its calls.
+
+        is_starting: whether the release now begins to serve. It is False if the check is repeated after a restore.
+        """
         declared = self._declared
         while True:
             lists = await self._read_registries()
             registry = _registry_in(lists)
             has_served = declared.served_as(registry) is not None
             has_read_rows = not has_served and await self._check_new_release(registry)
-            # A new program enters the list with its first write, so that a report leaves no trace.
+            # A program that the list does not know yet is added only by its first write (gate.py), so that a script
+            # which only reads leaves no trace. But a check that had to read rows is recorded, so that it is not
+            # repeated.
             is_expected = has_served or bool(registry.releases_of(declared.entry))
             value, revision = lists[0]
             if self._may_write and value and (has_read_rows or is_expected):
@@ -114,6 +129,7 @@ class StoreCheck:
                 except Conflict:
                     continue  # Another process has started at the same moment.
             break
+        # This tells the codecs which stored fields belong to earlier releases, and are not to be passed on.
         declared.note_removed_fields(registry)
         if is_starting and not self._is_stale:
             for finding in declared.unenforced:
@@ -127,7 +143,7 @@ class StoreCheck:
                 await plain_store(self._client).put(self._keys[0], updated, revision=revision)
 
     async def _check_new_release(self, registry: Registry) -> bool:
-        """Raise HarmfulChange if a new release must not serve. Returns whether it took the rows to tell."""
+        """Raise HarmfulChange if a new release must not serve. Returns whether the check needed the stored rows."""
         entries, accepted = registry.entries, self._declared.accepted
         found = await self._new_unenforced(entries)
         risks, has_same_fields = [], False
@@ -144,6 +160,7 @@ class StoreCheck:
         if lines:
             raise self._refusal(f"it does not fit the stored data. Change its class statement:{''.join(lines)}")
         self.brings_index |= bool(self._new_indexes(entries, is_unique=False))
+        # A stale check of a class without any entry sets no flags, because that would need a quorum.
         may_flag = may_write(self._client, self._scope) and (entries or not self._is_stale)
         if not has_same_fields and self._unique_indexes() and may_flag:
             return await self._make_unique(entries) or bool(risks)
@@ -167,10 +184,12 @@ class StoreCheck:
         return HarmfulChange(f"this version of {self._declared.entry.by} is refused, because {why}")
 
     async def _new_unenforced(self, entries: list[SchemaVersion]) -> dict[SchemaFinding, str]:
-        """The unique values that would not be kept unique, unless an earlier version has already served with them.
+        """Return the values that are declared as unique but would not be kept so, unless a version has served with
+        them.
 
         A version of 0.10.0 has not noted them, and rows without any shape may be of any version. Both get the benefit
-        of the doubt, so that an upgrade of Quorate does not refuse a class that has been serving.
+        of the doubt, so that an upgrade of Quorate does not refuse a class that has been serving. Each finding maps to
+        "", because it has no row as an example.
         """
 
         def has_had(entry: SchemaVersion, path: str) -> bool:
@@ -206,6 +225,7 @@ class StoreCheck:
         if not waiting:
             return shown
         async for key, path, value in self._values(waiting):
+            # A key in the state "errors" holds why a job has failed, and no value of the field's type.
             if path.field not in waiting or path.state == "errors":
                 continue
             for risk in [*waiting[path.field]]:
@@ -232,7 +252,11 @@ class StoreCheck:
         return shown
 
     async def _values(self, fields: Collection[str]) -> AsyncIterator[tuple[str, KeyPath, bytes]]:
-        """All values of these fields, and the first values of each other field. The caller may take fields away."""
+        """Yield the key, its parts and the value of all that is stored in these fields, in all instances.
+
+        Of any other table, this yields at least one row and skips the rest, so without any fields it lists the
+        instances and tables. The caller may remove fields from the collection while it loops.
+        """
         start, end = self._scope, prefix_end(self._scope)
         while True:
             rows, has_more = (await self._fetch(Fetch([], [(start, end, False, _PAGE_ROWS)], []))).pages[0]
@@ -249,7 +273,7 @@ class StoreCheck:
                 await self._show_progress(start)
 
     async def _show_progress(self, reached: str) -> None:
-        """This is a warning, so that it explains the wait also to a program that has not configured its logging."""
+        """Log how far the check is. It is a warning, so that a program without any logging setup shows it too."""
         self._progress_at = monotonic() + _PROGRESS_S
         spans = [(self._scope, reached), (self._scope, prefix_end(self._scope))]
         done, total = (await self._fetch(Fetch([], [], spans))).counts
@@ -298,7 +322,9 @@ class StoreCheck:
         new = {layout for _, layout in self._new_indexes(entries, is_unique=True)} if entries else set()
         indexes = [index for index in indexes if index in unflagged or index.layout in new]
         # A table may get its first rows only after a rollback.
+        # So each new index gets a rule, even if no instance has rows for it yet.
         unused = [stored_index(layout, f"{self._prefix}{table}/") for table, layout in unique if layout in new]
+        # Each table with rows has its flags already, so no search is needed.
         if not indexes:
             await add_rules(self._client, () if self._is_stale else unused)
             return False
@@ -312,6 +338,7 @@ class StoreCheck:
                 {index.unique_flag: b"" for index in await self._lacking(indexes, lambda index: index.unique_flag)}
             )
             await self._refuse_duplicates(indexes)
+        # We take the flags back, so that the old release, which goes on serving, can write as before.
         except HarmfulChange:
             unflagged = {*await self._lacking(indexes, lambda index: index.unique_flag)}
             await self._write({index.unique_flag: None for index in indexes if index not in unflagged})
@@ -355,6 +382,7 @@ class StoreCheck:
         has_more = await becomes_ready(self._fetch, index)
         with suppress(IndexUnready):  # Somebody has dropped it.
             while has_more:
+                # The answer has two rows that share a value, or else the last row that was compared.
                 search = DuplicateFetch([], [(start, end, False, ROWS_READ_MAX)], [])
                 rows, has_more = (await self._fetch(search)).pages[0]
                 if len(rows) > 1:
@@ -363,7 +391,11 @@ class StoreCheck:
         return ""
 
     async def _fetch(self, query: Fetch) -> Fetched:
-        """As with `plain_store`, a test that wraps the client's `read` sees only its own requests."""
+        """Read from the leader, or from one server's copy if the check is stale.
+
+        We call the methods of the class `Client`, so that a test which wraps its own client's `read` sees only its own
+        requests.
+        """
         request = ForStore(encode(query))
         if self._is_stale:
             result = (await Client.read_stale(self._client, request)).answer

@@ -4,6 +4,9 @@ An index on a list has an entry for each item. So a post with `tags=["art", "cat
 "d", but a loop must yield it only once. The row's *place* is the lowest of its entries in the range, here "art", also
 in a reverse loop and on a later page. The place follows from the row and the bounds alone, so a page needs no memory of
 earlier pages.
+
+A *sort key* is the index's own key, followed by an entry and the row's key. An entry is the text of the indexed values,
+and `definition.list_at` says which of those is the list's item.
 """
 
 from __future__ import annotations
@@ -27,7 +30,10 @@ class ListRange:
 
     @classmethod
     def of(cls, index: StoredIndex, whole: Range) -> ListRange | None:
-        """None if no row can have two entries in the range, because there is no list or the bounds fix its item."""
+        """Return a `ListRange`, or None if no row can have two entries in the range.
+
+        That is so if the index has no list, or if the bounds allow only one of its items, as in `find("art")`.
+        """
         if not index.definition.has_list:
             return None
         start, end = whole
@@ -50,7 +56,7 @@ class ListRange:
         return place is not None and span[0] <= place < span[1]
 
     def once(self, entries: Iterable[tuple[str, str, bytes]]) -> Iterator[tuple[str, str, bytes]]:
-        """Those of the sort keys, keys and values that are at the place of their row."""
+        """Keep only those entries that are at the place of their row. Each is a sort key, a row's key and its JSON."""
         places: dict[str, str | None] = {}
         for sort_key, key, raw in entries:
             place = places.get(key)

@@ -4,6 +4,9 @@ A query that is called on its own fails if its rows differ from the stored ones 
 not work, because the command may have changed the same objects. So we note the JSON of each object when the query gets
 it, as an argument or from a table, and compare it afterwards. We do not compare all rows of the run, because a command
 may call a query for each row of a large table.
+
+`Rows` (rows.py) holds the run's decoded rows. While the query runs, it passes each value that it hands out to its hook
+`on_read`. It raises its `refusal` at the end of the run, before anything is written.
 """
 
 from __future__ import annotations

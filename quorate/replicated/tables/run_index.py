@@ -11,6 +11,16 @@ nothing, and so has no own rows.
 
 A *missed* row is one that the class reads with another value than the stored one, for example because of a new
 validator. Once a run has met such a row, it checks the value of each row before it yields it.
+
+An index is sorted by *sort keys*, each of which has an *entry* that spells the indexed values, and then the row's key.
+A *span* is a range of sort keys. `layout` turns values into entries (quorate/replicated/encoding/index_layout.py). If
+it `has_list`, a row has an entry for each item of a list. If it `is_computed`, the program's code stands between a
+value and its JSON, so the rows that `find` gets are checked too.
+
+Three fields describe the own rows. `values` has the indexed value of each, and `own` has the sort keys for those
+values. `_ranks` says when each became an own row, so that a running loop neither skips a row nor yields it twice.
+
+A bare `rows.reader()` in a loop raises if the method has returned, so that an iterator cannot outlive its run.
 """
 
 from __future__ import annotations
@@ -41,7 +51,7 @@ _COMPARED_ROWS_MAX = 400
 
 
 def _is_replaced(value: Any, earlier: Any) -> bool:
-    """Whether a value is another object than before. Tuples are made for each look, so their parts count."""
+    """Whether a value is another object than before. Each look at a row makes new tuples, so we compare their items."""
     if type(value) is not tuple or type(earlier) is not tuple:
         return value is not earlier
     if len(value) != len(earlier):
@@ -54,8 +64,9 @@ def _is_replaced(value: Any, earlier: Any) -> bool:
 class _ChangeFinder:
     """Finds the rows whose indexed attributes may have changed, among many that a run holds.
 
-    Nothing reports a change in place, so each lookup has to compare them all. Only a list runs Python code per row.
-    Among very many rows, it leaves out those that the method has let go, which cannot change until it asks again.
+    Nothing reports a change in place, so each lookup has to compare them all. Built-in functions do that for one
+    attribute of all rows at once, and only an attribute that is a list costs Python code for each row. Among very many
+    rows, it leaves out those that the method no longer refers to, which cannot change until it reads them again.
     """
 
     def __init__(self, rows: Rows, table: str, layout: IndexLayout) -> None:
@@ -63,10 +74,13 @@ class _ChangeFinder:
         self._records: dict[str, Any] = {}
         """The rows that are compared, by their keys."""
         self._columns = [(getter, dict[str, Any]()) for getter in layout.getters]
-        """Each attribute as it was last seen, in the order of `_records`."""
+        """For each indexed attribute, its getter and the value that it last had in each row, in the order of
+        `_records`."""
         if rows.reassigned is None:
             rows.reassigned = []
         self._reassigned = rows.reassigned
+        """The list to which `Rows` adds each key whose object is replaced or deleted. It does so only once the list
+        exists."""
         self._rows_seen = self._reassigned_seen = 0
         """How far it has followed the run's rows, and the list of those that were reassigned."""
         self._is_selective = False
@@ -139,11 +153,11 @@ class RunIndex:
         self.values: dict[str, Any] = {}
         """For each of the table's rows that the run holds, the value by which it is in `own`."""
         self._listed: dict[str, tuple[Any, dict[str, Any]]] = {}
-        """The latest value and entries of a command's rows with lists. Each of their items asks for them."""
+        """A cache of `entries_of` for a command's rows with lists, because a loop asks for them again at each item."""
         self._ranks: dict[str, int] = {}
         """For each own row, how many there were before it came. So a loop can tell which were own when it began."""
         self._before: IndexOverlay | None = None
-        """Where the own rows were before the run, as of the latest count."""
+        """The sort keys that the own rows had before the run. A count subtracts them from the store's number."""
         self._changes: _ChangeFinder | None = None
         self._rows_seen = 0
         """How many of the run's first rows it has placed, or has passed over because they are of other tables."""
@@ -168,7 +182,10 @@ class RunIndex:
                 rows.reader()
 
     def listed_items(self, listed: ListRange, span: Range, *, reverse: bool, wanted: int) -> Iterator[tuple[Any, Any]]:
-        """The same for a range over several items of a list. span: the part of it that follows a page's cursor."""
+        """Like `items`, for a range that covers several items of a list, so that each row must be picked only once.
+
+        span: the part of the range that follows a page's cursor.
+        """
         rows, skip = self.rows, len(self.stored.table)
         own, others = self._begin_loop(span, reverse=reverse, wanted=wanted)
         # A row comes only once, at one of its sort keys.
@@ -188,7 +205,11 @@ class RunIndex:
         return (self.stored.sort_key(key, entry) for entry in self.entries_of(key, self.value_of(record)))
 
     def _begin_loop(self, span: Range, *, reverse: bool, wanted: int) -> tuple[list[IndexRow], Iterator[IndexRow]]:
-        """The own rows in a range as of now, which have no stored value, and all other rows."""
+        """Return the own rows that are in a span now, and an iterator over the store's other rows there.
+
+        Each is a sort key, a key and the stored JSON. An own row has b"" for its JSON, which is how the callers
+        recognise it.
+        """
         rows = self.rows
         rows.note_scan(self.stored.table, self.keys, self.codec)
         if rows.is_command:
@@ -204,6 +225,7 @@ class RunIndex:
     def _with_sort_keys(
         self, span: Range, *, reverse: bool, wanted: int, value: Any
     ) -> Iterator[tuple[str, tuple[Any, Any]]]:
+        """Yield each row of a span as its sort key and its (key, value) pair. value: that of a `find`, or ABSENT."""
         own, others = self._begin_loop(span, reverse=reverse, wanted=wanted)
         rows, run = self.rows, self.rows.reader()
         is_computed, skip = self.layout.is_computed and value is not ABSENT, len(self.stored.table)
@@ -280,6 +302,10 @@ class RunIndex:
         return len(keys)
 
     def _sort_keys_before(self, caller: FrameType) -> IndexOverlay:
+        """Return where the own rows were in the index before the run.
+
+        That takes their old values, so a row that was assigned without being read is fetched now, or assumed to be new.
+        """
         run = self.rows.reader()
         before = self._before = self._before or IndexOverlay(self.stored)
         keys = self._held_after(len(before.sort_keys))
@@ -290,7 +316,7 @@ class RunIndex:
         return before
 
     def _held_after(self, first: int) -> list[str]:
-        """The keys of the own rows but for the first ones. It takes time only for those that it returns."""
+        """Return the keys of the own rows after the first `first`, latest first, without walking through the others."""
         return [*islice(reversed(self.values), len(self.values) - first)]
 
     # --- other reads --------------------------------------------------------------------------------------------------
@@ -306,7 +332,8 @@ class RunIndex:
         if rows.is_command:
             return None
         run = rows.reader()
-        # Other sources keep no page, so a long answer would be asked for twice.
+        # A run with a `speculation` reads from a working set, which keeps each page. With another source, a long answer
+        # would be fetched here and again by `items`, so we try only if the index is unique.
         if not (run.speculation or self.layout.is_unique):
             return None
         found = run.lookup_few(self.stored, span)
@@ -325,18 +352,19 @@ class RunIndex:
                 yield item
 
     def missing(self) -> Iterator[Any]:
-        """The keys of the stored rows that lack the entries of their value."""
+        """Yield the keys of the rows that the servers index under other entries than their decoded value has."""
         run, table = self.rows.flushed(), self.stored.table
         for key, raw in run.scan(table, prefix_end(table)):
             entries = self.layout.definition.entries(raw)
             if key not in run.writes and (entries is None or entries != self.layout.entries_as_read(self.codec, raw)):
+                # The loop's body may assign rows, so `flushed` tells the transaction of those before the scan goes on.
                 yield self.keys.decode(key, len(table))
                 self.rows.flushed()
 
     # --- following the own rows ---------------------------------------------------------------------------------------
 
     def kept_record(self, key: str) -> Any:
-        """The object to which the index keeps one reference for this row, or None."""
+        """Return the object that the index refers to for this row, or None. A savepoint discounts that reference."""
         return self._changes.kept_record(key) if self._changes else None
 
     def finish(self) -> None:

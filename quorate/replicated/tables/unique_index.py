@@ -10,6 +10,14 @@ The index spells a value as an *entry*, and a row with a list has one for each i
 - Rows that shared an entry before the run may keep it, or else an old duplicate could never be changed.
 - Rows that are assigned together, by `update`, may swap their entries.
 - Any number of rows may have None, as in SQL.
+
+The *own* rows are those that the run holds as objects. The base class (run_index.py) keeps their indexed values in
+`values`, and their sort keys in `own`. `stored` describes the store's index, in which `stored.span(entry)` is the range
+of the rows with an entry. `run` is the transaction, and `run.before(key)` is a row's JSON without the run's writes.
+
+The last part of the file is for fields that the servers cannot keep unique. If `layout.is_computed`, a serializer or a
+property decides the stored form, so we check that form too. If `layout.is_scanned`, the servers have no index, and a
+scan of a small table stands in for it.
 """
 
 from __future__ import annotations
@@ -43,9 +51,11 @@ class UniqueRunIndex(RunIndex):
     def __init__(self, rows: Rows, table: str, keys: KeyCodec, codec: ValueCodec, layout: IndexLayout) -> None:
         super().__init__(rows, table, keys, codec, layout)
         self._settled: set[str] = set()
-        """The rows that were alone with their values when they were assigned. A rival that comes later is checked."""
+        """The rows whose entries no other row had when they were assigned, and that have not changed since. `finish`
+        skips them, because any later row with the same entry is checked itself."""
         self._reuses = False
-        """Whether it has checked a value that some row has had."""
+        """Whether a lookup has ever found a row with the entry that it checked. Until then, `_check_takers` is not
+        needed."""
 
     def place(self, key: str) -> None:
         """Move a row that has changed, which then has to be checked again."""
@@ -58,7 +68,10 @@ class UniqueRunIndex(RunIndex):
         self._settled.discard(key)
 
     def check(self, records: dict[str, Any]) -> list[_CheckedRow]:
-        """Raise Duplicate if these records, at these keys, would give a row a value that another one has."""
+        """Raise Duplicate if these records, at these keys, would give a row a value that another one has.
+
+        This changes nothing. Once the records are in their rows, pass the result to `assigned`.
+        """
         run, stored = self.rows.reader(), self.stored
         checked: list[_CheckedRow] = []
         firsts: dict[str, str] = {}  # the first of these rows that has each entry
@@ -95,6 +108,8 @@ class UniqueRunIndex(RunIndex):
         is_alone = True
         moved = self.own.between(*span) if self.own.sort_keys else ()
         own = [(sort_key, other, b"") for sort_key, other in moved] if moved else ()
+        # `holders` gives the store's rows with this entry. It may guess that there are none, which is checked before
+        # the call ends.
         for _, other, raw in chain(own, run.reads_of(self.stored).holders(run, span)):
             is_alone, self._reuses = False, True
             is_own = rows.holds(other) or other in run.writes
@@ -105,6 +120,7 @@ class UniqueRunIndex(RunIndex):
                 continue
             if self._has_had(key, entry):  # Both rows had it before the run.
                 break
+            # One existing row gets the value of another, which may be the first half of a swap, so we give that advice.
             may_be_swap = other not in run.writes and len(ignored) == 1 and run.before(key) is not None
             raise self._duplicate(other, value, _HOW_TO_SWAP if may_be_swap else "")
         return is_alone
@@ -117,7 +133,11 @@ class UniqueRunIndex(RunIndex):
             return False
 
     def _check_takers(self, value: Any, entry: str, ignored: dict[str, Any]) -> None:
-        """A row may keep its stored value, but cannot take it back from a row that the run has given it to."""
+        """Raise Duplicate if the run has newly given this entry to another row.
+
+        `_check_others` lets a row keep the entry that it had before the run. But if the row has given that up and
+        another has taken it, it must not take it back.
+        """
         for _, other in self.own.between(*self.stored.span(entry)):
             if other not in ignored and self._has(other, entry) and not self._has_had(other, entry):
                 raise self._duplicate(other, value)
@@ -186,6 +206,7 @@ class UniqueRunIndex(RunIndex):
             self._check_by_scan(missed)
 
     def _check_stored_form(self, key: str, value: Any, entry: str) -> None:
+        """Raise Duplicate if a row that the run has not written is stored with the entry that this row will get."""
         run = self.rows.reader()
         self._warn_of_form("misses rows, because the same value can be stored in different forms")
         for _, other, _ in run.reads_of(self.stored).holders(run, self.stored.span(entry)):

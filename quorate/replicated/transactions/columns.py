@@ -7,6 +7,9 @@ the method then misses the key "tea", it is likely to read "jam" next.
 
 To collect values takes time, so the cheap sources come first: the arguments, then the rows, and only for a loop over
 ranges the method's local variables.
+
+The rows come from three places: those that the run has decoded, the pages of its scans (`Transaction.pages`), and what
+earlier predictions have fetched. A *place* is a column together with an index in it.
 """
 
 from __future__ import annotations
@@ -33,8 +36,10 @@ from transport.util.interrupts import is_from_signal
 COLUMN_MAX: Final = 20_000
 """Of a longer list, only so many values are looked at."""
 PLAIN_PARTS: Final = frozenset({str, int, UUID})
+"""The usual classes of keys. A list of only these becomes a column without a look at each value."""
 
 _DEPTH_MAX: Final = 6
+"""Values that are nested deeper than this are not collected."""
 _RECORD_PARTS_MAX: Final = 4
 """A tuple with no more parts counts as a record, such as an item and its amount, and a longer one as a list."""
 _LONG_WALK: Final = 64
@@ -125,7 +130,10 @@ class Columns:
         return found
 
     def places_in_loop(self, variables: Variables, reach: int, value: Any, previous: Any) -> Places:
-        """The columns along which a loop may be going, if its last two passes had `previous` and `value`.
+        """Return the places along which a loop may be going, if its last two passes had `previous` and then `value`.
+
+        We stop at the cheapest source that explains the loop. `in_step` keeps the places at which `value` directly
+        follows `previous`.
 
         reach: how many further values the caller will take.
         """
@@ -137,6 +145,7 @@ class Columns:
         if not is_in_a_list:
             self._add_variables(variables)
         places = self._places(value)
+        # If the columns are so short that all their values are fetched anyway, their order does not matter.
         is_all_taken = all(len(column) <= reach for column, _ in places)
         if previous == value or is_all_taken or in_step(places, previous):
             return places
@@ -155,6 +164,7 @@ class Columns:
         for name, value in variables():
             if not isinstance(value, _COLLECTIONS):
                 continue
+            # A collection is added again only if its length has changed.
             version = id(value), len(value)
             if version not in self._added:
                 self._added.add(version)
@@ -176,7 +186,7 @@ class Columns:
         return bool(groups)
 
     def _group_paged_rows(self, groups: _Groups) -> None:
-        """The pages of a scan also have the rows that its loop has not reached yet."""
+        """Add the keys and values in the pages of the run's scans, also those that no loop has reached yet."""
         if self._run.pages and self._run.pages.rows is not self._paged:
             self._paged, self._paged_added = self._run.pages.rows, 0
         for key in _keys_since(self._paged, self._paged_added):
@@ -188,6 +198,7 @@ class Columns:
         self._paged_added = len(self._paged)
 
     def _group_prefetched_rows(self, groups: _Groups) -> None:
+        """Add the rows of each earlier prediction whose answer has arrived."""
         working_set = self._hints.working_set
         for prefetched in self._hints.prefetched:
             if prefetched in self._added or not working_set.knows(prefetched.requests[0]):

@@ -6,6 +6,10 @@ did not, and the number of rows in each range. The servers make its writes only 
 
 There are several kinds of commit, and each has the fields of the one before and some more: `Commit`, `TimedCommit`,
 `CountedCommit`, `KeyedCommit` and `TopicCommit`. A batch sends the first kind that has all that it needs.
+
+Each kind came with a later level of the cluster, so the simplest kind is also the one that the most servers understand.
+The runs are `Transaction`s (transaction.py). Each has its own reads, while the writes of all are in their shared
+`pending`.
 """
 
 from __future__ import annotations
@@ -43,7 +47,10 @@ _IN_BATCHES: Final = "To change many rows of a table, use quorate.change_rows"
 
 
 def encode_commit(runs: Sequence[Transaction], source: RowSource, revision: int, ticket: Ticket | None = None) -> bytes:
-    """The command that validates the reads of these runs and makes the writes that they kept. Raises TooLarge."""
+    """Return the command that validates the reads of these runs and makes their writes. Raises TooLarge.
+
+    source, revision: the state that they have read. ticket: says whose reservations the commit has to respect.
+    """
     commit, pending = Commit(revision, ticket=ticket), runs[0].pending
     scanned, present, absent = set[str](), set[str](), set[str]()
     spans: list[Range] = []
@@ -54,6 +61,7 @@ def encode_commit(runs: Sequence[Transaction], source: RowSource, revision: int,
         # After a wrong guess a key is both present and absent, and the commit loses.
         for key, stored in run.read.items():
             (absent if stored is None else present).add(key)
+        # These keys were assumed to be new without a fetch, so the commit has to check them.
         absent |= run.guessed
         if run.read_spans or run.counted or run.indexes:
             scanned |= run.scanned
@@ -65,13 +73,17 @@ def encode_commit(runs: Sequence[Transaction], source: RowSource, revision: int,
                 index_counts += reads.counts
     commit.present.extend(present - scanned)  # The check of a range covers its rows.
     commit.absent.extend(absent)
+    # Each scanned range goes with the number of stored rows that were seen in it, which reveals a deletion. `joined`
+    # merges the ranges that overlap.
     if spans:
         ordered = sorted(scanned)
         for start, end in joined(spans):
             commit.scans.append((start, end, bisect_left(ordered, end) - bisect_left(ordered, start)))
+    # `skipped` has the counts that followed from an `offset`, for which the source was never asked.
     for (start, end), run in counters.items():
         commit.counts.append((start, end, run.skipped.get((start, end)) or source.count(start, end)))
-    # A count of one key holds as long as the key exists, so renewing a claim causes no conflict.
+    # `held` is the key of the claim under which a job's handler runs. We validate it as a count of one key, which holds
+    # as long as the key exists, so renewing the claim causes no conflict.
     commit.counts.extend((run.held, run.held + "\0", 1) for run in runs if run.held)
 
     return _encode_within_limits(_with_writes(commit, pending, absent, lookups, index_counts))
@@ -90,6 +102,7 @@ def _with_writes(
     expiries = _needed_expiries(commit, pending, absent) if pending.expiries else {}
     if expiries or lookups:
         commit = TimedCommit(**asdict(commit), expiries=expiries, lookups=[*lookups])
+    # A plain `Commit` can carry neither claims nor the ticket of a commit that spans several instances.
     if pending.claims or type(commit.ticket) is WideTicket:
         commit = _with_claims(commit, pending.claims)
     if index_counts:
@@ -102,7 +115,11 @@ def _with_writes(
 
 
 def _take_appended(commit: Commit, pending: PendingWrites) -> list[tuple[str, int, bytes]]:
-    """Take the provisional keys out of a commit's writes. Items go to its `appends`, and messages are returned."""
+    """Move the appended rows out of a commit's writes, where they have only provisional keys.
+
+    A queue's items go to the commit's `appends`. A topic's messages are returned, each with its topic and the
+    milliseconds for which it is kept.
+    """
     messages = []
     for key, prefix in pending.appended.items():
         value = commit.writes.pop(key, None)
@@ -132,7 +149,10 @@ def _with_claims(commit: Commit, claims: Sequence[Claim]) -> TimedCommit:
 
 
 def _with_index_counts(commit: Commit, counts: list[CountedRange]) -> CountedCommit:
-    """If the counts are too many, the smallest go as lookups. That check is stricter, and has a higher limit."""
+    """Add the counts of index ranges to a commit.
+
+    If they are too many, the smallest go as lookups. That check is stricter, but has a higher limit.
+    """
     counted = CountedCommit(**asdict(commit))
     largest_first = sorted({*counts}, key=itemgetter(2), reverse=True)
     room = max(0, RANGES_MAX - len(commit.scans) - len(commit.counts))
@@ -142,7 +162,12 @@ def _with_index_counts(commit: Commit, counts: list[CountedRange]) -> CountedCom
 
 
 def _with_jobs(commit: Commit, pending: PendingWrites) -> KeyedCommit:
-    """Move the writes of locators into `jobs`, which says for each of them which job it now points to."""
+    """Move the writes of locators into `jobs`, which says for each of them which job it now points to.
+
+    A *locator* is the stored key that tells where the waiting job with some `key=` is
+    (storage/kv/messages/job_keys.py). A run writes the job's key there, but only the store can work out the locator's
+    real value.
+    """
     keyed = KeyedCommit(**asdict(commit))
     # An appended job has no key until the store names it, so the commit refers to its position among the appends.
     items = (key for key, prefix in pending.appended.items() if prefix not in pending.topics)
@@ -172,7 +197,10 @@ def _with_messages(commit: Commit, messages: list[tuple[str, int, bytes]], pendi
 
 
 def _encode_within_limits(commit: Commit) -> bytes:
-    """Raise what the servers would answer, but with advice, because their own texts can never change."""
+    """Encode a commit, or raise what the servers would answer to it.
+
+    We check here so that the error can give advice, because the servers' own texts can never change.
+    """
     error = commit_error(commit)
     if error and error.code == "too_large":
         raise TooLarge(f"{error.message}. {_IN_BATCHES}")

@@ -43,7 +43,7 @@ class FirstRead:
 
 
 class FirstLookup:
-    """The same for a method that begins with a `find` in an index, if an argument is the value that it looks for."""
+    """Like `FirstRead`, for a method that begins with a `find` in an index and seeks one of its arguments."""
 
     keys = None
     """A lookup reads no single keys, so `MethodProfile.scattered` says nothing about it."""
@@ -64,33 +64,44 @@ class FirstLookup:
 
 
 class SharingHistory(Struct):
-    """How those blocking calls of a method have gone that shared objects with their callers
-    (quorate/replicated/calls/captured.py)."""
+    """How the blocking calls of a method have gone when they shared mutable objects with their callers.
+
+    Such a call cannot simply run again, because its first run may have changed those objects.
+    quorate/replicated/calls/captured.py keeps this history, and uses it to choose how the next such call runs.
+    """
 
     has_answered: bool = False
+    """Whether such a call has returned a result."""
     may_lose: bool = False
-    """Whether a call has lost, or was long enough to lose its revision."""
+    """Whether a call has had a conflict, or took so long that its revision might have been compacted."""
     has_seen_change: bool = False
     """Whether a call could not run again, because the objects had changed."""
     contested_until: float = 0.0
+    """Until this time on the monotonic clock, the method counts as contested, because a call has lately had a
+    conflict."""
 
 
 class MethodProfile:
-    """What the calls of one method have shown. All threads share it without a lock, because a lost update is
-    harmless."""
+    """What the calls of one method have shown. Threads share it without a lock, since a lost update is harmless."""
 
     def __init__(self) -> None:
         self.first_read: FirstRead | FirstLookup | None = None
+        """The read with which the method begins, once prefetch.py has seen it take that from an argument."""
         self.scattered: set[KeyCodec] = set()
         """The tables of which one run has read several single rows. No other table's rows are prefetched."""
         self.confidences: dict[Hashable, Confidence] = defaultdict(Confidence)
-        """For each table, and each line of code that tests for one of its keys, whether that key is a generated one."""
+        """For each table and each line of code that tests for one of its keys, whether those keys are generated, as by
+        `uuid4()`, and so can be assumed to be absent (speculation.py)."""
         self.was_compared = False
-        """Whether a direct call has been repeated, to find the keys that the method generates."""
+        """Whether a blocking call has been run a second time to find out which keys the method generates. That is done
+        once."""
         self.has_met_unknown_fields = False
-        """Whether its runs must tell which record has which (quorate/replicated/encoding/unknown_fields.py)."""
+        """Whether a run has read stored fields that this release does not declare. Later runs then track from their
+        start which record owns such fields (quorate/replicated/encoding/unknown_fields.py)."""
         self.batched_calls = 1
-        """How many more calls of a query must do with one fetch before it takes the fast path (`SingleFetchQuery`)."""
+        """How many more calls of a query must need only one fetch before it takes the fast path for such queries
+        (quorate/replicated/calls/single_fetch.py). That path raises the number again when it fails."""
         self.uncached_calls = 0
-        """How many more calls with a bookmark go straight to a batch (`CachedQuery`)."""
+        """How many more calls with a bookmark skip the read cache, because it has lately not served this query
+        (quorate/replicated/calls/cached_query.py)."""
         self.sharing = SharingHistory()

@@ -6,6 +6,9 @@ usual ways, so its own writes, the commit's validation and watches need no rules
 
 For example, with the keys "a" to "z" and `offset=3`, the source's page begins at "d". The run then counts the range
 before "d", which `SplitSource` knows to have three rows, and scans from "d" on.
+
+The *source* is the state that the run reads, such as the rows that a client has fetched. `Transaction.split` wraps it
+in a `SplitSource` at the first offset. A page is asked for as `(start, end, reverse, limit)`.
 """
 
 from __future__ import annotations
@@ -29,6 +32,8 @@ def skip_rows(
     """
     if page[0] >= page[1]:
         return page[:2], 0
+    # The source skips only stored rows. We ask it to skip `margin` fewer, to leave room for the rows that the run has
+    # inserted.
     margin = 0
     while margin < offset:
         parts = run.split(index, OffsetPage(*page, offset - margin))

@@ -2,6 +2,8 @@
 
 No call depends on them. So a fetch asks for them after the reads that a run has really missed, and leaves out those
 that do not fit. If the servers refuse such a fetch, the client repeats it without them.
+
+A request is a key, a range to count, or a page of a range (read_requests.py). The dicts below serve as ordered sets.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ class PrefetchQueue:
         self.was_answer_cut = False
         """Whether the latest answer was full before it had all of its pages."""
         self._is_allowed = True
+        """False once `give_up` has turned predictions off."""
 
     def add_keys(self, keys: Iterable[str]) -> None:
         """Have the next fetch bring these keys too, if it has room."""

@@ -10,6 +10,17 @@ A new value of a unique index is guessed to be free, too, unless such a guess ha
 
 No caller ever sees the result of a wrong guess. A commit validates the guesses of the runs in it, and a run that writes
 nothing is held back until a fetch has confirmed them (`RunHistory.confirm`).
+
+A *place* is a line of the method that tests for keys of one table. The *working set* has the rows that the client has
+fetched (working_set.py), and a run is stopped when it needs any other. The example goes like this:
+
+1. The first run asks for a key, and `is_confident` declines to guess. The run is stopped, and the key is fetched.
+2. The second run *retraces* the first, which means that it reads the same up to that place. Yet it asks for another
+   key, and the fetched one was absent. So the place earns its confidence, and `assume_absent` makes the guess.
+3. The commit checks the guess. Later calls guess in their first run, because the method's profile keeps the confidence.
+
+Each run has a `Speculation`, and each call has a `RunHistory` that links its runs. A run has `saw_pending` if it has
+read what an earlier call of its batch has written, and it then depends on the batch's commit.
 """
 
 from __future__ import annotations
@@ -31,11 +42,14 @@ if TYPE_CHECKING:
     from quorate.replicated.transactions.columns import Prefetched
 
 _USES_MAX: Final = 4 * ROWS_WRITTEN_MAX
+"""After so many looks at guessed keys, a run is stopped and has to fetch."""
 _PROOFS_AFTER_ERROR: Final = 32
-"""A method that draws keys of which many exist would see too few of them, if each wrong guess made it draw again."""
+"""After a wrong guess, so many keys must prove to be absent. If each wrong guess only made the method run again, a
+method that draws keys of which many exist would hardly ever get to see one that does."""
 
 _Past: TypeAlias = tuple[list[bytes | None], list[Range], int | None]
-"""The values and ranges that a run has read, and the revision if there is a range, whose rows are not compared."""
+"""The values and the ranges that a run has read. The rows of a range are not compared, so if there is a range, the
+revision stands for them."""
 
 
 class Confidence:
@@ -57,14 +71,19 @@ def _confidence_of(_index_key: str) -> Confidence:
 
 
 class Speculation:
-    """The guesses of one run, and what prefetching keeps from run to run. earlier: those of the call's last run."""
+    """The guesses of one run, and what prefetching keeps from run to run.
+
+    earlier: the speculation of the call's previous run. is_allowed: False if the call has given up guessing.
+    """
 
     past: _Past | None = None
     """What the run had read when it was stopped."""
     _declined: tuple[Confidence, Sequence[str]] | None = None
     """The last keys about which it did not guess."""
     _earlier_past: _Past | None = None
+    """The `past` of the call's previous run."""
     _earlier_declined: tuple[Confidence, Sequence[str]] | None = None
+    """The `_declined` of the call's previous run."""
     prefetched: tuple[Prefetched, ...] = ()
     """What the runs of this call have lately had prefetched."""
     _budgets: dict[Hashable, PrefetchBudget] | None = None
@@ -77,8 +96,10 @@ class Speculation:
         self.working_set = working_set
         self._is_allowed = is_allowed and working_set.may_guess
         self.revision, self.attempt = working_set.revision, working_set.attempt
+        """The working set's state when the run began. `attempt` rises whenever the batch begins its runs anew."""
         self.shown: dict[str | PageRequest, Confidence | None] = {}
-        """The keys that the method was told are absent, and the lookups that it was told are empty."""
+        """The guesses: keys that the method was told are absent, and lookups that it was told are empty. Each has the
+        confidence that is lost if it is wrong, or None if another call has made it."""
         if earlier:
             self.prefetched, self._budgets = earlier.prefetched, earlier._budgets
             self._earlier_past, self._earlier_declined = earlier.past, earlier._declined
@@ -132,6 +153,7 @@ class Speculation:
         working_set, confidence = self.working_set, _confidence_of(index.key)
         if lookup in self.shown:
             return True
+        # We do not guess if the servers lack the index, or if the run could not be repeated after a wrong guess.
         if index.key in working_set.unready or working_set.runs_once:
             return False
         if working_set.knows(lookup):  # No guess is needed, but the answer shows whether one would have been right.
@@ -140,6 +162,7 @@ class Speculation:
             elif confidence.proofs_needed:
                 confidence.proofs_needed -= 1
             return False
+        # Even without confidence we guess for now, so that `check_free` can fetch all such values in one request.
         working_set.indexes[index.key] = index
         working_set.guessed.add(lookup)
         self.shown[lookup] = confidence
@@ -158,7 +181,10 @@ class Speculation:
         self.shown = {key: confidence for key, confidence in self.shown.items() if isinstance(key, str)}
 
     def note_use(self, key: str) -> None:
-        """Count a look at a guessed key. A method that draws keys until one exists would never end."""
+        """Count a look at a guessed key, and stop the run after too many.
+
+        A method that draws keys until one exists would otherwise never end, since each is guessed to be absent.
+        """
         self._uses += 1
         if self._uses > _USES_MAX:
             if confidence := self.shown[key]:
@@ -191,7 +217,10 @@ class RunHistory(Struct):
     """A finished run with its value and its error, which waits for a fetch to confirm its guesses."""
 
     def resume(self, working_set: WorkingSet) -> tuple[Transaction, Any, BaseException | None] | None:
-        """The held run with its value and its error, unless the method has to run again."""
+        """Return the run that `confirm` has held back, with its value and its error, if it is still valid.
+
+        The batch calls this after a fetch. None means that the method has to run again.
+        """
         held, last, self._held = self._held, self._last, None
         if last is None or not last.shown:
             return None
@@ -209,7 +238,10 @@ class RunHistory(Struct):
         return Transaction(working_set, pending, self._last)
 
     def stop(self, run: Transaction) -> bool:
-        """Note that the run has missed a row; returns False, as `confirm` does for such a run."""
+        """Note that the run was stopped for a missing row.
+
+        This always returns False, which means that it has not finished.
+        """
         assert self._last
         self.made_no_progress = self._last.retraces(run)
         self._last.past = self._last.past_of(run)

@@ -1,6 +1,10 @@
 """`StoreSource`: transactions on a key-value store in this process, with the servers' rules and limits.
 
 `in_memory()` and local copies read through it. Nothing is ever missed, so a run is never stopped for a fetch.
+
+A transaction reads from a *source* (`RowSource` in transaction.py), which on a cluster is the rows that the client has
+fetched. This one reads the store's own data directly. It also does what the servers and the client would do together:
+it defines and builds an index when a lookup first needs it, and applies the commit.
 """
 
 from __future__ import annotations
@@ -44,6 +48,7 @@ class StoreSource:
 
     def __init__(self, store: KeyValueStore) -> None:
         self.store = store
+        # There are no older servers to wait for, so the store gets all features of this release.
         store.at_cluster_level(LEVEL)
 
     @property
@@ -83,7 +88,11 @@ class StoreSource:
         return answer.pages[0] if isinstance(answer, Fetched) else None
 
     def build_if_large(self, index: StoredIndex) -> None:
-        """Build an index that is not defined yet, unless its table is small or servers cannot keep it."""
+        """Build an index that is not defined yet, unless its table is small or servers cannot keep it.
+
+        A table of up to AT_ONCE_ROWS rows is cheap to scan. The probe is only a query that makes `_ask` build the
+        index.
+        """
         is_lacking = type(index.definition) is not ScannedDefinition and self.get(index.key) is None
         if is_lacking and self.count(index.table, prefix_end(index.table)) > AT_ONCE_ROWS:
             self._ask(index, encode(index.probe()))
@@ -102,9 +111,11 @@ class StoreSource:
         """Make the writes of a transaction; returns the store's revision."""
         if not transaction.writes:
             return self.store.revision
+        # A commit is made from the pending writes, to which `keep` adds those of the transaction.
         transaction.keep()
         answer = self.store.apply(encode_commit([transaction], self, self.store.revision))
         if not transaction.claim:
             return result_of(answer, Changed).revision
+        # The commit has also taken the next items from a queue for a consumer, which finds them in `pending`.
         claimed = transaction.pending.claimed = result_of(answer, Claimed)
         return claimed.revision

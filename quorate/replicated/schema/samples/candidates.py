@@ -2,6 +2,10 @@
 
 For a record with `age: int`, `Candidates.of` returns the usual row `{"age": 7}`, and a list of *edits*, each of which
 changes one place of that row: the age becomes 0, -1 or 2**53, or is left out if it has a default.
+
+The types are those of a shape (quorate/replicated/encoding/shapes.py). `Type.kind` is a name such as "int", "list" or
+"record", and `Type.of` has the inner types. An enum is a "union" of "member" types, each of which has its JSON as its
+`name`. A record with `positions` is stored as an array, and its fields are called "0", "1" and so on.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ from quorate.replicated.encoding.shapes import Shape, Type
 from quorate.replicated.schema.samples.trees import ABSENT, TreePath, children
 
 FILLER: Final = "9"
-"""Long texts repeat it.  No change of case affects it."""
+"""The character of which long texts are made. It is a digit, so a validator that changes the case leaves it alone."""
 _LONG: Final = 20_000
 _UUID: Final = "0a1b2c3d-0000-{}000-8000-00000000000f"
 _VALUES: Final[dict[str, list[Any]]] = {
@@ -63,6 +67,8 @@ _OF_OTHER_TYPES: Final = [
 ]
 """For a type that we know only by its name, such as `EmailStr` or `HttpUrl`."""
 _REPEAT: Final = r"(?:\{(\d*),?\d*\}|[*+?])?\??"
+"""These three patterns take a user's regular expression apart for `_match_of`. This one finds a quantifier such as `+`
+or `{3,5}`, `_GROUP` an innermost group, and `_ATOM` one character or class. Each captures the least count."""
 _GROUP: Final = re.compile(r"(?<!\\)\((?:\?:|\?P?<\w+>)?((?:\\.|[^()\\])*)\)" + _REPEAT)
 _ATOM: Final = re.compile(r"(\[(?:\\.|[^]\\])+\]|\\.|.)" + _REPEAT)
 
@@ -73,7 +79,8 @@ class Edit(NamedTuple):
     place: TreePath
     value: Any
     role: Literal["edge", "option", "spare"] = "edge"
-    """Each option of a union must get a sample.  A spare serves where the class refuses the usual value."""
+    """An edge is an edge case. An option is another member of a union, and must get a sample of its own. A spare is
+    used only where the class refuses the usual value."""
     inner: Sequence[Edit] = ()
     """The edits within an option."""
 
@@ -89,6 +96,7 @@ class Candidates:
     def __init__(self, shape: Shape) -> None:
         self._records = shape.records
         self._seen: set[str] = set()
+        """The records that have got their edits. A record gets them only at the first place where it occurs."""
 
     def of(self, kind: Type, place: TreePath = ()) -> tuple[Any, list[Edit]]:
         """A usual value of a type, and the edits that lead to the others."""
@@ -130,6 +138,7 @@ class Candidates:
         """The first option is the usual value, but None comes last, because it would leave nothing to sample."""
         options = [self.of(option, place) for option in sorted(kind.of, key=lambda option: option.kind == "None")]
         first, edits = options[0]
+        # As an option, the first member gets a sample even if the search has to change the usual value.
         if kind.of[-1].kind == "member" and not children(first):
             edits.append(Edit(place, first, "option"))
         edits += [Edit(place, value, "option", inner) for value, inner in options[1:]]
@@ -159,6 +168,7 @@ class Candidates:
 
         It may hold itself, so we end the recursion as soon as we can. outer: the records that we are already inside.
         """
+        # Its edits are only spares, because the record has its edge cases elsewhere.
         if not any(kind.record_names()):
             value, edits = self.of(kind, place)
             return value, [Edit(edit.place, edit.value, "spare") for edit in edits]

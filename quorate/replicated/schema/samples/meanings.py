@@ -1,7 +1,11 @@
-"""What a row means, in a form that outlives its class.
+"""Says what a row means, in a form that can be saved and compared after its class has changed.
 
-A meaning is JSON, and mostly that of the row.  But no serializer has a say in it, defaults are filled in, and a member
-has its name: `<ADMIN: 2>`.
+The *meaning* of a decoded row is JSON, and is mostly the same as the stored row. But no serializer has a say in it,
+defaults are filled in, and a member of an enum has its name beside its value. So the row `{"role": 2}` may mean
+`{"role": "<ADMIN: 2>", "plan": "free"}`.
+
+`meaning_of` makes a meaning, and `is_same` compares a saved value with a new one. The last two functions tell a
+constant default from one that the next run would not see again.
 """
 
 from __future__ import annotations
@@ -30,7 +34,11 @@ _MEMBER: Final = re.compile(r"<([^:]*): (.+)>").fullmatch
 
 
 class _TextWithValue(str):
-    """The meaning of a value that this process has read, with that value."""
+    """A text in a meaning that still has the member or the number for which it stands.
+
+    Only a meaning that this process has made has these, and one from the file has plain texts. `is_same` needs the
+    object to look up the enum's other members, or to compare numbers.
+    """
 
     value: Any
 
@@ -42,7 +50,11 @@ def _text(text: str, value: Any) -> _TextWithValue:
 
 
 def meaning_of(value: Any, enums: tuple[type[Enum], ...] = ()) -> Any:
-    """The meaning of a value.  enums: those whose members Pydantic has replaced with their values here."""
+    """Return the meaning of a decoded value.
+
+    enums: with `use_enum_values`, Pydantic keeps a member's value in place of the member. These are then the enums of
+    the field, by which we find the member again.
+    """
     kind: Any = type(value)
     if kind in (str, int, bool) and not enums:
         return value
@@ -62,6 +74,7 @@ def meaning_of(value: Any, enums: tuple[type[Enum], ...] = ()) -> Any:
 
 def _of_record(record: Any, names: tuple[str, ...]) -> Any:
     values = {name: getattr(record, name, msgspec.UNSET) for name in names}
+    # For a Pydantic model, we leave out the excluded fields, because they are never stored.
     if hasattr(record, "model_config"):
         has_values = record.model_config.get("use_enum_values")
         fields = {
@@ -70,6 +83,7 @@ def _of_record(record: Any, names: tuple[str, ...]) -> Any:
             if not field.exclude
         }
         return fields["root"] if record.__pydantic_root_model__ else fields
+    # A msgspec Struct is described as it is stored: with its tag, under its encoded names, or as an array.
     if config := getattr(record, "__struct_config__", None):
         tag = {} if config.tag is None else {config.tag_field: config.tag}
         values = tag | dict(zip(record.__struct_encode_fields__, values.values(), strict=True))
@@ -96,6 +110,7 @@ def _of_scalar(value: Any) -> Any:
     try:
         return msgspec.json.decode(to_json(value))
     except TypeError:
+        # The value has no JSON, so its text has to do. An address in that would differ in each process.
         return re.sub(r"<.* at 0x\w+>", "<object>", str(value))
 
 
@@ -119,7 +134,11 @@ def sort_key(meaning: Any) -> str:
 
 
 def is_same(old: Any, new: Any, old_names: Collection[str]) -> bool:
-    """Whether a value still means what it did.  A member may get another name, but none of the `old_names`."""
+    """Whether a value from the file (`old`) and the value that the class now reads (`new`) mean the same.
+
+    A member may be renamed, as from `<GUEST: 2>` to `<VISITOR: 2>`. But it must not get one of `old_names`, which are
+    the names that the enum's members had, because then two members have been mixed up.
+    """
     value, names = getattr(new, "value", None), member_names(old)
     if isinstance(value, Enum) and names:
         members = type(value).__members__
@@ -129,19 +148,22 @@ def is_same(old: Any, new: Any, old_names: Collection[str]) -> bool:
             return False  # An old name still exists, but now stands for another value.
         if any(name in old_names and members[name] not in kept for name in member_names(new) if name):
             return False  # The value has got the name of another old member.
+        # All old names still stand for this member, whatever its value is now.
         if len(kept) == len(names) == len(member_names(new)):
             return True
+    # "1.5" and "1.50" are the same number.
     if isinstance(value, Decimal) and old != new:
         with suppress(ArithmeticError):
             return Decimal(str(old)) == value
     old, new = without_name(old), without_name(new)
+    # To `==`, True is 1.
     return bool(old == new) and isinstance(old, bool) == isinstance(new, bool)
 
 
 def looks_generated(meaning: Any, row: Any = None) -> bool:
-    """Whether a value is a random UUID, or a time from yesterday to a year ahead.  The next run would see another.
+    """Whether a value looks like a random UUID or a time near today, so that the next run would see another.
 
-    row: the record that holds it.  A UUID that is spelled out beside its classes is a constant.
+    row: the decoded row that holds it. A UUID that the source of the row's classes spells out is a constant.
     """
     # This comes first, because the start of a UUID such as 03420327-… reads as a date.
     if RANDOM_ID.search(str(meaning)):
@@ -150,7 +172,11 @@ def looks_generated(meaning: Any, row: Any = None) -> bool:
 
 
 def is_literal(default: Any, row: Any) -> bool:
-    """Whether the meaning of a default is too simple to be computed, or is spelled out where a row's classes are."""
+    """Whether a default is surely a constant, and so is no secret and will be the same at the next run.
+
+    That is so for an empty value, a bool and a member. Any other value must be spelled out in a module that defines one
+    of the classes in `row`, after a "=", a "(" or a "[".
+    """
     if not default or default in (True, VARIES) or member_names(default):
         return True
     for kind in {base for part in nested(row) for base in type(part).__mro__ if field_names(base)}:

@@ -2,6 +2,10 @@
 
 The file has a digest in place of each default that the source of the record's module does not spell out. So the check
 still sees when such a default changes. The digest is a stored format.
+
+Take the sample row `{"name": "Ann"}` of a record with `key: str = os.environ["KEY"]`. Its *meaning*, which is the JSON
+of all that the class reads from it, is saved as `{"name": "Ann", "key": "<digest 3fa9>"}`. When a later run reads the
+file, `revealed` puts the present value back in place of the digest if the two still match.
 """
 
 from __future__ import annotations
@@ -19,7 +23,8 @@ from quorate.replicated.schema.samples.meanings import is_literal, without_name
 from quorate.replicated.schema.samples.trees import ABSENT, children, leaves, text_of
 
 _DIGITS: Final = 4
-"""So few that countless texts share each digest. A longer one would let a reader confirm the guess of a password."""
+"""A digest is so short that countless texts share it. A longer one would let somebody confirm the guess of a
+password."""
 _DIGEST: Final = re.compile(f"<digest [0-9a-f]{{{_DIGITS}}}>")
 _EMPTY_BYTES: Final = repr(b"")
 
@@ -34,9 +39,11 @@ class Redactor:
         """The values that the source is known to spell out. Searching it is slow."""
 
     def redacted(self, tree: Any, row: Any, given: Any) -> Any:
-        """What the class has made of a row, or of a part of it, with digests for what the class has filled in.
+        """Return `tree` with a digest in place of each value that the class has filled in and that may be a secret.
 
-        given: the row or its part. The class must be able to read the row.
+        tree: what the class has made of a sample row, or of one part of it.
+        row: the whole sample row, which the class must be able to read.
+        given: what the row has at the place of `tree`, or ABSENT.
         """
         value = cache(lambda: self._codec.decode(to_json(row), ""))
 
@@ -47,6 +54,7 @@ class Redactor:
             if is_literal(leaf, value()):
                 self._literals.add(text)
                 return True
+            # The class may have copied the value from another place of the sample.
             return any(leaf == own for _, own in leaves(row))
 
         return self._redact(tree, given, is_public)

@@ -1,16 +1,33 @@
 """Reads the samples of earlier versions with the new class, and says what differs.
 
+A *sample* is a row that some version of the class has written, together with its *meaning*, which is the JSON of the
+values that the class reads from it, with all defaults filled in. A meaning has VARIES in place of a value that differs
+at each reading, and a short *digest* in place of a computed default, because that may be a secret.
+
+A *place* is a position in a row, such as ("homes", "0", "city"). A *path* is how a finding names it, such as
+"users.homes.city".
+
 Take a record that began with the field `name`. Its second version added `plan: str = "free"`, and the new class changes
 that default to "paid". The sample of the first version goes through the stages of `SampleReview.run` like this:
 
 1. The file has the row {"name": "Ann"}, with the meaning {"name": "Ann", "plan": "free"}.
-2. `_write_samples` has the new class write a sample of its own: {"name": "Ann", "plan": "Ann"}.
+2. `_write_samples` has the new class write a sample of its own, with the stand-in text "Ann" in every `str` field.
 3. `_reread_versions` reads the old row with the new class. The row now means {"name": "Ann", "plan": "paid"}, so this
    stage notes the difference.
 4. `_noted_findings` turns the note into a finding: in a row that lacks `plan`, "free" now reads as "paid".
 5. `_index_findings` tries each index on the old row. An index on `plan` may miss it, because no plan is stored.
 6. The next history has the old row with its new meaning, and then the new sample. `check_shape` saves that history
-   only if the user accepts the findings. If the source did not spell out "paid", it would save a digest instead.
+   only if the user accepts the findings.
+
+Each old value that the new class refuses or reads differently becomes a finding, with these exceptions:
+
+- The field was only added or removed, or its type has changed in a way that the comparison of the shapes has already
+  reported (quorate/replicated/schema/diff.py).
+- The old meaning is VARIES, or the user has accepted `PATH:varies` for that path.
+- Only the name of an enum's member is new (`is_same` in meanings.py).
+
+A shape file of 0.5.0 has no samples. We then say that the *past is unknown*, and the new class also writes rows that
+lack a field with a default, to stand in for the older rows that the store may hold.
 """
 
 from __future__ import annotations
@@ -54,11 +71,14 @@ class _Location(NamedTuple):
     path: str
     """How findings name the place."""
     types: list[Type]
-    """Those that it may have. There are none if the shape lacks the place."""
+    """The types that a value there may have, which are several in a union. It is empty if the shape lacks the place."""
 
 
 class SampledField(NamedTuple):
-    """What has samples: the values of a field of the class, or the keys of a table.  part: its place in `Type.of`."""
+    """Something that has samples: the values of a field of the class, or the keys of a table.
+
+    part: which of the field's inner types (`Type.of`) is sampled. It is -1 for the values, and 0 for the keys.
+    """
 
     field: str
     part: int
@@ -88,7 +108,11 @@ class _Reading(NamedTuple):
 
 
 class SampleReview:
-    """Reviews one field. reported: what the comparison of the shapes has found, which is not said again."""
+    """Reviews the samples of one field.
+
+    old, new: the shape in the file, and that of the class. reported: the findings of their comparison, which the review
+    does not repeat.
+    """
 
     def __init__(self, sampled: SampledField, old: Shape, new: Shape, reported: Sequence[SchemaFinding]) -> None:
         self._sampled, self._codec, self._old, self._new = sampled, sampled.codec, old, new
@@ -106,7 +130,11 @@ class SampleReview:
         self._redactor = Redactor(sampled.codec, new)
 
     def run(self, history: SampleHistory | None, varies: Collection[str]) -> tuple[list[SchemaFinding], SampleHistory]:
-        """The findings, and the history once they are accepted.  None stands for a past that has left no samples."""
+        """Return the findings, and the history that the file will have once they are accepted.
+
+        history: what the file has for this field, or None if the past is unknown. varies: the paths for which the user
+        has accepted `PATH:varies`.
+        """
         past, is_past_known = history or SampleHistory(), history is not None
         self._varies = {*past.varies, *(path for path in varies if path.split(".")[0] == self._sampled.field)}
 
@@ -125,15 +153,20 @@ class SampleReview:
 
     def _write_samples(self, past: SampleHistory, *, is_past_known: bool) -> tuple[Version, list[str]]:
         """The samples of the new class, and the paths for which it could write none."""
+        # With `omits`, the writer also makes a row without each field that has a default.
         sampled, writer = self._sampled, SampleWriter(self._codec, self._redactor, omits=not is_past_known)
+        # `usual` is a typical row for the field's type, and each edit puts one edge case into it. The writer keeps the
+        # rows that the class takes. If the class refuses `usual`, values from earlier samples may help.
         usual, edits = Candidates(self._new).of(self._new.fields[sampled.field].of[sampled.part])
         rows = writer.rows(usual, edits, [version.row for version in past.versions])
-        # Real rows have these fields, so a change of the default does not harm them.
+        # At a withheld place, the class takes nothing but its computed default, so the sample leaves the place empty.
+        # Real rows do have a value there, so a change of that default does not harm them.
         self._varies |= {sampled.locate(self._new, place).path for place in writer.withheld}
         distinct = {text_of(row): row for row in rows}.values()
         self._new_rows = [row for row in distinct if not refusal(self._codec, row)]
         samples = [Sample(row, self._read(row)) for row in self._new_rows]
         if not is_past_known:
+            # The first sample always stays, because it is the whole row of which the others are saved as patches.
             samples[1:] = filter(self._is_repeatable, samples[1:])
         return samples, sorted({sampled.locate(self._new, place).path for place in writer.gaps})
 
@@ -153,9 +186,10 @@ class SampleReview:
     def _index_findings(
         self, stored: list[Sample], history: SampleHistory | None, noted: list[SchemaFinding]
     ) -> list[SchemaFinding]:
-        """The faults of the indexes on the stored rows.
+        """Return a finding for each way in which an index fails on the `stored` samples.
 
-        An accepted fault is reported again if its field has changed.
+        A fault that the file lists as accepted is reported again only if `noted` shows that its field now reads
+        differently.
         """
         changed = {finding.path for finding in noted if finding.harm is Harm.MEANING}
         accepted = history.accepted if history else []
@@ -171,6 +205,8 @@ class SampleReview:
 
     def _next_history(self, versions: list[Version], gaps: list[str]) -> SampleHistory:
         """The history for the file. The faults that the indexes have on its samples count as accepted from then on."""
+        # `pack` merges versions and leaves out repeated variants. So we unpack its result, to try the indexes on the
+        # samples that the next run will find in the file.
         samples = [sample for version in pack(versions) for sample in unpack(version)]
         accepted = [fault for index in self._indexes() for fault in self._index_faults(index, samples)]
         saved = pack([*map(self._redacted, version)] for version in versions)
@@ -182,13 +218,20 @@ class SampleReview:
         return sorted(self._sampled.indexes, key=lambda index: index.names)
 
     def _redacted(self, sample: Sample) -> Sample:
+        """Return a sample as the file may show it, with digests in place of the computed defaults in its meaning."""
+        # The redactor takes a part of a meaning, the whole row, and the same part of the row. Here that part is the
+        # whole row too.
         return Sample(sample.row, self._redactor.redacted(sample.meaning, sample.row, sample.row))
 
     def _path(self, place: TreePath) -> str:
         return self._sampled.locate(self._old, place).path
 
     def _is_repeatable(self, sample: Sample) -> bool:
-        """Whether a row of an unknown past is safe to keep.  A computed default must not fail an unchanged class."""
+        """Whether a row that stands in for an unknown past will have the same meaning at the next run.
+
+        That is so if each default that it reads is spelled out in the source (`is_literal`). A computed default may
+        come out differently, and would then fail a class that has not changed.
+        """
         defaults = [
             leaf
             for place, leaf in leaves(sample.meaning)
@@ -197,6 +240,7 @@ class SampleReview:
         return all(is_literal(default, self._codec.decode(to_json(sample.row), "")) for default in defaults)
 
     def _note_members(self, versions: list[Version]) -> None:
+        """Collect the old names of the enums' members, so that `is_same` can tell a rename from a swap."""
         members: set[tuple[TreePath, str]] = set()
         for _, meaning in (sample for version in versions for sample in version):
             members.update((place, name) for place, leaf in leaves(meaning) for name in member_names(leaf))
@@ -204,15 +248,22 @@ class SampleReview:
             self._members[self._path(place)].add(name)
 
     def _meaning_of(self, value: Any) -> Any:
-        """The file has stored names, so a rename with `stored_as=` changes no meaning."""
+        """Return a value's meaning under its stored names, so that a rename with `stored_as=` changes nothing."""
         meaning, renamer = meaning_of(value), self._codec.renamer
         return renamer.tree_to_stored(meaning, without_name) if renamer else meaning
 
     def _read(self, row: Any, earlier: Any = ABSENT) -> Any:
-        """What a row means to the new class, without the values that the next run would not see again."""
+        """Return what a row means to the new class, with VARIES for each value that the next run would not see again.
+
+        earlier: the row's meaning in the file. A value that is still the same as there is a constant, even if it looks
+        like a random UUID or the present time.
+        """
         value, again = (self._codec.decode(to_json(row), "") for _ in range(2))
         meaning = self._meaning_of(value)
+        # A value surely varies if two readings differ.
         varying = [*diff(meaning, self._meaning_of(again))]
+        # A default such as `datetime.now()` may be made only once at each start. So we also look at each value that the
+        # class has filled in or changed.
         for outer, computed in diff(row, meaning, splits_arrays=True).items():
             for place, leaf in leaves(computed, outer):
                 is_declared = self._varies and self._sampled.locate(self._new, place).path in self._varies
@@ -221,9 +272,13 @@ class SampleReview:
         return patched(meaning, dict.fromkeys(varying, VARIES))
 
     def _reread(self, sample: Sample) -> Iterator[_Reading]:
-        """Note how a sample reads now.  Yields what can be read of it, with its old meaning and with its new one."""
-        row, meant = sample
+        """Read an old sample with the new class, and note the values that are refused or have changed.
+
+        This yields one reading, or none if no part of the row is left to compare.
+        """
+        row, old_meaning = sample
         if refusal(self._codec, row):
+            # We replace the refused values, so that the rest of the row can still be compared.
             row, refused = self._repaired(row)
             paths = {place: self._path(place) for place in refused}
             if any(path.startswith(reported + ".") for path in paths.values() for reported in self._reported_paths):
@@ -235,27 +290,34 @@ class SampleReview:
                     self._examples[path, Harm.UNREADABLE, advice].append(f"{_shown(get(sample.row, place))} is refused")
             if () in refused:
                 return  # The row is refused as a whole, so nothing is left to compare.
-            meant = patched(meant, dict.fromkeys(refused, VARIES))
-        if has_digests(meant):
-            meant = revealed(meant, self._meaning_of(self._codec.decode(to_json(row), "")))
-        means = self._read(row, meant)
-        for place, old, new in self._differences(meant, means, ()):
+            # The replaced values are not those of the old row, so the comparison must skip them.
+            old_meaning = patched(old_meaning, dict.fromkeys(refused, VARIES))
+        if has_digests(old_meaning):
+            # A digest that matches the present value is replaced by that value, and so shows no difference.
+            old_meaning = revealed(old_meaning, self._meaning_of(self._codec.decode(to_json(row), "")))
+        new_meaning = self._read(row, old_meaning)
+        for place, old, new in self._differences(old_meaning, new_meaning, ()):
             # Findings end up in the logs of CI, so they show no more than the file does.
-            saved = get(sample.meaning, place)
-            shown_old = saved if has_digests(saved) else old
+            in_file = get(sample.meaning, place)
+            shown_old = in_file if has_digests(in_file) else old
             shown_new = self._redactor.redacted(new, row, get(row, place))
             self._note_change(self._path(place), shown_old, shown_new, is_default=self._lacks(row, place))
-        yield _Reading(Sample(row, meant), Sample(row, means))
+        yield _Reading(Sample(row, old_meaning), Sample(row, new_meaning))
 
     def _lacks(self, row: Any, place: TreePath) -> bool:
-        """Whether a place of a meaning is in a field that the row does not have."""
+        """Whether the row lacks the field that a place is in, so that the value there comes from a default."""
         for size in range(1, len(place) + 1):
             if get(row, place[:size]) == ABSENT:
+                # A path grows only at a field. If it is the same as before, only a list's item or a dict's key is
+                # missing, and those have no defaults.
                 return self._path(place[:size]) != self._path(place[: size - 1])
         return False
 
     def _note_change(self, path: str, old: Any, new: Any, *, is_default: bool) -> None:
+        """Note a changed value with the advice that fits it. is_default: whether the row lacks the field."""
         change = f"{_shown(old)} now reads as {_shown(new)}"
+        # A stored member that reads as another one is always noted, because a shape has no names of members. If the
+        # stored value (`sort_key`) is the same, then the enum's names have moved to other values.
         if member_names(old) and member_names(new) and not is_default:
             advice = _KEEP_VALUES if sort_key(old) == sort_key(new) else _KEEP_READING
         elif self._is_reported(path) or (path in self._varies and VARIES in text_of(new)):
@@ -267,7 +329,12 @@ class SampleReview:
         self._examples[path, Harm.MEANING, advice].append(change)
 
     def _is_reported(self, path: str) -> bool:
-        """A record that a row holds in several places is compared at only one of them."""
+        """Whether the comparison of the shapes has reported this field, under this path or another.
+
+        If `users.home` and `users.office` both hold an `Address`, that comparison reports a change of `zip` at only one
+        of the two. So a path also counts if it ends in the same field of the same record. `Shape.holders` names the
+        records that have a path's last field.
+        """
         steps, holders = path.split("."), {*self._old.holders(path)}
         alike = (
             other
@@ -281,9 +348,9 @@ class SampleReview:
         return [*map(_features, self._new_rows)]
 
     def _repaired(self, row: Any) -> tuple[Any, dict[TreePath, str]]:
-        """The nearest row that can be read, and the places that are refused, with the reasons.
+        """Return the most similar row that the class can read, and the reason for each place that it refuses.
 
-        The other values of the row stay samples: real rows of its version may pass the new rule.
+        The row's other values remain samples, because real rows of its version may pass the new rule.
         """
         own = _features(row)
         distances = [(len(own - other), len(other)) for other in self._features_of_new_rows]
@@ -307,17 +374,22 @@ class SampleReview:
             return
         path, types = self._sampled.locate(self._old, place)
         before, after = children(old), children(new)
+        # This is a single value, or a collection that has become something else.
         if not isinstance(old, dict | list) or type(old) is not type(new):
             if not is_same(old, new, self._members[path]):
                 yield place, old, new
         elif any(kind.kind == "record" for kind in types):
             for step in sorted(before):
                 inner_path, new_types = self._sampled.locate(self._new, (*place, step))
+                # A field that the new meaning lacks counts only if the new class still declares it, and has not listed
+                # it in `dropped=`.
                 if step in after or (new_types and inner_path not in self._new.dropped):
                     yield from self._differences(before[step], after.get(step, ABSENT), (*place, step))
         elif len(before) != len(after):
             yield place, old, new
         else:
+            # This is a list or a dict. A dict's keys may be members that were renamed, so we cannot look them up. We
+            # pair them in the order of their stored values, which a rename does not change.
             for key, other in zip(sorted(before, key=sort_key), sorted(after, key=sort_key), strict=True):
                 are_members = member_names(key) and member_names(other)
                 if not (is_same(key, other, ()) if are_members else sort_key(key) == sort_key(other)):
@@ -325,14 +397,18 @@ class SampleReview:
                 yield from self._differences(before[key], after[other], (*place, key))
 
     def _index_faults(self, index: IndexLayout, samples: list[Sample]) -> dict[str, SchemaFinding]:
-        """How an index fails on these rows, by the names of the faults in the file."""
+        """Return how an index fails on these samples. Each finding is under the name by which the file accepts it.
+
+        An index *misses* a row if the servers, which see only the stored JSON, file it under other entries than the
+        values that the class reads would have. A unique index has *duplicates* if two rows get the same entries.
+        """
         places = [(str(part.name),) for part in index.definition.parts]
         name = f"the index on {', '.join(step for (step,) in places)}"
-        faults, holders = dict[str, SchemaFinding](), dict[object, Any]()
+        faults, first_with_entries = dict[str, SchemaFinding](), dict[object, Any]()
         for row, meaning in samples:
             raw = to_json(row)
             stored = [get(row, place) for place in places]
-            meant = [get(meaning, place) for place in places]
+            read_values = [get(meaning, place) for place in places]
             # A finding names the attribute that the row lacks, or else the first one.
             blamed = stored.index(ABSENT) if ABSENT in stored else 0
             path = self._sampled.locate(self._new, places[blamed]).path
@@ -344,11 +420,15 @@ class SampleReview:
                 continue
             if entries != index.entries_as_read(self._codec, raw):
                 continue  # The value differs at each reading, so it collides with no other.
-            if VARIES in meant or not index.counts_as_unique(index.values_of(self._codec.decode(raw, ""))):
+            # We cannot judge a value that varies, and any number of rows may have None.
+            if VARIES in read_values or not index.counts_as_unique(index.values_of(self._codec.decode(raw, ""))):
                 continue
-            other = holders.setdefault((*entries, index.definition.list_length(row)), meant)
-            if other != meant:
-                change = f"{name} is unique, and {_shown(*other)} collides with {_shown(*meant)}"
+            # Many samples share a value, since each edit changes only one place. So only different values with the same
+            # entries collide, as "Ann" and "ann" do if case is ignored. The list's length is in the key because [a, b]
+            # and [a, b, a] have the same entries too, which is no fault of the index.
+            other = first_with_entries.setdefault((*entries, index.definition.list_length(row)), read_values)
+            if other != read_values:
+                change = f"{name} is unique, and {_shown(*other)} collides with {_shown(*read_values)}"
             elif all(value == ABSENT for value in stored):
                 change = f"{name} is unique, and all rows that lack the field collide"
             else:

@@ -11,6 +11,7 @@ TreePath: TypeAlias = tuple[str, ...]
 Patch: TypeAlias = dict[TreePath, Any]
 
 ABSENT: Final = "<absent>"
+"""Stands for a missing value, and removes a value when it is in a patch. It is a text, so that the file can hold it."""
 
 
 def text_of(tree: Any) -> str:
@@ -41,7 +42,10 @@ def get(tree: Any, place: TreePath) -> Any:
 
 
 def put(tree: Any, place: TreePath, value: Any) -> Any:
-    """A tree with another value at a place, if it has the holder of that place.  ABSENT ends an array there."""
+    """Return a tree with another value at a place. Nothing changes if the tree lacks what would hold that place.
+
+    ABSENT removes a key from an object, and cuts an array off at that position.
+    """
     if not place:
         return value
     step, inner = place[0], children(tree)
@@ -66,7 +70,10 @@ def patched(tree: Any, patch: Patch) -> Any:
 
 
 def diff(old: Any, new: Any, place: TreePath = (), *, splits_arrays: bool = False) -> Patch:
-    """The patch that turns one tree into another.  splits_arrays: also one of another length changes item by item."""
+    """Return the patch that turns one tree into another.
+
+    An array whose length has changed is replaced as a whole, unless `splits_arrays` asks to compare it item by item.
+    """
     if old is new or (old == new and repr(old) == repr(new)):  # To `==`, True is 1.
         return {}
     before, after, is_alike = children(old), children(new), type(old) is type(new)

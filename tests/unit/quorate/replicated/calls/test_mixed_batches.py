@@ -174,3 +174,30 @@ def test_the_threads_of_many_instances_run_a_slow_method_side_by_side(quorate_se
     with SyncClient(*quorate_servers.addresses, timeout_s=30) as client, ThreadPoolExecutor(30) as pool:
         [*pool.map(set_passwords, TENANTS[30:])]
     assert 0 < mixed.call_count < 30
+
+
+def test_a_method_that_stays_slow_is_tried_in_a_batch_ever_less_often(monkeypatch):
+    """Each trial makes the callers of a batch wait for several runs."""
+    now, took_s, slow_methods = 0.0, 0.05, {}
+    monkeypatch.setattr(mixed_batches, "monotonic", lambda: now)
+    monkeypatch.setattr(mixed_batches, "_profile_of", lambda call: "hash_password")
+
+    def run(batch, call, pending):
+        call.running_s += took_s
+        return True
+
+    def is_tried():
+        batch = object.__new__(mixed_batches._MixedThreadBatch)
+        batch.slow_methods, batch.slow_runs = slow_methods, {}
+        return any([batch._run(Mock(running_s=0.0), None) for _ in range(4)])  # noqa: C419 - all of them must run
+
+    monkeypatch.setattr(MixedBatch, "_run", run)
+    trials = []
+    for now in range(400):
+        if is_tried():
+            trials.append(now)
+    assert trials == [0, 1, 9, 73, 373]
+
+    now, took_s = 1_000, 0.0
+    assert is_tried()
+    assert slow_methods == {}

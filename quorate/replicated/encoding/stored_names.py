@@ -70,6 +70,7 @@ class StoredNames:
         return ".".join(steps)
 
     def _add(self, path: str, stored: str) -> None:
+        """Add one rename to each record of the class that the path leads to. Raises TypeError if that cannot work."""
         found = self._fields_at(path.split("."))
         if not found:
             raise TypeError(
@@ -112,7 +113,10 @@ class StoredNames:
         return found
 
     def _field_of(self, record: str, step: str) -> str | None:
-        """A step can be a field's name in Python, the name that a Struct writes for it, or its stored name."""
+        """Return the key in a record's `fields` that a step of a path names, or None.
+
+        A step can be a field's name in Python, the name that a Struct writes for it, or its stored name.
+        """
         described = self.shape.records[record]
         written = [name for name, own in wire_names(self.class_of(record)).items() if own == step]
         renamed = [name for name, stored in self.by_record.get(record, {}).items() if stored == step]

@@ -153,7 +153,8 @@ class UnknownFields(msgspec.Struct, eq=False):
     _read: list[list[Any]] = []
     """The objects of each row. A record that was read never inherits, even if it has no unknown fields of its own."""
     _parts: dict[int, DecodedPart] = {}
-    """By the `id` of each object in a row with unknown fields. A part keeps its object alive, so no id is reused."""
+    """The part of each object in a row with unknown fields, by the object's id. A part keeps its object alive, so no id
+    is reused."""
     _in_opaque: set[int] = set()
     """The ids of the records whose unknown fields we could not find, so that they must not be written on their own."""
     _references: Counter[int] | None = None
@@ -714,7 +715,10 @@ def _fill(addition: _Addition, original: Any, keeps: Callable[[tuple[type, Any]]
 
 
 def _has_same_classes(write: RowWrite, raw: bytes) -> bool:
-    """False if a field makes the row unreadable, or makes a union choose another member."""
+    """Whether `raw` can be read, and gives records of the same classes as the row's value has.
+
+    An added field can make a union choose another member.
+    """
     try:
         back = write.codec.decode(write.codec.with_stored_names(raw), write.key)
     except TypeError:

@@ -21,7 +21,8 @@ COMPUTED: Final = "<computed>"
 
 LONG_DIGEST: Final = 12
 SHORT_DIGEST: Final = 4
-"""For files and messages. So many texts share each one that nobody can use it to confirm the guess of a password."""
+"""The digits of a digest in files and messages, where the registry has LONG_DIGEST. So many texts share a short one
+that nobody can use it to confirm the guess of a password."""
 
 _DIGEST: Final = re.compile("<digest ([0-9a-f]+)>")
 

@@ -59,7 +59,7 @@ class DefaultsAndEnums(msgspec.Struct, omit_defaults=True):
     members: dict[str, list[tuple[str, str]]] = {}
     """By place, the name and the JSON of each member."""
     defaults: dict[str, Any] = {}
-    """By place. The value of a factory is there only if a row may lack its field."""
+    """The value of each default, by its place. That of a factory is there only if a row may lack its field."""
     unenforced: list[str] = []
     """The unique values that the class declares, but that Quorate does not keep unique (sql_constraints.py)."""
     factories: dict[str, str] = {}
@@ -82,7 +82,7 @@ class Defaults:
         files: SourceFiles,
     ) -> None:
         self.factories: dict[str, Callable[[], Any]] = {}
-        """By place. A factory such as `list` is not among them, because it is a constant."""
+        """The default factories by their places. One such as `list` is not among them, because it gives a constant."""
         self.known: dict[str, Any] = {}
         """The tree of each default, except for the factories that have not been called."""
         self._public: set[str] = set()
@@ -174,6 +174,7 @@ class Defaults:
         return self._called_once[place]
 
     def _varies(self, place: str, first: Any) -> bool:
+        """Whether a factory's values differ, as far as a few more calls show. first: the value of its first call."""
         # A clock may not move between two calls.
         if self._may_be_from_clock(first):
             return True
@@ -186,7 +187,7 @@ class Defaults:
         return False
 
     def _may_be_from_clock(self, tree: Any) -> bool:
-        """A time that the program spells out is a constant, however near it is."""
+        """Whether a value is a time near today. One that the source spells out is a constant, however near it is."""
         if not is_near_today(tree):
             return False
         if isinstance(tree, str):
@@ -253,7 +254,7 @@ def is_near_today(tree: Any) -> bool:
 
 
 def _json_of(default: Any) -> bytes:
-    """Only Pydantic can write some of the values that its models hold, such as a path or a URL."""
+    """Return a default's JSON. For a value such as a path or a URL, which msgspec cannot write, we ask Pydantic."""
     if default is msgspec.UNSET:
         return b"null"
     try:

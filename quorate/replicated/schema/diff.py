@@ -61,7 +61,7 @@ class SchemaFinding(NamedTuple):
     path: str
     harm: Harm
     change: str
-    """It is hashed into the id, so it must never be reworded."""
+    """What has changed. This text is hashed into the id, so it must never be reworded."""
     advice: str
     is_removal: bool = False
     """Whether the change is that a field is gone."""
@@ -332,6 +332,7 @@ class _ReadCheck:
                 yield from self._values(part, read.of[min(position, len(read.of) - 1)], path)
 
     def _records(self, written: RecordShape, reader: str, path: str) -> Iterator[SchemaFinding]:
+        """Compare a written record with the one named `reader`: its positions, its fields, and the required ones."""
         read = self._reader.records[reader]
         # In an array, a field that has moved would silently get the value of another.
         for position, name in enumerate(written.positions or ()):

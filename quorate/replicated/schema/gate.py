@@ -87,7 +87,8 @@ class SchemaGate:
         self.declared, self._prefix, self._key, self._is_stale = declared, prefix, key, is_stale
         self._state = _GateState.UNCHECKED if key else _GateState.OPEN
         self.is_open = self._state is _GateState.OPEN
-        """It repeats the state, because every call reads it. Only `_enter` changes the two."""
+        """Whether the state is OPEN. It is a plain attribute because every call reads it, and only `_enter` changes
+        it."""
         self.refusal: HarmfulChange | None = None
         """Why a check has refused the class. It stays until a check passes."""
         self.is_stored = not key

@@ -287,7 +287,10 @@ def _stable_part(read: Any, again: Any) -> Any:
 
 
 def _leaves(tree: Any, *, has_keys: bool) -> Iterator[Any]:
-    """has_keys: whether the keys of a dict count. Such a key is text even if it stands for a number."""
+    """Yield the values in a tree that hold no others, and with `has_keys` the keys of its dicts too.
+
+    A key in JSON is always a text, so one of digits is also yielded as a number.
+    """
     if isinstance(tree, dict):
         keys = [*tree, *(int(key) for key in tree if key.isdecimal())] if has_keys else []
         tree = [*keys, *tree.values()]

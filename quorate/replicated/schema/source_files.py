@@ -25,14 +25,14 @@ from weakref import WeakKeyDictionary
 
 _DIGEST_CHARS: Final = 12
 _IMPORT: Final = re.compile(r"^(?:from ([\w.]+) )?import (\([^)]*\)|.*)", re.MULTILINE)
-"""Only the imports at the margin count, because every process has made those."""
+"""Finds the imports that are not indented. Only those count, because every process has surely made them."""
 
 
 class _SourceFile(NamedTuple):
     digest: bytes
     imports: list[str]
     spec: object
-    """That of the module, which gets a new one when it is reloaded."""
+    """The module's `__spec__`. A reload gives it a new one, which shows that the file has to be read again."""
 
 
 _files: Final[WeakKeyDictionary[ModuleType, _SourceFile]] = WeakKeyDictionary()
@@ -50,7 +50,7 @@ class SourceFiles:
         own_packages = {name.partition(".")[0] for name in waiting}
         digests: dict[str, bytes] = {}
         self.own_modules: dict[str, ModuleType] = {}
-        """Those of the program, as opposed to its libraries."""
+        """The program's own modules by their names, as opposed to those of its libraries."""
         while waiting:
             name = waiting.pop()
             module, package = sys.modules.get(name), name.partition(".")[0]

@@ -45,9 +45,9 @@ from storage.kv.messages.commit_protocol import Range
 from storage.kv.messages.index_entries import has_none
 
 _FEW_ROWS = 16
-"""So many own rows are simply compared one by one at each lookup."""
+"""Up to this many own rows are compared one by one at each lookup. For more, a `_ChangeFinder` is quicker."""
 _COMPARED_ROWS_MAX = 400
-"""With more rows, it is quicker to find out which of them the method has let go."""
+"""Beyond this many rows, it is quicker to find out which ones the method still refers to, and to compare only those."""
 
 
 def _is_replaced(value: Any, earlier: Any) -> bool:

@@ -84,7 +84,7 @@ class SplitSource:
         return self._latest.get((start, end, reverse, limit)) or self._source.page(start, end, reverse, limit)
 
     def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows | None:
-        """The same for an index."""
+        """Like `page`, for an index. None means that the store has no such index."""
         return self._latest.get(page) or self._source.lookup(index, page)
 
     def count(self, start: str, end: str, /) -> int:
@@ -92,7 +92,7 @@ class SplitSource:
         return self.counts.get((start, end)) or self._source.count(start, end)
 
     def count_sort_keys(self, index: StoredIndex, span: Range, /) -> int | None:
-        """The same for an index."""
+        """Like `count`, for an index. None means that the store cannot count it."""
         return self.counts.get(span) or self._source.count_sort_keys(index, span)
 
     def require(self, requests: Sequence[str | Range]) -> None:

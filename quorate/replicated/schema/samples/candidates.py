@@ -65,7 +65,7 @@ _OF_OTHER_TYPES: Final = [
     *_VALUES["date"],
     *_VALUES["datetime"],
 ]
-"""For a type that we know only by its name, such as `EmailStr` or `HttpUrl`."""
+"""The values to try for a type that we know only by its name, such as `EmailStr` or `HttpUrl`."""
 _REPEAT: Final = r"(?:\{(\d*),?\d*\}|[*+?])?\??"
 """These three patterns take a user's regular expression apart for `_match_of`. This one finds a quantifier such as `+`
 or `{3,5}`, `_GROUP` an innermost group, and `_ATOM` one character or class. Each captures the least count."""
@@ -149,6 +149,7 @@ class Candidates:
         return first, edits
 
     def _record(self, kind: Type, place: TreePath) -> tuple[Any, list[Edit]]:
+        """A record with the usual value of each field. The edits change one field, or leave out one with a default."""
         if kind.name in self._seen:
             return self._repeated(kind, place)
         self._seen.add(kind.name)

@@ -60,6 +60,7 @@ class Redactor:
         return self._redact(tree, given, is_public)
 
     def _redact(self, tree: Any, given: Any, is_public: Callable[[Any], bool]) -> Any:
+        """Walk `tree` and `given` side by side, and redact only where the sample has nothing or an empty value."""
         # `__post_init__` and validators often put a default in place of None or "".
         is_filled_in, parts = not given or given == ABSENT, children(given)
         if tree == given or not (is_filled_in or parts):

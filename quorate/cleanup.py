@@ -2,6 +2,9 @@
 
 A cancelled task cannot do that itself.  anyio cancels each of its later awaits too, and a call that is cancelled in the
 client's queue is never sent.  So each release is a task of the client, which the caller only waits for.
+
+Before a client closes, `Cleanup.finish` waits a moment for three things: the releases under way (`start`), the holders
+that were cancelled and are about to release (`hold`), and the tasks that wait for a lock, which it cancels (`waiting`).
 """
 
 from __future__ import annotations
@@ -22,7 +25,9 @@ class _Waiter(NamedTuple):
     scope: asyncio.Timeout
     """It has no deadline. `finish` gives it one, which cancels the block without cancelling the whole task."""
     has_left: asyncio.Future[None]
+    """It is done when the task has left the block, and so has begun its releases."""
     is_closed: asyncio.Event
+    """`finish` sets it at its end, and only then does the task go on."""
 
 
 class Cleanup:
@@ -69,7 +74,8 @@ class Cleanup:
         finally:
             self._waiters.discard(waiter)
             waiter.has_left.set_result(None)
-        # A caller that found its client open would queue again.
+        # `finish` has cancelled the block. We raise only when it is done, because a caller that still found its client
+        # open would queue again.
         await waiter.is_closed.wait()
         raise Unreachable("the client was closed")
 
@@ -107,11 +113,14 @@ _WITHOUT_CLIENT: Final = Cleanup()
 
 
 def cleanup_of(machine: object) -> Cleanup:
-    """A client's `Cleanup`.  Other machines, such as a `Node`, share one that only keeps their tasks alive."""
+    """A client's `Cleanup`. Other backends, such as a `Node`, share one that only keeps tasks alive."""
     return getattr(machine, "_cleanup", _WITHOUT_CLIENT)
 
 
 async def outcome(task: asyncio.Task[T]) -> T:
-    """The result of a task that goes on if the caller is cancelled.  `asyncio.shield` may log its later failure."""
+    """Wait for a task's result, and let the task go on if the caller is cancelled.
+
+    `asyncio.shield` would do that too, but it may log a later failure of the task.
+    """
     await asyncio.wait([task])
     return task.result()

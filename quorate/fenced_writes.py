@@ -3,6 +3,10 @@
 A program may be paused while it holds a lock, lose the lock, and then write as if it still had it. To *fence* that
 write, we send it as a transaction: "if the lock's key still has my revision, then put". The answer is turned back into
 that of the original command. So the servers need to know nothing of fences.
+
+That comparison is the fence's *guard*. The caller's fences are in two context variables (held_locks.py): HOLDS has its
+locks, and WORK its singleton or job. A fence `applies` until its lock is released in the ordinary way, because a task
+that outlives the lock's block may then write freely.
 """
 
 from __future__ import annotations
@@ -40,7 +44,8 @@ async def propose_fenced(machine: Machine, holder: object, command: bytes, timeo
         return await machine.propose(ForStore(command), timeout_s=timeout_s)
     plain = _as_transaction(write)
     while fences := _fences_for(plain, holder):
-        # Only the servers judge a singleton or a job, so that work which is being stopped can still clean up.
+        # A lock that is lost by our own clock fails at once. Only the servers judge a singleton or a job, so that work
+        # which is being stopped can still clean up.
         for held_lock in HOLDS.get():
             if held_lock in fences:
                 held_lock.check()
@@ -50,7 +55,8 @@ async def propose_fenced(machine: Machine, holder: object, command: bytes, timeo
                 break
         else:
             answer = result_of(await machine.propose(ForStore(fenced), timeout_s=timeout_s), kv.Answered)
-            # The answer does not say which comparison has failed. But what is still held was also held before.
+            # The answer does not say which comparison has failed. But a fence that is still held was also held before,
+            # so in that case it was one of the caller's own.
             if answer.succeeded or (plain.when and await _are_held(machine, fences, timeout_s)):
                 return kv.encode(_answer_to(write, answer))
         if all(fence.applies() for fence in fences):
@@ -60,7 +66,7 @@ async def propose_fenced(machine: Machine, holder: object, command: bytes, timeo
 
 
 def _fences_for(write: kv.Txn, holder: object) -> list[WriteFence]:
-    """What has to hold for this write. A transaction that compares a guard itself deals with that loss itself."""
+    """The fences that this write needs. A transaction that already compares a guard deals with that loss itself."""
     if _only_reads(write.then) and _only_reads(write.otherwise):
         return []
     around: list[WriteFence | None] = [*HOLDS.get(), WORK.get()]

@@ -2,6 +2,11 @@
 
 The servers end a lease by the log's time (docs/applications/locks.md).  The client goes by its own clock, which runs on
 while the machine sleeps, and counts from before it sent the renewal: so it gives the lease up before the servers do.
+
+A task renews the lease. If the lease is lost, that task cancels the *body*, which is the task inside the `async with`,
+and `_end` turns the cancellation into LeaseLost. The lease is revoked by a task of the client's `Cleanup` (cleanup.py),
+so that this also happens if the body is cancelled. `note_start` turns off the warning about a lease that was never
+entered.
 """
 
 from __future__ import annotations
@@ -62,9 +67,10 @@ class Lease(NeedsStart):
         self._body: asyncio.Task[object] | None = None
         """The task inside the `async with`, which a loss cancels."""
         self._cancelled_before = 0
-        """How often the task was cancelled before it entered: it may be cleaning up."""
+        """How often the task had been cancelled before it entered. It may be cleaning up after those."""
         self._renewer: asyncio.Task[None] | None = None
         self._has_left: asyncio.Future[None]
+        """It is done when the block is left. A client that is closing waits for that if the body was cancelled."""
 
     @property
     def is_held(self) -> bool:
@@ -109,7 +115,7 @@ class Lease(NeedsStart):
         """Revoke the lease, or raise LeaseLost if it has not lasted. error: what the body has raised."""
         assert self._renewer is not None, "it was entered"
         is_overdue = not self.is_held
-        # First of all: `is_held` must be false while this waits.
+        # This comes before any `await`, because `is_held` must be false during the release.
         self._expires_at = 0.0
         self._renewer.cancel()
         if not self._has_left.done():
@@ -118,7 +124,8 @@ class Lease(NeedsStart):
             try:
                 await outcome(self._release())
             except ClientError as failure:
-                # The lease ends by itself.  After a pause, only the revoke could have shown that it had lasted.
+                # A failed revoke is usually harmless, because the lease ends by itself. But if it was overdue by our
+                # clock, only a successful revoke could have shown that it had lasted, so it counts as lost.
                 if is_overdue and not isinstance(error, asyncio.CancelledError):
                     self._lost = f"was not renewed in time: {failure}"
             # `await self._renewer` could not tell its cancellation from one of this task.
@@ -142,7 +149,8 @@ class Lease(NeedsStart):
             await self._kv.revoke(lease)
         except ClientError as error:
             if is_transient(error):
-                # A lease does not age in an outage, so it would last for its whole `ttl_s` afterwards.
+                # We keep trying in the background. A lease does not age in an outage, so it would otherwise last for
+                # its whole `ttl_s` afterwards.
                 cleanup_of(self._kv._machine).start(self._kv.revoke(lease, timeout_s=self._ttl_s))
             raise
 

@@ -34,6 +34,7 @@ Seen = dict[str, bytes]
 _SHIFT_S: Final = 400 * 86_400 + 3_661
 """A clock shift that changes every field of a date and a time."""
 _IN_CHILD: Final = "_QUORATE_MACHINE_CHECK"
+"""This variable is set in the child processes, so that a module which runs the check on import cannot recurse."""
 _SHOWN_BYTES: Final = 80
 
 
@@ -122,9 +123,14 @@ class _Script:
     queries: list[bytes]
     step_ms: int
     has_snapshots: bool
+    """Whether a run also takes a snapshot after each command, and records its hash."""
 
     def run(self, *, reads: int = 1, through: Iterable[Factory] = ()) -> Seen:
-        """reads: how often each query is asked between commands.  through: classes that restore the state then."""
+        """Apply all commands to a new machine, and return what was seen. `count` is the number of commands so far.
+
+        reads: how often each query is asked after a command. With 0, the queries are asked only once, at the end.
+        through: after each command, the state is saved and restored into each of these classes in turn.
+        """
         machine = _new(self.machine)
         seen: Seen = {}
         for count in range(len(self.commands) + 1):
@@ -135,6 +141,7 @@ class _Script:
             for _ in range(reads or count == len(self.commands)):
                 seen |= self._answers(machine, count)
             if self.has_snapshots:
+                # This is the snapshot as servers compare it with each other's.
                 compared = _call(f"snapshot after {self._name(count)}", compared_state_of, machine)
                 digest = sha256(b"".join(self._chunks(compared, count))).hexdigest()
                 seen[f"the hash of the snapshot after {self._name(count)}"] = digest[:16].encode()
@@ -190,6 +197,7 @@ class _Script:
 
 
 def _new(factory: Factory) -> StateMachine:
+    """Make a machine. One that depends on the cluster's level is told the latest level, as a server would tell it."""
     machine = factory()
     if isinstance(machine, Levelled):
         machine.at_cluster_level(LEVEL)
@@ -211,6 +219,7 @@ def _ask(what: str, method: Callable[[bytes], object], argument: bytes) -> bytes
 
 
 def _compare(expected: Seen, seen: Seen, when: str, advice: str) -> None:
+    """Raise AssertionError at the first difference. Only what both runs have recorded is compared."""
     for what, value in seen.items():
         if value != expected.get(what, value):
             start = max(0, len(os.path.commonprefix([value, expected[what]])) - _SHOWN_BYTES // 2)  # noqa: RUF071
@@ -227,11 +236,13 @@ def _shown(value: bytes, start: int = 0) -> str:
 
 
 def _run_apart(script: _Script, seed: int, shift_s: int = 0) -> Seen:
+    """Run a script in a new process, with this hash seed and with its clocks shifted by `shift_s`."""
     advice = "define the class at the top level of a module that can be imported, or pass hash_seeds=0"
     try:
         pickled = pickle.dumps(script)
     except (pickle.PicklingError, AttributeError, TypeError) as error:
         raise TypeError(f"another process cannot create this state machine ({error}): {advice}") from None
+    # If the class is defined in the main script, the child has to import that file before it can unpickle it.
     main = getattr(sys.modules["__main__"], "__file__", "") if b"__main__" in pickle.dumps(script.machine) else ""
     environment = {"PYTHONHASHSEED": str(seed), "PYTHONPATH": os.pathsep.join(map(str, sys.path)), _IN_CHILD: "1"}
     with TemporaryDirectory(prefix="quorate-") as folder:

@@ -2,6 +2,10 @@
 
 Only the transport differs from a real client's.  Locks, watches, singletons and consumers run their usual code, on a
 loop that needs no socket.
+
+Like any `SyncClient`, a `MemoryClient` runs an asyncio client on a thread's loop, which here is an `AsyncMemoryClient`.
+That one overrides the methods in which a `Client` would use the network: `_open`, `_begin` for each request, and
+`_close`. `memory.access()` locks the store and brings its clock up to date.
 """
 
 from __future__ import annotations
@@ -62,6 +66,7 @@ class MemoryClient(SyncClient):
         Rows expire, and delayed items, retries and schedules become due. Running consumers keep their claims, and
         singletons keep their locks. `time.time()` is not affected.
         """
+        # Entering the block moves the clock, and does all that has become due.
         with self._memory.access(_checked_ms(seconds)):
             pass
 
@@ -129,7 +134,7 @@ class MemoryClient(SyncClient):
         )
 
     def _ask(self, op: str, body: bytes, _timeout_s: float | None) -> Any:
-        """Not by way of the loop, which may be waiting for a method of this thread to end."""
+        """Answer a request in this thread, because the client's loop may be waiting for this thread's method to end."""
         if not self.is_open:
             raise Unreachable(CLOSED)
         return _answer(self._memory, op, checked_body(op, body))
@@ -196,7 +201,7 @@ class AsyncMemoryClient(Client):
         self._memory.listeners.add(self._on_store_change)
 
     def _repair(self) -> None:
-        """No request is ever half sent."""
+        """There is nothing to repair after an interruption, because no request is ever half sent."""
 
     def _begin(self, call: Call) -> None:
         if call.op == WATCH:
@@ -222,6 +227,7 @@ class AsyncMemoryClient(Client):
                 self._loop.call_soon_threadsafe(self._answer_watches)
 
     def _answer_watches(self) -> None:
+        """Answer each waiting watch that has changes, and move the others on to the present revision."""
         with self._memory.access() as store:
             for call, query in [*self._waiting_watches.items()]:
                 answer = store.read(encode(query))
@@ -240,7 +246,7 @@ class AsyncMemoryClient(Client):
 
 
 class _LeaseGranter(KeyValue):
-    """Grants the leases that the program holds."""
+    """The store for a `Lease` or a `Lock`. It marks their leases as held, so that they never age."""
 
     def __init__(self, client: AsyncMemoryClient) -> None:
         super().__init__(client)

@@ -6,6 +6,9 @@ brings both times up to date before each use of the store.
 
 When a test calls `advance(3600)`, the wall time jumps, and rows, delays and leases end. But that is no pause of the
 program, so the leases and claims that the program still holds do not age.
+
+This file also has what a test does to the store as a whole: `drain` waits for the consumers, and `clear`, `save` and
+`roll_back` give each test fresh data. A *record* is a key's value together with its revision, lease and deadline.
 """
 
 from __future__ import annotations
@@ -30,7 +33,9 @@ from transport.system.forks import tell_forks
 from transport.system.greenlets import original
 
 _LOOK_S: Final = 0.001
+"""How long `drain` sleeps while a consumer is busy."""
 _STEP_MS: Final = 10
+"""How far the log time moves for each step of the store's background work."""
 
 
 class Consumer(NamedTuple):
@@ -66,6 +71,7 @@ class MemoryStore:
         self._seen_ms = _real_ms()
         """The real time at the last `_catch_up`."""
         self.forked()
+        # `forked` has just made the fields that belong to one process, and is called again in each child.
         tell_forks(self)
 
     def forked(self) -> None:
@@ -76,9 +82,10 @@ class MemoryStore:
         self.listeners: set[Callable[[], object]] = set()
         """They are called after each change, in its thread, and must not wait."""
         self.held_leases: set[int] = set()
+        """The leases of the program's open `Lease` and `Lock` objects. They never age, and `clear` keeps their keys."""
         self.consumers: set[Consumer] = set()
         self.schedules: list[Callable[[KeyValueStore], int]] = []
-        """Each appends what is due, and returns its next due time in milliseconds."""
+        """For each running schedule, a function that appends what is due, and returns its next due time in ms."""
 
     @contextmanager
     def access(self, ahead_ms: int = 0) -> Iterator[KeyValueStore]:
@@ -101,11 +108,13 @@ class MemoryStore:
         store, real_ms = self.store, _real_ms() - self._seen_ms
         self._seen_ms += real_ms
         passed_ms = ahead_ms + real_ms if self.is_in_real_time else ahead_ms
-        # Here the wall time is the elapsed time: it knows no outage, and only it follows `advance`.
+        # A server ends claims by the log time, so that they do not age in an outage. Here there is no outage, and only
+        # the wall time follows `advance`, so claims go by that.
         store.keyspace.has_log_time_claims = False
         if ahead_ms:
             self._postpone_claims(ahead_ms)
         store.advance_wall(store.wall_ms + passed_ms)
+        # Each call removes only a limited number of the keys whose deadline has passed.
         while store.has_overdue:
             store.advance_wall(store.wall_ms)
         if real_ms or passed_ms:
@@ -120,7 +129,10 @@ class MemoryStore:
         return min((catch_up(self.store) for catch_up in self.schedules.copy()), default=maxsize)
 
     def _advance_log(self, by_ms: int, leases_by_ms: int) -> None:
-        """The log's time makes no jumps, which would cost watches their history.  Leases age apart from it."""
+        """Move the log time by `by_ms`, and age the leases that the program does not hold by `leases_by_ms`.
+
+        The two differ because the log time must not jump with the clock, which would cost watches their history.
+        """
         store, leases = self.store, self.store.keyspace.leases
         for lease in [*leases]:
             if lease.ends_ms > store.time_ms:
@@ -131,6 +143,7 @@ class MemoryStore:
         store.advance(store.time_ms + by_ms)
 
     def _postpone_claims(self, by_ms: int) -> None:
+        """Move the deadlines of the running consumers' claims, so that a jump of the clock does not end them."""
         keys = self.store.keyspace
         for key, record in self._held_claims():
             keys.put(keys.revision + 1, key, value_of(record), deadline=deadline_of(record) + by_ms)
@@ -235,6 +248,7 @@ def _save_as_ready(records: dict[bytes, bytes], claimed: bytes, record: bytes) -
 
     If a newer job with the same key is waiting, the claimed one is dropped, and the newer one is no longer blocked.
     """
+    # A job with a key has a *locator*, a row that says which job of that key is waiting, or that it was cancelled.
     item, queue = claimed, queue_of(key_text(claimed))
     locator = key_bytes(locator_key_of(key_text(claimed)))
     waiting, _, notes = Locator.decode(queue, value_of(records[locator])) if locator in records else Locator()
@@ -246,6 +260,7 @@ def _save_as_ready(records: dict[bytes, bytes], claimed: bytes, record: bytes) -
             return
         item = key_bytes(waiting)
         record = records.pop(item)
+    # This turns the key of a claimed or blocked job into its key in the queue.
     ready = WAITING_KEY.sub(rb"\1\2", item, count=1)
     records[ready] = with_deadline(record, 0)
     if locator in records:

@@ -193,6 +193,7 @@ def check_shape(cls: type[Replicated], path: str | os.PathLike[str], *, accept: 
         change, so a later change to the same field is reported again. The ids in the `accept` of the class count too.
         If a deploy would refuse the change, its error has the same id.
     """
+    # pytest then leaves this function out of the traceback.
     __tracebackhide__ = True
     if Replicated not in getattr(cls, "__mro__", ()):
         raise TypeError(f"check_shape takes a class that derives from Replicated, not {cls!r:.80}")

@@ -62,6 +62,7 @@ class Watch:
         self._client = client
         self._key = key
         self._is_prefix = is_prefix
+        # This is `result_of`, which decodes an answer or raises the store's error.
         self._decode = result
         self.revision = after
 
@@ -74,12 +75,13 @@ class Watch:
         while True:
             answer = await self._ask()
             for revision, changes in groupby(answer.changes, key=attrgetter("revision")):
-                # Before `yield`: the loop may be left there.
+                # This comes before the `yield`, because the caller may leave the loop there, and continue later.
                 self.revision = revision
                 yield Update(revision, tuple(changes))
             self.revision = max(self.revision, answer.revision)
 
     async def _ask(self) -> Changes:
+        """Wait for the next answer of a server, and keep trying through an outage until the client is closed."""
         try:
             return await self._ask_once()
         except _TRANSIENT as error:

@@ -64,6 +64,7 @@ class _Visit:
         self._header = header
         cookies = dict(_COOKIE.findall(header))
         self._seen, self._token = cookies.pop(_SEEN, ""), cookies.pop(_DOUBT, "")[:16]
+        """The value of the first cookie, and the token in the cookie of doubts."""
         self._writes = {name: _parse(text) for name, text in cookies.items()}
         """The cluster and the revision of each write, by the name of its cookie."""
         text, _, settled_token = self._seen.partition("~")
@@ -85,8 +86,11 @@ class _Visit:
         if text and seen != self._seen:
             new[_SEEN] = seen
         cluster, revision = _parse(text)
+        # These are the cookies that this response may delete: this cluster's writes, and those that are invalid.
         replaced = {name: write for name, write in self._writes.items() if write[0] in (cluster, "")}
+        # An unscoped write was made in this process outside any block, perhaps by this request's thread pool.
         has_written = position.may_have_written or position.has_unscoped_writes
+        # The text is empty while the position is in doubt.
         needs_doubt = not text or len(self._writes) - len(replaced) > _FOREIGN_WRITES_MAX
         if not (needs_doubt or has_written):
             # The request has only read. The cookie of the latest write stays, because a slower response may still
@@ -184,6 +188,7 @@ class _Response:
 
     def start(self, status: str, headers: list[tuple[str, str]], exc_info: Any = None) -> Callable[[bytes], object]:
         self.has_started, self._status, self._headers = True, status, headers
+        # A call after the headers have gone reports an error, which the server has to handle.
         return self._start_response(status, headers, exc_info) if self._is_sent else self.write
 
     def write(self, data: bytes) -> None:
@@ -193,6 +198,7 @@ class _Response:
 
     def send_headers(self) -> None:
         if self.has_started and not self._is_sent:
+            # The cookies cannot record any later call, so the block's further queries are ordinary ones.
             self._block.is_open = False
             cookies = [("Set-Cookie", cookie) for cookie in self._visit.cookies(self._headers)]
             self._write = self._start_response(self._status, [*self._headers, *cookies])

@@ -35,7 +35,9 @@ from transport.util.text import escaped
 
 
 def _load(ctx: click.Context, _param: click.Parameter, path: Path | None) -> BackupKey | None:
+    # `backup_key_file` reads this, so that a command that we print for the user can name the same file.
     ctx.meta[__name__] = path
+    # click parses resiliently while it completes a word for the shell.
     return load_backup_key(path) if path and not ctx.resilient_parsing else None
 
 
@@ -83,6 +85,7 @@ def decrypted(file: BinaryIO, shown: str, key: BackupKey | None, home: Target | 
     if not (fingerprint := fingerprint_in(head)):
         if key:
             _warn_of_plain(shown)
+        # The head that we have read belongs to the content, so it has to be given back.
         if not file.seekable():
             return as_file(chain([head], iter(lambda: file.read(PIECE_BYTES), b"")))
         file.seek(file.tell() - len(head))

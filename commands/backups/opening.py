@@ -33,13 +33,20 @@ def backup_at(
     *,
     takes_plain: bool = True,
 ) -> Iterator[tuple[str, BinaryIO]]:
-    """The name of the backup that is meant, and its content.  saved: as for `state_at`."""
+    """Yield the name of the backup that is meant, and its content as a decrypted file that can be read several times.
+
+    at: the time whose state is wanted from a folder or a bucket; None for the latest.
+    saved: the cluster's answer when it was asked to ship its writes there, if this backup is to overwrite them.
+    takes_plain: whether an unencrypted file in a folder or a bucket is accepted although there is a key.
+    """
     with ExitStack() as opened:
         if target := target_at(location):
             target = with_key(target, key, takes_plain=takes_plain)
             name, file = opened.enter_context(state_at(target, at, saved))
             path = os.path.join(location, name) if isinstance(location, str) else f"{target}/{name}"
             is_plain_file = isinstance(location, str) and not key
+            # `state_at` gives a file if it has fetched the state. Otherwise we read the backup in place, or download
+            # it.
             yield path, file or opened.enter_context(_read(path, None) if is_plain_file else downloaded(target, name))
         elif at is not None:
             raise click.UsageError("--at needs the folder or the URL that the servers back up to, not a single file")

@@ -1,6 +1,12 @@
 """Sending a backup through the log: it goes in parts, and one entry commits it.
 
 Every step may be sent again (storage/backup/staging.py), so the command goes on at another server when one fails.
+
+An upload is begun, gets its parts, has its indexes built in further steps, and is then committed or aborted.
+
+`ClusterConnection` also has the cluster *ship* its writes to its backup target around a restore. Shipping before lets
+the user undo the restore, and we print the command for that. Shipping afterwards saves the restored state. An atomic
+restore leaves a gap in the target's log, so its result is safe only when a new whole backup has been made.
 """
 
 from __future__ import annotations
@@ -49,7 +55,7 @@ SLOW_S: Final = 40.0
 """How long beyond --timeout it waits for a target that neither answers nor fails."""
 
 _SILENT_STEPS_MAX: Final = 200
-"""They take a few seconds."""
+"""We tell the user if the indexes need more steps than these, which take a few seconds."""
 
 
 class ShipAnswer(Struct, frozen=True):
@@ -89,7 +95,10 @@ class ClusterConnection:
         self._addresses = [*dict.fromkeys([self.server.address, *others])]
 
     def ask(self, question: Callable[[OneServerClient], T], patience_s: float = FAILOVER_S) -> T:
-        """The first answer.  Without patience each server is tried once."""
+        """Put a question to one server after another, and return the first answer.
+
+        Each server is tried at least once. Unless `patience_s` is 0, we go on for that long beyond --timeout.
+        """
         within_s = patience_s and patience_s + self.server.timeout_s
         retrying = Retrying(
             retry=retry_if_exception_type((NoLeader, NotFound, OutcomeUnknown, Overloaded, Unreachable)),
@@ -135,6 +144,7 @@ class ClusterConnection:
         """Have the servers build the indexes of a whole upload."""
         sent, steps, has_said = 0, 1, False
         while sent < steps:  # The servers may find more indexes as they go.
+            # Each answer says how many steps are needed in all.
             sent, steps = sent + 1, self._stage(BuildUpload(begin.upload))
             if steps > _SILENT_STEPS_MAX and not has_said:
                 say("building the indexes", err=True)
@@ -169,9 +179,11 @@ class ClusterConnection:
             return
         after = self.ship_again(before)
         if not before.why_not:
-            # Programs have written on until the commit, which breaks the log.
+            # Programs have written on between the first shipment and the commit. The commit leaves a gap in the log, so
+            # the last change before that gap is the better time for an undo.
             at = max(before.at, (after or before).before_break) if is_atomic else before.at
-            # Where changes are shipped, only a key file for some prefixes needs batches. It cannot replace the store.
+            # A cluster that ships needs batches only for a key file that is limited to some prefixes. Such a key cannot
+            # replace the whole store, so the printed command has a placeholder for another one.
             self.say_undo(before.target, at, self.server.key_file if is_atomic else "KEY_FOR_ALL_PREFIXES")
         self.wait_until_saved(after)
 
@@ -209,7 +221,11 @@ class ClusterConnection:
         say(f"to undo it: {escaped(shlex.join([*words, '--address', self.server.address]))}", err=True)
 
     def ship(self, base_s: float = BASE_S, slow_s: float = SLOW_S) -> ShipAnswer | None:
-        """Wait until the target has all writes, or fails.  None if the cluster ships nothing."""
+        """Have the cluster ship its writes, and wait until the target has them. Returns None if it ships nothing.
+
+        We give up after --timeout, and the answer's `why_not` then has the reason. A whole backup that is being made
+        gets `base_s` instead, and a slow target gets `slow_s` more.
+        """
         began, patience_s = time.monotonic(), self.server.timeout_s
         while True:
             try:

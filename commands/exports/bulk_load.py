@@ -1,8 +1,13 @@
 """Fills a table that has neither rows nor indexes, without looking up any key or value.
 
-The file has no unique value twice, so only another writer could make a duplicate. A call that writes a unique value
-defines its index first, or else scans the table, which works only up to ROWS_READ_MAX rows. Another import adds rows.
-Each commit checks that none of that has happened.
+The importer has made sure that the file has no unique value twice, so only another writer could make a duplicate. Each
+commit therefore checks that no other writer has come, by two conditions:
+
+- The table still has no index. A call that writes a unique value defines its index first.
+- The table has only our rows. This notices another import, and a call that has scanned the table instead of using an
+  index. Such a scan works only up to ROWS_READ_MAX rows.
+
+If a condition fails, the importer writes the remaining rows in the ordinary way.
 """
 
 from __future__ import annotations
@@ -25,16 +30,18 @@ class BulkLoad:
         self._rows = 0
         """How many rows it has loaded. Nobody else has written if the table has exactly so many."""
         self._revision = 0
+        """The revision since which the next commit's conditions must have held."""
 
     def can_begin(self) -> bool:
         """Whether the table is still untouched, and the key file covers all of it."""
         if any(self._store.why_not("write", folder) for folder in (self._key_path.table, self._key_path.index_folder)):
             return False
+        # Asking for the deadlines of no keys gives just the store's revision.
         self._revision = self._store.deadlines([]).header.revision
         return not any(rows for rows, _ in self._store.pages([self._table, self._indexes], 1))
 
     def add(self, commit: TimedCommit) -> bool:
-        """Make the writes of a commit, unless another writer has come."""
+        """Make the writes of a commit. Returns False, with nothing written, if another writer has come."""
         # Each condition is a range, and the number of rows that it must have. A commit may scan only so many rows, so
         # for a large table it counts them, and scans only the empty part that is still ahead.
         start, end = self._table
@@ -44,7 +51,7 @@ class BulkLoad:
         try:
             if self._store.commit(replace(commit, revision=self._revision, scans=scans, counts=[loaded])):
                 return False
-        except TooLarge:  # A call has defined an index of a list.
+        except TooLarge:  # A call has defined an index of a list, and these rows have too many items for one commit.
             return False
         self._revision, self._rows = self._store.revision, self._rows + len(commit.writes)
         return True

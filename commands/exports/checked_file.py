@@ -1,6 +1,13 @@
-"""The rows of a file that was read to its end.
+"""Holds the rows of an import's file in a temporary SQLite database.
 
-They wait in a temporary database. So a pipe works, memory stays small, and the file cannot change after its check.
+So the input can be a pipe, memory stays small, and the rows cannot change between their check and their import. The
+database also keeps everything else that may be as large as the file. Its tables are:
+
+- `rows`: the file's rows. `is_verbatim` says that the line gave the stored bytes instead of JSON (lines.py).
+- `warnings`: the texts to print at the end.
+- `blocked`: the rows that were skipped because another row, the `holder`, has one of their unique values.
+- `entries`: a dry run's copy of the unique indexes. An entry is a row's indexed values as one text.
+- `seen`: scratch space for `has_repeats`.
 """
 
 from __future__ import annotations
@@ -41,13 +48,13 @@ class CheckedFile:
         self._database.close()
 
     def add(self, lines: Iterator[FileRow]) -> None:
-        """Keep rows. Raises LineError if the file has said something else of a key."""
+        """Store the rows of these lines. Raises LineError if two lines give different rows for one key."""
         number, row = 0, ExportRow("", b"")
 
         def records() -> Iterator[tuple[object, ...]]:
             nonlocal number, row
             for number, row, is_verbatim, _ in lines:
-                # sqlite3 looks for an adapter for each bytes and bool.
+                # bytearray and int are faster, because sqlite3 looks for an adapter for each bytes and bool.
                 yield row.key, bytearray(row.value), row.deadline, number, int(is_verbatim)
 
         # A key that comes twice stops the insert. If both lines say the same, we go on with the rest of `lines`.
@@ -77,6 +84,7 @@ class CheckedFile:
         while key := self._run(query, (start,)).fetchone()[0]:
             if key_path := key_path_of(key):
                 yield key_path.folder
+            # Go on after this instance, or just after a key that holds no data of an instance.
             start = key_path.folder[:-1] + "0" if key_path else key + "\0"
 
     def warn(self, text: str) -> None:
@@ -92,12 +100,12 @@ class CheckedFile:
         return self.between(folder, folder[:-1] + "0")
 
     def between(self, start: str, end: str = "") -> Iterator[ExportRow]:
-        """The same of a range, which may have no end."""
+        """The rows from `start` up to but not including `end`, in the order of their keys. "" is no end."""
         query = "SELECT key, value, deadline FROM rows WHERE key >= ? AND key < ? ORDER BY key"
-        return starmap(ExportRow, self._run(query, (start, end or b"")))  # blobs follow all texts
+        return starmap(ExportRow, self._run(query, (start, end or b"")))  # SQLite sorts blobs last.
 
     def tables_over(self, rows: int) -> Iterator[KeyPath]:
-        """A key path in each table that has more than so many rows, in order."""
+        """Yield one key path for each table that has more than so many rows, in order, without reading all rows."""
         query, start = "SELECT key FROM rows WHERE key >= ? ORDER BY key LIMIT 1 OFFSET ?", ""
         while found := self._run(query, (start, rows)).fetchone():
             # We have skipped so many rows. If we are still in the table in which we began, it has more than that.
@@ -108,6 +116,7 @@ class CheckedFile:
                 start = key_path.table
             else:
                 yield key_path
+                # Go on after this table.
                 start = key_path.table[:-1] + "0"
 
     def has_repeats(self, texts: Iterator[str]) -> bool:
@@ -122,7 +131,7 @@ class CheckedFile:
     # --- rows whose unique value is taken -----------------------------------------------------------------------------
 
     def block(self, key: str, holder: str, why: str) -> None:
-        """Note that another row has a value of this one."""
+        """Note that the row `key` is skipped, because the row `holder` has its value in the index that `why` names."""
         self._run("INSERT INTO blocked VALUES (?, ?, ?, ?)", (key, holder, why, self._round))
 
     def blocked(self) -> Iterator[tuple[str, str, str]]:
@@ -130,7 +139,11 @@ class CheckedFile:
         return self._run("SELECT key, holder, why FROM blocked ORDER BY key")
 
     def unblock(self, most: int) -> Iterator[list[ExportRow]]:
-        """Take the blocked rows out for another try, each with the chain of blocked rows that hold its value."""
+        """Remove the blocked rows from that list, and yield them for another try, in groups of at most `most`.
+
+        If A waits for a value of B, and B for one of C, they form a chain. A chain is yielded as one group if it fits,
+        because rows that swap their values can only be written together.
+        """
         self._round += 1
         query = "SELECT key, holder FROM blocked WHERE round < ? AND key "
         row_query = "SELECT key, value, deadline FROM rows WHERE key = ?"
@@ -148,7 +161,7 @@ class CheckedFile:
     # --- indexes as they would be, for a dry run ----------------------------------------------------------------------
 
     def enter(self, index: str, key: str, entries: list[str], *, replaces: bool = True) -> None:
-        """Set the entries of a row."""
+        """Set a row's entries in the copy of an index. Without `replaces`, a known row stays as it is."""
         of_row = "FROM entries WHERE of_index = ? AND key = ?"
         if replaces:
             self._run(f"DELETE {of_row}", (index, key))

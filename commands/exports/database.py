@@ -7,6 +7,18 @@ instance, and all other keys go into `_keys`.
 We cannot know the columns in advance, because old rows may have other fields than the class. So a first pass over the
 rows, the *survey*, finds the tables, columns and types, and a second one fills them. Where plain SQL would answer
 differently than the application, as for numbers that have to stay text, the export warns of that *pitfall*.
+
+A *cell* is the value of one column in one row. Our own columns begin with an underscore, and exist only where needed:
+
+- `_key1`, `_key2`, …: the parts of a key that is a tuple, which is stored with "#" between them;
+- `_state`: the state of a job, and `_expires`: a row's deadline;
+- `_value`: a value that is not a record, and `_rest`: the fields beyond FIELD_COLUMNS_MAX, as JSON;
+- `_absent`: the columns that are NULL because the row lacks the field, and not because it holds None;
+- `_offsets`: the original offsets of the times that were converted to UTC.
+
+The table `_names` maps the SQL names back to the stored ones, and `_durations` has the seconds of the durations that
+stay text. A `Converter` (sql_values.py) rewrites each value before it is split into cells. It records pitfalls by their
+*steps*, which are the names and positions that lead to a part of a value, with None for "each item".
 """
 
 from __future__ import annotations
@@ -41,10 +53,15 @@ _OWN_COLUMNS: Final = (
     *("_value", "_rest", "_absent", "_offsets"),
 )
 _OFFSET: Final = "\0"
-"""Before the name of a column, it stands for that column's part of `_offsets`. No column has it in its name."""
+"""Marks a temporary cell: `_OFFSET + column` holds that column's offset, until `_with_offsets` joins them all.
+
+No real column can have this character in its name.
+"""
 _TYPES: Final = {int: "INTEGER", float: "REAL", str: "TEXT", bytes: "BLOB"}
 _INT_KEY: Final = re.compile("(-(?!0{20}))?[0-9]{20}").fullmatch
+"""Matches an int as it is stored in a key, which is with 20 digits."""
 _NARROW_INT_KEY: Final = re.compile("00[0-9]{18}").fullmatch
+"""Matches the usual int keys, which surely fit into SQLite's 64 bits."""
 _INTS: Final = KeyCodec(int, "a table")
 _NUMBER: Final = re.compile(rb"-?[0-9]+(\.[0-9]+)?([eE][+-]?[0-9]+)?").fullmatch
 _ADVICE: Final[dict[Pitfall, tuple[str, str]]] = {
@@ -59,14 +76,19 @@ _ADVICE: Final[dict[Pitfall, tuple[str, str]]] = {
         "(SELECT _seconds FROM _durations WHERE _text = {})",
     ),
 }
+"""For each pitfall, what is wrong with a column, and the SQL to write in place of the column."""
 
 _Cell: TypeAlias = int | float | str | bytes | None
 _decode: Final = msgspec.json.Decoder().decode
 _AS_DECODED: Final = frozenset({str, float, NoneType})
+"""A decoded value of these types is a cell as it is."""
 
 
 def _float_or_text(text: str) -> float | bytes:
-    """A float if it has exactly this value. It holds any 15 digits."""
+    """Return a JSON number as a float if no digit is lost, as with any 15 digits.
+
+    Otherwise return bytes, which makes `_Table.cells` treat the number as inexact.
+    """
     number = float(text)
     is_short = len(text) <= 16 and "e" not in text.lower()
     return number if is_short or Decimal(repr(number)) == Decimal(text) else text.encode()
@@ -93,23 +115,27 @@ class _SqlNames:
 
 
 class _Table:
-    """One table of the file, with the rows of all instances. Its rows are noted first, and then inserted."""
+    """One table of the file, with the rows of all instances. `own` are those of our columns that it always has.
+
+    The survey calls the `note…` methods for each row. Then come `create`, and `insert` for each row.
+    """
 
     def __init__(self, name: str, *own: str) -> None:
         self.name = name
         self.columns: dict[str, str] = {}
-        """By the stored names of fields."""
+        """The SQL name of each field's column, by the field's stored name."""
         self._names = _SqlNames(_OWN_COLUMNS)
         self._types: dict[str, set[type]] = {column: set() for column in own}
         """The classes of the cells that each column has had."""
         self._last_form: tuple[object, ...] = ()
         """The columns and classes of the last row. Most rows have the same, and so teach nothing new."""
         self._is_int: list[bool] | None = None
-        """For each part of the keys, whether all are written as ints."""
+        """For each part of the keys, whether it is an int in all of them; None while no key is known."""
         self._has_wide_keys = False
         """Whether some int in a key has more than 64 bits, and so stays text."""
         self._insert = ""
         self.notes = TableObservations()
+        """What this table's converters have found: its pitfalls, and the durations and offsets of the latest row."""
         self._positions: list[str] = []
         """The fields of a record that is stored as an array."""
         self._in_all_rows: set[str] | None = None
@@ -125,7 +151,7 @@ class _Table:
         return self.columns.get(field)
 
     def cells(self, value: bytes, declared: TableDescription | None) -> dict[str, _Cell]:
-        """A value by columns."""
+        """Split a value into cells, by column. The quick way works for a JSON object whose fields all have columns."""
         if declared and declared.is_array:
             return self._cells_by_text(value, declared)
         try:
@@ -146,11 +172,12 @@ class _Table:
         return cells
 
     def _cells_by_text(self, value: bytes, declared: TableDescription | None) -> dict[str, _Cell]:
-        """The same for any value, also one that is no record or has a new field."""
+        """Do what `cells` does, slowly but for any value, also one that is no record or has a new field."""
         try:
             value.decode()
             if declared and declared.is_array:
                 self._positions = declared.fields
+                # Items beyond the declared fields are named after their positions.
                 names = chain(declared.fields, map(str, count(len(declared.fields))))
                 members = dict(zip(names, items_of(value), strict=False))
             else:
@@ -168,7 +195,7 @@ class _Table:
         return cells
 
     def cell(self, raw: bytes, *steps: str) -> _Cell:
-        """The cell of a field, or of the whole value."""
+        """The cell for the JSON at `steps`. A number that has to stay text is noted as a pitfall."""
         cell = _cell(raw)
         if type(cell) is str and _NUMBER(raw):
             self.notes.pitfalls.add((steps, "number"))
@@ -178,6 +205,7 @@ class _Table:
         """The offsets of the times that were converted last, each under the _OFFSET of its column."""
         offsets: dict[str, _Cell] = {}
         for field, offset in self.notes.offsets.items():
+            # "" stands for the whole value, unless a field really has that name.
             column, rest = self._locate((field,) if field != "" or field in self.columns else ())
             offsets[_OFFSET + column + _json_path(rest)] = offset
         self.notes.offsets.clear()
@@ -199,6 +227,7 @@ class _Table:
 
     def note_key(self, key: str) -> None:
         """Learn how keys are written (quorate/replicated/encoding/layout.py)."""
+        # A key teaches nothing if the keys are already text, or if it is one more ordinary int.
         if self._is_int == [False] or (self._is_int == [True] and _NARROW_INT_KEY(key)):
             return
         parts = key.split("#")
@@ -222,7 +251,11 @@ class _Table:
         }
 
     def create(self, database: sqlite3.Connection) -> None:
-        """Only a column of one type declares it. SQLite would convert the values of another, and round large ones."""
+        """Create the SQL table with the columns that the survey has found.
+
+        A column declares a type only if all its cells have that type. Otherwise SQLite would convert the other cells,
+        and round large numbers.
+        """
         if self._is_int:
             self._types["_key"] = {str}
             int_types = {int, str} if self._has_wide_keys else {int}
@@ -257,7 +290,9 @@ class _Table:
         return sorted(starmap(self._warning, found))
 
     def _warning(self, column: str, steps: Steps, pitfall: Pitfall) -> str:
+        """Describe one pitfall, with the SQL expression that avoids it. `steps` lead into the JSON of the column."""
         name, holder, where = f"{self.name}.{column}{_json_path(steps)}", _quoted(column), ""
+        # SQL reaches the items of a list through `json_each`, which calls each of them `value`.
         while None in steps:
             holder, where, steps = "value", "for each item of json_each, ", steps[steps.index(None) + 1 :]
         arguments = f"{holder}, {_literal('$' + _json_path(steps))}"
@@ -272,18 +307,22 @@ class _Table:
         return f"{name} {why}: {where}write {sql}"
 
     def _locate(self, steps: Steps) -> tuple[str, Steps]:
-        """The column that has a part of a value, and the way on from there."""
+        """Find the column that holds the part of a value at `steps`, and the steps that remain within that column."""
         first = steps[0] if steps else None
         if isinstance(first, int) and first < len(self._positions):
             first = self._positions[first]
         if isinstance(first, str):
             return (self.columns[first], steps[1:]) if first in self.columns else ("_rest", steps)
-        # Each key of a dict has a column of its own.
+        # If the value is a dict, each of its keys has a column, so the warning uses the placeholder COLUMN.
         return ("COLUMN", steps[1:]) if steps[:1] == (None,) and self.columns else ("_value", steps)
 
 
 class Database:
-    """Makes one file. whole: the prefixes under which the rows are all that the store has."""
+    """Makes one .sqlite file: call `survey`, `write` and then `warnings`.
+
+    whole: the prefixes under which the export has every key of the store. Only there do we know that a missing plain
+    field has its default.
+    """
 
     def __init__(self, shapes: Shapes, whole: tuple[str, ...] = ()) -> None:
         self._shapes, self._whole = shapes, whole
@@ -298,6 +337,7 @@ class Database:
         """The first pass."""
         for table, key, cells in self._sql_rows(rows):
             table.note(cells)
+            # The second pass finds the durations again, and writes them.
             table.notes.durations.clear()
             if key is not None:
                 table.note_key(key)
@@ -357,7 +397,10 @@ class Database:
             database.executemany("INSERT INTO _names VALUES (?, ?, ?, ?, ?)", names)
 
     def _sql_rows(self, rows: Iterable[ExportRow]) -> Iterator[tuple[_Table, str | None, dict[str, _Cell]]]:
-        """Each row as `_placed` gives it, but with the plain fields of an instance joined."""
+        """Yield each SQL row as its table, its key and its cells. The key is None for plain fields and in `_keys`.
+
+        Each plain field is its own key in the store, so those of one instance are collected into a single SQL row.
+        """
         split = KeyPaths().split
         for folder, of_instance in groupby(rows, lambda row: row.key.split("/", 3)[:3]):
             plain: dict[_Table, dict[str, _Cell]] = {}
@@ -383,7 +426,7 @@ class Database:
     def _placed(
         self, key_path: KeyPath | None, rows: Iterable[ExportRow]
     ) -> Iterator[tuple[_Table, str | None, dict[str, _Cell]]]:
-        """For each row of a run from this key path on: its table, its key there if it has one, and its other cells."""
+        """Yield the SQL rows for consecutive keys that belong to one table. `key_path` is that of the first key."""
         if not key_path or key_path.row is None or key_path.state == "errors":
             yield from (self._keyless(key_path, row) for row in rows)
             return
@@ -391,6 +434,7 @@ class Database:
         convert, instance, skip = self._conversion(key_path, table), unquote(key_path.instance), len(key_path.table)
         may_be_job = key_path.state or self._shapes.may_be_queue(key_path)
         for key, value, deadline in rows:
+            # A job that is not ready comes alone with its own path, while the rows of a table share one path.
             name = key_path.row if key_path.state else key[skip:]
             cells = table.cells(convert(value), declared)
             if table.notes.offsets:
@@ -414,6 +458,7 @@ class Database:
         return self._keys, None, expiry | {"_key": row.key, "_value": _text_or_blob(row.value)}
 
     def _conversion(self, key_path: KeyPath, table: _Table, *steps: str) -> Callable[[bytes], bytes]:
+        """The function that rewrites a field's JSON for SQL. Without a shape it is `bytes`, which changes nothing."""
         key = key_path.name, key_path.field, table
         if key not in self._converters:
             self._converters[key] = None

@@ -6,6 +6,10 @@ It has three tables:
 - `live` has the keys that exist at the point that was reached;
 - `deleted` gets a key from `live` when the log deletes it, unless the key had expired. These rows are the result;
 - `unseen` has the keys that the log deletes without ever having shown a value, for a warning.
+
+A `Timeline` (storage/backup/timeline.py) drives this. It calls `load` with a whole state, at the start and after each
+gap in the log, and `apply` with each *frame*, which holds the net changes of one shipment. A key that was created and
+deleted within one frame therefore never shows a value.
 """
 
 from __future__ import annotations
@@ -130,7 +134,8 @@ class _LastDeletions:
         self._delete(head.made_at, "load < ?", self._loads)
 
     def apply(self, frame: Frame, repeated: list[Span]) -> None:
-        """Take the next frame."""
+        """Apply one frame. repeated: the ranges of keys whose deletions an earlier frame may already have reported."""
+        # A record is a key's value with its revisions. A deleted key has none.
         for key, record in frame.changes.items():
             text = key_text(key)
             is_wanted = text.startswith(self._prefixes)
@@ -144,9 +149,10 @@ class _LastDeletions:
                     self._execute(_PUT, (key, kv.value, deadline, kv.mod_revision, self._loads))
             elif is_wanted and not self._delete(frame.at, "key = ?", key):
                 is_news = not any(start <= key < end for start, end in repeated)
-                # A key outside of classes may have been a lock.
+                # We do not warn of a key outside of classes, because it may just have been a lock.
                 if is_news and key_path_of(text) and self._is_exported(text):
                     self._execute("REPLACE INTO unseen VALUES (?)", (text,))
+        # A sweep is a large delete, of all keys in a range that were last changed up to some revision.
         for sweep in frame.sweeps:
             self._delete(frame.at, "key >= ? AND key < ? AND revision <= ?", *sweep)
         self._progress.show(0, self._bytes)
@@ -163,7 +169,11 @@ class _LastDeletions:
         return self._execute(f"DELETE FROM live WHERE {where}", arguments).rowcount
 
     def _is_exported(self, key: str) -> bool:
-        """A deleted job looks like a finished one. A dropped index must stay away, and programs define their own."""
+        """Whether a deleted key belongs in the export.
+
+        Jobs do not, because a deleted job looks like a finished one. Indexes do not, because a dropped index must stay
+        away, and programs define their own. Shapes do.
+        """
         if key_path := key_path_of(key):
             return not self._shapes.is_job(key_path)
         return not is_transient_key(key) and (not is_schema(key) or "/~shape" in key)

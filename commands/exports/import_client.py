@@ -39,21 +39,29 @@ def range_of(folder: str) -> Range:
 
 
 class ImportClient:
-    """Each read is of the present. A commit checks that nothing has changed since a revision before them."""
+    """Reads and commits for an import. grant: the rights of a limited key file, or None.
+
+    Each read sees the present state, so several reads may see different revisions. That is safe, because a commit names
+    a revision from before those reads, and fails if what was read has changed since.
+    """
 
     def __init__(self, client: SyncClient, grant: KeyGrant | None) -> None:
         self._client, self._grant = client, grant
         self.is_limited = grant is not None
         self.revision = 0
-        """That of the last commit that was made."""
+        """The revision of this import's latest successful commit."""
         self._wall_ms, self._told_at = round(time.time() * 1000), boot_time()
+        """A time of day, and the monotonic time at which it held. It is this machine's until `ask_time` is called."""
 
     def why_not(self, role: Role, key: str) -> str:
         """Why the key file does not allow that; "" if it does."""
         return missing_right(self._grant.role, self._grant.prefixes, role, [key]) if self._grant else ""
 
     def ask_time(self) -> None:
-        """Go by the cluster's clock, which the store knows as of its last entry. This machine's may be wrong."""
+        """Set `now_ms` by the cluster's clock, because this machine's may be wrong.
+
+        The store knows the time only as of its last entry, so we first send an empty commit.
+        """
         self._told_at = boot_time()
         self.commit(TimedCommit())
         self._wall_ms = self.deadlines([]).wall_ms
@@ -70,12 +78,13 @@ class ImportClient:
     def values(self, keys: list[str]) -> list[bytes | None]:
         """The value of each key."""
         values: list[bytes | None] = []
+        # An answer has a limited size, so it may cover only the first keys.
         while len(values) < len(keys):
             values += [value for value, _ in self._fetch(IndexFetch(keys[len(values) :], [], [])).rows]
         return values
 
     def pages(self, ranges: list[Range], limit: int) -> list[Rows]:
-        """The first rows of each range. Raises IndexUnready."""
+        """For each range, its first rows and whether it has more. Raises IndexUnready if an index is not built."""
         pages: list[Rows] = []
         while left := ranges[len(pages) : len(pages) + RANGES_MAX]:
             fetched = self._fetch(IndexFetch([], [(*span, False, limit) for span in left], [])).pages
@@ -93,7 +102,7 @@ class ImportClient:
             ranges = [(rows[-1][0] + "\0", end) for (_, end), (rows, has_more) in pages if has_more]
 
     def commit(self, commit: TimedCommit) -> CommitConflict | None:
-        """Returns None if it is made."""
+        """Send a commit. Returns the conflict if it has lost, and None if it was applied."""
         result = self._client.propose(ForStore(encode(commit)))
         answer = decoded(result, Changed | CommitConflict)
         if isinstance(answer, CommitConflict):

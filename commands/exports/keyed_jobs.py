@@ -1,6 +1,10 @@
 """Exports and imports jobs that have a key, so that each key still has at most one waiting job.
 
-An export has no locators (storage/kv/messages/job_keys.py). The store writes them again as it takes the jobs.
+An application can give a job a key, so that a newer job with that key replaces a waiting one. The job's name in the
+store then has a *tag*, which is `.key=` and a digest of the key. The key's *locator* is a row that says where its
+waiting job and its claimed job are (storage/kv/messages/job_keys.py).
+
+An export has no locators, because the store writes them again as it takes the jobs.
 """
 
 from __future__ import annotations
@@ -39,7 +43,7 @@ class KeyedJobs:
         return any(self.among([row.key]) for row in self._file.between("") if TAG_START in row.key)
 
     def among(self, keys: Iterable[str]) -> dict[str, str]:
-        """Those of these keys that are keyed jobs and have not failed, each by the key of its locator."""
+        """Find the keyed jobs among these stored keys, except failed ones. Returns `{locator's key: job's key}`."""
         jobs = {}
         for key in keys:
             key_path = key_path_of(key) if TAG_START in key and tag_in(key) else None
@@ -48,7 +52,10 @@ class KeyedJobs:
         return jobs
 
     def is_replaced(self, job: KeyPath) -> bool:
-        """Whether a job was claimed while a newer job with its key waited. It gives way, as if its claim had ended."""
+        """Whether this job is claimed, and the file also has a newer job with its key that waits.
+
+        The import then leaves the claimed job out, just as the store would drop it when its claim ended.
+        """
         if job.state != "claimed" or not (tag := tag_in(job.row or "")):
             return False
         if (queue := job.table) not in self._replaced:

@@ -1,4 +1,10 @@
-"""Has Pydantic check the types that only it can read, such as `HttpUrl`. A shape has just the name of such a type."""
+"""Has Pydantic check the types that only it can read, such as `HttpUrl`. A shape has just the name of such a type.
+
+`model_type` looks the name up in Pydantic, and returns a function that checks a value. The name alone proves nothing,
+because a program may have added a validator or have its own class of that name. So it also returns the type's *notes*,
+which are digests of how Pydantic validates it. shape_reader.py refuses a value only if the class has stored the same
+digests, and otherwise just warns.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +24,17 @@ from quorate.replicated.schema.coercions import schema_note, schema_notes
 TIME_ZONES: Final = {"AwareDatetime": "aware", "NaiveDatetime": "naive"}
 _OF_THE_CLOCK: Final = ("PastDate", "FutureDate", "PastDatetime", "FutureDatetime")
 _OF_PYDANTIC: Final = (*TIME_ZONES, *_OF_THE_CLOCK, "ByteSize", "SecretStr", "SecretBytes")
-"""These, and the types in `pydantic.networks`. Others may act on a value, as `ImportString` does."""
+"""The types of Pydantic that we check, beside those in `pydantic.networks`.
+
+Others are left out, because they may act on a value. `ImportString`, for example, would import a module.
+"""
 _OF_PYTHON: Final = {"Path": Path} | {name: cls for name, cls in vars(ipaddress).items() if name.startswith("IPv")}
 _LOOSEST_CONFIG: Final[Any] = {
     "str_strip_whitespace": True,
     "coerce_numbers_to_str": True,
     "val_temporal_unit": "milliseconds",
 }
+"""We do not know the model's config, so a lenient check also takes what passes with these settings."""
 _ORDINARY_EMAIL: Final = re.compile(
     r"""
     (?P<name> \w+ (?:[ ]\w+)* [ ]< )?
@@ -60,6 +70,7 @@ def model_type(name: str, *, is_lenient: bool = True) -> ModelType | None:
         if is_lenient:
             adapters.append(TypeAdapter(known, config=_LOOSEST_CONFIG))
     except ImportError:
+        # Without Pydantic, we can still check that these two types hold a datetime.
         if name not in TIME_ZONES:
             return None
         note = schema_note({"type": "datetime", "tz_constraint": TIME_ZONES[name]})
@@ -68,7 +79,8 @@ def model_type(name: str, *, is_lenient: bool = True) -> ModelType | None:
     if name in ("EmailStr", "NameEmail"):
         reserved = tuple(f".{domain}" for domain in import_module("email_validator").SPECIAL_USE_DOMAIN_NAMES)
         check = partial(_check_email, check, reserved)
-    # Without notes, a value is only doubted. A date may pass between an export and its import.
+    # A date may move into the past between an export and its import. So such types get no notes, and a value that fails
+    # leads only to a warning.
     return ModelType(check, set() if name in _OF_THE_CLOCK else schema_notes(adapters[0].core_schema))
 
 
@@ -80,6 +92,7 @@ def _check_email(full_check: Callable[[Any], None], reserved: tuple[str, ...], t
 
 
 def _check(adapters: list[Any], tree: Any) -> None:
+    """Raise ValueError unless one of the adapters takes the value."""
     errors: list[Any] = []
     for adapter in adapters:
         try:

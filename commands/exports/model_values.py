@@ -3,6 +3,9 @@
 Pydantic converts much, and how much depends on its version and on the model's config. So each check here passes at
 least all that any model takes: "5" may be an `int`, but "19,90" is no `Decimal`. A check that fails raises
 ValueError with the reason.
+
+The two `check_own_…` functions are stricter. They take only what a model itself would write, for the strict reader of
+shape_reader.py. In all functions, `limits` has a field's constraints as texts, such as {"ge": "0"}.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ _ZEROS_BEFORE_MINUS: Final = re.compile(r"^\s*\+?0[0_]*(?=-)")
 _SPACES: Final = " \t\n\v\f\r\x85\xa0\u1680\u2028\u2029\u202f\u205f\u3000" + "".join(map(chr, range(0x2000, 0x200B)))
 """What Pydantic strips from a text."""
 _TRUTHS: Final = frozenset({"0", "1", "t", "f", "y", "n", "true", "false", "yes", "no", "on", "off"})
+"""The texts that Pydantic reads as a bool."""
 
 _BOUNDS: Final[dict[str, tuple[Callable[[Any, Any], bool], str]]] = {
     "ge": (operator.ge, ">="),
@@ -86,6 +90,7 @@ def check_member(members: Collection[str | int], tree: Any) -> None:
 
 
 def _number(tree: Any) -> Decimal | None:
+    """The number that Pydantic might read from a value; None if there is none."""
     with suppress(ArithmeticError):
         if isinstance(tree, int):
             return Decimal(tree)
@@ -123,6 +128,7 @@ def _is_moment(tree: Any, *, is_date: bool = False) -> bool:
         return False
     time = _TIME(found[2] or "00:00")
     # A date may have a time, if that is midnight to the microsecond.
+    # The first 15 characters are HH:MM:SS.ffffff.
     return time is not None and not (is_date and time[1][:15].strip("0:.,"))
 
 
@@ -142,6 +148,7 @@ KINDS: Final[dict[str, tuple[Callable[[Any], bool], str]]] = {
 
 
 def _check_number(kind: str, number: Decimal, limits: Mapping[str, str]) -> None:
+    """Raise ValueError if a number surely breaks a constraint. Wherever we cannot be sure, the number passes."""
     if not number.is_finite() or abs(number.adjusted()) > _DIGITS_MAX:
         return
     for name, text in limits.items():

@@ -25,8 +25,14 @@ _REPEAT: Final = r"[*+?]|\{[0-9]{1,3}(?:,[0-9]{0,3})?}"
 _OPENING: Final = r"\((?:\?:|\?P<\w+>)?"
 _IGNORE_CASE: Final = "(?i)"
 _TOKEN: Final = re.compile(rf"({_OPENING}|[|^$])|({_CLASS}|{_ESCAPE}|[^\\[\]{{}}*+?])(?:({_REPEAT})\??)?")
+"""One token of the syntax that both engines share. Its groups are a sign, an atom, and the atom's repeat.
+
+A sign is an opening parenthesis, `|`, `^` or `$`. An atom stands for one character, or is a closing parenthesis.
+"""
 _SET_OPERATION: Final = re.compile(r"&&|~~|\|\|").search
+"""Rust's engine reads these as operators in a character class, and Python's does not."""
 _NEEDS_UNICODE_TABLES: Final = re.compile(r"\\[dDsSwW]|^\(\?i\)").search
+"""The engines agree about such a pattern only for printable ASCII text."""
 _COUNTS: Final = {None: (1, 1), "?": (0, 1), "*": (0, inf), "+": (1, inf)}
 
 
@@ -44,6 +50,7 @@ def any_engine_matches(pattern: str, text: str) -> bool | None:
     # Only Python's `$` also matches before a final newline.
     if text.endswith("\n") or (_NEEDS_UNICODE_TABLES(pattern) and not (text.isascii() and text.isprintable())):
         return None
+    # `^` holds before the first character, and `$` after the last. In an empty text both hold at once.
     at_end = reduce(_after, text, _expanded(start, "^"))
     return () in _expanded(at_end, "$" if text else "^$")
 
@@ -62,6 +69,7 @@ def _rust_matcher(pattern: str) -> Callable[[str], bool] | None:
 def _if_only_for_python(pattern: str) -> re.Pattern[str] | None:
     """Rust's engine has no look-around, so a model with such a pattern uses `re` itself."""
     with suppress(re.error):
+        # Escapes and character classes are blanked out first, because they may contain these characters too.
         if re.search(r"\(\?<?[=!]", re.sub(r"\\.|\[(?:\\.|[^]\\])*]", "_", pattern)):
             return re.compile(pattern)
     return None
@@ -105,6 +113,7 @@ def _parsed(pattern: str) -> frozenset[_Rest] | None:
             open_groups[-1][-1] += (sign,)
         else:
             open_groups.append([()])
+    # A pattern may match anywhere in the text, so any text may come before and after it.
     return frozenset((_ANY_TEXT, *option, _ANY_TEXT) for option in open_groups[0])
 
 
@@ -119,6 +128,8 @@ def _expanded(state: frozenset[_Rest], anchors: str) -> frozenset[_Rest]:
         found.add(rest)
         match rest:
             case (_Group(options, least, most), *later):
+                # Either one of the alternatives comes next, followed by the group's other repeats, or the group is
+                # over.
                 again = _Group(options, max(least - 1, 0), most - 1)
                 waiting += [(*option, again, *later) for option in options if most]
                 if not least:
@@ -130,4 +141,5 @@ def _expanded(state: frozenset[_Rest], anchors: str) -> frozenset[_Rest]:
 
 @lru_cache(maxsize=16_384)
 def _after(state: frozenset[_Rest], character: str) -> frozenset[_Rest]:
+    """The state after one more character. `re` only ever matches that single character."""
     return _expanded(frozenset(rest[1:] for rest in state if rest and re.fullmatch(str(rest[0]), character)), "")

@@ -1,7 +1,14 @@
 """Judges whether a class can read a row, by all its stored shapes.
 
-An export has rows of earlier releases, and a rollback stores no shape. So only a row that no release could read is
-surely wrong.
+The latest shape is not enough. An export has rows that earlier releases wrote, and the class may have been rolled back,
+which stores no new shape. So `FieldCheck.misfit` has three answers:
+
+- The row fits the latest shape exactly.
+- It does not, but there is a *doubt*: the class may convert it, or another release can read it. That is a warning.
+- No release could read it. An import refuses such a row.
+
+A `ShapeReader` (shape_reader.py) reads a row by one shape. The *coercions* are the class's notes on where it accepts
+more than its shape says. This file also repairs the Decimals that an edit has written without quotes.
 """
 
 from __future__ import annotations
@@ -40,15 +47,20 @@ def path_in(why: str) -> str:
 
 
 class RowCheck:
-    """The check of any rows. The shapes must be complete."""
+    """Gives out the `FieldCheck` for each key, and sums up their warnings. Add all shapes before you use it."""
 
     def __init__(self, shapes: Shapes) -> None:
         self._shapes = shapes
         self._fields: dict[tuple[str, str, bool], FieldCheck] = {}
         self._doubted: set[str] = set()
+        """The classes of which `is_unreadable` has let a row pass only because of a doubt."""
 
     def of(self, key_path: KeyPath) -> FieldCheck | None:
-        """None if nothing says what a key has to hold. A job may have failed because it cannot be read."""
+        """The check for a key's field, or None if its class has no shape.
+
+        Failed jobs and their errors get None too. A job may have failed just because it cannot be read, and must still
+        be exported and imported.
+        """
         if key_path.name not in self._shapes.versions or key_path.state in ("failed", "errors"):
             return None
         key = key_path.name, key_path.field, key_path.row is None
@@ -63,7 +75,10 @@ class RowCheck:
         return self._fields[key]
 
     def is_unreadable(self, row: ExportRow) -> bool:
-        """Whether an import may refuse the row. By then the cluster may know more about the class's constraints."""
+        """Whether an import may refuse the row, so that an export has to mark it.
+
+        Every constraint counts as enforced here, because by then the cluster may have notes that say so.
+        """
         key_path = key_path_of(row.key)
         field = self.of(key_path) if key_path else None
         if not key_path or not field:
@@ -103,15 +118,18 @@ class FieldCheck:
 
     def __init__(self, versions: list[Shape], field: str, coercions: Set[CoercionNote] | None) -> None:
         if coercions is None:
+            # Release 0.5.0 stored no notes, so we have to assume that the class may convert anything.
             coercions = {(field, KEY, CONVERTED), (field, ROW, CONVERTED), (field, ROW, LAX)}
         self._versions, self._field, self._coercions = versions, field, coercions
         self._latest = ShapeReader(versions[0], field, coercions, Strictness.WRITTEN) if versions else None
         self.unchecked = self._latest.unchecked if self._latest else set()
+        """The strict reader's own set, to which it adds each field that it could not check."""
         self.unread = UnreadMembers(versions, field, coercions)
         self._lenient: dict[Strictness, list[ShapeReader]] = {}
         self._has_decimals = b'"Decimal"' in msgspec.json.encode(versions[:1])
 
     def _readers(self, strictness: Strictness) -> list[ShapeReader]:
+        """The readers of one strictness for all versions, latest first."""
         if strictness not in self._lenient:
             self._lenient[strictness] = [
                 ShapeReader(shape, self._field, self._coercions, strictness) for shape in self._versions
@@ -129,7 +147,10 @@ class FieldCheck:
         return self._latest.stored_key(typed) or typed
 
     def misfit(self, key: str, value: bytes, strictness: Strictness = Strictness.CONVERTIBLE) -> Misfit | None:
-        """None for a row that fits. key: what follows the table's prefix. strictness: what is only doubted."""
+        """Why a row does not fit, or None if it does. key: what follows the table's prefix.
+
+        strictness: a row that this more lenient reading takes is only doubted.
+        """
         if self._latest is None:
             return Misfit("The class has no such field", "an earlier or a later release may have it")
         # We first read the row strictly, then with all that the class may convert, and then as its earlier releases.
@@ -157,6 +178,7 @@ class FieldCheck:
 
     @cached_property
     def _without_pydantic(self) -> FieldCheck:
+        # Release 0.7.0 knew none of these notes: those about the keys of dicts, the digests, and the engine.
         proofs = {
             note for note in self._coercions if note[1].endswith(KEYS) or note[2].startswith((SCHEMA, RUST_ENGINE))
         }
@@ -170,6 +192,7 @@ class FieldCheck:
         return msgspec.json.encode(self._quoted(_decode_exactly(value), [row]))
 
     def _quoted(self, tree: Any, types: list[Type]) -> Any:
+        """Quote each number that a float would alter, if its `types` allow a Decimal but no float or str."""
         options = [option for kind in types for option in kind.options()]
         if isinstance(tree, msgspec.Raw):
             kinds = {option.kind for option in options}
@@ -181,6 +204,7 @@ class FieldCheck:
         return tree
 
     def _parts(self, holders: list[Type], step: str) -> list[Type]:
+        """The types that a member or an item can have, in a value of one of the types `holders`."""
         records = [self._versions[0].records[holder.name].fields for holder in holders if holder.kind == "record"]
         records += [
             {str(index): part for index, part in enumerate(holder.of)} for holder in holders if holder.kind == "tuple"

@@ -31,6 +31,7 @@ class SingleRows:
         field, row = self._field_of(key)
         if not field:
             return ""
+        # A mistake is a misspelled field. A misfit is a wrong key or type, and its `doubt` says why it may be right.
         mistake, misfit = field.unread.note(key, value), field.misfit(row, value)
         if mistake or (misfit and not misfit.doubt):
             why = escaped(f"{mistake or (misfit and misfit.why):.300}")

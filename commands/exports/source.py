@@ -1,6 +1,11 @@
-"""Reading some prefixes of a cluster at one revision, into a temporary backup.
+"""Copies the keys with some prefixes from a running cluster into a temporary backup, all at one revision.
 
-The copy lets a read begin again at another server, and keeps a slow pipe from outlasting the server's frozen view.
+An export reads that copy, and not the cluster. So the read can begin again at another server, and a slow reader of the
+export's pipe does not outlast the *view*, which is the frozen state that a server keeps for a short time.
+
+With a key file for all keys we read a view as `backup` does (`_pages_of_view`). A limited key file may not do that, so
+it reads ranges through etcd's API (`_pages_of_ranges`). `SourceCluster` tries the next server when a copy raises a
+client's error, which is why the failures here are raised as NotFound.
 """
 
 from __future__ import annotations
@@ -43,7 +48,8 @@ class PrefixSource(SourceCluster):
         super().__init__(remote)
         self._pages = _pages_of_ranges if is_limited else _pages_of_view
         self._prefixes = tuple(prefixes)
-        # A view has to show whether a table's instance is being restored. With a limited key, a fetch tells that.
+        # An instance that is being restored has a marker key, which lies outside the prefixes of its tables. So we read
+        # the markers too. With a limited key, the probe in `_pages_of_ranges` notices a restore instead.
         instances = [] if is_limited else [instance_of(key_bytes(prefix)) for prefix in self._prefixes]
         markers = [instance + BEING_RESTORED.encode() for instance in instances if instance]
         self._spans: list[Span] = []
@@ -54,6 +60,7 @@ class PrefixSource(SourceCluster):
     def _copy(self, client: OneServerClient, file: BinaryIO, progress: ProgressLine) -> BackupWriter:
         status = self._discover_servers(client)
         check_server(status)
+        # Without keys, this gives just the cluster's revision and time. At revision 0 the store has never had a key.
         now = _ask(client, DeadlinesRequest())
         pages = self._pages(client, self._spans) if now.header.revision else iter([_SourcePage(0, [])])
         first = next(pages)
@@ -69,6 +76,7 @@ class PrefixSource(SourceCluster):
                         f"{shown_name(mixed)} is being restored. Run the command again when that has finished"
                     )
             deadlines = {row.key: row.deadline for row in rows if row.deadline}
+            # An export only needs to know that a key has a lease, so 1 stands in for the length of each lease.
             writer.add([row[:2] for row in rows], dict.fromkeys(leased, 1), None, deadlines)
             progress.show(writer.keys, writer.bytes)
         writer.end()
@@ -85,15 +93,17 @@ def _pages_of_view(client: OneServerClient, spans: list[Span]) -> Iterator[_Sour
         if not page.next:
             return
         following = key_bytes(page.next)
-        # Only the store's last page closes the view.
+        # Skip to the next span. After the last span we skip to the end of the store, because only the last page closes
+        # the view.
         wanted = next((first for first, end in spans if following < end), b"\xff" * 8)
         start = key_text(max(following, wanted))
 
 
 def _pages_of_ranges(client: OneServerClient, spans: list[Span]) -> Iterator[_SourcePage]:
-    """Pages of ranges, which a limited key may read.
+    """Yield the pages of all spans at one revision, using only requests that a limited key may make.
 
-    A server keeps a view while a range of several pages is unfinished. So one is left unfinished until all is read.
+    A server keeps a view while a range of several pages is unfinished. So we first look for such a range, the *pin*,
+    and leave it unfinished until all is read. If no span has several pages, no view is needed.
     """
     for span in spans:
         pin = RangeRequest(*span, keys_only=True)

@@ -1,7 +1,12 @@
-"""Stored values as SQL needs them: a Decimal becomes a number, and a missing field gets its default.
+"""Rewrites stored JSON as SQL needs it: a Decimal becomes a number, and a missing field gets its default.
 
-In a column of its own, a duration becomes its seconds, and a time with an offset becomes the same time in UTC.
-What SQL would still misjudge is noted. Only the stored shape tells a Decimal or a time from a text that looks like one.
+In a column of its own, a duration becomes its seconds, and a time with an offset becomes the same time in UTC. Only the
+stored shape tells a Decimal or a time from a text that looks like one, so a `Converter` follows the shape. It makes an
+inner converter for each part of a *holder*, which is a record or a collection.
+
+What SQL would still misjudge is noted as a *pitfall*, of which the export warns: a field that is "absent" and has no
+known default, a "number" that stays text, and a "time" or a "duration" that does not sort as text. All rows are
+converted twice, first in the *survey* that finds the columns (database.py), and then to be written.
 """
 
 from __future__ import annotations
@@ -47,9 +52,13 @@ class TableObservations:
         self.offsets: dict[str | int, str] = {}
         """The offsets of converted times by their fields, where "" is the whole value. The caller empties it."""
         self._time_forms: dict[Steps, tuple[str, int]] = {}
+        """For each path, the offset and the length of the fraction of the first time that was seen there."""
 
     def time(self, steps: Steps, text: str) -> None:
-        """Times sort as text if they have one offset. A "Z" sorts after digits, so it needs one length too."""
+        """Note a pitfall if this time would not sort as text with the earlier ones at its path.
+
+        Times sort if they all have one offset. A "Z" sorts after the dot of a fraction, so those need one length too.
+        """
         end = _TIME_END(text)
         form = (end[2], len(end[1]) if end[2] == "Z" else 0) if end else ("", 0)
         if self._time_forms.setdefault(steps, form) != form:
@@ -80,6 +89,7 @@ class Converter:
         self._shape, self._defaults, self._notes, self._steps = shape, defaults, notes, steps
         self._depth = len(steps) if depth is None else depth
         self._has_filled = self._has_rewritten_time = False
+        """Whether it has ever added a default, and whether it has ever changed a time. `end_survey` goes by these."""
         self._options = [option for kind in types for option in kind.options()]
         self._text_kinds = {option.kind for option in self._options} - _NEVER_TEXT
         """What a JSON text here may stand for. We convert it only if that is certain."""
@@ -88,6 +98,7 @@ class Converter:
         self._objects = [option for option in self._options if option.kind in _HOLDERS and not self._is_array(option)]
         self._arrays = [option for option in self._options if option.kind in _HOLDERS and self._is_array(option)]
         self._plans: dict[Hashable, _Plan] = {}
+        """The plans so far, by the holders that fit a value, or by whether it is an array if there is no choice."""
 
     def convert(self, raw: bytes, field: str | int = "") -> bytes:
         """The JSON as SQL needs it. A value that does not fit its type stays as it is. field: the one that has it."""
@@ -116,6 +127,7 @@ class Converter:
                 self._is_needed |= inner._is_needed
 
     def _convert_text(self, text: str, field: str | int) -> bytes | None:
+        """Return the JSON that replaces a text. If the text has to stay, note its pitfall, if any, and return None."""
         is_column = self._depth <= 1
         if self._text_kinds == {"Decimal"} and (number := Decimal(text)).is_finite():
             return _number(number)
@@ -148,6 +160,7 @@ class Converter:
             key = tuple((holder.kind, holder.name) for holder in holders)
         if key not in self._plans:
             self._plans[key] = self._plan(holders)
+        # The converter under None is for the items of a list or a dict.
         converters, expected = self._plans[key]
         has_changed, of_items = False, converters.get(None)
         if not expected.keys() <= parts.keys():
@@ -162,6 +175,7 @@ class Converter:
         """Add the defaults of missing fields, and note those that are not known. Returns whether it has added any."""
         before = len(parts)
         for name in [name for name in expected if name not in parts]:
+            # If several records of a union fit the value, they must agree about the default.
             default, *others = {self._defaults.get(f"{holder.name}.{name}") for holder in holders}
             # An array cannot skip a position.
             if default is None or others or (self._is_array(holders[0]) and name != str(len(parts))):
@@ -171,6 +185,7 @@ class Converter:
         return len(parts) > before
 
     def _plan(self, holders: list[Type]) -> _Plan:
+        """Make a converter for each part that these holders can have, and list the parts that all of them have."""
         types: defaultdict[str | None, list[Type]] = defaultdict(list)
         for holder in holders:
             if holder.kind == "record":
@@ -182,6 +197,7 @@ class Converter:
             else:
                 types[None].append(holder.of[-1])
         converters, expected = {}, {}
+        # Only the members of a record or a dict become columns, so the items of an array skip the depth 1.
         has_columns = all(holder.kind in ("record", "dict") for holder in holders)
         depth = self._depth + (1 if has_columns else 2)
         for name, own in types.items():
@@ -212,7 +228,7 @@ _Plan: TypeAlias = tuple[dict[str | None, Converter], dict[str, Steps]]
 
 
 def _number(number: Decimal) -> bytes:
-    """SQL divides integers without a remainder."""
+    """The JSON for a number. A whole one gets ".0", because SQL would drop the remainder when it divides integers."""
     digits = str(number).encode()
     return digits + b".0" if _SHORT_INT(digits) else digits
 

@@ -3,6 +3,16 @@
 Somebody edits an export, and writes `"emial": "a@b.org"`. That row is readable, so the application would get the
 default of `email` without any error. An import warns of each such member. It refuses the row if the member resembles a
 field that the row lacks, and nothing in the class could read it.
+
+A tree of `_Node`s mirrors the types of the field, and is walked beside each row. The *coercions* are the class's notes
+about *places*, which are ROW for the whole value, or the stored name of a record's field. These notes matter here:
+
+- CONVERTED: a validator sees the value first, and may read any member. LAX: Pydantic reads the value.
+- EXTRA_ALLOWED, EXTRA_UNREAD: whether a model reads members that are not its fields. Older releases noted neither.
+- OWN_NAME precedes the name in Python of a renamed field, and EXCLUDED the name of a field that is read but not
+  written.
+
+In the methods, `form` is `dict` for a JSON object and `list` for an array.
 """
 
 from __future__ import annotations
@@ -65,6 +75,7 @@ class UnreadMembers:
                 self._meant[member] = "" if node.doubt else node.meant(member[1])
             if member in self._texts:
                 self._counts[member] += 1
+                # `names` has the members of this object. If the right name is there too, nothing is lost.
                 if not mistake and (meant := self._meant[member]) and meant not in names:
                     mistake = node.explain(member[1])
         return mistake
@@ -119,11 +130,13 @@ class _Node:
         self._objects = [
             (option, option.record) for option in self._options if option.record and option.record.positions is None
         ]
+        """The options that are records and are stored as JSON objects, each with its record."""
         self._inner: dict[type, tuple[dict[str, _Node], _Node]] = {}
 
     def search(self, tree: Any, found: dict[_Member, tuple[_Node, Container[str]]]) -> None:
         """Add the unread members of a value to `found`, each with the object that has it."""
         if (form := type(tree)) is dict:
+            # In a tagged union, the tag says which records can be meant, so only their fields count.
             for tag, value, variant in self._variants:
                 if tree.get(tag) == value:
                     variant.search(tree, found)
@@ -175,6 +188,7 @@ class _Node:
 
     @cached_property
     def _latest_names(self) -> list[str]:
+        """The stored names of the fields here, in the latest release that has a record at this position."""
         latest = self._objects[0][0].shape
         return sorted({name for option, record in self._objects if option.shape is latest for name in record.fields})
 

@@ -1,9 +1,20 @@
 """`restore` by ordinary writes: with a key file for some prefixes, or into a program's own store.
 
-Restored keys get new revisions, above that of the backup.  Keys that had a lease get a new one of the same length,
-which nobody renews: otherwise a lock in a backup would be held for ever.
+Unlike the restore of keys.py, this is not atomic. `_restore` has these steps:
 
-A put keeps the deadline that its key has.  So if the backup or the store has deadlines, commits take the place of puts.
+1. Raise the store's revision, so that the restored keys get revisions above those of the backup.
+2. Suspend the unique indexes, by writing a *pause* into each instance and deleting the flags that make indexes unique.
+3. Write the keys without a lease. With --replace, compare the backup with a copy of the store, and write or delete only
+   what differs.
+4. Write the keys that had a lease. They get a new lease of the same length, which nobody renews, because a lock in a
+   backup would otherwise be held for ever.
+5. Write the backup's flags of unique indexes, and end the pauses.
+
+A put keeps the deadline that its key has. So if the backup or the store has deadlines, commits take the place of puts.
+
+`Table.add` must never give out a key twice. So its *counters* are only ever raised, and the *blocks* of keys that
+processes had reserved are left out. The `survey` is what a first pass has learned about the backup. Its `jumps` are the
+counters that must be raised further, because writes after the backup may be lost.
 """
 
 from __future__ import annotations
@@ -72,6 +83,8 @@ class _RestoredRow(NamedTuple):
 
 
 class _PutBatch(Protocol):
+    """Writes one batch. Without `force`, it raises BackupError if one of the keys exists."""
+
     def __call__(self, batch: list[_RestoredRow], *, force: bool) -> Coroutine[Any, Any, None]: ...
 
 
@@ -92,6 +105,7 @@ def restore_batches(
 
 @contextmanager
 def _copy_of_store(remote: Remote, cluster_id: str, owner: str, *, force: bool) -> Iterator[BinaryIO]:
+    """Copy the present store into a temporary backup. Without `force`, refuse a store of another cluster."""
     source = SourceCluster(remote)
     with temporary_file() as copy:
         store = source.write(copy)
@@ -103,7 +117,7 @@ def _copy_of_store(remote: Remote, cluster_id: str, owner: str, *, force: bool) 
 async def _restore(
     remote: Remote, wanted: BinaryIO, survey: BackupSummary, present: BinaryIO | None, *, force: bool
 ) -> int:
-    """Returns how many keys were deleted."""
+    """Carry out the steps, and return how many keys were deleted. present: the copy of the store, for --replace."""
     async with remote.cluster_client() as client, AsyncExitStack() as stack:
         details = {"revision": _reader(wanted).head.revision, "force": force, "replace": present is not None}
         if not force and present is None and (await client.kv.list(limit=1)).items:
@@ -112,6 +126,7 @@ async def _restore(
         stack.enter_context(remote.audited("restore", **details))
         with suppress(Refused):  # by a key file for some prefixes
             await _raise_revision(client, _reader(wanted).head)
+        # Reading the backup fills this with the keys that had a lease, by its length in milliseconds.
         leased: defaultdict[int, list[_RestoredRow]] = defaultdict(list)
         deleted = 0
         put = partial(_put_but_higher_counters, client, await _choose_put(client, survey))
@@ -132,7 +147,11 @@ async def _restore(
 
 @asynccontextmanager
 async def _unique_indexes_paused(client: Client, file: BinaryIO) -> AsyncIterator[None]:
-    """Pause each instance of the backup. Its class may have a rule that this key file can neither see nor delete."""
+    """Let each instance of the backup have duplicates in its unique indexes during the block.
+
+    Deleting the flags is not enough. A class may have a rule that makes an index unique in all its instances, and this
+    key file can neither see nor delete that.
+    """
 
     async def pause(batch: list[_RestoredRow]) -> None:
         keys = [row.key for row in batch]
@@ -170,7 +189,7 @@ def _check_only_locks(remote: Remote) -> None:
 
 
 async def _raise_revision(client: Client, head: Head) -> None:
-    """Go on above the backup, and above all that its epoch can have reached, and compact."""
+    """Raise the store's revision above every one that the backup's cluster can have used, and drop the history."""
     raised = await client.propose(ForStore(encode(RaiseRevision(head.revision))))
     with suppress(EtcdError):  # a program may keep these commands from its store
         _, first = new_epoch(head, etcd_result(raised).revision)
@@ -210,7 +229,7 @@ async def _replace(
         return (then for then, now in rows if now != then and not _is_counter_ahead(now, then))
 
     write = partial(_write, survey, changed, partial(put, force=True))
-    # First, since it makes room below a quota.
+    # The keys that the backup lacks are deleted first, because that makes room below a quota.
     deleted = await delete(lambda _, then: then is None)
     try:
         await write()
@@ -222,7 +241,11 @@ async def _replace(
 
 
 def _is_counter_ahead(now: _RestoredRow | None, then: _RestoredRow) -> bool:
-    """Such a counter needs no write, because the copy of the store has no keys that a large delete will remove."""
+    """Whether the store's counter is already higher than the backup's, and so needs no write.
+
+    `_raise_counters` would write it to save it from a large delete. That is not needed here, because the copy of the
+    store has no keys that such a delete will remove.
+    """
     return now is not None and is_counter(key_bytes(now.key)) and is_ahead(now.value, then.value)
 
 
@@ -240,9 +263,11 @@ async def _write(
 
 
 def _pass_of(key: str) -> int:
-    """Locators go first, because the store updates a locator as soon as a restored job is due.
+    """In which of three passes a key is written, if the backup has jobs with keys.
 
-    Claims go last, because a claim that expires must find the newer job with its key.
+    A locator is the row that says where the jobs with one key are. Locators go first, because the store updates a
+    locator as soon as a restored job is due. Claims go last, because a claim that expires must find the newer job with
+    its key.
     """
     if is_locator(key):
         return 0
@@ -256,6 +281,7 @@ def _reader(file: BinaryIO) -> BackupReader:
 
 def _permanent(file: BinaryIO, leased: defaultdict[int, list[_RestoredRow]] | None = None) -> Iterator[_RestoredRow]:
     """The pairs without a lease, except the pauses of another restore.  `leased` gets the others, by TTL."""
+    # The backup may be read several times, and each pass collects the leased keys anew.
     if leased:
         leased.clear()
     backup = _reader(file)
@@ -337,7 +363,8 @@ async def _send(
     in_flight: set[asyncio.Task[None]] = set()
     try:
         batches = _batches(pairs)
-        # The next difference may be a million keys away, and the calls under way have deadlines.
+        # Eight batches are sent at a time. The next ones are read in a thread, because the next difference may be a
+        # million keys away, and the calls under way would time out if the loop were blocked.
         while ready := await asyncio.to_thread(lambda: [*islice(batches, 8)]):
             await asyncio.gather(*in_flight)
             in_flight = {asyncio.create_task(send(batch)) for batch in ready}
@@ -364,7 +391,8 @@ async def _put_leased(client: Client, put: _PutBatch, ttl_ms: int, batch: list[_
         if not row.deadline:
             await client.kv.txn([absent], [Put(row.key, row.value, lease)])
             return
-        # No command gives a key both.  A put with a lease keeps the deadline.
+        # No command gives a key both a deadline and a lease. So we write it with its deadline, and then put it again
+        # with the lease, which keeps the deadline.
         with suppress(BackupError):  # it exists
             await put([row], force=False)
             if found := await client.kv.get(row.key):
@@ -393,7 +421,8 @@ async def _choose_put(client: Client, survey: BackupSummary) -> _PutBatch:
             has_deadlines = False
         if not has_deadlines:
             return partial(_put, client)
-    # The cluster's clock decides, and the store knows it as of its last entry.  This machine's may be wrong.
+    # Deadlines go by the cluster's clock, because this machine's may be wrong. The store knows the time only as of its
+    # last entry, so we first send an empty commit.
     asked_at = boot_time()
     await client.propose(ForStore(encode(TimedCommit())))
     if not (wall_ms := (await _deadlines(client)).wall_ms):
@@ -409,7 +438,7 @@ async def _deadlines(client: Client) -> DeadlinesResponse:
 
 
 async def _commit(client: Client, wall_ms: Callable[[], int], batch: list[_RestoredRow], *, force: bool) -> None:
-    """As `_put`, and each key gets what is left of its time.  One whose time is over is absent afterwards."""
+    """Write a batch as `_put` does, and give each key what is left of its time. An expired key is absent afterwards."""
     while isinstance(answer := await _try_commit(client, wall_ms, batch, force=force), CommitConflict):
         if not answer.is_blocked:
             raise _written_meanwhile(batch)
@@ -421,8 +450,10 @@ async def _try_commit(client: Client, wall_ms: Callable[[], int], batch: list[_R
     if not force:
         commit = TimedCommit((await _deadlines(client)).header.revision, absent=[row.key for row in batch])
     for key, value, deadline in batch:
+        # A backup may give a claim's deadline as the time that it has left.
         is_time_left = deadline <= TIME_LEFT_MAX_MS and is_claim(key_bytes(key))  # Any other deadline is a time of day.
         left_ms = deadline if is_time_left else deadline - wall_ms()
+        # A delayed or claimed job does not expire, but joins its queue when its time is over.
         if deadline and left_ms <= 0 and not is_waiting_item(key_bytes(key)):
             commit.writes[key] = None
         else:

@@ -108,7 +108,9 @@ def restore(
         raise click.UsageError("--instance needs --replace, because it also deletes the instance's later rows")
     if accept and not instance:
         raise click.UsageError("--accept needs --instance")
+    # The restore may overwrite writes that have not reached the target yet. `saved` says whether they now have.
     saved = _ship_to(location, remote) if force or replace else None
+    # `file` is the backup's name, and `wanted` is its content.
     with backup_at(location, at, backup_key, saved, takes_plain=restore_plain) as (file, wanted):
         # --replace refuses another cluster's backup, unless this cluster owns the target (see `check_cluster`).
         owner = ""
@@ -123,16 +125,20 @@ def restore(
                 _report_instance(remote, file, backup, keys)
                 return
             _say_if_final(checked.head, is_of_series=number_of(os.path.basename(file)) > 0)
+            # Such a backup holds the snapshot of a program's state machine, and not keys.
             if checked.head.app:
                 checked.check()
                 restore_state(remote, wanted, checked, force=force, replace=replace, owner=owner)
                 remote.show(report_of(file, checked), lambda done: f"restored {summary(done)}", err=file == STDIO)
                 return
-            # Even a final backup may lack writes, because its servers can have started again.
+            # This reads and checks the whole file. Another cluster's backup may lack that cluster's last writes, even
+            # if it is final, because its servers can have started again. The counters of `Table.add` then jump ahead.
             survey = BackupSummary(checked, lacks_writes=not _is_own(checked.head, remote))
             deleted = restore_keys(remote, wanted, survey, force=force, replace=replace, owner=owner)
+            # The atomic restore is not possible, and has done nothing.
             if deleted is None:
-                if survey.mixed_instance:  # Only an atomic restore lets the servers complete it.
+                # The backup has a half-restored instance, which the servers complete only after an atomic restore.
+                if survey.mixed_instance:
                     raise amid_restore(survey.mixed_instance, "the backup")
                 with closing(ClusterConnection(remote)) as cluster, cluster.shipping_around(is_atomic=False):
                     deleted = restore_batches(remote, wanted, survey, force=force, replace=replace, owner=owner)
@@ -164,7 +170,8 @@ def _ship_to(location: str | Bucket, remote: Remote) -> ShipAnswer | None:
         if cluster.ask(lambda client: client.call("status"), 0)["cluster_id"] != lease.cluster_id:
             return None
         cluster.find_others()
-        cluster.ask(current_status, 0)  # Without a leader that is the error, and not the target.
+        # If there is no leader, this raises that error, which `ship` would blame on the target.
+        cluster.ask(current_status, 0)
         return cluster.ship()
 
 
@@ -181,7 +188,10 @@ def _owner_of(location: str | Bucket) -> str:
 
 
 def _say_if_final(head: Head, *, is_of_series: bool) -> None:
-    """Only servers make final backups, so it is no news that the command's own are not."""
+    """Say whether a backup is final. is_of_series: servers have made it.
+
+    Only servers make final backups, so we do not point out that one of the command `backup` is not.
+    """
     if head.final:
         say("the backup is final: its cluster had stopped accepting writes when it was made", err=True)
     elif is_of_series:

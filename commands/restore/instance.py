@@ -53,7 +53,9 @@ from transport.client.errors import ClientError, NoLeader, OutcomeUnknown, Refus
 from transport.util.text import amount, escaped
 
 _HOLDS_MAX: Final = 3
+"""How often we try to get the instance's last writes shipped while a hold lasts."""
 _SILENT_S: Final = 2.0
+"""After waiting so long for a step, we tell the user why."""
 _UNCHANGED: Final = "nothing was restored"
 
 
@@ -89,26 +91,34 @@ def restore_instance(
 def _checked_rows(
     cluster: ClusterConnection, backup: InstanceBackup, accepted: Collection[str], *, lacks_writes: bool
 ) -> Iterator[ExportRow]:
-    """The keys to restore. After the last one, it raises BackupError if today's class cannot serve them."""
+    """Yield the keys to restore. After the last one, raise BackupError if today's class cannot serve them.
+
+    lacks_writes: the backup is of another cluster, which may have given out more keys of `Table.add` since.
+    """
     prefix = backup.prefix
     # The instance is read first, so that a key file for another instance is refused for that reason.
     old_indexes, indexes = definitions_in(backup.index_folder), definitions_in(_stored(cluster, prefix + INDEXES))
+    # A registry lists the versions that the class has recorded of itself.
     then, now = _registry_in(prefix, backup.shapes), _registry_in(prefix, _present_shapes(cluster, backup))
     present = [*indexes.values()]
+    # A class's rules make indexes unique in all its instances. We can do without them if they may not be read.
     with suppress(Refused):  # The recorded versions name the unique indexes too, though without their defaults.
         present += definitions_in(_stored(cluster, rule_key(prefix + INDEXES)), are_rules=True).values()
     releases = latest_releases(now)
     misread, duplicates = OldRowCheck(then, now, accepted), DuplicateCheck(old_indexes.values(), present, releases)
 
+    # Of the internal keys, the indexes, the blocks of `Table.add` and the reservations are left out, except these.
     kept = {*shape_keys(prefix), *_returning_indexes(old_indexes, indexes.values(), releases)}
     for row in backup.rows():
         if path := key_path_of(row.key):
+            # An expired row is restored too, but no class will read it. A job with a `state` does not expire.
             has_expired = not path.state and 0 < row.deadline <= backup.head.made_at * 1000
             if not has_expired:
                 misread.add(row.key, path, row.value)
                 duplicates.add(row.key, path, row.value)
             yield row
         elif lacks_writes and is_counter(key_bytes(row.key)):
+            # The counter of `Table.add` jumps ahead, so that no key is given out twice.
             yield row._replace(value=after_gap(row.value))
         elif row.key in kept or not row.key.startswith((INDEXES, KEY_BLOCKS, RESERVATIONS_KEY), len(prefix)):
             yield row
@@ -144,6 +154,7 @@ def _registry_in(prefix: str, shapes: dict[str, bytes]) -> Registry:
 
 
 def _present_shapes(cluster: ClusterConnection, backup: InstanceBackup) -> dict[str, bytes]:
+    """Read the class's recorded versions. A key that we may not read is an error only if the backup has it too."""
     shapes: dict[str, bytes] = {}
     unreadable: list[str] = []
     for key in shape_keys(backup.prefix):
@@ -201,6 +212,8 @@ class _InstanceUpload:
                 raise NoLeader(f"the cluster has stopped answering, and {_UNCHANGED}. Run the command again") from None
             raise
         try:
+            # The first commit starts the replacement, and repeating it waits for the end. So the user knows how to undo
+            # the restore even if the wait is interrupted.
             self._send("commit", number=len(self._parts))
             self._say_undo(before, had_data=had_data)
             self._repeat("commit", "the servers are replacing the instance", number=len(self._parts))
@@ -241,8 +254,9 @@ class _InstanceUpload:
         return ShipAnswer("the target is too slow"), has_data
 
     def _has_data(self) -> bool:
-        """A deleted instance keeps only its counters."""
+        """Whether the instance has any field or job. Counters are ignored, because a deleted instance keeps them."""
         prefix = self._prefix
+        # The fields sort after the counters, on both sides of the internal keys that begin with "~".
         fields = [(prefix_end(prefix + KEY_COUNTERS), prefix + "~"), (prefix_end(prefix + "~"), prefix_end(prefix))]
         spans = [*fields, (prefix + QUEUES, prefix_end(prefix + QUEUES))]
         answer = decode_result(_read(self._cluster, encode(Fetch([], [], spans))))
@@ -273,6 +287,7 @@ class _InstanceUpload:
             time.sleep(retry.wait_ms / 1000)
 
     def _send(self, step: str, **fields: Any) -> CommitConflict | None:
+        """Send one step. Returns None if it is done, or else a conflict that says when to send it again."""
         command = self._command(step, **fields)
         answer = decode_result(self._cluster.ask(lambda client: client.propose(command)))
         if not isinstance(answer, Failed):

@@ -1,4 +1,8 @@
-"""Picks one instance out of a backup, and packs it into the parts of a restore (storage/kv/tables/restores.py)."""
+"""Picks one instance out of a backup, and packs it into the parts of a restore (storage/kv/tables/restores.py).
+
+The first parts have the instance's rows in order. Each of them also says where the next one begins, so that it stands
+for a whole range of keys. The last parts have the *waiting items*, which are the delayed and claimed jobs.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ from storage.kv.state.deadlines import is_claim, is_waiting_item
 
 _PART_BYTES: Final = 256 << 10
 _PART_ITEMS: Final = 128
-"""A step adds all items of a part, and each costs several changes if it is due."""
+"""The most waiting items in a part. They are added in one step, and each costs several changes if it is due."""
 
 
 class InstanceBackup:
@@ -27,6 +31,7 @@ class InstanceBackup:
         self._file, self._name, self.prefix = file, name, prefix
         self.shapes: dict[str, bytes] = {}
         self.index_folder: dict[str, bytes] = {}
+        """The instance's keys that define its indexes, and those that mark an index as unique."""
         reader, seen = self._reader(), SeenInstances([prefix])
         self.head = reader.head
         if self.head.app:
@@ -37,10 +42,12 @@ class InstanceBackup:
                 if key in wanted_shapes:
                     self.shapes[key] = value
                 seen.note(key)
+                # The instance was being restored when the backup was made, so it has a mix of old and new rows.
                 if key == marker:
                     raise amid_restore(prefix, "the backup")
                 if key.startswith(indexes):
                     self.index_folder[key] = value
+        # This raises if the backup has no data of the instance.
         seen.check([prefix], "the backup")
 
     def _reader(self) -> BackupReader:
@@ -98,6 +105,7 @@ class PackedParts:
         return sum(self._lengths)
 
     def _write(self, batch: list[ExportRow], end: bytes | None) -> None:
+        """Write one part. end: where its range ends, with b"" for the instance's end. None is for waiting items."""
         rows = [(key_bytes(key)[self._prefix_length :], value, deadline) for key, value, deadline in batch]
         data = encode_instance_part(InstancePart(rows, end))
         self._file.write(data)

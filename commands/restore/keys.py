@@ -53,14 +53,20 @@ _DELETES_POLL_S: Final = 0.5
 def restore_keys(
     remote: Remote, file: BinaryIO, survey: BackupSummary, *, force: bool, replace: bool, owner: str = ""
 ) -> int | None:
-    """Returns how many keys were deleted; None, with nothing done, if the cluster or the key file needs batches."""
+    """Restore a backup atomically, and return how many keys were deleted.
+
+    Returns None, with nothing done, if the cluster or the key file needs batches. survey: what a first pass has learned
+    about the backup. owner: as in `check_cluster`.
+    """
     with closing(ClusterConnection(remote)) as cluster:
         status = cluster.ask(lambda client: client.call("status"), 0)
         if status.get("app") != STORE:
             return None
         cluster.find_others()
+        # We ask again, of a server that has caught up, because we rely on its level and its number of keys.
         status = cluster.ask(current_status, 0)
         try:
+            # This lists the leases that exist now, and tells the store's revision.
             alive = etcd_result(cluster.ask(lambda client: client.read(encode(LeaseLeasesRequest()))))
         except EtcdError:  # etcd's API has no revision 0
             alive = LeaseLeasesResponse(ResponseHeader())
@@ -70,6 +76,7 @@ def restore_keys(
                 err=True,
             )
             return None
+        # The backup has a half-restored instance, which the servers can complete only from this level on.
         if survey.mixed_instance and status["level"] < INSTANCE_RESTORE_LEVEL:
             raise amid_restore(survey.mixed_instance, "the backup")
         store_keys = status["store_keys"]
@@ -86,9 +93,12 @@ def restore_keys(
             mode = "replace"
         elif force:
             mode = "overwrite"
+        # The store goes on above every revision that the backup's cluster can have used. The leased keys in
+        # `survey.places` get the first of the new revisions, one each.
         now_us, first_revision = new_epoch(survey.head, alive.header.revision)
         plan = StorePlan(mode, now_us, first_revision, first_revision + len(survey.places))
-        # Each part, even an empty one, also takes some of the store's leased keys into the draft.
+        # The servers also go through the present store, a few keys with each part. So we may have to add empty parts.
+        # Each part takes some of the store's leased keys into the draft.
         parts_min = store_keys // PART_KEYS_MAX if replace and alive.leases else 0
         if mode != "add":
             # Each empty part after the backup's searches some of the store's keys for counters of `Table.add`.
@@ -114,7 +124,10 @@ def restore_keys(
 
 
 def _wait_for_deletes(cluster: ClusterConnection, begin: BeginUpload) -> None:
-    """The servers refuse the commit during a large delete, and a mistaken delete is a usual reason for a restore."""
+    """Wait until no large delete is under way, because the servers would refuse the commit.
+
+    This is not rare, because a mistaken delete is a usual reason for a restore.
+    """
     if not _is_deleting(cluster):
         return
     say("waiting for a large delete to finish", err=True)
@@ -125,6 +138,7 @@ def _wait_for_deletes(cluster: ClusterConnection, begin: BeginUpload) -> None:
 
 
 def _is_deleting(cluster: ClusterConnection) -> bool:
+    """Whether a large delete is under way. The store then refuses to count its keys."""
     count_all = encode(Fetch([], [], [("", key_text(b"\xff\xff"))]))
     answer = decode_result(cluster.ask(lambda client: client.read(count_all)))
     return isinstance(answer, Failed) and (answer.code, answer.revision) == ("compacted", BEING_DELETED)
@@ -161,7 +175,10 @@ def check_cluster(of_backup: str, of_store: str, keys: int, owner: str) -> None:
 
 
 def new_epoch(head: Head, revision: int) -> tuple[int, int]:
-    """`next_epoch`, with a warning if this machine's clock may be slow."""
+    """Return the present time in microseconds, and the first revision for a store that has restored this backup.
+
+    The revision depends on this machine's clock, so there is a warning if that clock may be slow.
+    """
     epoch = next_epoch(head, revision)
     warn_of_clock(head)
     return epoch

@@ -1,8 +1,17 @@
 """Checks that today's class can serve the rows of one instance's backup, before they are restored.
 
-A deploy has checked the class against the rows that were stored then (quorate/replicated/schema/), and those may have
-been migrated for it. The backup's rows have not, so the questions of the deploys since are asked again. The command has
-none of the application's code, and goes by the versions that the class has recorded.
+Each deploy has checked the class against the rows that were stored at the time (quorate/replicated/schema/), and those
+rows may have been migrated for it. The backup's rows have missed both. So we repeat those checks, between the class as
+it was in the backup and as it is today. The command has none of the application's code, and goes by the `Registry`, in
+which the class records a `SchemaVersion` for each of its releases.
+
+- `OldRowCheck` compares the versions, and lists the *risks*. A risk is a change that could do harm, with a test for a
+  row that it would harm. It is reported only if the backup has such a row.
+- `DuplicateCheck` finds the rows that share a value in an index that has become unique since the backup.
+
+A `Place` is a field of the class or of a record, as one version sees it. `paired_places` yields each field as it was
+`before` and `after`. Its `type` is None in a version that lacks it, and its `record` is empty for a field of the class
+itself. A version's `facts` are its defaults and the members of its enums.
 """
 
 from __future__ import annotations
@@ -27,7 +36,11 @@ from storage.kv.messages.layout import INDEXES, UNIQUE_FLAG, KeyPath
 class _Risk(NamedTuple):
     finding: SchemaFinding
     is_shown_by: RowPredicate | None
-    """None: it is shown by an instance that has not stored this plain field."""
+    """Tests whether a stored value is harmed, given its key in the table and its bytes.
+
+    None means a plain field whose default has changed. That does harm if the backup has no value for the field, so any
+    value rules this risk out.
+    """
 
 
 def _risk(path: str, change: str, test: RowPredicate | None, harm: Harm = Harm.MEANING) -> _Risk:
@@ -35,18 +48,27 @@ def _risk(path: str, change: str, test: RowPredicate | None, harm: Harm = Harm.M
 
 
 def latest_releases(registry: Registry) -> list[SchemaVersion]:
-    """The release of each program that has served last. Scripts count only if there is nothing else."""
+    """The release that has served last, for each program that uses the class's name.
+
+    A script, whose class is defined in `__main__`, may describe only a part of the data. So scripts count only if there
+    is nothing else.
+    """
+    # `in_turns` is in the order in which the releases last began to serve, so each program's last entry wins.
     latest = [*{entry.program: entry for entry in registry.in_turns}.values()]
     return [entry for entry in latest if not entry.is_script] or latest
 
 
 class OldRowCheck:
-    """Takes the rows of a backup, and collects what today's class would misread. then: the backup's registry."""
+    """Takes the rows of a backup, and collects what today's class would misread.
+
+    then, now: the registries of the backup and of the cluster. accepted: the ids of the findings that --accept allows.
+    """
 
     def __init__(self, then: Registry, now: Registry, accepted: Collection[str]) -> None:
         self._waiting: defaultdict[str, list[_Risk]] = defaultdict(list)
         """By field of the class, the risks that no value has confirmed or ruled out so far."""
         self._found: dict[SchemaFinding, str] = {}
+        """The confirmed findings, each with a text that names the first row which shows it."""
         if not then.entries:
             return  # The backup does not say which class has written it.
         for today in latest_releases(now):
@@ -57,13 +79,18 @@ class OldRowCheck:
                     self._waiting[risk.finding.path.partition(".")[0]].append(risk)
 
     def add(self, key: str, path: KeyPath, value: bytes) -> None:
-        """Test one value. A job may have failed because it cannot be read."""
+        """Test one value against the risks of its field.
+
+        Failed jobs are skipped, because a job may have failed just because it was unreadable, which must not stop a
+        restore.
+        """
         if path.field not in self._waiting or path.state in ("failed", "errors"):
             return
         left = []
         for risk in self._waiting[path.field]:
             if risk.is_shown_by and risk.is_shown_by(path.row if path.is_row else None, value):
                 self._found.setdefault(risk.finding, f"see {key!r}")
+            # A risk with a test goes on waiting. One without a test is dropped, because the field has a value.
             elif risk.is_shown_by:
                 left.append(risk)
         self._waiting[path.field] = left
@@ -83,7 +110,10 @@ def _is_same(one: SchemaVersion, other: SchemaVersion) -> bool:
 
 
 def _risks(old: SchemaVersion, since: list[SchemaVersion], today: SchemaVersion) -> Iterator[_Risk]:
-    """since: the releases that have first served after the backup."""
+    """Yield all risks of reading the rows of `old` with `today`.
+
+    since: the releases that first served after the backup.
+    """
     yield from _of_types(old, today)
     yield from _of_validators(old, today)
     yield from _of_moved_values(old, since, today)
@@ -95,21 +125,26 @@ def _risks(old: SchemaVersion, since: list[SchemaVersion], today: SchemaVersion)
     for before, after in paired_places(old.shape, today.shape):
         if before.type and after.type:
             yield from _of_meaning(old, before, today, after)
+        # The field is new, and its default is computed anew each time, like the present time.
         elif after.type and after.record and today.facts.defaults.get(after.name) == COMPUTED:
             change = "each query would give an old row another default"
             yield _risk(after.path, change, ShapePredicates(today.shape, after.path).lacks_field)
 
 
 def _of_types(old: SchemaVersion, today: SchemaVersion) -> Iterator[_Risk]:
+    """Yield a risk for each harm that a deploy would find between the two shapes."""
     for finding in compare(old.shape, today.shape):
+        # A restore rolls no program back, and `_of_moved_values` deals with the fields that were removed.
         if finding.harm is Harm.ROLLBACK or (finding.is_removal and finding.harm is Harm.HIDES):
             continue
         field = finding.path.partition(".")[0]
+        # A silent change reads a value as something else without any error, so each row with a value there counts.
         if finding.is_silent:
             yield _Risk(finding, ShapePredicates(today.shape, finding.path).has_content)
         elif finding.harm is Harm.HIDES:
             yield _Risk(finding, any_row)
         else:
+            # `leeway` has the class's notes on where it accepts more than its shape says.
             coercions = None if today.leeway is None else {*today.leeway}
             yield _Risk(finding, partial(_misfits, FieldCheck([today.shape], field, coercions)))
 
@@ -120,7 +155,12 @@ def _misfits(check: FieldCheck, key: str | None, value: bytes) -> bool:
 
 
 def _of_validators(old: SchemaVersion, today: SchemaVersion) -> Iterator[_Risk]:
-    """A row that they refuse or convert would also get the next release refused, for all instances."""
+    """Yield a risk for each field whose validators have changed, because we cannot run them on the old rows.
+
+    A restored row that they refuse or convert would also get the next release refused, for all instances.
+    """
+    # Only entries with `reads`, which 0.11.0 did not write, record validators. And we can compare those only within one
+    # Python class, which `by` names.
     if not (old.reads and today.reads and old.by == today.by):
         return
     for field, code in today.validators.items():
@@ -129,7 +169,11 @@ def _of_validators(old: SchemaVersion, today: SchemaVersion) -> Iterator[_Risk]:
 
 
 def _of_moved_values(old: SchemaVersion, since: list[SchemaVersion], today: SchemaVersion) -> Iterator[_Risk]:
-    """`price` was migrated to `price_cents` and then removed, or it was removed and is now another field."""
+    """Yield the risks of fields that were removed since the backup.
+
+    For example, `price` was migrated to `price_cents` and then removed, or it was removed and its name now means
+    another field.
+    """
     places = [*paired_places(old.shape, today.shape)]
     for before, after in places:
         if not before.type:
@@ -156,12 +200,14 @@ def _has_but_lacks(has_values: RowPredicate, lacks: Sequence[RowPredicate], key:
 
 
 def _of_default(version: SchemaVersion, before: Place, today: SchemaVersion, after: Place) -> Iterator[_Risk]:
+    """Yield a risk if a field's fixed default has changed, because old rows without the field would get it."""
     was = version.facts.defaults.get(before.name, COMPUTED)
     if was == COMPUTED:
         return
     if after.name in today.facts.defaults:
         has_changed_default = to_json(today.facts.defaults[after.name]) != to_json(was)
     else:
+        # Today's default is not recorded as a value. It counts as changed if a factory has replaced the value.
         has_changed_default = after.name in today.facts.factories and before.name not in version.facts.factories
     if has_changed_default:
         test = ShapePredicates(today.shape, after.path).lacks_field if after.record else None
@@ -169,9 +215,14 @@ def _of_default(version: SchemaVersion, before: Place, today: SchemaVersion, aft
 
 
 def _of_meaning(old: SchemaVersion, before: Place, today: SchemaVersion, after: Place) -> Iterator[_Risk]:
-    """An enum's member has another value, or bytes have another encoding."""
+    """Yield the risks of values that would be read as something else, although their type is the same.
+
+    That happens if the members of an enum have other values, or if bytes have another encoding.
+    """
     old_members, members = dict(old.facts.members.get(before.name, ())), dict(today.facts.members.get(after.name, ()))
     names = {value: name for name, value in members.items()}
+    # This maps a stored value to its old name and to the name as which it would be read today. A member that was only
+    # renamed is not among them.
     moved = {}
     for name, value in old_members.items():
         read_as = names.get(value, name)
@@ -190,7 +241,7 @@ def _of_meaning(old: SchemaVersion, before: Place, today: SchemaVersion, after: 
 
 
 class StoredDefinition(NamedTuple):
-    """An index of an instance, or the rule of a class."""
+    """One instance's index, or a *rule*, which makes an index unique in all instances of a class."""
 
     table: str
     definition: IndexDefinition
@@ -198,7 +249,11 @@ class StoredDefinition(NamedTuple):
 
 
 def definitions_in(stored: Mapping[str, bytes], *, are_rules: bool = False) -> dict[str, StoredDefinition]:
-    """The definitions among the keys of a folder of indexes."""
+    """The definitions among the keys of a folder of indexes, by their keys.
+
+    An instance's index is unique if a flag is stored beside it. are_rules: the folder has a class's rules, which are
+    all unique.
+    """
     found = {}
     for key, value in stored.items():
         table, slash, _ = key.partition(f"/{INDEXES}")[2].partition("/")
@@ -213,13 +268,16 @@ class DuplicateCheck:
     def __init__(
         self, then: Collection[StoredDefinition], now: Collection[StoredDefinition], releases: list[SchemaVersion]
     ) -> None:
+        # The indexes that are unique today are the stored ones, and those that a release has only declared so far.
         unique = {(index.table, parts_of(index.definition)): index.definition for index in now if index.is_unique}
         for release in releases:
             for table, indexes in release.indexes.items():
                 for parts in (index.parts for index in indexes if index.unique):
                     unique.setdefault((table, parts), IndexDefinition([IndexPart(*part) for part in parts]))
+        # An index that was already unique in the backup needs no check.
         known = {(index.table, index.definition.digest) for index in then if index.is_unique}
         self._seen: defaultdict[str, dict[IndexDefinition, set[bytes]]] = defaultdict(dict)
+        """By table and index, the digests of the values so far. An index is removed at its first duplicate."""
         for (table, _), definition in unique.items():
             if (table, definition.digest) not in known:
                 self._seen[table][definition] = set()

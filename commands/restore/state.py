@@ -1,4 +1,8 @@
-"""`restore` for a program's own state machine."""
+"""`restore` for a program's own state machine.
+
+The backup holds a snapshot, which is uploaded in parts and then replaces the whole state at once. That needs an empty
+state, or --replace. For another cluster's backup, --replace also needs --force.
+"""
 
 from __future__ import annotations
 
@@ -28,13 +32,16 @@ def restore_state(
             )
         cluster.find_others()
         may_replace = replace and (force or status["cluster_id"] in (head.cluster_id, owner))
-        if not may_replace:  # also here, so that a mistaken command does not end another restore
+        # Beginning an upload ends any other restore, so a mistaken command has to fail before that.
+        if not may_replace:
             _check_empty(cluster, head, status["cluster_id"], replace=replace)
         begin, parts = upload_of_state(file, checked, has_keys=bool(status.get("has_keys")))
+        # Only a subclass of the store has a plan, whose new revisions depend on this machine's clock.
         if begin.plan:
             warn_of_clock(head)
         with cluster.uploading(begin, revision=head.revision, force=force, replace=replace):
-            if not may_replace:  # the servers notice every write after the beginning
+            # We check again, because the servers notice only the writes that come after the upload has begun.
+            if not may_replace:
                 _check_empty(cluster, head, status["cluster_id"], replace=replace)
             cluster.send_parts(begin, parts)
             cluster.commit(begin, replace=may_replace)

@@ -1,7 +1,20 @@
-"""Backends that a Django project names in its settings. They reach the store only through Quorate's public names.
+"""Backends that a Django project names in its settings. They keep their data in replicated classes.
 
-layer.py is the layer for Channels, and mailboxes.py hands its messages to the consumers of one process. tasks.py is the
-backend for Django's tasks, and apps.py starts its workers. task_store.py keeps the tasks in the store, and outbox.py in
-SQL until they have reached it. outbox_tables.py finds the databases that have an outbox, and sweeper.py visits them.
-This file imports none of them, because a project may have only one of their dependencies.
+For Channels:
+
+- layer.py: the channel layer
+- mailboxes.py: hands its messages to the consumers of one process
+- messages.py: the stored form of a message
+
+For Django's tasks:
+
+- tasks.py: the backend, and apps.py: starts its workers
+- task_libraries.py: tells `django.tasks` from its backport
+- task_store.py: keeps the tasks in the store
+- outbox.py, models.py: the *outbox*, an SQL table that holds a transaction's tasks until they have reached the store
+- transactions.py: finds the SQL transaction that a new task belongs to
+- outbox_tables.py: finds the databases that have an outbox, and sweeper.py: visits them
+
+Both use values.py, which refuses a value that would not arrive as it was sent. This file imports none of them, because
+a project may have only one of their dependencies.
 """

@@ -37,6 +37,7 @@ class Workers(OutboxOnly):
     default = True
 
     def ready(self) -> None:
+        # `_unstarted` has a pair of a backend and a queue's name for each worker that is still to be started.
         self._lock, self._unstarted = Lock(), []
         self._started: list[consume] = []
         for alias, params in getattr(settings, "TASKS", {}).items():
@@ -56,6 +57,7 @@ class Workers(OutboxOnly):
             return  # The request comes from Django's test client.
         with self._lock:
             while self._unstarted:
+                # The pair is removed only after its start, so the next request tries again if that raises.
                 backend, queue = self._unstarted[-1]
                 # The tasks must not inherit this request's context, such as its database connection.
                 worker = Context().run(backend.worker, queue)
@@ -71,6 +73,7 @@ class Workers(OutboxOnly):
 
         There is no official hook, because uvicorn skips Python's exit handlers and Django has no ASGI lifespan.
         """
+        # uvicorn's handler for SIGTERM is a method of its server, which is how we find that object.
         server: Any = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
         if "uvicorn" not in sys.modules or not isinstance(server, sys.modules["uvicorn"].Server):
             return

@@ -39,6 +39,7 @@ _MAILBOX_BYTES: Final = 8 << 20
 _REFILL_OPERATIONS: Final = 256
 """A refill reads at most so many operations, so that the channels take turns."""
 _DECODED_BYTES: Final = 16 << 20
+"""How much memory `_History` may use for the operations that it keeps."""
 _OPERATION_BYTES: Final = 600
 """About what a decoded operation takes in memory beside its body."""
 
@@ -68,7 +69,7 @@ class _History:
         """Each operation with its id, under the id that it follows."""
         self._bytes = 0
         self._listeners: dict[str, listen[LayerOperation]] = {}
-        """The last listener under its position, because it may hold the rest of a page."""
+        """At most one listener, under its position. It is reused, because it may hold the rest of a fetched page."""
 
     def between(self, position: str, last_id: str) -> Iterator[tuple[str, LayerOperation]]:
         """Yield the operations after one id, up to another id. Raises Compacted after a gap."""
@@ -164,7 +165,13 @@ class _Mailbox:
 
 
 class Mailboxes(Thread):
-    """Applies the operations until their listener fails. This is a thread, because event loops come and go."""
+    """The thread that applies the topic's operations until its listener fails.
+
+    It is not a task, because event loops come and go.
+
+    after: the position at which it begins. An unused channel is forgotten after `idle_s`, or already after `expiry_s`
+    if the task that opened it has ended.
+    """
 
     def __init__(self, topic: Topic[LayerOperation], after: str, expiry_s: float, idle_s: float) -> None:
         super().__init__(name="quorate-channels", daemon=True)
@@ -248,11 +255,12 @@ class Mailboxes(Thread):
         except Exception as error:
             if not is_transient(error):
                 return messages, error
-            sleep(RETRY_S)  # A listener waits through an outage only after its first answer.
+            # A new listener raises in an outage instead of waiting. The next `take` asks for another refill.
+            sleep(RETRY_S)
         return messages, None
 
     def run(self) -> None:
-        """After a gap, every channel fails, because nobody knows which of them have missed something."""
+        """Apply the operations. After a gap, every channel fails, because nobody knows which have missed something."""
         try:
             Thread(target=self._serve_refills, name="quorate-channel-backlogs", daemon=True).start()
             for position, operation in listen(self._topic, after=self._position):
@@ -295,6 +303,7 @@ class Mailboxes(Thread):
         if box.error:
             return
         if not box.backlog and box.messages.is_full:
+            # `self._position` is still that of the previous operation, so the backlog begins with this message.
             box.backlog = _Backlog(channel, self._position, box.groups.copy())
         if box.backlog:
             box.backlog.last_id = position
@@ -307,6 +316,7 @@ class Mailboxes(Thread):
         now = monotonic()
         if now - self._swept_at < self._expiry_s:
             return
+        # A new history also frees the decoded operations.
         self._swept_at, self._history = now, _History(self._topic)
         for channel, box in list(self._boxes.items()):
             keep_s = self._idle_s if box.has_owner else self._expiry_s

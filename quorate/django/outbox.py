@@ -4,6 +4,9 @@
 and deletes it. Only the table tells whether the task has committed, because Django calls `on_commit`'s functions even
 after `savepoint_rollback`. Workers sweep up the rows that are left, without waiting for them to become old. So a task
 may be handed over twice, and the store keeps a receipt for it until a sweep has seen that its row is gone.
+
+A *receipt* is the task's id in a table of the store, which makes `receive` ignore a second handover (task_store.py). To
+*settle* a receipt is to let it expire. A task's id is a random *token* and the name of its queue.
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ _log = logger("quorate.django.tasks", with_error_texts)
 _TOKEN_PREFIX: Final = "t"
 """The id of an outbox's task begins with this letter, so that no other id is looked up in SQL."""
 _PAUSE_S: Final = 10
+"""After the cluster has failed to answer, requests leave their tasks in the outbox for so long."""
 _PAGE_ROWS: Final = 100
 _REFUSALS: Final = (TooLarge, TypeError, ValueError, OverflowError)
 """These may be the fault of a single task, whereas an outage or a full store hits all alike."""
@@ -91,6 +95,7 @@ class SqlOutbox:
         )
         # `save` would send signals, whose receivers may enqueue a task for every saved object.
         self._tasks(connection.alias).bulk_create([task])
+        # With autocommit off, Django calls no hook at the commit, so the task waits for a sweep.
         if runs_commit_hooks(connection):
             self._uncommitted.setdefault(connection, []).append(row.id)
             connection.on_commit(partial(self._after_commit, connection))
@@ -118,10 +123,12 @@ class SqlOutbox:
         store, tasks = tasks_of(self._backend, queue_name), self._tasks(database).filter(queue_name=queue_name)
         last_key = 0
         while page := [*tasks.filter(pk__gt=last_key)[:_PAGE_ROWS]]:
-            # This fails on a read-only replica, which may still show tasks whose receipts have expired.
+            # This update changes nothing, but it fails on a read-only replica. We must not sweep one, because it may
+            # still show tasks whose receipts have expired.
             tasks.filter(pk=page[0].pk).update(queue_name=queue_name)
             self._hand_over(store, database, page)
             last_key = page[-1].pk
+        # Now settle the receipts of the tasks whose rows are gone.
         last_id = ""
         while task_ids := store.unsettled_ids(database, last_id, _PAGE_ROWS):
             left = set(tasks.filter(token__in=[*map(token_in, task_ids)]).values_list("token", flat=True))
@@ -137,7 +144,10 @@ class SqlOutbox:
         connection.on_commit(add) if runs_commit_hooks(connection) else add()
 
     def _after_commit(self, connection: Any) -> None:
-        """The first call takes all tasks of the transaction. It raises nothing, because the tasks are safe."""
+        """Hand over the tasks of a committed transaction. It raises nothing, because the tasks are safe in the outbox.
+
+        Django calls this once for each task, and the first call takes them all.
+        """
         task_ids = self._uncommitted.pop(connection, [])
         if not (task_ids and _pause.lets_try()):
             return
@@ -152,6 +162,10 @@ class SqlOutbox:
             _log.warning("committed tasks stay in the outbox until a worker can hand them over: %s", error)
 
     def _hand_over(self, store: Tasks, database: str, page: list[Any]) -> None:
+        """Give a page of tasks to the store, and delete their rows.
+
+        If the store refuses the page, we try each task alone, so that one bad task does not hold up the others.
+        """
         try:
             # A mirror is not swept, so its receipts are settled with those of its original.
             store.receive(original_of(database), [*map(_row_of, page)])

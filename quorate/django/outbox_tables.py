@@ -61,6 +61,7 @@ def original_of(database: str) -> str:
 
 
 def _mirrored_by(options: dict[str, Any]) -> str | None:
+    """The database of which these settings are a mirror, if any. Django declares a replica that way, for its tests."""
     return (options.get("TEST") or {}).get("MIRROR")
 
 

@@ -22,6 +22,7 @@ from transport.telemetry.logs import logger, with_error_texts
 
 _SWEEP_S: Final = 5
 _PATIENCE_S: Final = 1.0
+"""A helper whose sweep takes longer than this is left behind."""
 _WARN_S: Final = 60
 
 _log = logger("quorate.django.tasks", with_error_texts)
@@ -67,6 +68,7 @@ class Sweeper(Thread):
                 helper.join()
 
     def _is_free(self, database: str) -> bool:
+        """Whether no earlier helper is still sweeping a database. If one is, this warns of it once a minute."""
         helper, warn_at = self._left_behind.pop(database, (None, 0.0))
         if helper is None or not helper.is_alive():
             return True

@@ -58,7 +58,9 @@ T = TypeVar("T")
 _log = logger("quorate.django.tasks", with_error_texts)
 
 _PROMPT_S: Final = 1.0
+"""A cluster that takes longer than this to answer counts as having had an outage."""
 _IMPORT_TRIES: Final = 60
+"""A task that cannot be imported is tried so often, because a deploy may still bring its code."""
 _IMPORT_PAUSE_S: Final = 10
 _FULL_PAUSE_S: Final = 1
 _ID_CHARS: Final = 64
@@ -115,6 +117,7 @@ class TaskBackend(BaseTaskBackend):
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
+        # This is `django.tasks` or `django_tasks`, whichever is making this backend.
         self._library = calling_library()
         if self.task_class is BaseTaskBackend.task_class:  # A subclass may have its own.
             self.task_class: type[Any] = self._library.base.Task
@@ -171,7 +174,10 @@ class TaskBackend(BaseTaskBackend):
         return self._result(row)
 
     def _warn_of_settings(self) -> None:
-        """An error would block `migrate`. A system check would not run unless something has imported the tasks."""
+        """Log a warning for settings that cannot work as the user expects.
+
+        An error would block `migrate`, and a system check would not run unless something has imported the tasks.
+        """
         if "enqueue_on_commit" in self.options:
             _warn_once(
                 f"remove enqueue_on_commit from the OPTIONS of TASKS[{self.alias!r}]. It has no effect, because a task "
@@ -224,11 +230,12 @@ class TaskBackend(BaseTaskBackend):
         row.status, row.last_attempted_at = "RUNNING", now()
         row.started_at = row.started_at or row.last_attempted_at
         row.worker_ids.append(f"{socket.gethostname()}:{os.getpid()}")
-        with outside_time_limit():
+        with outside_time_limit():  # Waiting for the cluster does not count towards the consumer's time limit.
             _through_outage(partial(queue.save, row))  # A lost response must not use up an attempt.
         try:
             row.value_json = json.dumps(plain_json(self._call(task, row), "the return value of a task"))
         except BaseException as error:
+            # A task that has failed only because the process is exiting has no outcome yet.
             if is_exiting() and any(map(is_from_exit, causes_of(error))):
                 raise  # Another worker runs the task again. A stop that has taken the item away also refuses `_finish`.
             may_run_again = any(map(is_transient, causes_of(error))) and len(row.worker_ids) < self._attempts
@@ -238,7 +245,7 @@ class TaskBackend(BaseTaskBackend):
             return
         try:
             self._finish(row)
-        except TooLarge as error:
+        except TooLarge as error:  # The return value does not fit into the store, so the task fails.
             self._finish(row, error)
 
     def _call(self, task: Any, row: TaskRow) -> Any:
@@ -260,6 +267,7 @@ class TaskBackend(BaseTaskBackend):
         except TimeoutError:
             timer.cancel()
             timer.join()
+            # The timer has found an outage, and has recorded nothing. With that cause, `_run` lets the task run again.
             if error.__cause__:
                 raise error from error.__cause__
             raise
@@ -268,7 +276,11 @@ class TaskBackend(BaseTaskBackend):
             timer.join()
 
     def _finish_at_limit(self, row: TaskRow, error: TimeoutError) -> None:
-        """Record nothing during an outage, because the task may only be waiting for the cluster."""
+        """Record that a task has passed its time limit. This runs on the timer's thread.
+
+        During an outage the task may only be waiting for the cluster. We then record nothing, and make the outage the
+        cause of `error`, where `_call` finds it.
+        """
         if outage := self._outage(row):
             error.__cause__ = outage
         else:
@@ -297,6 +309,7 @@ class TaskBackend(BaseTaskBackend):
         if self._save_outcome(row):
             # A failed task is not dead-lettered, so the alerts can see it only as a failed call.
             names = names_of("django-tasks", row.path)
+            # The first of these figures is the number of failed calls.
             trouble = (int(error is not None), 0, "")
             took_s = max(0, (finished_at - (row.last_attempted_at or finished_at)).total_seconds())
             method_counts_of(shared_client()).count(
@@ -359,7 +372,7 @@ def _through_outage(call: Callable[[], T]) -> T:
 
 @cache
 def _warn_once(text: str) -> None:
-    """Django makes a backend for every thread."""
+    """Log each text only once, because Django makes a backend for every thread."""
     _log.warning("%s", text)
 
 

@@ -1,4 +1,8 @@
-"""Finds the SQL transaction that a new task belongs to."""
+"""Finds the SQL transaction that a new task belongs to.
+
+Django does not say which database a task belongs to. If 'default' has an open transaction, the task joins that one.
+Otherwise it joins the only open transaction, and is refused if there are several.
+"""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ def _plain(value: object, label: str, *, is_json: bool) -> object:
             return int(value)
         case float():
             return float(value)
-        case list() | tuple():  # A tuple may be a key.
+        case list() | tuple():  # A tuple stays one here, because it may be the key of a dict.
             items = [_plain(item, label, is_json=is_json) for item in value]
             return items if isinstance(value, list) else tuple(items)
         case Mapping() if type(value) is dict or value == dict(value.items()):  # A QueryDict hides some of its values.
@@ -49,7 +49,10 @@ def _plain(value: object, label: str, *, is_json: bool) -> object:
 
 
 def _in_utc(time: datetime, label: str) -> datetime:
-    """Each library has its own class for UTC, and a subclass of datetime may have nanoseconds."""
+    """Return a time in UTC as a plain `datetime`, or raise TypeError if it would not arrive unchanged.
+
+    We rebuild the time, because each library has its own class for UTC, and a subclass may have nanoseconds.
+    """
     plain = datetime(time.year, time.month, time.day, time.hour, time.minute, time.second, time.microsecond, UTC)
     if time.utcoffset() != timedelta(0) or time - plain:
         raise TypeError(

@@ -1,4 +1,9 @@
-"""A server's errors for a user of `hosted`, who has no command line, and may not know of the other server or user."""
+"""Rewords a server's errors for a user of `hosted`.
+
+That user has no command line, so an option such as --bind becomes its variable, QUORATE_BIND. They may also not know
+that another server or another user is in the way. So `advise` adds which process holds the port, or who owns the file
+that the server cannot open.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,10 @@ from transport.system.processes import port_holder
 from transport.system.users import user_name
 
 _OPTION: Final = re.compile(r"`[^`]*`|(?<![^\s('])(--[a-z][a-z-]*[a-z])(?![\w/-])( (?=off\b|\d|[A-Z]{4}))?")
-"""An option, with the blank before a value.  A command in backticks is matched whole, and so keeps its options."""
+"""Matches an option (group 1), and the blank after it if a value follows (group 2).
+
+A command in backticks is matched whole and without groups, and so keeps its options.
+"""
 
 
 def advise(error: QuorateError, config: NodeConfig) -> str:
@@ -65,6 +73,7 @@ def _port_holder(addresses: list[str | None]) -> str:
         if not holder.pid:
             return f"Port {port} is held by a process of another user"
         for file in map(Path, holder.files):
+            # A process that has a raft.db and the lock file beside it open is a Quorate server.
             if file.name == RAFT_DB and str(file.with_name(LOCK_FILE)) in holder.files:
                 return (
                     f"Port {port} is held by the Quorate server of {file.parent} (process {holder.pid}). To share "
@@ -94,6 +103,7 @@ def _needed_files(config: NodeConfig) -> Iterator[tuple[Path, int]]:
         if isinstance(path, Path):
             yield from ((folder, os.X_OK) for folder in reversed(path.parents))
             yield path, os.R_OK
+    # The data directory may not exist yet. Then the server has to create it in its nearest parent that does.
     yield next(folder for folder in (data_dir, *data_dir.parents) if os.path.exists(folder)), os.W_OK | os.X_OK
     for pattern in ("hosted", "hosted/locks", "lock", "*.db*"):
         with suppress(OSError):

@@ -1,4 +1,9 @@
-"""`hosted` in a worker or a task, which uses the servers of other hosts and must not get a store of its own."""
+"""`hosted` with QUORATE_CLIENT_ONLY: the process uses the servers of other hosts, and starts none.
+
+This is for a background worker or a one-off task, which has a replica's settings but must not get a store of its own.
+`ClientOnly` stands in for the `HostingWorker` of worker.py, so its `join` and `leave` also return the pauses to sleep,
+of which it has none. `refuse_stray_store` catches a process in which somebody has forgotten the variable.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +47,7 @@ class ClientOnly:
 
     def join(self) -> Iterator[float]:
         """Have SIGTERM end the program as it does in a replica, also as process 1.  There is nothing to wait for."""
+        # What matters is the handler that this installs, because process 1 ignores a SIGTERM without one.
         call_at_sigterm(self._forget_client)
         return iter(())
 
@@ -54,9 +60,11 @@ class ClientOnly:
         """Whether the client has lately heard from its cluster that it has a quorum."""
         try:
             if self._client is not None:
+                # `async_client` starts the client's thread in this process.
                 async_client(self._client)  # A forked child may get probes before its first call.
         except Unreachable:
             return False
+        # This object describes the cluster that we expect, and the client tells it of that cluster's health.
         meant = self._destination.meant
         return meant is not None and meant.is_ready()
 
@@ -67,6 +75,7 @@ class ClientOnly:
 def refuse_stray_store(config: NodeConfig) -> None:
     """Raise ConfigError if these settings make a new lone store by default, while the environment names a server."""
     database = config.data_dir / RAFT_DB
+    # Peers, a chosen directory or an empty QUORATE_RUN show that the user wants a server here.
     if config.peers or config.data_dir != DEFAULTS.data_dir or os.environ.get(VARIABLE) == "":
         return
     if os.path.exists(database):

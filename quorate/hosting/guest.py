@@ -1,7 +1,13 @@
-"""`hosted` under `quorate run`: a guest uses the server that `run` keeps, and never starts or stops one.
+"""`hosted` under `quorate run`: a *guest* uses the server that `run` keeps, and never starts or stops one.
 
-`run` describes its server in a variable for the application, and in a note for other processes of the host.  A guest
-keeps no thread and no open file, so a fork changes nothing for it.
+`run` calls `announce`, which describes its server as JSON. That goes into the variable QUORATE_RUN for the application,
+and into a note in the data directory for other processes of the host (folder.py). `hosted` calls `find_run`, which
+looks for either.
+
+A guest's own settings have no effect on the server. So it is refused if it was given a setting that `run` lacks, or if
+it asks for a *protection* that the server does not have, such as a key, TLS or backups (protections.py).
+
+A guest keeps no thread and no open file, so a fork changes nothing for it.
 """
 
 from __future__ import annotations
@@ -60,6 +66,7 @@ def announce(config: NodeConfig, given: list[str]) -> tuple[int, dict[str, str]]
     address = environment("--address")
     variables = {VARIABLE: note, address: os.environ.get(address) or local_address(config)}
     if key_file and (name := variable_of(key_file)):
+        # The key is in a variable, and not in a file.
         variables[environment("--key")] = f"env:{name}"
     elif key_file and os.path.isfile(key_file):  # A pipe cannot be read twice.
         variables[environment("--key")] = key_file
@@ -76,7 +83,10 @@ def local_address(config: NodeConfig) -> str:
 
 
 def find_run(own: NodeConfig | str | PathLike[str] | None) -> Guest | None:
-    """A guest of the `run` that this process is under or beside; None if there is none.  Raises ConfigError."""
+    """Return a guest of the `run` that this process is under or beside, or None if there is none. Raises ConfigError.
+
+    own: the argument of `hosted`, which is the settings themselves, the path of a TOML file, or None.
+    """
     note = os.environ.get(VARIABLE) or _note_beside(own)
     if not note:
         return None
@@ -89,10 +99,13 @@ def find_run(own: NodeConfig | str | PathLike[str] | None) -> Guest | None:
             f"{VARIABLE} has a value that `quorate run` did not set. Remove that variable from your environment"
         ) from None
     if own is not None:
+        # A `NodeConfig` is compared as the program has written it, without the environment's variables.
         config = own if isinstance(own, NodeConfig) else read_settings(own, warns=False, checks=False)
+        # The program may name the directory that `run` uses by default. That is not a setting which `run` lacks.
         if os.path.realpath(config.data_dir) == os.path.realpath(served.data_dir):
             given.add("data_dir")
         _compare_settings(config, given)
+    # The check of protections needs all that this process asks for, so here its variables count too.
     return Guest(served, read_settings(own, warns=False, checks=False))
 
 
@@ -103,7 +116,8 @@ def _note_beside(own: NodeConfig | str | PathLike[str] | None) -> str:
     if _is_taken(folder, HostLock.RUN):
         return folder.read(RUN)
     if VARIABLE not in os.environ and not data_dir.is_absolute():
-        # The container's `run` may have its directory from an option, or from another working directory.
+        # In a container, `run` is usually process 1, and has restarted itself with the variable in its environment. We
+        # look there, because it may have its directory from an option, or from another working directory.
         return container_variable(VARIABLE)
     return ""
 

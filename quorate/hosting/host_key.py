@@ -2,6 +2,9 @@
 
 A server keeps the keys of a rotation in its data directory, and goes on with them though its key file or variable is
 old.  The application reads them there, so it works for as long as its server does.
+
+`RotatingKey` holds the key that a client uses, and calls `successor` when a server refuses it. Its own `successor` only
+reads the key file again. A key that `can_serve` is the cluster's key, as opposed to a client's key.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ class HostKey(RotatingKey):
 
     def successor(self, refused: ClusterKey) -> ClusterKey:
         """The key to try after this one was refused; the same if there is no other."""
+        # We prefer the key that the server has rotated to, unless the file now holds only a client's key.
         in_file = super().successor(refused)
         if in_file.can_serve and (rotated := self._after_rotations(refused)) != refused:
             return rotated
@@ -37,6 +41,7 @@ class HostKey(RotatingKey):
 
     def is_refused(self) -> bool:
         """Whether the server accepts neither this key nor its successor.  It needs no connection."""
+        # The server keeps the fingerprints of the keys that it accepts in this note.
         accepted = Folder(self._data_dir).read(ACCEPTED).split()
         if self.key is None or not accepted or self.key.fingerprint in accepted:
             return False

@@ -1,12 +1,16 @@
 """Keeps an application's tests off the development data: under them, `hosted` gives clients of one store in memory.
 
-Django replaces its databases without being asked, and its users expect that.  A setting would be easy to forget, and
-`start()` may run while Django loads its applications, before any test runner exists.  So the run is recognized here.
-Any other application asks for the store by importing `quorate.pytest_plugin`.
+Django replaces its databases in tests without being asked, and its users expect the same of us. A setting would be easy
+to forget, and `start()` may run while Django loads its applications, before any test runner exists. So `store_of_tests`
+recognizes a run of Django's tests from the loaded modules and the stack. We do not go by pytest's environment
+variables, because a test may clear them. Any other application asks for the store by importing `quorate.pytest_plugin`.
 
-Neither runner can be told of this module beforehand.  So it adds hooks to the running pytest, and wraps
-`unittest.TestCase.run`, which Django's runner calls for each test.  Under both, Django's classes call
-`unittest.TestCase.setUpClass` before `setUpTestData`.  pytest's variables are of no use, because a test may clear them.
+Each test begins with an empty store, or with the data that its class has written in `setUpTestData`. So the store has
+to learn when a test or a class begins, although neither runner can be told of this module beforehand:
+
+- For tests, we add hooks to the running pytest (pytest_hooks.py), or wrap `unittest.TestCase.run`, which Django's
+  runner calls for each test.
+- For classes, we wrap `unittest.TestCase.setUpClass`, which Django's classes call before `setUpTestData`.
 """
 
 from __future__ import annotations
@@ -78,13 +82,15 @@ def _class_in_set_up() -> Any:
 
 @cache
 def _store_under_unittest() -> MemoryStore:
+    """The one store of a run of Django's own test runner. The first call wraps `TestCase.run`."""
     from unittest import TestCase
 
     memory, run = _TestStore(), TestCase.run
 
     @wraps(run)
     def run_on_fresh_store(test: TestCase, result: Any = None) -> Any:
-        # On a database without transactions, Django has just called `setUpTestData` for this test alone.
+        # A class without `cls_atomics` has a database without transactions. Django has then just called `setUpTestData`
+        # for this test alone, so we keep that data, and clear it after the test.
         if hasattr(test, "setUpTestData") and not hasattr(test, "cls_atomics") and memory.is_class_in_set_up:
             test.addCleanup(memory.clear)
         else:
@@ -112,7 +118,9 @@ class _TestStore(MemoryStore):
 
         super().__init__()
         self.is_class_in_set_up = False
+        """True from the start of a class's `setUpClass` until its first test begins."""
         self._class_data: SavedStore | None = None
+        """What the set-up of the present class has written."""
         set_up = vars(TestCase)["setUpClass"].__func__
 
         def set_up_on_empty_store(case: type[TestCase]) -> None:
@@ -123,7 +131,7 @@ class _TestStore(MemoryStore):
         self._notice_class()  # `setUpTestData` may be the first to call `hosted`.
 
     def begin_test(self) -> None:
-        """Undo the last test's writes."""
+        """Undo the last test's writes. Before the first test of a class, save what its set-up has written instead."""
         if self.is_class_in_set_up:
             self.is_class_in_set_up = False
             self._class_data = self.save()
@@ -146,6 +154,7 @@ class _TestStore(MemoryStore):
 
 class _PytestStore(_TestStore):
     def _catch_up(self, ahead_ms: int) -> None:
+        """`MemoryStore` calls this before each use of the store."""
         from quorate.hosting.pytest_hooks import HOOKS
 
         # A process may call `pytest.main` again. That imports nothing anew, so the store must join that run itself.

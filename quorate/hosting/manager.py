@@ -30,15 +30,18 @@ class ProcessManager:
         self.name = process_name(pid)
         self._pid = pid
         self._listeners = own_listeners() & sockets_of(pid)
+        """The listening sockets that this process shares with its manager."""
 
     def is_stopping(self) -> bool:
         """Whether it is known to end its workers for good."""
         # gunicorn's master closes its listening sockets before it stops the workers.
         if self._listeners - sockets_of(self._pid):
             return True
+        # Only uvicorn's own manager starts its workers with `multiprocessing`.
         if multiprocessing.parent_process() is None:
             return False  # gunicorn's UvicornWorker has uvicorn's settings too, and is signalled at a reload.
-        # uvicorn signals its workers.  One that has served its last request ends without `should_exit`.
+        # uvicorn's handler for SIGTERM is a method of its server. At the end, uvicorn signals its workers, which sets
+        # `should_exit`. A worker that has only reached its limit of requests ends without that flag.
         server = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
         config = getattr(server, "config", None)
         has_workers = getattr(config, "workers", 1) > 1 and not getattr(config, "reload", False)
@@ -65,7 +68,11 @@ class GunicornWorker:
         self._worker = worker
 
     def has_failed(self, *, is_ready: bool) -> bool:
-        """At the exit: whether it ends unasked, before it has served.  An ASGI lifespan runs after `booted` is set."""
+        """At the process's exit: whether this worker ends without having been asked to, and before it has served.
+
+        gunicorn clears `alive` when it asks a worker to end. Its flag `booted` is not enough, because an ASGI lifespan
+        runs after that is set. So the worker has served only if the server `is_ready` too.
+        """
         worker = self._worker
         return bool(worker.pid == os.getpid() and worker.alive and not (worker.booted and is_ready))
 

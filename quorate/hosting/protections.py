@@ -1,8 +1,13 @@
 """Keeps a host's access control, encryption and backups from depending on which process starts its server.
 
-Any process may start the server with its own settings, so the data directory has a note of the protections with which
-it was last served. The note only refuses, and has only the names of settings. So it can lead no copy to a target, and
-gives away no secret.
+A *protection* is an option such as --key, --tls-cert or --backup-to. PROTECTIONS maps their names to the fields of
+`NodeConfig`. Any process may start the server with its own settings, so a script that lacks QUORATE_BACKUP_TO would
+silently turn the backups off. To prevent that, the data directory has a note of the protections with which it was last
+served, and a start without one of them is refused unless --turn-off names it.
+
+The note has only the names of the protections, and not their values. So it gives away no secret, and cannot make a copy
+of the directory write to the original's backup target. It also records the directory's path and inode, so that it does
+not count in a copy.
 """
 
 from __future__ import annotations

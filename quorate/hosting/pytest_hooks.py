@@ -1,7 +1,11 @@
 """The hooks by which pytest tells the store of isolation.py when a test begins.
 
-They join a run that is under way, because the line in `conftest.py` imports only a fixture, and pytest-django needs no
-line. An entry point would load Quorate into every run of pytest, and have pytest rewrite all of its modules.
+We register the hooks with a pytest that is already running, because pytest has no other way to learn of them. The
+user's line in `conftest.py` imports only a fixture, and with pytest-django there is no such line at all. An entry point
+would load Quorate into every run of pytest, and have pytest rewrite all of its modules.
+
+`begin_test` usually resets the store. But while a class of Django is being set up (`is_class_in_set_up`), it saves the
+store as that class's data. So the first test of a class calls it twice, before and after that set-up.
 """
 
 from __future__ import annotations
@@ -36,24 +40,28 @@ class _Hooks:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self) -> None:
-        """pytest calls this for each try of a test."""
+        """Reset the store. pytest calls this before each try of a test, and before any of its fixtures."""
         if self.store:
             self.store.begin_test()
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_fixture_setup(self, request: pytest.FixtureRequest) -> None:
-        """pytest sets up a class with its first test, but that test's own fixtures are no part of the class's data."""
+        """End the set-up of a class before its first test's own fixtures, whose writes are not the class's data."""
         if request.scope == "function":
             self.pytest_runtest_call()
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_call(self) -> None:
+        """End the set-up of a class at the latest when the body of its first test begins."""
         if self.store and self.store.is_class_in_set_up:
             self.store.begin_test()
 
 
 def _running_config() -> pytest.Config | None:
-    """pytest has no function for this. All threads are searched, because a test may call a route in another."""
+    """Find the running pytest's `Config` on the stack, because pytest has no function for this.
+
+    All threads are searched, because a test may call a route in another thread.
+    """
     for innermost in sys._current_frames().values():
         for frame, _ in walk_stack(innermost):
             if str(frame.f_globals.get("__name__")).startswith("_pytest."):

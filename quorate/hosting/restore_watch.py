@@ -2,6 +2,10 @@
 
 An application that reads at its start fails before the ownership lease is free and the restore is done.  If its server
 ended with it, each start would begin that wait anew, for ever.  The target is asked only after such a failure.
+
+`look` asks the actor `mark`, which deals with the ownership lease, for a *dry run*. That says what would happen if this
+server tried to take the target over: `is_returning` if it would lead to a restore, and `is_refused` if it cannot.
+`owner_version` changes whenever somebody writes the lease.
 """
 
 from __future__ import annotations
@@ -40,7 +44,10 @@ class RestoreWatch:
         self._ready_at = min(self._ready_at, time.monotonic())
 
     async def look(self) -> Literal["returning", "back", "no"]:
-        """How the restore stands.  "back": it has just ended.  "no": there is none, or it needs a person."""
+        """Say how the restore stands.
+
+        "returning": it is under way. "back": it has just ended. "no": there is none, or it needs a person.
+        """
         dry_run = DryRun()
         with suppress(AskError):
             actor = self._node.system.ref("mark", owner="node")
@@ -57,7 +64,8 @@ class RestoreWatch:
             if self._owner_version not in (None, dry_run.owner_version):
                 self._owner_changes += 1
             self._owner_version = dry_run.owner_version
-        # One change may be a dead owner's last put.  A living owner never frees the ownership lease.
+        # A single change may be the last write of an owner that has died. More changes show a living owner, which will
+        # never free the ownership lease.
         if dry_run.is_refused or self._owner_changes > 1:
             return "no"
         if dry_run.is_returning:

@@ -19,7 +19,9 @@ from contextlib import suppress
 from transport.system import IS_WINDOWS
 
 _actions: list[Callable[[], None]] = []
+"""What to call before the signal ends the program."""
 _must_wait: list[Callable[[], bool]] = []
+"""The function of `delay_sigterm`, if there is one. The list never has more than one."""
 
 
 def delay_sigterm(must_wait: Callable[[], bool]) -> None:
@@ -28,6 +30,7 @@ def delay_sigterm(must_wait: Callable[[], bool]) -> None:
     The handler itself cannot wait: it may have interrupted the event loop, or code that holds a lock.
     """
     _must_wait[:] = [must_wait]
+    # uWSGI sets its own handlers after it has loaded the program.
     if not IS_WINDOWS and "uwsgi" not in sys.modules and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         with suppress(ValueError):  # Only the main thread may.
             signal.signal(signal.SIGTERM, _on_sigterm)
@@ -45,6 +48,7 @@ def call_at_sigterm(action: Callable[[], None]) -> bool:
 
     Returns False if a handler is needed, and this thread cannot set one.
     """
+    # If there are actions already, the handler is in place.
     if _actions or _would_kill_server():
         if not _actions:
             try:
@@ -64,6 +68,7 @@ def forget_at_sigterm(action: Callable[[], None]) -> None:
 
 
 def _would_kill_server() -> bool:
+    """Whether this is a container's program that has no handler for SIGTERM, other than ours."""
     # That module needs POSIX, and consumers use this one on Windows too.
     from transport.system.processes import is_unhandled_in_container
 
@@ -79,6 +84,7 @@ def _on_sigterm(number: int, _frame: object) -> None:
         return  # A later handler of the program calls the one before it, and does not expect that to end the process.
     if any(must_wait() for must_wait in _must_wait):
         return
+    # A second signal must not interrupt the actions.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     try:
         for action in _actions.copy():
@@ -86,7 +92,7 @@ def _on_sigterm(number: int, _frame: object) -> None:
     finally:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.raise_signal(number)
-        os._exit(128 + number)  # Process 1 outlives the signal.
+        os._exit(128 + number)  # Only process 1 gets here, because it ignores a signal without a handler.
 
 
 def _restore() -> None:
@@ -96,6 +102,7 @@ def _restore() -> None:
 
 
 def _in_child() -> None:
+    """A forked child has neither its parent's consumers nor its duty to stop the server, so it drops the handler."""
     _actions.clear()
     end_delay_of_sigterm()
 

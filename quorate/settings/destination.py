@@ -1,6 +1,9 @@
 """Where a client connects if its program gives no address: the environment says so.
 
 Every client and command imports this module, so it imports a server's settings only when it needs them.
+
+A client uses QUORATE_ADDRESS and the key's variables. A process with QUORATE_CLIENT_ONLY has the settings of a server
+without running one, so it takes the key from those, and can fall back to their peers.
 """
 
 from __future__ import annotations
@@ -22,7 +25,11 @@ CLIENT_ONLY: Final = "QUORATE_CLIENT_ONLY"
 
 
 class Destination(NamedTuple):
-    """The servers that a client begins with.  `meant` is set if the process is a client only, or names a cluster."""
+    """The servers that a client begins with, and its key file.
+
+    meant: makes the client keep to one cluster, even if an address leads to another. It is set if the process is a
+    client only, or if QUORATE_CLUSTER_NAME names the cluster.
+    """
 
     addresses: tuple[str, ...]
     key_file: Path | None
@@ -68,9 +75,13 @@ def of_client_only(config: NodeConfig) -> Destination:
 def _meant(name: str) -> ExpectedCluster:
     from transport.client.expected_cluster import ExpectedCluster
 
+    # While a cluster is renamed, its name is OLD:NEW, and either of the two will do.
     return ExpectedCluster(frozenset(filter(None, name.split(":"))))
 
 
 def _anchored(key_file: Path | None) -> Path | None:
-    """A child, or the reader of a pickle, may have another working directory."""
+    """Make the path of a key file absolute, because a child or the reader of a pickle may be in another directory.
+
+    A path that stands for an environment variable stays as it is.
+    """
     return key_file.absolute() if key_file and not variable_of(key_file) else key_file

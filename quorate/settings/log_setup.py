@@ -53,12 +53,14 @@ class TextFormatter(logging.Formatter):
 
 def configure_logs(level: str, form: str) -> None:
     """Log Quorate's own messages from `level` on, and other libraries' warnings.  No output blocks from now on."""
+    # From now on a thread writes stdout and stderr, so that a full pipe cannot stall the server.
     spool_streams()
     handler = StderrHandler()
     if form == "json":
         handler.setFormatter(JsonFormatter())
     else:
         handler.setFormatter(TextFormatter(has_date=sys.stderr is None or not sys.stderr.isatty()))
+    # The streams write their own warnings, such as about dropped lines, and those must have the log's format too.
     STDOUT.format_warning = STDERR.format_warning = lambda message: handler.format(
         _log.makeRecord(_log.name, logging.WARNING, "", 0, message, (), None)
     )

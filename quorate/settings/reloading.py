@@ -30,6 +30,7 @@ def reload_settings(running: NodeConfig, read: Callable[[], NodeConfig]) -> None
         AuditedChange("reload", ANONYMOUS, "signal").log(REFUSED)
         return
     AuditedChange("reload", ANONYMOUS, "signal", details={"level": config.log_level}).log(OK)
+    # A client that follows the log may have lowered the logger's level, so we set only the server's own level.
     level_override(ROOT).set_own(NUMBERS[config.log_level])
     _log.info("reloaded the settings: the log level is %s", config.log_level)
     before, now = _comparable(running), _comparable(config)

@@ -37,7 +37,7 @@ def _configure(at_end: ExitStack) -> None:
     wanted = (os.getenv("OTEL_TRACES_EXPORTER") or ("otlp" if _otlp("ENDPOINT") else "none")).lower()
     if wanted == "none" or os.getenv("OTEL_SDK_DISABLED", "").lower() == "true":
         return
-    # The exporter's HTTP client would quote such a header, with its secret.
+    # We check the headers first, because the exporter's HTTP client would log an invalid one, with its secret.
     if any(re.search(r"[^\t -~\xa0-\xff]", unquote(header).strip()) for header in (_otlp("HEADERS") or "").split(",")):
         _log.warning(
             "no traces: OTEL_EXPORTER_OTLP_HEADERS contains a character that is not allowed in a header, such as a "
@@ -84,6 +84,7 @@ def _is_http_url(text: str) -> bool:
 
 
 def _otlp(setting: str) -> str | None:
+    """The value of an OTLP setting. The variable for traces wins over the general one."""
     return os.getenv(f"OTEL_EXPORTER_OTLP_TRACES_{setting}") or os.getenv(f"OTEL_EXPORTER_OTLP_{setting}")
 
 
@@ -106,6 +107,7 @@ def _export(exporters: list[str]) -> Callable[[], object]:
 
 
 def _flush(shut_down: Callable[[], object]) -> None:
+    """Send the last spans in a thread, so that we can stop waiting for a collector that does not answer."""
     thread = Thread(target=shut_down, daemon=True)
     thread.start()
     thread.join(FLUSH_S)

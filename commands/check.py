@@ -2,6 +2,9 @@
 
 This file only tells which of the three it was given, and prints the result. The checks are in
 storage/disk/data_check.py, storage/backup/file_format.py and storage/backup/inspection.py.
+
+A *target* is the folder or bucket of --backup-to. It holds whole backups, the *segments* of the log of changes, and the
+ownership lease, which also records how far the cluster has shipped its changes.
 """
 
 from __future__ import annotations
@@ -99,6 +102,7 @@ def _opened(path: str) -> AbstractContextManager[BinaryIO]:
 
 
 def _is_target(folder: Path) -> bool:
+    """Whether a folder holds a target's files, and not a server's databases."""
     if any(os.path.exists(folder / name) for name in (RAFT_DB, SERF_DB)):
         return False
     return any(any(folder.glob(pattern)) for pattern in (LEASE_NAME, "quorate-*.backup", f"{FOLDER}/000*"))
@@ -106,6 +110,7 @@ def _is_target(folder: Path) -> bool:
 
 def _check_target(target: Target, form: str) -> None:
     lease = lease_at(target)
+    # This is a finding if the lease names a backup that is no longer at the target.
     gone = why_latest_is_gone(lease, backups_at(target))
     result = asyncio.run(inspect(target, scratch_file, lease.shipped if lease else 0))
     if gone:
@@ -133,6 +138,10 @@ def _span_text(span: Span) -> str:
 def _check_backup(
     path: str, form: str, opened: Callable[[], AbstractContextManager[BinaryIO]], key: BackupKey | None, home: Target
 ) -> None:
+    """Read a whole backup file, and print the result.
+
+    home: where the file lies, and with it the keys that `key` has replaced.
+    """
     from commands.backups.backup import report_of, summary, warn_of_flags
 
     if path == STDIO and sys.stdin is None:

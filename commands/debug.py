@@ -126,6 +126,7 @@ def _log(client: Any) -> Iterator[dict[str, Any]]:
 
 
 def _others(reached: dict[str, Any], own_id: str) -> list[dict[str, Any]]:
+    """The other members that have not left, according to the answers of the first server."""
     members = [row for row in reached.get("members.json") or () if row["id"] != own_id and row["status"] != "left"]
     if len(members) >= SERVERS_MAX:
         say(f"there are {len(members)} other servers, so only the first {SERVERS_MAX - 1} are included", err=True)
@@ -161,7 +162,10 @@ def _text(name: str, value: Any) -> str:
 
 
 def _take_handler_commands(answers: dict[str, dict[str, Any]]) -> list[str]:
-    """The event handlers' commands, as JSON has them, the longest first.  They are removed from `info` here."""
+    """Remove the event handlers' commands from the `info` answers, and return them for redaction in the other texts.
+
+    They are escaped as in JSON. The longest comes first, because one command may be part of another.
+    """
     found: set[str] = set()
     for parts in answers.values():
         handlers = parts.get("info.json", {}).get("event_handlers", {})

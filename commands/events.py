@@ -76,6 +76,7 @@ def watch(remote: Remote, names: tuple[str, ...], recent: bool) -> None:
     stops.
     """
     for row in follow(remote, "event.watch", {"recent": recent}, "events"):
+        # This row is a notice from the server that its feed has restarted, so no filter applies to it.
         if row["event"] == RESTART:
             say(row["reason"], err=True)
         elif not names or row["event"] in names or row.get("name") in names:
@@ -244,6 +245,7 @@ def _show(replies: Iterator[dict[str, Any]], of_expected: str) -> None:
     if of_expected:
         say(f"Total Acks: {counts['ack']}{of_expected}")
     say(f"Total Responses: {counts['answer']}")
+    # `reply` is now the last one, of type "done", which names the members that did not acknowledge.
     if reply["missing"]:
         say(f"No ack from: {escaped(', '.join(reply['missing']))}", err=True)
 

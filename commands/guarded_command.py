@@ -1,4 +1,8 @@
-"""Starts and ends the command of `lock` or `elect`, by way of its guardian.  Windows cannot import this module."""
+"""Starts and ends the command of `lock` or `elect`, by way of its guardian.  Windows cannot import this module.
+
+The *guardian* is a small process (lock_guardian.py) that runs the command, and ends it with all its descendants when it
+gets SIGTERM or when `lock` dies. `run_guarded` is cancelled when the lock is lost, and then sends that SIGTERM.
+"""
 
 from __future__ import annotations
 
@@ -56,6 +60,7 @@ def _start_guardian(
     orphan_s = min(END_WAIT_S, ttl_s / 2)
     settings = (os.getpid(), errno_fd, END_WAIT_S, orphan_s)
     guardian = [sys.executable, *ISOLATED_PYTHON, lock_guardian.__file__, *map(str, settings)]
+    # The guardian inherits the blocked signals, so an early Ctrl-C cannot kill it before it is ready.
     before = signal.pthread_sigmask(signal.SIG_BLOCK, lock_guardian.HEARD)
     try:
         # Not asyncio's subprocess: it warns when Ctrl-C has ended the process before `terminate` is called.
@@ -65,6 +70,7 @@ def _start_guardian(
 
 
 async def _end(process: subprocess.Popen[bytes]) -> None:
+    """Have the guardian end the command, and wait for that."""
     process.terminate()
     # Ctrl-Z may have stopped it.
     process.send_signal(signal.SIGCONT)

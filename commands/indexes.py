@@ -117,6 +117,7 @@ def _index_in(item: Found) -> _Index | None:
     definition = definition_in(item.value)
     if definition is None:
         return None
+    # The fifth segment of either kind of key is the table's name.
     return _Index(item.key.split("/")[4], tuple(str(part.name) for part in definition.parts))
 
 

@@ -1,4 +1,7 @@
-"""The command `install-service`: a user, and the units and configuration of deploy/systemd."""
+"""The command `install-service`: set a server up as a service of systemd.
+
+It creates the user `quorate`, and fills in the sample units and the sample configuration of deploy/systemd. The units
+are rewritten each time, but an existing configuration or key file is never changed."""
 
 from __future__ import annotations
 
@@ -85,7 +88,7 @@ def install_service(**options: Any) -> None:
 
 
 def configuration(config: NodeConfig) -> str:
-    """The sample, with these settings in the place of its examples."""
+    """The sample configuration, in which these settings replace the commented-out examples."""
     settings = {
         "bind": config.bind,
         "advertise": config.advertise,
@@ -111,6 +114,7 @@ def _install(files: dict[Path, str]) -> None:
                 f"the service could not read {path}, because its systemd unit hides that folder: {advice}"
             )
     _run("is systemd installed?", "systemd-sysusers", "--inline", f"u {USER} - Quorate {HOME}")
+    # This checks that the service's user can run the program.
     _run(advice, *program, "version", user=USER, group=USER, extra_groups=[])
     CONFIG.parent.mkdir(exist_ok=True)
     _share(CONFIG.parent, 0o750, USER)

@@ -1,6 +1,8 @@
 """The command `keys`: make the key of a cluster, and replace it while the cluster runs.
 
-A rotation's steps are decided in actors/keyring/rotation.py, and carried out here.
+A rotation takes each server through three stages: it accepts the new key too, then uses it, and with --finish accepts
+it alone. `Rotation` (actors/keyring/rotation.py) decides what comes next, which is to list the members' keys, to tell a
+member its next stage, or to wait. `_run_rotation` carries that out, and reports the outcome back to it.
 """
 
 from __future__ import annotations
@@ -146,6 +148,7 @@ def rotate(remote: Remote, new_key_file: Path | None, finish: bool, force: bool)
     if remote.key_file is None:
         raise click.UsageError("--key FILE is missing: a rotation needs the current key of the cluster")
     held = _cluster_key(key_files.load(remote.key_file), remote.key_file)
+    # With --finish, the key of --key is the new key itself.
     new = held if new_key_file is None else _cluster_key(key_files.load(new_key_file), new_key_file)
     rotation = Rotation(
         new.fingerprint, RotationStage.SETTLED if finish else RotationStage.USING, time.monotonic(), force=force
@@ -199,6 +202,7 @@ def _run_rotation(remote: Remote, held: ClusterKey, new: ClusterKey, rotation: R
 
 
 def _tell(remote: Remote, held: ClusterKey, new: ClusterKey, rotation: Rotation, step: Tell) -> None:
+    """Tell one member its next stage. `proof` shows that the caller holds the cluster key `held`."""
     text = key_files.to_text(new)
     proof = proof_of(held, step.member, step.stage.value, text)
     try:

@@ -1,8 +1,8 @@
 """The servers of a local cluster: which there are, and starting, signalling and stopping their processes.
 
 A folder keeps the cluster's record, and the data and logs of its servers.  Server N, counted from 0, uses port
-P + 10·N, HTTP the port after it, and its console the three ports after that.  So server 0 has the base port itself, and
-commands find it without --address.
+P + 10·N, HTTP the port after it, its console the three ports after that, and etcd's API the next.   So server 0 has the
+base port itself, and commands find it without --address.
 """
 
 from __future__ import annotations
@@ -194,6 +194,7 @@ class LocalCluster:
         self._save()
         for server in stopped:
             server.log_from = _size(self.log(server))
+            # The variable lets a server accept the requests of `cluster partition` and `cluster heal`.
             server.process = spawn_server(self._arguments(server), self.log(server), {"QUORATE_FAULT_HOOKS": "1"})
             self._save()
 
@@ -213,6 +214,7 @@ class LocalCluster:
         for server in stopping:
             assert server.process is not None, "a server that runs has a process"
             server.process.send_signal(signal.SIGTERM)
+            # A paused server handles SIGTERM only once it continues.
             server.process.send_signal(signal.SIGCONT)
         for server in stopping:
             self._await_end(server)
@@ -382,6 +384,7 @@ def spawn_server(arguments: Sequence[str], log: Path, environment: Mapping[str, 
     Its output is appended to `log`.  It inherits this process's environment with `environment` added, but without the
     user's QUORATE_ variables: those are for one server, not for each of several.
     """
+    # A variable that an argument names as env:NAME holds a key, and so is passed on.
     keys = set(map(variable_of, arguments))
     inherited = {name: value for name, value in os.environ.items() if name in keys or not name.startswith(PREFIX)}
     with log.open("ab") as output:

@@ -1,5 +1,4 @@
-"""The guardian: the process between `lock` and its command.  It ends the command with all processes that this has
-started.
+"""The guardian: the process between `lock` and its command.  It ends the command and all its descendants.
 
 It is a process of its own because it has to outlive `lock`: when that is killed, the guardian notices, and the
 command ends before another client can get the lock.  It runs this file alone, and imports little else of Quorate.
@@ -59,6 +58,9 @@ class Guardian:
         self._is_killed = False
         """Whether a signal has ended the command."""
         self._below = Descendants()
+        """Finds the command's processes. Its `are_children` says that orphans become this process's children, as on
+        Linux.
+        """
         # nohup, and shells for background jobs, have signals ignored, and that stays so.
         self._heard = {number for number in HEARD if signal.getsignal(number) is not signal.SIG_IGN} | {signal.SIGCHLD}
 
@@ -72,8 +74,10 @@ class Guardian:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         keep_blocked_signals(HEARD)
         is_told_of_end = signal_at_parents_end(signal.SIGTERM)
+        # If `lock` has died before the line above, no signal will report that.
         if os.getppid() != self._lock:
             return 1
+        # Run the command, and wait until it ends or a signal other than SIGCHLD arrives.
         self._command = os.fork()
         if self._command == 0:
             _exec_command(command, errno_fd)
@@ -103,6 +107,7 @@ class Guardian:
         return self._below.find() or ([self._command] if self._code is None else [])
 
     def _end(self, *, at_once: bool) -> None:
+        """End all processes of the command: by SIGTERM unless `at_once`, and then by SIGKILL."""
         if not at_once:
             is_orphan = os.getppid() != self._lock
             until = boot_time() + (self._orphan_s if is_orphan else self._end_s)
@@ -138,6 +143,7 @@ class Guardian:
                     self._is_killed = code < 0
                     self._code = code if code >= 0 else 128 - code
         except ChildProcessError:
+            # This process has no child left. Unless it adopts orphans, other descendants may still run.
             return not self._below.are_children and bool(self._below.find())
         return True
 

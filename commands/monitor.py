@@ -1,6 +1,6 @@
-"""Following a server's log, events or members: the same request again and again, until the server is gone.
+"""The command `monitor`, which follows a server's log, and the polling that it shares with other commands.
 
-The command `monitor` follows the log.
+`follow` asks for the entries after a cursor again and again, and the server holds each request until it has news.
 
 A lost connection is made anew, because the server may have changed only its key or restarted only its gateway.
 """
@@ -48,6 +48,7 @@ class LongPoller:
             except TurnedAway:
                 raise  # the server runs, and the error says why it refuses
             except Unreachable:
+                # If the first connection fails, its own error says why. If a new one fails, the server has gone.
                 if not self._client.has_connected:
                     if not losses:
                         raise

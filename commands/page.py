@@ -1,7 +1,7 @@
 """The command `page`: serve a server's status page on this machine, to the holder of a key.
 
 The page's requests go to the server's own port, encrypted and with the rights of the key file.  So the server needs no
-token and no HTTP port, and keeps nothing of the visit.  The browser shows a token that only this process knows.
+token and no HTTP port, and keeps nothing of the visit.  The link contains a token, which this process checks.
 """
 
 from __future__ import annotations

@@ -125,6 +125,7 @@ def _prepare(remote: Remote, name: str) -> None:
     if chosen is None:
         raise QuorateError(f"there is no server named {name}. `raft peers` lists the servers")
     status = replace(remote, address=chosen["address"]).ask("status")
+    # During a dispute, `sides` lists the groups of servers whose stores are equal. Old releases do not report it.
     if "sides" not in status:
         raise QuorateError(
             f"no store was chosen, because {name} runs release {status['version']}. Upgrade that server first"
@@ -152,7 +153,7 @@ def _connect(remote: Remote, prefix: str, stack: ExitStack) -> tuple[dict[str, O
             client = stack.enter_context(replace(remote, address=peer["address"]).client())
             # A failed server's address may belong to its replacement.
             if client.call("status")["id"] == peer["id"]:
-                _page(client, prefix, "", limit=1)
+                _page(client, prefix, "", limit=1)  # This raises if the server cannot be read.
                 clients[peer["name"]] = client
             else:
                 errors[peer["name"]] = QuorateError(f"another server has taken its address, {peer['address']}")
@@ -187,7 +188,11 @@ def _listed(name: str, client: OneServerClient, prefix: str) -> Iterator[tuple[b
 
 
 def _look_again(clients: Mapping[str, OneServerClient], behind: Container[str], key: str) -> Held | None:
-    """What the servers have of a key, unless they differ only by writes that are on their way."""
+    """What the servers have of a key, unless they differ only by writes that are on their way.
+
+    The key is read repeatedly. A difference is real if two servers have different values at the same revision, or if
+    nothing has changed since the last look. A key that keeps changing is not reported.
+    """
     before: Held | None = None
     for _ in range(LOOKS_MAX):
         pages = {name: _page(client, key, "", limit=1) for name, client in clients.items()}
@@ -216,6 +221,7 @@ def _row(name: str, found: store.Found | None) -> dict[str, Any]:
 
 
 def _make_leader(remote: Remote, name: str) -> None:
+    """Transfer the leadership, and wait until the server at --address knows a leader again."""
     try:
         remote.ask("raft.transfer", {"name": name})
     except ClientError as error:

@@ -27,9 +27,12 @@ def with_advice(error: QuorateError, config: NodeConfig, arguments: Sequence[str
     from actors.server.process import second_port
 
     own = parse_address(config.advertised)
+    # `knows_only_itself` means that the only --peer is this server's own address, as when --bind was forgotten.
     is_own_peer = isinstance(error, ConfigError) and config.knows_only_itself
     if not own.is_loopback or not (is_own_peer or isinstance(error, InUseError | LinkError)):
         return error
+    # InUseError means that the data directory is taken, and LinkError that the port is. `changes` collects the options
+    # that the suggested command needs.
     changes = {} if is_own_peer else {"--data-dir": str(_new_directory(config.data_dir))}
     if _is_a_server(config):
         changes["--bind"] = format_address(own.host, second_port(config))

@@ -174,6 +174,7 @@ def _screen(before: ServerSample, after: ServerSample, last_error: str, width: i
 
     columns = {cells[0]: cells for cells in zip(COLUMNS, *rows(after), strict=True)}
     for name in _DISPENSABLE:
+        # Columns are two cells apart.
         if sum(max(map(cell_len, cells)) + 2 for cells in columns.values()) - 2 > width:
             del columns[name]
     shown = Table(box=None, pad_edge=False, header_style="bold")

@@ -1,10 +1,19 @@
-"""Notices that a host has got another address while its server runs, as from DHCP.
+"""Notices that a host has got another address while its server runs, as from DHCP, and chooses the new address.
 
 A host without a carrier loses its address too, and may be left with Docker's bridge or a VPN.  So the mere presence of
 another address proves nothing.  A peer has to answer through it, or it has to be on the old address's interface.
 
 A floating address, such as keepalived's, comes and goes beside the host's own address.  Such hosts usually set
 `ip_nonlocal_bind`, which lets a socket bind any address, so a successful bind does not show what the host has.
+
+`address_changes` checks every second whether the host still has the *present* address, which is the one that the server
+uses now. `_Moves` looks for a better address in three ways:
+- `first_route`: the server started before its network, and the route to its peers starts at another address.
+- `way_back`: an address that the server has used earlier has returned.
+- `replacement`: the present address has been gone for `GONE_S`, or an earlier move may have been a wrong choice.
+
+In this file, a variable named `host` is an IP address without a port, and `source_towards(peer)` is the address from
+which the kernel would send to that peer.
 """
 
 from __future__ import annotations
@@ -43,6 +52,8 @@ _log = logger("quorate.node")
 async def address_changes(own: Address, bind: Address, peers: Peers, *, can_move: bool) -> AsyncIterator[Address]:
     """Yield each address that takes the place of `own`, and an earlier address again when it returns.
 
+    own: the address that the server advertises.
+    peers: returns the addresses of the other servers.
     can_move: whether the caller follows the changes.  Otherwise it exits, which it cannot take back.
     """
     given = [] if own.is_loopback else await resolved(own, bind)
@@ -58,6 +69,7 @@ async def address_changes(own: Address, bind: Address, peers: Peers, *, can_move
         await asyncio.sleep(_LOOK_S)
         is_here, now = any(map(_is_here, hosts)), loop.time()
         # The quicker of two listings counts, because a busy machine can delay any single listing.
+        # A quick listing gives a negative pause, so it is repeated in every round.
         pause_s = (min(durations) - _QUICK_LISTING_S) / _LISTING_SHARE
         if moves.has_moved:
             pause_s = min(pause_s, GONE_S)
@@ -83,6 +95,7 @@ class _Moves:
     """The addresses that a server has used, and the choice of the next address."""
 
     def __init__(self, host: str, port: int, peers: Peers, *, can_move: bool) -> None:
+        """Begin at `host`. `_used` lists the addresses that the server has used, and ends with the present address."""
         self._used, self._peers, self._can_move = [host], peers, can_move
         self._wildcard = Address("::" if ":" in host else "0.0.0.0", port)
         interfaces, hosts = self._interfaces(), {*own_hosts(self._wildcard)}
@@ -92,7 +105,9 @@ class _Moves:
         self._is_additional = len(siblings) > 1 and (self._wildcard.is_ipv6 or siblings[0] != host)
         """Whether the first address may have been added to the host's own.  IPv6 has no primary address to tell by."""
         self._at_start = hosts - {*siblings} if can_move else hosts
-        """These replace nothing.  The set never grows, since DHCP may add an address before it removes the old."""
+        """The addresses that the host had at the start, which do not count as replacements. The set never grows,
+        because DHCP may add the new address before it removes the old one.
+        """
         self._beside = hosts
         """The addresses that the host had together with the present address.  They may be floating addresses."""
         self._is_guess = can_move
@@ -112,6 +127,7 @@ class _Moves:
 
     def note(self, host: str) -> None:
         """Record that the server uses this address from now on."""
+        # `_used` keeps only the addresses to which the server may move back, which a wrong first guess is not.
         if self._is_guess and _is_here(self._used[0]):
             self._at_start.discard(self._used.pop())
         elif host in self._used:
@@ -152,18 +168,26 @@ class _Moves:
         """A new address that should take the place of the present address, or ""."""
         present = self._used[-1]
         is_here = _is_here(present)
+        # These are the addresses on the server's own interfaces. If the present address is still here, an earlier move
+        # is in doubt, so only the interface on which the server began counts.
         on_interface = {*self._on_interfaces_of(self._used[:1] if is_here else self._used)}
         if not (gained := self._candidates(on_interface)):
             return ""
         targets = await self._targets()
+        # The best evidence is a peer that answers through a new address, while none answers through the present one.
         routed = gained & {*map(source_towards, targets or [Address(self._used[0], self._wildcard.port)])}
         for host in sorted(routed):
             if await _reaches(host, targets):
                 return "" if await _reaches(present, targets) else host
         # No peer answers if the server is alone, or if all hosts have got new addresses at once.
         has_peers = any(peer.host not in self._used for peer in targets)  # --peer may name this server too.
+        # Without such evidence, an address that still exists is given up only by a lone server that has left its first
+        # interface.
         if is_here and (has_peers or present in on_interface):
             return ""
+        # An address that is both on the server's interface and routed comes first. A caller that can undo a move also
+        # gets weaker choices: an address on that interface that does not look like a floating one, or, for a lone
+        # server, any routed address.
         found = on_interface & routed
         if self._can_move and not found:
             found = {host for host in on_interface & gained if host not in self._beside or _has_subnet(host)}
@@ -183,6 +207,7 @@ class _Moves:
         return gained
 
     def _gained(self) -> set[str]:
+        """The host's addresses that are new since the start, and that the server has not used."""
         gained = {*own_hosts(self._wildcard)} - self._at_start - {*self._used}
         if _DOCKER_BRIDGE.fullmatch(self._interface_of[self._used[-1]]) and not self._is_guess:
             return gained  # The server belongs on a bridge, and Docker may recreate that bridge with another subnet.
@@ -204,6 +229,8 @@ class _Moves:
         return [peer for peer in found if not _is_here(peer.host)][:_PROBES_MAX]
 
     async def _addresses(self) -> list[Address]:
+        """The peers' IP addresses. A name that does not resolve in time is left out."""
+
         async def look_up(peer: Address) -> list[Address]:
             try:
                 async with asyncio.timeout(_ANSWER_S):

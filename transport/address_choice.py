@@ -1,6 +1,9 @@
 """Probes a host from an event loop, and chooses the address that a ZeroMQ socket connects to.
 
 ZeroMQ would look a name up itself, but tries the first of its addresses alone. So it gets addresses only.
+
+A *probe* is a plain TCP connect to all addresses of a name at once (transport/host_names.py). It blocks, so it runs on
+a thread. `original` returns the standard library's function even if gevent has patched it, so that thread is real.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ _PATIENCE_MAX_S: Final = 30.0
 """After this long without a handshake another address is tried. The time doubles too: a handshake on a slow network is
 not cut off for ever."""
 _RECHECK_S: Final = 10.0
+"""How often a connected name is looked up again, if `on_moved` is set."""
 
 
 async def probe_soon(address: Address, timeout_s: float) -> Reached | NoAnswer:
@@ -42,9 +46,10 @@ async def probe_soon(address: Address, timeout_s: float) -> Reached | NoAnswer:
 
 
 async def servers_of(name: Address, bind: Address) -> list[Address]:
-    """The addresses of a name at which equals of a server with this `bind` listen.  Raises OSError.
+    """The addresses of a name at which other servers with the same `bind` listen.  Raises OSError.
 
-    A host often has an address of each family, and only ``[::]`` listens at both.  Nothing waits for the thread.
+    A host often has an address of each family, and only ``[::]`` listens at both.  So for any other `bind`, the
+    addresses of its family are preferred.  The lookup runs on a thread, which does not delay the exit of the process.
     """
     if not name.is_name:
         return [name]
@@ -101,11 +106,13 @@ class AddressChooser:
     ZeroMQ gets an address as it is, and repeats connects that fail. A name is looked up again whenever there is no
     connection: a server may come back with another address, or another server answer to the name.
 
-    tried: addresses that have failed, which are chosen only if no other one answers. Routes to one name may share
+    tried: addresses that have failed, which are chosen only if no other one answers. Choosers for one name may share
         them.
     on_error(text): is told why no address of a name answers.
     on_moved(): if set, is called when the name has ceased to stand for the connected address. A stale answer of DNS may
         have led to another server, and nothing else would end that connection.
+
+    The socket's owner watches the handshakes, and reports them with `came_up` and `went_down`.
     """
 
     def __init__(
@@ -126,6 +133,9 @@ class AddressChooser:
         """What ZeroMQ connects to."""
         self._tried = set() if tried is None else tried
         self._looks = 0
+        """Rises with each probe and each `stop`. A thread's answer carries the number, and is ignored if it is
+        outdated.
+        """
         self._timer: asyncio.TimerHandle | None = None
         self._is_up = False
         self._pause_s = _PAUSE_S
@@ -156,7 +166,7 @@ class AddressChooser:
         self._is_up = False
 
     def renew(self) -> None:
-        """Reconnect, because ZeroMQ gives up after some failed handshakes.  A route to a name does so itself."""
+        """Reconnect, because ZeroMQ gives up after some failed handshakes.  For a name, `went_down` does that."""
         if not self._address.is_name:
             self.disconnect()
             self.connect()
@@ -177,7 +187,7 @@ class AddressChooser:
             self._look()
 
     def is_wrong(self) -> None:
-        """The server that has answered to a name is not the wanted one."""
+        """Avoid the present address from now on, because the server that has answered there is not the wanted one."""
         if self._at is not None:
             self._tried.add(self._at)
 
@@ -208,10 +218,12 @@ class AddressChooser:
             self._at = at
 
     def _look(self) -> None:
+        """Start a probe of the name. `_found` gets its answer."""
         self._looks += 1
         _begin(self.loop, self._address, _LOOK_S, frozenset(self._tried), partial(self._found, self._looks))
 
     def _found(self, number: int, answer: Reached | NoAnswer) -> None:
+        """Connect to the address that has answered, or probe again after a pause."""
         if number != self._looks:
             return
         if isinstance(answer, NoAnswer):
@@ -222,5 +234,6 @@ class AddressChooser:
         if answer.at in self._tried:
             self._tried.clear()  # a new round over all addresses begins
         self._use(answer.at)
+        # `came_up` cancels this timer. If no handshake succeeds in time, another address is tried.
         self._timer = self.loop.call_later(max(self._patience_s, answer.handshake_s), self.went_down)
         self._patience_s = min(2 * self._patience_s, _PATIENCE_MAX_S)

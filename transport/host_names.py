@@ -1,7 +1,7 @@
-"""Host names: one stands for all its addresses, of IPv4 and IPv6, and the first that answers is taken.
+"""Looks up all addresses of a host name, of IPv4 and IPv6, and finds the first that accepts a TCP connection.
 
-Everything here blocks; event loops use address_choice.py.
-A command needs no event loop.
+Everything here blocks, because the command line has no event loop. Code on an event loop uses address_choice.py.
+`original` returns the standard library's function even if gevent has patched it.
 """
 
 from __future__ import annotations

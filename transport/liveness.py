@@ -2,8 +2,11 @@
 
 ZeroMQ's heartbeats wait for whole frames. On a slow link a frame of a megabyte takes longer than any useful time-out:
 the connection would be cut in the middle of it, and so would the next one, and nothing large would ever arrive. So
-where frames may be large, heartbeats get the time of the largest one. The kernel watches over hosts, and
-`ConnectionProgress` over processes, by bytes.
+where frames may be large, heartbeats get the time of the largest one. A dead host is noticed
+sooner by TCP's keepalive, and a paused process by `ConnectionProgress`, which watches the kernel's byte counts.
+
+`Stall` times a client that has stopped reading its answers, and `stays_on_host` recognizes a connection within one
+host.
 """
 
 from __future__ import annotations
@@ -38,7 +41,8 @@ _HEARTBEATS_BYTES: Final = 1_024
 def notice_silence(socket: zmq.SyncSocket, silence_ms: int) -> None:
     """Have the kernel end a connection to a host that is silent for `silence_ms`, whatever is under way.
 
-    Every ZeroMQ socket with connections of TCP needs it: it also labels them for forks (system/forks.py).
+    Every ZeroMQ socket with connections of TCP needs it: it also sets the TCP_KEEPCNT by which a forked child
+    recognizes Quorate's connections (transport/system/forks.py).
     """
     probe_s = _between_probes_s(silence_ms)
     socket.setsockopt(zmq.TCP_KEEPALIVE, 1)

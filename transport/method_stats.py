@@ -2,6 +2,9 @@
 
 Every figure is a sum, and durations are counted in buckets. So the figures of any number of processes can be added, and
 still give a percentile.
+
+A *lost commit* is a commit that had a conflict, so that its method ran again. The table in which the conflict arose is
+*contested*. Calls are also counted by instance (instance_stats.py).
 """
 
 from __future__ import annotations
@@ -122,6 +125,8 @@ class MethodTable:
         try:
             row = self.rows[names]
         except KeyError:
+            # This is a loop because another thread may take the rows meanwhile. Over the limit, the name becomes
+            # OTHERS.
             while names not in (rows := self.rows):
                 names = self._row_for(names).names
             row = rows[names]

@@ -89,6 +89,7 @@ async def resolved(peer: Address, bind: Address) -> list[Address]:
 def _towards(targets: Iterable[Address], bind: Address) -> list[str]:
     """This host's addresses among the targets, or else those from which it reaches them."""
     sources = {target.host: source_towards(target) for target in targets if bind.is_ipv6 or not target.is_ipv6}
+    # A target that the kernel reaches from that very address is on this host.
     named = [host for host, source in sources.items() if host == source]
     return _one_family(named or filter(None, sources.values()))
 
@@ -115,6 +116,6 @@ def _without_secondaries(hosts: Iterable[str]) -> list[str]:
 
 
 def _one_family(hosts: Iterable[str]) -> list[str]:
-    """IPv6 if there is any: only a server that is bound to it gets such hosts here."""
+    """The IPv6 hosts if there are any, and otherwise all. Callers pass IPv6 hosts only if the server binds IPv6."""
     found = sorted(set(hosts))
     return [host for host in found if ":" in host] or found

@@ -36,7 +36,7 @@ STALE = "stale"
 ATTESTED = "attested"
 """A read of what the leader has; the client itself makes sure that it leads (below)."""
 LOCAL = "local"
-"""A read of what one server has, for a commit to validate. Unlike a stale one it is refused at once if the server's
+"""A read of one server's copy, which a later commit validates. Unlike a stale one it is refused at once if the server's
 copy may be wrong, is far behind or is not loaded (actors/raft/core/reads.py)."""
 
 _encode = msgspec.msgpack.Encoder().encode

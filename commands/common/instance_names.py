@@ -1,4 +1,8 @@
-"""The option `--instance CLASS/NAME`, and the errors about an instance that a backup lacks or has only in part."""
+"""The option `--instance CLASS/NAME`, and the errors about an instance that a backup lacks or has only in part.
+
+An instance's *prefix* is the start of all its keys, such as `replicated/desk/acme/`. The two names in it are
+percent-encoded, whereas the option takes them as they are.
+"""
 
 from __future__ import annotations
 
@@ -58,6 +62,7 @@ class SeenInstances:
         self._wanted = {*wanted}
         self._prefixes: set[str] = set()
         self._last: tuple[str, ...] = ()
+        """The prefix of the latest key. It is a tuple so that `startswith` matches nothing at first."""
 
     def note(self, key: str) -> None:
         """Take a key. This is quick for the further keys of an instance."""

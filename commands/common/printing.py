@@ -4,6 +4,8 @@
 2. On a terminal all characters that are not printable are escaped, so that a value cannot move the cursor.  A pipe gets
    them as they are.
 3. JSON means the same after escaping.
+
+The last section handles a stdout that cannot be written, such as a closed pipe or a full disk.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A command with `@remote_command()` has the options --address, --key, --timeout, --format and --config.  Its first
 argument is a `Remote`, which asks the server and prints the answer.  Data goes to stdout and messages to stderr, so a
 pipe gets the data alone.
+
+With QUORATE_CLIENT_ONLY, no server runs on this host. A command without --address then looks for a server among the
+peers of the settings (`_among_peers`).
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ LOCAL_CLUSTER: Final = "local-cluster"
 """The default folder of the command `cluster`."""
 FORMATS: Final = ("table", "json", "jsonl")
 _CHANGE_THEIR_SERVER: Final = ("join", "leave", "tags set", "tags unset", "actors kill")
-"""The commands for which not any server will do."""
+"""The commands that change the very server which they ask, so that no other server can stand in for it."""
 
 
 class Remote(Struct, frozen=True):
@@ -80,7 +83,10 @@ class Remote(Struct, frozen=True):
             return client.call(op, arguments)
 
     def audit(self, op: str, stage: str, **details: object) -> None:
-        """Have the server log a change that is made of ordinary writes.  The change goes on if it does not."""
+        """Have the server write an audit line for a change that is made of ordinary writes, such as a restore.
+
+        A failure to write the line does not stop the change. It is reported only at the stage "done".
+        """
         from transport.client.errors import ClientError
 
         try:
@@ -135,8 +141,9 @@ format_option = click.option(
 
 
 def _refuse_misspelt_variables() -> None:
-    """Without its intended address, a command would ask another server."""
-    # Only near ones: the variables of `start` may be set as well, and to import it takes as long as a short command.
+    """Refuse a variable such as QUORATE_ADRESS, because the command would otherwise ask the wrong server."""
+    # Only near misses are refused. The variables of `start` may be set too, and importing their list would take as long
+    # as a short command. Those below are named because they resemble a client's variable.
     like_a_key = "--backup-key", "--old-backup-key", "--backup-keep", "--backup-every"
     unknown_variables([*CLIENT_OPTIONS, *like_a_key], likeness=0.8)
 

@@ -97,6 +97,7 @@ def move(follow: bool, replace: bool, renumber: bool, timeout: float, form: str,
     mover = Mover(lambda line: say(line, err=True), follow=follow, replace=replace, renumber=renumber)
 
     def interrupt(task: asyncio.Task[Any]) -> None:
+        # With --follow, the first signal after the initial copy starts the last step. Any other signal aborts the move.
         if mover.is_following and mover.is_in_step:
             mover.is_following = False
             say("starting the last step. Press Ctrl-C again to abort the move", err=True)
@@ -131,6 +132,7 @@ move.params += [*_options_of("source"), *_options_of("target")]
 def _access(
     side: str, urls: list[str], user: str | None, cacert: Path | None, cert: Path | None, key: Path | None
 ) -> ClusterAccess:
+    """Make the `ClusterAccess` of the source or the target from its options, and ask for a missing password."""
     import ssl
 
     from commands.move.endpoints import ClusterAccess

@@ -1,6 +1,7 @@
 """A client of etcd's JSON API for one cluster.  It goes on at another server when one fails.
 
-A request is sent again when its outcome is unknown, so it has to be one that may arrive twice.
+A request is sent again when its outcome is unknown, so it has to be one that may arrive twice.  `for_each` runs many
+requests at a time.
 """
 
 from __future__ import annotations
@@ -26,12 +27,13 @@ from transport.frozen_texts import ETCD_ABOUT_USER, ETCD_BUSY, ETCD_NO_GATEWAY, 
 
 EVERY_KEY: Final[dict[str, Any]] = {"key": b"\0", "range_end": b"\0"}
 SILENCE_S: Final = 3.0
-"""How long a server may keep quiet at the first attempt.  It doubles each time that all servers have."""
+"""How long a server may keep quiet at the first attempt. The time doubles whenever all servers have timed out."""
 RETRY_S: Final = 0.05
 IN_FLIGHT: Final = 32
 PAGE_BYTES: Final = 4 << 20
 PAGE_KEYS_MAX: Final = 16_384
 NO_SUCH_METHOD: Final = 12
+"""gRPC's code for an unimplemented method. It also stands for any answer that is not in etcd's format."""
 _UNAUTHENTICATED: Final = 16
 _TRANSIENT: Final = {1, 2, 4, 13, 14}
 """gRPC's codes for cancelled, unknown, too late, internal and unavailable."""
@@ -101,6 +103,7 @@ class Endpoints:
 
     def __init__(self, session: aiohttp.ClientSession, access: ClusterAccess, timeout_s: float) -> None:
         self.cluster_id = 0
+        """The id in the first answer, or 0 until a server has answered."""
         self._session = session
         self._access = access
         self._timeout_s = timeout_s
@@ -124,6 +127,7 @@ class Endpoints:
             except EtcdRefusedError as error:
                 code, why = error.why
                 if token and (code == _UNAUTHENTICATED or ETCD_OLD_TOKEN in why):
+                    # The token has expired. Sign in again, unless another request has done so already.
                     self._token = "" if token == self._token else self._token
                 elif code not in _TRANSIENT and ETCD_BUSY not in why:
                     raise
@@ -166,7 +170,11 @@ class Endpoints:
         return (await self.call("kv/range", key=b"\0")).header.revision
 
     async def keys(self) -> tuple[dict[bytes, EtcdKey], int]:
-        """All keys, and the one revision at which they were read."""
+        """All keys, and the one revision at which they were read.
+
+        The size of a page adapts to the size of the values. If the revision is compacted meanwhile, reading starts
+        again.
+        """
         found: dict[bytes, EtcdKey] = {}
         start, revision, limit = b"\0", 0, 8
         while True:
@@ -229,6 +237,7 @@ class Endpoints:
         )
 
     def _answer(self, url: str, status: int, body: bytes | bytearray) -> EtcdResponse:
+        """Decode an answer. Raises EtcdRefusedError for an error in it, and ConnectionError if a retry may help."""
         side = self._access.side
         try:
             answer = _decode(body)
@@ -238,6 +247,8 @@ class Endpoints:
         if code := error.code or error.grpc_code:
             raise EtcdRefusedError(side, NO_SUCH_METHOD if error.message == ETCD_NO_METHOD else code, error.message)
         answer = answer.result or answer
+        # Every real answer has the cluster's id. So this one is cut off, or comes from a proxy or another kind of
+        # server.
         if not answer.header.cluster_id:
             if status >= 500 or (status == 200 and self.cluster_id):
                 raise ConnectionError(f"HTTP {status} without an answer")

@@ -1,9 +1,12 @@
-"""A move, step by step.
+"""The steps of a *move*, which copies a running etcd into Quorate, or back, with its revisions and leases.
 
 1. Read the source, and check that it fits and that the target is another cluster, and empty.
 2. Copy in rounds: grant new leases, write the keys that have changed, revoke the leases that have ended.
 3. Once the last step is asked for and the source is quiet, read both clusters anew and compare them.  If the source has
    changed meanwhile, go on with 2.
+
+Meanwhile, `MoveSource` keeps all keys of the source in memory by a watch, and `MoveTarget` renews the copied leases.
+The key `MARKER` is in the target for as long as the move is unfinished.
 """
 
 from __future__ import annotations
@@ -64,6 +67,7 @@ class Mover:
         return report
 
     async def _begin(self) -> None:
+        """Check that the move can work, and make sure that the target is empty."""
         source, target = self._source, self._target
         await source.read()
         await self._refuse_deadlines()
@@ -76,6 +80,7 @@ class Mover:
                 "the source has no keys, so --replace would only empty the target. Did you swap SOURCE and TARGET?"
             )
         await target.check_fit(source.keys.values(), len(await source.endpoints.leases()))
+        # An etcd needs one write for each revision that it is behind, so a huge gap is refused.
         target.check_gap(source.revision - await target.endpoints.revision())
         await target.begin(replace=self._replace)
 
@@ -90,7 +95,8 @@ class Mover:
     async def _is_one_cluster(self) -> bool:
         if self._source.endpoints.cluster_id != self._target.endpoints.cluster_id:
             return False
-        # Two etcds with the same settings have the same id.
+        # Two etcds with the same settings have the same id. So grant a lease at the target, and look for it at the
+        # source.
         lease = secrets.randbits(62) + 1
         await self._target.grant(lease, _TEMPORARY_LEASE_S)
         is_shared = await self._source.endpoints.granted_s(lease) > 0
@@ -98,6 +104,7 @@ class Mover:
         return is_shared
 
     async def _copy(self) -> dict[str, Any]:
+        """Copy in rounds until the last step has succeeded, and return its report."""
         await self._round()
         self.is_in_step = True
         if self.is_following:
@@ -129,12 +136,14 @@ class Mover:
             ended -= {item.lease for item in source.keys.values()}
         await target.check_fit(changes, len(leases))
         target.check_gap(revision - target.revision)
+        # This raises if another program has written to the target.
         target.expect(await target.endpoints.revision())
         await for_each(leases - target.leases.keys(), self._copy_lease)
         await target.write(changes, revision)
         await for_each(ended, target.revoke)
 
     async def _copy_lease(self, lease: int) -> None:
+        """Grant a lease at the target. If it has ended at the source, its keys still need it until a later round."""
         await self._target.grant(lease, await self._source.endpoints.granted_s(lease) or _TEMPORARY_LEASE_S)
 
     async def _finish(self, revision: int) -> dict[str, Any] | None:
@@ -164,6 +173,7 @@ class Mover:
         }
 
     async def _verify_lease(self, lease: int) -> None:
+        """Check that a lease has the same time to live in both clusters, and renew it at the target."""
         if await self._source.endpoints.granted_s(lease) not in (0, self._target.leases[lease]):
             raise QuorateError(
                 f"lease {lease:x} was granted again at the source with a different time to live: {AGAIN}"

@@ -13,6 +13,11 @@ supervisor says so or ends.
 A signal may be sent to the front alone, as by `docker stop`, or to the whole group, as by Ctrl-C.  The application must
 get it once in both cases.  So the supervisor holds back each signal that the front relays, and sees whether it gets the
 same signal itself.  That copy is called the echo, and shows that the application may have the signal already.
+
+A stop has to end within the *grace*, which is the time that the platform allows after SIGTERM. The application stops
+first, and the server gets the rest of the time. A server that dies is restarted while the application runs. The
+application is restarted only if it fails while the cluster is being restored from its backup. The server's
+notifications for systemd travel through the supervisor to the front, which sends them.
 """
 
 from __future__ import annotations
@@ -82,6 +87,7 @@ _OUTLOOK_S: Final = 10.0
 _ECHO_S: Final = 0.1
 """How long a signal is held back, to see whether its sender gives it to all processes, one after the other."""
 _ECHO_AGE_S: Final = 2.0
+"""An echo counts for a signal only if it came at most this long before that signal is due."""
 _POLL_S: Final = 0.05
 _KILL_S: Final = 0.5
 """How long to wait for killed processes.  One of another user cannot be killed."""
@@ -165,6 +171,7 @@ def main(command: list[str]) -> int:
 
 def _relay(supervisor: int, channel: Channel, below: Descendants) -> int:
     """Relay signals and notifications, and reap orphans.  Returns the supervisor's exit code, or -N for signal N."""
+    # A message from the supervisor raises SIGIO, so waiting for signals also waits for messages.
     fcntl.fcntl(channel.socket, fcntl.F_SETOWN, os.getpid())
     fcntl.fcntl(channel.socket, fcntl.F_SETFL, os.O_ASYNC)
     keep_blocked_signals(HEARD)
@@ -185,6 +192,7 @@ def _relay(supervisor: int, channel: Channel, below: Descendants) -> int:
             channel.send(number, sender, is_from_terminal)
         # A shell sees only this process, so it has to stop with its job.  A TTIN from `kill` is meant for gunicorn.
         if number == signal.SIGTSTP or (number in _SUSPENDS and is_from_terminal):
+            # The signal is blocked, so raising it only leaves it pending. Unblocking it then suspends this process.
             signal.raise_signal(number)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, {number})
             signal.pthread_sigmask(signal.SIG_BLOCK, {number})
@@ -248,12 +256,14 @@ class ProcessSupervisor:
         self._stop_at = inf
         """When the stop began, or `inf` if it has not."""
         self._stop_signal = 0
+        """The signal that began the stop, or 0."""
         self._is_interrupted = False
         """Whether a signal has asked the application to end, also one from the keyboard."""
 
         self._server = 0
         """The server's process id, or 0 while it is not running."""
         self._channel: Channel | None = None
+        """The socket to the server, or None while it is not running."""
         self._server_code = 0
         """How the last server has ended: its exit code, or -N for signal N."""
         self._serves_since = inf
@@ -335,6 +345,7 @@ class ProcessSupervisor:
         return True
 
     def _handle_events(self, now: float) -> None:
+        """Take in the signals, the messages and the ended children, and restart the server if that is due."""
         with suppress(BlockingIOError):
             self._echoes.update(dict.fromkeys(self._wakeup.recv(4096, socket.MSG_DONTWAIT), now))
         if self._front.is_open:
@@ -347,6 +358,7 @@ class ProcessSupervisor:
                 self._serves_since = now
             elif kind == OUTLOOK:
                 (self._outlook,) = details
+            # This is a notification for systemd. During a stop, only the watchdog's are passed on.
             elif self._stop_at == inf or details == ["WATCHDOG=1"]:
                 self._front.send(*details)
         if self._application in ended:
@@ -368,7 +380,10 @@ class ProcessSupervisor:
             self._signal_application(signal.SIGKILL)
 
     def _pass_on(self, got: _Signal) -> None:
-        """Give the application a signal, unless it has got it already: a second Ctrl-C often means to quit at once."""
+        """Give the application a signal, unless it has got it already: a second Ctrl-C often means to quit at once.
+
+        A signal that asks the application to end also begins the stop.
+        """
         has_echo = self._echoes.get(got.number, -inf) > got.due - _ECHO_AGE_S
         if all(
             held.number != got.number for held in self._held_signals
@@ -420,6 +435,7 @@ class ProcessSupervisor:
         finish.
         """
         for pause_s in chain(_APPLICATION_PAUSES_S, repeat(_APPLICATION_PAUSES_S[-1])):
+            # An application that was started after the restore gets no further attempt.
             is_last = self._outlook == "back"
             self._app_code, self._application = None, self._spawn(self._command, self._prepare_application)
             self._wait(self._must_stop)
@@ -440,6 +456,7 @@ class ProcessSupervisor:
                 return
 
     def _may_lack_data(self) -> bool:
+        """Whether the application may have failed only because the cluster's data was not restored yet."""
         return self._settings.has_target and self._app_code not in _FINAL_ENDS
 
     def _cannot_go_on(self) -> bool:
@@ -517,6 +534,7 @@ class ProcessSupervisor:
             self._server = self._spawn(self._settings.server, prepare)
 
     def _on_server_end(self, code: int, now: float) -> None:
+        """Schedule a restart of the server, or stop the application if the server has left its cluster."""
         if now > self._serves_since + _STABLE_S:
             self._restarts = 0
         if self._channel:
@@ -535,7 +553,11 @@ class ProcessSupervisor:
             self._pass_on(_Signal(signal.SIGTERM, os.getpid(), False, now + _ECHO_S))
 
     def _end_server(self) -> None:
-        """Stop the server in all the time that is left.  One that is down may have writes that the target lacks."""
+        """Stop the server in the time that is left.
+
+        With a backup target, a server that is down or fails is started again, because it may have writes that the
+        target lacks.
+        """
         self._restart_at = inf
         until = self._stop_at + self._settings.total_s
         self._stop_server(until)
@@ -553,6 +575,7 @@ class ProcessSupervisor:
             self._log("error", "the server is down, so it cannot hand its work over")
 
     def _stop_server(self, until: float) -> None:
+        """Tell the server by when to stop, and kill it if it does not. One that was just restarted rejoins first."""
         if self._channel is None:
             return
         if self._settings.has_target and self._restarts and time.monotonic() < self._serves_since + _STABLE_S:

@@ -2,6 +2,17 @@
 
 Threads share its connections and its session.  The loop runs from the first call on, until `close`, the end of the
 program, or the last reference to the client is gone.
+
+`BlockingClient` is what a program calls. In each process it creates a `ClientThread`, which holds an asyncio `Client`
+and its `EnteredLoop`. A calling thread *enters* that loop, which means that it takes the loop's lock and begins the
+call itself. It then blocks on a `BlockingResult`, which serves as the call's *promise* in place of a future.
+
+Three things complicate this:
+- A signal's handler can raise an exception, such as KeyboardInterrupt, anywhere in a thread that has entered. The
+  client's state may then be half changed, so `_give_up` has the client repair it and open a new session.
+- A forked child has no loop thread. `tell_forks(x)` has `x.forked()` called in the child, which starts afresh.
+- If a server runs on this host, a thread can bypass the loop and use that server's Unix socket, the *local socket*
+  (`client._local`, see local_route.py). If that fails, the call goes through the loop to a server's port.
 """
 
 from __future__ import annotations
@@ -50,6 +61,7 @@ class BlockingResult(Generic[T]):
     def __init__(self, loop: EnteredLoop) -> None:
         self._loop = loop
         self._arrived = loop.make_signal()
+        """A lock that `wait` blocks on until the loop releases it."""
         self._is_done = False
         self._error: BaseException | None = None
         self._result: T
@@ -140,6 +152,7 @@ class ClientThread(Generic[C]):
         self._tasks: dict[BlockingResult[None], asyncio.Task[None]] = {}
         """The tasks created by `start`, by the answer that each completes at its end."""
         self._is_last = False
+        """Whether the program is exiting, in which case the client is not closed."""
         self.loop.start(self._last)
         _threads.add(self)
         tell_forks(self)
@@ -151,6 +164,7 @@ class ClientThread(Generic[C]):
         _report_when_child_ends(self.pid)
 
     def _make_loop(self) -> EnteredLoop:
+        """Create the loop. In uWSGI's master, which must have no thread when it forks, it runs only on demand."""
         check_free(_LOOP_DESCRIPTORS)
         return RestingLoop(lambda: bool(self._tasks)) if is_uwsgi_master() else EnteredLoop()
 
@@ -193,6 +207,7 @@ class ClientThread(Generic[C]):
             raise
 
     def _await(self, answer: BlockingResult[Any], begin: Callable[[Call], None]) -> Any:
+        """Enter the loop to run `begin` with the answer's call, and then block until the answer arrives."""
         has_begun = False
         try:
             self.loop.enter(begin, answer.call)
@@ -223,6 +238,7 @@ class ClientThread(Generic[C]):
         """The answer of this host's server to a query for the store; None if it gives none soon."""
         client, query = self.client, query[:]  # MessagePack cannot encode a ForStore, but its slice is plain bytes.
         if client._local.is_ready(self.later):
+            # Only tracing needs a `Call` here, because a span belongs to one. `_trace` is None if tracing is off.
             call = client._trace and client._make_call(OWN, (query, consistency), timeout_s, _LocalPromise())
             try:
                 return client._local.read(
@@ -240,12 +256,15 @@ class ClientThread(Generic[C]):
         client, promise = self.client, _LocalPromise()
         call, origin = client._make_call(client._command_kind, command, timeout_s, promise), client._calls.origin
         try:
+            # `number` gives the command its sequence in the session, or returns None if the command has to queue.
             payload = self.loop.enter(client._calls.number, call)
             result = None if payload is None else client._local.propose(call, payload)
             if result is not None:
                 self.loop.enter(call.finish)
                 call.promise.set_result(result)
                 return result
+            # The local socket gave no result, so the loop takes over. `origin` names the client's cluster, which may
+            # have been replaced meanwhile.
             answer: BlockingResult[bytes] = BlockingResult(self.loop)
             answer.call, promise.answer = call, answer
             from_port: bytes = self._await(answer, partial(self._go_on, origin))
@@ -271,9 +290,10 @@ class ClientThread(Generic[C]):
     def start(
         self, work: Callable[[], Coroutine[Any, Any, None]], over: BlockingResult[None], *answers: BlockingResult[Any]
     ) -> None:
-        """Run a coroutine on the loop.  At its end, `over` and the answers that have not come are its result or error.
+        """Run `work` as a task on the loop, such as one that renews a lease.
 
-        The loop's own thread begins it: the handler of a signal could end this one half-way.
+        When the task ends, `over` and those `answers` that are still open are completed with None, or with the task's
+        error. The loop's own thread creates the task, because a signal's handler could interrupt this thread half-way.
         """
 
         def ended(task: asyncio.Task[None]) -> None:
@@ -308,6 +328,7 @@ class ClientThread(Generic[C]):
             self.loop.call_soon_threadsafe(function, *arguments)
 
     async def _last(self) -> None:
+        """Clean up at the loop's end: cancel the tasks, and close the client or only send its last statistics."""
         await self._end_tasks(END_S / 2)
         if self._is_last:
             await asyncio.gather(*self.client._reports.finish())
@@ -367,6 +388,7 @@ class BlockingClient(Generic[C]):
         self._opening = threading.RLock()
         self._current: ClientThread[C] | None = None
         self._spare: BlockingClient[C] | None = None
+        """A second client, for the calls of a signal's handler that has interrupted a call of this client."""
         self.is_open = True
         """Whether it was not closed."""
         tell_forks(self)
@@ -413,10 +435,11 @@ class BlockingClient(Generic[C]):
                     raise Unreachable(CLOSED)
                 if self._current is None or self._current.loop.is_closed():
                     self._current = self._start_thread()
+                    # This ends the loop if the program drops the client. At exit, `give_back` does that instead.
                     weakref.finalize(self, self._current.end).atexit = False
                 return self._current
         except BaseException:
-            with suppress(RuntimeError):  # as in EnteredLoop.enter
+            with suppress(RuntimeError):  # Python 3.14 keeps the lock if a signal's handler raises as `with` begins.
                 self._opening.release()
             raise
 

@@ -7,6 +7,15 @@ until its deadline, and the cluster applies it only once (requests.py). servers.
 To follow a call, start at `_ask`, which makes a `Call` and a future for its answer. `_begin` queues the call, unless it
 can take a shortcut such as a read from a server on this host. `_pump` sends the queue to the best server, with several
 calls in one request. `_on_answer` resolves the futures, and `_tick` enforces the deadlines.
+
+Each shortcut has an object of its own, which matches the responses to its requests:
+- `_own_reads` and `_stale_reads` read through the port of the *own server*, which is a server on this host.
+- `_local` uses the own server's Unix socket.
+- `_quorum_reads` sends a lone linearizable read to the leader and some followers at once, to save a round trip.
+
+Besides that, a background task keeps the list of servers up to date (`_discover`), and sends the statistics of methods
+(`_reports`). After a key rotation, the client changes to the new key in its key file (`_next_key`). blocking.py and the
+subclasses in quorate/ call several of the private methods.
 """
 
 from __future__ import annotations
@@ -92,7 +101,7 @@ class Client:
     """
 
     _meant: ExpectedCluster | None = None
-    """Set before it connects, in a process that has no server."""
+    """The cluster to look for. A process that has no server sets this before the client connects."""
 
     def __init__(
         self,
@@ -110,6 +119,7 @@ class Client:
                 )
         self._seeds = [seed for text in addresses or (DEFAULT_ADDRESS,) for seed in parse_addresses(text)]
         self._held_key = held(key)
+        """The key, with the file from which its successor is read after a rotation."""
         self._timeout_s = _checked_s(timeout_s)
         self._command_kind = SESSION_COMMANDS if exactly_once else COMMANDS
         """What a command is sent as."""
@@ -143,7 +153,7 @@ class Client:
         self._is_opening = False
         """Whether a session is being opened."""
         self._is_paused = False
-        """Whether sending goes on by itself after a pause."""
+        """Whether a call of `_resume` is scheduled for the end of a backoff."""
         self._key_check: asyncio.Task[None] | None = None
         self._loop_thread = 0
         """The id of the thread that runs its event loop, if that is a program's own; otherwise 0."""
@@ -187,6 +197,7 @@ class Client:
         self._loop = loop
         self._context = make_context()
         self._up = asyncio.Event()
+        """Set while at least one connection works."""
         self.is_open = True
         self._servers.open(loop, self._meant)
         self._discovery = loop.create_task(self._discover(), name="quorate client")
@@ -223,6 +234,7 @@ class Client:
         If both numbered their commands in one session, each would get answers to the other's.
         """
         if self.is_open and not self._loop.is_closed():
+            # `part` detaches the child's copy of the loop from the parent's sockets.
             part(self._loop)
             if hasattr(self, "_discovery"):
                 self._discovery.cancel()
@@ -287,6 +299,8 @@ class Client:
             self._calls.is_lone and len(command) <= LOCAL_BYTES_MAX and (timeout_s or self._timeout_s) > 4 * STALL_S
         )
         leader = self._servers.leader
+        # `is_ready` also starts to prepare the route for later calls. Its circuit breaker says whether the server
+        # works.
         if not (is_fit and link and link.address != leader and local.is_ready(self._loop.call_soon_threadsafe)):
             return await self.propose(command, timeout_s=timeout_s)
         began, by_follower = self._loop.time(), local.commit_times.tries_follower()
@@ -295,6 +309,7 @@ class Client:
             result: bytes = await promise
         finally:
             call.finish()
+            # These show that the follower did not answer the first attempt, so it is avoided until it answers a probe.
             if by_follower and (call.may_be_applied or call.last_error or promise.cancelled()):
                 local.breaker.failed()
         local.commit_times.note(self._loop.time() - began, by_follower=by_follower)
@@ -329,7 +344,7 @@ class Client:
         elif (call.op == STALE and self._asks_own_server(call)) or (call.via and self._goes_via(call)):
             pass  # One of these two methods has taken the call.
         elif call.op != LINEARIZABLE or not self._calls.is_read_lone or not self._asks_quorum(call):
-            # If others are about to leave, this one joins them.
+            # Only a lone call is sent at once. Otherwise `_pump` runs in the loop's next turn, and sends a batch.
             has_company = self._pump_due or not self._calls.is_lone
             self._calls.add(call)
             if not has_company:
@@ -380,6 +395,7 @@ class Client:
         self._begin(self._make_call(SESSION_OPEN, os.urandom(NONCE_BYTES), None, promise))
 
     def _opened(self, promise: asyncio.Future[Any]) -> None:
+        """Take the answer to `_open_session`. After a transient error, the next `_pump` tries again."""
         self._is_opening = False
         if promise.cancelled():
             return
@@ -488,7 +504,7 @@ class Client:
         return ""
 
     def _move_to(self, successor: str) -> None:
-        """Begin anew in the cluster that has succeeded this client's.  Nothing of the old one is sent there."""
+        """Start afresh in the cluster that has replaced this client's. Waiting calls fail, and are not resent."""
         self._stale_reads.hand_over()
         self._calls.end(ClusterReplaced(RECOVERED))
         self._calls.origin, self._calls.session, self._calls.session_error = of_cluster(successor), None, None
@@ -498,6 +514,7 @@ class Client:
         self._servers.start_over()
 
     def _use_key(self, key: ClusterKey | None) -> None:
+        """Make this the client's key. A limited key's *grant* names its rights, and goes with each request."""
         self._key = key
         self._offered_key: ClusterKey | None = None
         """The successor of `_key` that was tried last.  It takes that one's place when a server accepts it."""
@@ -529,6 +546,11 @@ class Client:
                 return
 
     async def _check_key(self, link: ClientLink) -> None:
+        """Fail all calls if it is certain that the server refuses the client's key.
+
+        A failed handshake alone may come from a proxy whose server is restarting. So `asks_for_keys` reads the server's
+        greeting, which shows whether a server that wants a key is there.
+        """
         asked_before = link.asks_for_keys
         link.asks_for_keys = await asks_for_keys(link.where)
         link.refusals = 0

@@ -3,6 +3,9 @@
 A link has two ZeroMQ sockets: a DEALER for requests and answers, and a *monitor*, on which ZeroMQ reports that the
 connection has opened or ended.  The event loop watches the descriptors of both.  Such a descriptor signals only once
 for any number of messages, and a send may use up that signal, so the link also looks for answers after each send.
+
+The two functions at the top check by plain TCP whether a server listens at an address. They send the start of ZeroMQ's
+greeting, and need no key.
 """
 
 from __future__ import annotations
@@ -125,6 +128,7 @@ class ClientLink:
         """What the server has said on this connection, if it is of another cluster than the client."""
         self.is_on_this_host = False
         self.where = address
+        """`address` as an object instead of as text."""
         self.key = key
         self._next_key = next_key
         self._is_key_refused = False
@@ -137,6 +141,7 @@ class ClientLink:
         self._pause_ms = RECONNECT_MS
         self._is_pausing = False
         self._progress: ConnectionProgress | None = None
+        """Tells from the kernel's counters how long the TCP connection has been silent; None without a connection."""
         self._opened_at = 0.0
         events = OPENED | CONNECTED | DISCONNECTED
         self._socket, self._monitor = make_client_socket(ctx, address, key, events)
@@ -228,6 +233,7 @@ class ClientLink:
         return True
 
     def _read_events(self) -> None:
+        """Handle the monitor's events. OPENED means that TCP has connected, and CONNECTED ends the handshake."""
         is_lost = False
         while not self._closed:
             try:
@@ -271,6 +277,7 @@ class ClientLink:
         self.last_error = f"cannot reach {self.address}: {text}"
 
     def _set_up(self, *, is_up: bool) -> None:
+        """Set `is_up`, and tell the client if it has changed."""
         if self.is_up != is_up:
             self.is_up = is_up
             self.other_cluster = ""

@@ -1,7 +1,8 @@
-"""The ZeroMQ socket of both clients with its options, and its monitor's events in words.
+"""Makes the ZeroMQ context and socket of a client, and turns failed handshakes into error messages.
 
-ZeroMQ repeats a failed handshake for ever and in silence, so a user with a wrong key would only see a time-out. The
-monitor tells of it.
+ZeroMQ repeats a failed handshake for ever and in silence, so a user with a wrong key would only see a time-out. So each
+socket has a *monitor*, which is a second socket on which ZeroMQ reports the events of the connection. The asyncio
+client (connection.py) and the command line's client (one_server.py) both use this module.
 
 The servers' sockets are made in transport/links/sockets.py. Their options differ, and that module imports an event
 loop, which the command line does without.
@@ -36,7 +37,9 @@ HANDSHAKE_FAILED: Final = int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL)
 HANDSHAKE_REFUSED: Final = int(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
 """The handshake failed, and the next one would too; ZeroMQ stops trying."""
 MONITORED: Final = NOT_CONNECTED | CONNECTED | DISCONNECTED | HANDSHAKE_FAILED | HANDSHAKE_REFUSED
-"""EVENT_HANDSHAKE_FAILED_PROTOCOL would let a damaged packet abort the process (transport/links/sockets.py)."""
+"""The events for one_server.py. EVENT_HANDSHAKE_FAILED_PROTOCOL is left out, because with it a damaged packet could
+abort the process (transport/links/sockets.py).
+"""
 
 RECONNECT_MS: Final = 100
 RECONNECT_MAX_MS: Final = 1_000

@@ -5,7 +5,14 @@ it begins the call itself, while the loop waits for I/O.  So there is one switch
 
 Only one thread at a time may run what belongs to a loop.  So the loop holds a lock, and gives it back while it waits.
 
-Under gevent the threads of a program are greenlets, and `select` is gevent's.  The loop uses the originals.
+Under gevent the threads of a program are greenlets, and `select` is gevent's.  So the loop takes its thread and
+its locks from `original`, which returns what the standard library had before gevent patched it.
+
+A thread waits for its answer on a *signal*, which is a lock that `give` releases. It has nothing to do with the
+operating system's signals, whose handlers are mentioned here too.
+
+`EnteredLoop` is the usual loop. `SocketlessLoop` is a variant without sockets, and `RestingLoop` is a variant whose
+thread ends whenever it has nothing to do.
 """
 
 from __future__ import annotations
@@ -39,12 +46,15 @@ class EnteredLoop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         self._entrance = original("_thread", "RLock")()
-        """An RLock, since only its holder can release one."""
+        """The lock that a thread must hold to use the loop. It is an RLock, because only its holder can release one."""
         self.is_held: Callable[[], bool] = self._entrance._is_owned
         """Whether this thread has the lock, so that the loop stands still."""
         self._is_waiting = False
+        """Whether the loop waits for I/O. It notices new callbacks and timers only if it is woken then."""
         self._runner = 0
+        """The id of the thread that runs the loop, or 0."""
         self._signals: list[Any] = []
+        """The signals to release when the loop next waits."""
         self._is_ending = False
         self._running = original("_thread", "allocate_lock")()
         """Held as long as the loop runs."""
@@ -170,7 +180,7 @@ class SocketlessLoop(EnteredLoop):
         return SimpleNamespace(select=select, close=_nothing)
 
     def _make_self_pipe(self) -> None:
-        """The alarm takes its place."""
+        """Do nothing. asyncio would create a pair of sockets here to wake the loop, but `_alarm` does that."""
 
     _close_self_pipe = _make_self_pipe
 
@@ -189,11 +199,13 @@ class RestingLoop(EnteredLoop):
         super().__init__()
         self._is_busy = is_busy
         self._switch = original("_thread", "RLock")()
+        """The lock for starting and ending the thread."""
         self._waiters = 0
         self._futures: list[Future[Any]] = []
         self._thread_end: Any = None
         """A lock that the thread releases at its end; None while the loop rests."""
         self._await_last_steps: Callable[[], None] = _nothing
+        """Waits until the operating system has ended the latest thread."""
 
     def start(self, last: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Get ready to run.  last: the cleanup to run at the end."""
@@ -252,6 +264,7 @@ class RestingLoop(EnteredLoop):
             self.stop()
 
     def _resume(self) -> None:
+        """Start a thread for the loop, unless it has one."""
         if self._thread_end is None and not self.is_closed():
             self._thread_end = original("_thread", "allocate_lock")()
             self._thread_end.acquire()
@@ -266,7 +279,7 @@ class RestingLoop(EnteredLoop):
                 self._runner = 0
                 self._wake()
             if self._is_ending:
-                self.stop()
+                self.stop()  # This makes `_run` go straight to the cleanup.
                 self._run(self._last)
         finally:
             end.release()
@@ -288,13 +301,14 @@ def rest_loops() -> None:
 
 
 def _resume_loops() -> None:
-    """Without --master, the process that has made them goes on as the first worker."""
+    """Start the loops in a worker. Without --master, the process that has made them goes on as the first worker."""
     for loop in list(_resting):
         with loop._switch:
             loop._resume()
 
 
 def _selector_for(loop: EnteredLoop) -> Any:
+    """A selector that waits through `loop.wait`, so that the loop's lock is free meanwhile."""
     epoll = epoll_selector()
     base: type[Any] = epoll or portable_selector()
 

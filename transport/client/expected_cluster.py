@@ -1,7 +1,7 @@
 """Which cluster a process without a server expects.  It knows only addresses, and another cluster may reuse those.
 
-client.py looks the names up, asks every address for its `status`, and lets this module choose.  Each later request
-has the chosen cluster's id, so a server of another cluster refuses it.
+servers.py looks the names up, asks every address for its `status`, and lets this module choose.  Each later request
+has the chosen cluster's id, so a server of another cluster refuses it.  Below, `answers` are the statuses by address.
 """
 
 from __future__ import annotations
@@ -41,9 +41,11 @@ class ExpectedCluster:
         possible = [answer for answer in answers.values() if self.may_be(answer)]
         named = [answer for answer in possible if answer.get("cluster_name") in self.names]
         counts = Counter(str(answer["cluster_id"]) for answer in named or possible)
+        # Clusters without a name count only after all answers have come, and none of them has an expected name.
         if not counts or (self.names and not named and not is_final):
             return ""
         cluster_id, count = counts.most_common(1)[0]
+        # A majority of the addresses decides at once. Without one, all answers that count have to agree.
         return cluster_id if 2 * count > asked or (is_final and len(counts) == 1) else ""
 
     def successor(self, answers: Mapping[str, Status]) -> str:

@@ -1,4 +1,8 @@
-"""A client's frames: encoding a request and decoding its response."""
+"""A client's frames: encoding a request and decoding its response.
+
+A request is an *ask*, whose header has the request's id in its field `ask`. If the gateway cannot answer, the server's
+runtime sends an `ErrorReply`, whose header has that id negated. `decode_answer` turns it into an ordinary `Response`.
+"""
 
 from __future__ import annotations
 

@@ -8,10 +8,14 @@ To use the socket, `LocalRoute` first asks the server's port for a *ticket*, whi
 `ConnectionPool` then opens connections as threads need them. On each, both sides prove that they know the secret.
 
 A request is sent only once. If it gets no result, it goes to the port, and a command keeps its number in the session.
-own_server.py then decides when the socket is used again.
+A circuit breaker (own_server.py) then keeps calls off the socket until the server has answered a *probe*, which is an
+empty read through the port.
 
 A connection carries one request at a time, and returns to the pool only with its whole answer read.  So an interrupt
 leaves no answer for another call to find.
+
+A task's commands never use the socket, but they can go through the same server's port. `CommitTimes` measures whether
+that is quicker than going to the leader.
 """
 
 from __future__ import annotations
@@ -56,10 +60,10 @@ from transport.util.interrupts import is_from_signal
 from transport.wire import encode_body
 
 CONNECTIONS_MAX: Final = 16
-"""Of one client.  Further threads go to the port, where their calls share requests."""
+"""The most connections of one client. Further threads go to the port, where their calls share requests."""
 
 _TASK_BYTES_MAX: Final = 4 << 10
-"""An idle connection takes so much without a wait, so a task has to wait only for the answer."""
+"""The largest request of a task. An idle connection takes that much at once, so a task waits only for the answer."""
 _GRACE_S: Final = 0.1
 """A gateway refuses a request up to a tick after its deadline, and may then know that nothing was applied."""
 _TIMES_KEPT: Final = 8
@@ -75,6 +79,7 @@ _TICKET_OR_NONE: Final[Any] = SocketTicket | None
 _decode_ticket = decoder(_TICKET_OR_NONE)
 _decode_response = decoder(Response)
 _decode_read = decoder(tuple[bytes, int, int])
+"""Decodes the answer to a read, whose first item is the value."""
 
 
 class NotSentError(Exception):
@@ -133,7 +138,11 @@ class ConnectionPool:
         return _decode_response(answer)
 
     def _has_failed(self, socket: UnixSocket | None, error: BaseException, *, is_sent: bool) -> bool:
-        """Discard a connection; returns whether the error is its own.  Raises NotSentError if nothing was sent."""
+        """Discard a connection after an error, and return whether the socket itself has failed.
+
+        False means that the error comes from the program, such as a cancellation, so the caller raises it again. If the
+        socket has failed before the request was sent, this raises NotSentError.
+        """
         if socket is not None:
             self._discard(socket)
         # An OSError without a number is the program's, as from `gevent.Timeout(1, TimeoutError)`.
@@ -371,6 +380,8 @@ class LocalRoute:
         if is_linearizable:
             patience_s += 2 * self._trip_s  # The server has to ask the leader.
         wait_s = min(patience_s, timeout_s / 4)  # Most of a short timeout is left for asking the leader instead.
+        # The id is 0, because a connection carries one request at a time. The last argument is `for_store`. The slice
+        # turns a subclass of bytes, which MessagePack cannot encode, into plain bytes.
         request = Request(0, "read", encode_payload((query[:], consistency)), int(wait_s * 1000), traces, "", True)
         response = self._exchange(request, began + wait_s)
         if response.code != _OK:
@@ -397,6 +408,7 @@ class LocalRoute:
     def propose(self, call: Call, payload: bytes) -> bytes | None:
         """The result of a numbered command; None if it has to go to the port.  Raises RequestFailed."""
         began = monotonic()
+        # `pace_s` is how long the client's recent requests took. Most of a short timeout is left for the port.
         patience_s = max(STALL_S, own_server.PATIENCE_S) + 2 * max(self._trip_s, self._calls.pace_s)
         wait_s = min(patience_s, (call.deadline - began) / 4)
         request = Request(0, SESSION_PROPOSE, payload, int(wait_s * 1000), call.traces, "", call.for_store)
@@ -424,6 +436,7 @@ class LocalRoute:
         return response
 
     def _prepare(self, request: Request, bytes_max: int) -> tuple[ConnectionPool, bytes]:
+        """Return the pool and the encoded request. Raises NotSentError without a ticket, or for a large request."""
         pool, grant = self._pool, self._calls.grant
         body = encode_body(request if grant is None else LimitedRequest(request, grant))
         if pool is None or len(body) > bytes_max:
@@ -431,9 +444,11 @@ class LocalRoute:
         return pool, body
 
     def _note_unsent(self, error: NotSentError) -> None:
+        """Stop using the route if the socket is broken. An error without a cause may only mean a full pool."""
         if error.__cause__:
             self.breaker.failed()
 
     def _note_refusal(self, response: Response) -> None:
+        """Stop using the route, unless the refusal is the caller's fault, such as a missing right."""
         if response.code not in CALLERS_FAULTS:
             self.breaker.failed()

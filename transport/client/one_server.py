@@ -1,6 +1,9 @@
 """A blocking client for the command line: one server, one request at a time, and the quickest clear answer.
 
 It does not try again, and imports no event loop: a command has 0.3 s from start to end.
+
+Most of this file finds out quickly why a connection fails, which ZeroMQ does not say. The socket's *monitor* reports
+the outcome of each handshake, and a plain TCP connect shows whether anything listens at the address.
 """
 
 from __future__ import annotations
@@ -158,6 +161,7 @@ class OneServerClient:
         answer = self._try_tcp(deadline)
         while not self._connected:
             tried.add(answer.at)
+            # The last of the host's addresses gets all the remaining time.
             wait_s = inf if len(tried) == answer.addresses else answer.handshake_s
             try:
                 self._connect_to(answer.at, min(deadline, time.monotonic() + wait_s))
@@ -176,6 +180,12 @@ class OneServerClient:
         self._socket.connect(address.endpoint)
 
     def _connect_to(self, address: Address, deadline: float) -> None:
+        """Connect to one IP address, and wait for the handshake.
+
+        Raises TurnedAway if the server refuses the handshake or if it fails repeatedly, and Unreachable if nothing
+        answers. A failed handshake is usually reported twice, as HANDSHAKE_FAILED and then as DISCONNECTED.
+        `has_reason` says that the first report has just come, so that the failure is counted only once.
+        """
         self._dial(address)
         has_tried_tcp = False
         has_reason = False
@@ -198,7 +208,7 @@ class OneServerClient:
                 failures += 1
             elif not has_tried_tcp:
                 has_tried_tcp = True
-                self._try_tcp(deadline)
+                self._try_tcp(deadline)  # This raises Unreachable with the reason, if nothing listens.
             elif event is None:
                 raise Unreachable(
                     f"{self._address} accepts connections, but says nothing within {self._timeout_s:g} s: "
@@ -247,6 +257,7 @@ class OneServerClient:
         raise self._unanswered(request, f"no answer within {request.timeout_ms / 1000:g} s")
 
     def _take_answer(self, request: Request) -> tuple[bool, Any]:
+        """Read one frame. Return whether it answers this request, and the answer's value."""
         try:
             response = decode_answer(self._socket.recv(zmq.NOBLOCK))
         except (zmq.Again, WireError):
@@ -254,7 +265,7 @@ class OneServerClient:
         if response.id != request.id:
             return False, None
         if response.code == Code.OUTCOME_UNKNOWN and operation(request.op).is_repeatable:
-            # The gateway died over it: there is no outcome of a question to be in doubt about.
+            # The gateway crashed during the request. Repeating it does no harm, so the error should not cast doubt.
             why = response.message.removesuffix(IN_DOUBT) or "no answer"
             raise Unreachable(f"{self._address}: {why}; ask again, or ask another server")
         if response.code != Code.OK:

@@ -2,6 +2,9 @@
 
 A read is sent only once. If it is refused or late, its result is None, and the caller asks the leader. These reads
 bypass requests.py, because their refusals must not pause other calls or make the client doubt the leader.
+
+After such a failure, a circuit breaker ends all reads with None at once, until the server has answered a *probe*. A
+probe is a linearizable copy of a caller's read, for which nobody waits.
 """
 
 from __future__ import annotations
@@ -41,6 +44,7 @@ class OwnReads:
         self.address = ""
         """The own server, or "" if there is none."""
         self.asked: dict[int, _SentRead] = {}
+        """The reads that await an answer, by the id of their request."""
         self._breaker = CircuitBreaker()
         self._trip_s = 0.0
         """How long its last linearizable read took."""
@@ -95,7 +99,7 @@ class OwnReads:
         for number, asked in [*self.asked.items()]:
             if asked.due <= now:
                 del self.asked[number]
-                if asked.call:  # A server that is being probed is left out already.
+                if asked.call:  # During a probe, the breaker keeps calls away already.
                     self._breaker.timed_out(now)
             if asked.ends <= now:
                 _finish(asked.call, None)

@@ -3,7 +3,8 @@
 That server is only a short cut. After it has failed a request, calls go to the leader until it answers a *probe*, for
 which no caller waits. So a server that is dead, paused or cut off delays only the calls that were already sent.
 
-Each of the three routes to the server has its own `CircuitBreaker`, because the routes fail separately. For example, a
+There are three routes to the server: own_reads.py, stale_reads.py and the Unix socket of local_route.py. Each has
+its own `CircuitBreaker`, because the routes fail separately. For example, a
 client that cannot open the local socket can still read through the port, and stale reads still work without a leader.
 """
 

@@ -44,6 +44,7 @@ class QuorumReads:
         for address in (leader, *followers):
             asked = Call(ATTESTED, call.body, ends, _AnswerPromise(read), call.for_store, traces=call.traces)
             if not self._calls.send_to(now, address, [asked]):
+                # The caller sends the read the usual way.
                 read.outstanding = 0  # the answers to what was sent are ignored
                 return False
         return True
@@ -87,6 +88,7 @@ class _QuorumRead:
         except WireError:
             return
         self.attestations.append(attestation)
+        # Only a leader's attestation lists the voters.
         if attestation.voters and (self.leader is None or attestation.term > self.leader.term):
             self.leader, self.value = attestation, value
 

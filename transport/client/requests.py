@@ -136,7 +136,7 @@ _OVER_RATE_PAUSE_S: Final = 0.1
 """The pause after a rate-limit refusal.  It is short, because it delays lease renewals too."""
 
 _LEGS: Final = 3
-"""A command travels to the leader, and from there, by one link, to two others as a rule."""
+"""How many times a command crosses the leader's link: once on its way in, and usually twice on its way to followers."""
 _PACE_FACTOR: Final = 2.0
 """An answer may take this many times as long as those before it."""
 _PACE_MAX_S: Final = 10.0
@@ -218,6 +218,9 @@ class Call(msgspec.Struct, eq=False):
 
     op: one of the kinds above, or the name of an operation.
     body: the command, the query, or the operation's arguments, as `checked_body` returns them.
+    promise: gets the answer or the error.
+    for_store: whether the body is meant for the key-value store, and not for a program's own state machine.
+    traces: the spans of OpenTelemetry to which the server adds its own.
     sequence: the command's number in `session`, from its first attempt on.
     may_be_applied: whether an attempt may have been carried out without an answer.
     silences: how many attempts had no answer in time.
@@ -345,7 +348,7 @@ def decode_values(calls: Sequence[Call], payload: bytes) -> Sequence[Any]:
 
 
 def _is_result(call: Call, value: Any) -> bool:
-    """Whether a value is the answer itself, and not what stands in its place."""
+    """Whether a value is the call's answer, and not a `Failure` or a marker such as `NOT_NOW`."""
     return type(value) is bytes or type(value) is Stale or call.op not in _BATCHED
 
 
@@ -474,7 +477,7 @@ class PendingCalls:
         return None
 
     def should_speak(self, now: float, address: str) -> bool:
-        """Whether a live server would be heard now: it owes an answer, and nothing large is on its way."""
+        """Whether a live server would have been heard by now: it owes an answer, and nothing large is under way."""
         dues = [sent.due for sent in self._sent.values() if sent.address == address]
         return self._sizes.get(address, 0) > 0 and max([self._watches_due.get(address, now), *dues]) <= now
 
@@ -556,6 +559,7 @@ class PendingCalls:
             ends = min(ends, now + timeout_s + _ATTEMPT_GRACE_S)
         elif first.op == WATCH:
             ends = min(ends, now + travel_s + WATCH_S * 2.0 ** min(silences, _WATCH_DOUBLINGS_MAX))
+            # Only the client's wait doubles. The server holds a watch for the same time in every attempt.
             timeout_s = min(timeout_s, WATCH_S)
             timeout_s = max(timeout_s - _WATCH_MARGIN_S, timeout_s / 2)
         traces = tracing.chosen(tuple(parent for call in calls for parent in call.traces)) if first.traces else ()
@@ -635,13 +639,13 @@ class PendingCalls:
             self._is_over_rate, self._paused_until = True, now + _OVER_RATE_PAUSE_S
             return ""
         if response.code == Code.OUTCOME_UNKNOWN and sent.calls[0].op in _REPEATED:
-            # The gateway crashed over it, or lost its leader. Another one can be asked, or this one once it is back.
+            # The gateway has crashed, or lost its leader. Another one can be asked, or this one once it is back.
             is_slow = now >= sent.ends - _ATTEMPT_GRACE_S
             for call in sent.calls:
                 call.may_be_applied = True
                 call.silences += is_slow
             if sent.calls[0].op in _HARMLESS:
-                # There is no outcome of a question to be in doubt about.
+                # Repeating such a call does no harm, so its error should not say that the outcome is in doubt.
                 why = response.message.removesuffix(IN_DOUBT)
                 self._retry_later(now, sent.calls, lambda: Unreachable(why))
             else:
@@ -668,6 +672,7 @@ class PendingCalls:
         return sent
 
     def _deliver(self, now: float, sent: _Sent, payload: bytes) -> None:
+        """Give each call of a successful request its own outcome, which may be a failure or "send it again"."""
         self._refusals = 0
         try:
             values = decode_values(sent.calls, payload)
@@ -817,7 +822,7 @@ class PendingCalls:
             self._paused_until = now + self.pause(self._refusals)
         for call in calls:
             if call.deadline - now <= _ANSWER_MARGIN_S:
-                # Another attempt could only make an uncertain end of a certain one.
+                # Another attempt would probably time out, and turn this clear refusal into an unknown outcome.
                 call.refuse(error())
             else:
                 call.last_error = error()

@@ -24,6 +24,7 @@ class RotatingKey:
         self.key = load(given) if isinstance(given, str | Path) else given
         """The key that a server has accepted last, or else the first one."""
         self._file = ""
+        """The key file, or "" if the key cannot be read again."""
         # A pipe cannot be read twice.  Links stay unresolved, since Kubernetes replaces a secret by changing one.
         if isinstance(given, str | Path) and os.path.isfile(path := expand_home(os.fspath(given))):
             self._file = str(Path(path).absolute())

@@ -10,6 +10,10 @@ name the same connection, so you can compare them. Calls for the leader or a quo
 Once a client knows the id of its cluster, it names that id in every request, and servers of other clusters refuse those
 requests. Until then, the `origin` of its calls is `CLIENT`. Most clients belong to the first cluster that answers. A
 process without a server of its own instead searches its seeds for the cluster that it expects (expected_cluster.py).
+
+So `update` has two modes. Without `_expected`, it only refreshes the members (`_refresh`). With `_expected`, it also
+searches the seeds whenever no server knows a leader (`_keep_to`). A server is *stalled* if it has owed an answer for
+`STALL_S`, as a paused process does. Its overdue calls then go to the leader, and the other servers are asked who leads.
 """
 
 from __future__ import annotations
@@ -90,7 +94,7 @@ class KnownServers:
         self.found: dict[str, Status] = {}
         """The answers to the latest search, by address."""
         self._question: tuple[str, Call] | None = None
-        """The latest question for one server of this cluster, with its address."""
+        """The latest question for one server of this cluster, with its address. `refused` can end the wait for it."""
 
     def open(self, loop: asyncio.AbstractEventLoop, expected: ExpectedCluster | None) -> None:
         """Connect to the seeds. Without `expected`, the client belongs to the cluster that answers first."""
@@ -183,6 +187,7 @@ class KnownServers:
         others = [link.address for link in self.links.values() if link.is_up and not self._is_preferred_server(link)]
         self.leader = ""
         if others:
+            # Take the next address in sorted order, so that repeated refusals lead to each server in turn.
             position = sum(address < self._preferred for address in others) % len(others)
             self._preferred = sorted(others)[position]
         self.look_around.set()
@@ -205,7 +210,10 @@ class KnownServers:
             self._calls.end(ClusterReplaced(f"{why}: {advice}"))
 
     def _is_place_taken(self, expected: ExpectedCluster) -> bool:
-        """Whether the seeds lead to a cluster that may have succeeded this client's, and has no name to prove it."""
+        """Whether the seeds lead to a cluster that may have replaced this client's, but has no name to prove it.
+
+        The client cannot move to such a cluster, so its calls have to fail. In other cases it keeps searching.
+        """
         return any(
             expected.may_be(status)
             and status["cluster_id"] != self._calls.origin.cluster_id
@@ -260,6 +268,8 @@ class KnownServers:
             self._pump_soon()
             await self._learn_from(self._preferred)
         elif own and (successor := expected.successor(self.found)):
+            # The seeds lead only to a successor. The client moves there unless another connection may still lead to its
+            # own cluster.
             others = [link for link in self.links.values() if link.is_up and link.address not in self.found]
             if all(link.other_cluster for link in others):
                 expected.cluster_id = successor
@@ -267,7 +277,10 @@ class KnownServers:
         return ""
 
     async def _search(self, expected: ExpectedCluster, own: str) -> str:
-        """Ask each address of the seeds for its cluster. Return the id of the cluster to use, or "" if none fits."""
+        """Ask each address of the seeds for its cluster. Return the id of the cluster to use, or "" if none fits.
+
+        own: the id of the client's cluster, or "" if it has not chosen one yet.
+        """
         listed = await self._link_to_seeds()
         found: dict[str, Status] = {}
         until = self._loop.time() + min(SEARCH_S, self._timeout_s / 2)

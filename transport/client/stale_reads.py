@@ -1,6 +1,9 @@
 """Sends stale reads to the server on the client's own host, while own_server.py allows that.
 
 If that server refuses a read, answers late or has an old copy, the read goes through requests.py instead.
+
+A circuit breaker then keeps further reads away from that server. Now and then, a read is sent to it as well as the
+usual way. That copy is a *probe*, and a good answer to it brings the server back into use.
 """
 
 from __future__ import annotations
@@ -62,6 +65,7 @@ class StaleReads:
             self._breaker.worked()
         else:
             self._breaker.refused(now)
+        # A probe's call has also gone the usual way, and gets its answer from there.
         for call, value in () if is_probe else zip(calls, values, strict=True):
             if not is_fit or type(value) is not Stale:
                 self._calls.add(call)
@@ -84,9 +88,11 @@ class StaleReads:
             self._calls.add(call)
 
     def _go_on(self, now: float) -> None:
+        """Send the next batch of waiting reads, unless a request is under way."""
         if self.asked or not self._waiting:
             return
         limits, calls, size = self._calls.limits, list[Call](), 0
+        # `for_store` applies to a whole request, so the batch ends where that flag changes.
         for call in next(groupby(self._waiting[: limits.batch_commands_max], attrgetter("for_store")))[1]:
             size += len(call.body)
             if calls and size > limits.batch_bytes_max:

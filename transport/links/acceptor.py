@@ -4,6 +4,10 @@ With one key, or none, its listener accepts on the port itself. During a rotatio
 accepts, and leads each connection to the listener with the right key. At each change the connections are cut, since
 ZeroMQ cannot hand one over. The port stays open all the while: peers are back a moment later, and none takes the server
 for dead.
+
+A `Listener` is a ROUTER socket with one key. A client is known by its *routing id*, to which its listener adds one
+byte, the *suffix*. By that byte, `Acceptor` finds the listener for a reply. ZeroMQ asks the `ZapHandler` in each
+handshake whether to let the caller in.
 """
 
 from __future__ import annotations
@@ -99,6 +103,7 @@ class InboundConnection(asyncio.Protocol):
         self._callee: _Callee | None = None
         self._calling: asyncio.Task[None] | None = None
         self.is_led = False
+        """Whether a listener has answered the caller's HELLO, and so has the right key."""
         self.inner: tuple[str, int] | None = None
         """The address from which its listener sees it come."""
 
@@ -149,6 +154,7 @@ class InboundConnection(asyncio.Protocol):
         self.outer.abort()
 
     def _call_next(self) -> None:
+        """Connect to the next listener, or refuse the caller if all have hung up."""
         self._callee = None
         if not self._untried:
             self._refuse()
@@ -172,6 +178,7 @@ class InboundConnection(asyncio.Protocol):
         """A listener has sent bytes: pass on what the caller has not seen yet."""
         before, callee.received = callee.received, callee.received + len(data)
         if not self.is_led:
+            # Each listener sends the same greeting, so skip the part that an earlier listener has sent already.
             data = data[max(0, self._shown - before) :]
             self._shown = max(self._shown, callee.received)
             if callee.received > _GREETING_BYTES:
@@ -243,6 +250,7 @@ class Acceptor:
         self._zap: ZapHandler | None = None
         self._demux = Demux(config.limits, drops)
         self._closed = {"frames_in": 0, "bytes_in": 0, "replies": 0, "gaps": 0, "local_requests": 0}
+        """The sums of the counters of closed listeners."""
 
     def bind(self) -> Address:
         """Take the address. Returns it with the port it got; raises LinkError, which says why not and what to try."""
@@ -259,6 +267,7 @@ class Acceptor:
         self._heard = heard
         ring = self._config.ring
         if ring is not None or self._config.is_for_own_user:
+            # Without keys, the handler admits a caller by the user that owns its socket.
             self._zap = ZapHandler(self._ctx, self._drops, None if ring else self._listener(None).admit_only_own_user())
             try:
                 self._zap.open(loop)
@@ -284,8 +293,10 @@ class Acceptor:
         self._zap.admit(keys)
         wanted = [self._listener(key) for key in keys]
         for listener in wanted:
+            # With two keys, handshakes fail whenever the demultiplexer tries the wrong listener first.
             listener.expects_failures = len(wanted) > 1
         if len(wanted) > 1:
+            # The listeners move to inner ports, and give up the public port only after the demultiplexer has taken it.
             self._demux.targets = [listener.bind_inside() for listener in wanted]
             if not self._demux.is_open:
                 self._demux.open(self._loop, self._port)

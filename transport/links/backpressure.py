@@ -4,6 +4,12 @@ ZeroMQ's own limit for that aborts the process (sockets.py), so its queues take 
 step earlier: a socket filter makes the kernel discard a connection's packets. TCP sends them again, so nothing is lost.
 
 It has a thread, as the loop may be blocked. While the listener keeps up, that thread only looks at a flag.
+The listener is *behind* if it has not emptied ZeroMQ's queues for two checks. A connection's *lead* is the bytes that
+ZeroMQ has read from it, but that the listener has not taken yet. A client whose lead grows by `ahead_bytes_max` is
+*held* by a filter. If the process grows too much, all clients are held. Other servers never are.
+
+Descriptors are reused, so a socket is identified by its inode. `prepare_close` uses a filter for another purpose: it
+keeps a reset from aborting the process while a socket closes.
 """
 
 from __future__ import annotations
@@ -90,15 +96,18 @@ class Backpressure:
         self._addresses: frozenset[Address] = frozenset()
         self._limits = limits
         self._connections = connections
+        # `note_batch` sets the first two flags on the loop, and the thread clears them when it checks.
         self._has_read = self._has_caught_up = self._has_warned = False
         self._checks_behind = 0
         self._least_resident = 0
+        """The smallest size of the process since the listener fell behind, from which its growth is measured."""
         self._pause_s = _CHECK_S
         self._callers: dict[int, _ThrottledConnection] = {}  # by inode
         self._held: dict[int, int] = {}  # descriptors by inode
         # A real thread under gevent too, and so real locks.
         self._lock = original("_thread", "allocate_lock")()
         self._is_open = original("_thread", "allocate_lock")()
+        """A lock that is held until `close`. The thread sleeps by waiting for it."""
 
     def open(self, loop: asyncio.AbstractEventLoop) -> None:
         """Start the thread."""
@@ -169,7 +178,7 @@ class Backpressure:
         self._pause_s = max(_CHECK_S, _PAUSE_FACTOR * (time.thread_time() - began))
 
     def _descriptors(self) -> list[int]:
-        """All of the process: ZeroMQ goes on accepting while the loop stands still."""
+        """All descriptors of the process, because ZeroMQ goes on accepting connections while the loop stands still."""
         try:
             return open_descriptors()
         except OSError:
@@ -179,6 +188,7 @@ class Backpressure:
         """Whether a descriptor is the listener's port, or a connection that was accepted there."""
         try:
             with borrowed(fd) as found:
+                # Quorate marks its own sockets with this unusual value (transport/system/forks.py).
                 if found.getsockopt(net.IPPROTO_TCP, net.TCP_KEEPCNT) != OWN_KEEPCNT:
                     return False
                 host, port = found.getsockname()[:2]

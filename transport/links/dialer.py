@@ -1,4 +1,4 @@
-"""Links to other servers: made when needed, closed when idle, capped in number.
+"""Manages a server's links to other servers: it makes them when needed, closes idle ones, and finds out why one fails.
 
 When a link goes down, a plain TCP connect finds out why. If it is refused, the process is gone, and that is reported.
 If a peer is heard while the link to it is down, it has just come back. It is dialled at once: ZeroMQ's back-off would
@@ -6,6 +6,13 @@ take longer.
 
 During a rotation of the key, a peer that was off may know only one of the two keys. If it turns one away, the other is
 tried at once. If it turns both away, they are tried alternately, ever more seldom.
+
+There are up to two links to each server, one for each *lane*. The urgent lane carries heartbeats, votes and gossip, and
+the bulk lane carries log entries and snapshots. If only the bulk link breaks, the network may be losing large packets.
+
+The key that the `Ring` prefers is the *used* key, and the other key of a rotation is the *spare*. `Drops` counts and
+logs failures by their reason. `Cuts` has the addresses that a test pretends are cut off. transport/links/links.py
+describes the three callbacks.
 """
 
 from __future__ import annotations
@@ -133,12 +140,12 @@ class Dialer:
         self._tried: dict[str, set[Address]] = {}  # by name: addresses where no link came up, or another server was
         self._monitors: dict[_Lane, HandshakeMonitor] = {}  # during a rotation of the key
         self._down: dict[str, int] = {}  # address -> dials since it went down
-        self._why: dict[str, str] = {}
+        self._why: dict[str, str] = {}  # by address: why there is no link
         self._probes: dict[str, asyncio.Task[None]] = {}
         self._frames_closed = 0
         self._bytes_closed: Counter[str] = Counter()
         self._heard: dict[str, tuple[float, float]] = {}  # address without a link -> first and last time it was heard
-        self._kept: frozenset[str] = frozenset()
+        self._kept: frozenset[str] = frozenset()  # addresses whose bulk link stays open while it is idle
         self._is_open = False
 
     def open(self, loop: asyncio.AbstractEventLoop, stamp: Stamp) -> None:
@@ -243,6 +250,7 @@ class Dialer:
         link.open(self._on_change)
         self._loop.call_later(self._limits.dial_probe_s, self._probe_if_dialing, link)
         link.route.on_moved = lambda: self.look_elsewhere(address)
+        # If the link is not up by then, it drops the frames that wait for it, but goes on trying to connect.
         self._loop.call_later(self._limits.hold_s, link.give_up)
         return link
 
@@ -279,6 +287,7 @@ class Dialer:
         if self._is_up(address) or address in self._resting:
             return
         self._refusals[address] += 1
+        # A round tries both keys. The first refusal of a round changes the key at once, and the second after a pause.
         rounds, is_first = divmod(self._refusals[address], 2)
         if is_first:
             self._change_key(address)
@@ -302,6 +311,7 @@ class Dialer:
         self._refusals.clear()
 
     def _make_room(self) -> bool:
+        """Return whether another link may be made. At the limit, close the link that was used least recently."""
         if len(self._links) < self._limits.links_max:
             return True
         lane, link = min(self._links.items(), key=lambda item: item[1].last_used)
@@ -322,6 +332,7 @@ class Dialer:
             self._why.pop(link.address, None)
 
     def _redial(self, address: str) -> None:
+        """Replace the links to an address that are down, unless they were dialled too recently."""
         dials = self._down[address]
         wait_s = self._pause_s(dials, self._limits.reconnect_max_ms)
         if dials or self._is_up(address):
@@ -338,6 +349,12 @@ class Dialer:
         return min(self._limits.redial_s * (1 << min(attempts, _DOUBLINGS_MAX)), max_ms / 1000)
 
     def _on_change(self, link: PeerLink) -> None:
+        """React to a link that has come up or gone down.
+
+        A link is `stalled` if its peer has stopped acknowledging frames, and only a new socket helps then. A link gets
+        a new `session` whenever it goes down, so the timers below can tell whether the urgent link has held all the
+        time.
+        """
         address = link.address
         if link.state is LinkState.UP:
             self._refusals.pop(address, None)
@@ -380,6 +397,11 @@ class Dialer:
             task.add_done_callback(lambda _: self._probes.pop(address, None))
 
     async def _probe(self, address: str) -> None:
+        """Find out by plain TCP why no link to an address is up, and report it.
+        - A refused connect means that the process is gone. This is the only case that `on_dead` hears of.
+        - Without any answer, the host or the network is down, or traffic gets through in only one direction.
+        - If the connect succeeds, the peer has just come back, or turns the handshake away, or says nothing.
+        """
         target: Address = parse_address(address)
         for delay_s in _PROBE_DELAYS_S:
             await asyncio.sleep(delay_s)
@@ -438,6 +460,7 @@ class Dialer:
         return refused.is_set()
 
     def _is_up(self, address: str) -> bool:
+        """Whether a link to the address is up, or there is no link at all. In both cases there is nothing to repair."""
         lanes = (self._links.get((address, urgent)) for urgent in (True, False))
         states = [link.state for link in lanes if link is not None]
         return LinkState.UP in states or not states
@@ -454,6 +477,7 @@ class Dialer:
             _log.exception("reporting the refused connection of %s failed", address)
 
     def _sweep(self) -> None:
+        """Close the idle links, and forget what was noted about addresses that no longer need it."""
         self._sweep_timer = self._loop.call_later(self._limits.idle_s / _SWEEPS_PER_IDLE, self._sweep)
         oldest = self._clock() - self._limits.idle_s
         for lane, link in list(self._links.items()):

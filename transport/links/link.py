@@ -7,8 +7,11 @@ after some failed handshakes, and does not say so. So a link that stays down dia
 The socket itself tells whether there is a connection: with IMMEDIATE it can be written exactly while there is one,
 and the window keeps it below ZeroMQ's high-water mark. That saves a monitor, which is two more sockets a link.
 
-The window: the receiver acknowledges sequence numbers now and then (listener.py). Frames that are not acknowledged
-are under way. A new connection is a new session, and what was under way on the old one may be lost.
+A server has two links to each peer, which are its *lanes*: an urgent one, and a bulk one for entries and snapshots.
+
+The receiver acknowledges sequence numbers now and then (listener.py). Frames that are not acknowledged are under way,
+and the *window* is the limit on them. While the window is full, `send` refuses further frames. A new connection is a
+new session, and what was under way on the old one may be lost.
 
 The first frame of a session says who this server is. So does the first one after it has found a cluster, and the next
 one when the receiver asks: ZeroMQ may have reconnected unnoticed, or the receiver may have forgotten. All other
@@ -42,6 +45,7 @@ _EVENTS, _POLLIN, _POLLOUT, _NOBLOCK = int(zmq.EVENTS), int(zmq.POLLIN), int(zmq
 _LOOK_PERIOD_S = 0.05
 """The longest delay before a link reads what its receiver has sent back."""
 _LINGER_BYTES_MAX = 256 * 1024
+"""With more bytes under way, a closing link discards them at once (see `close`)."""
 HANDSHAKE_HOLDS = 3
 """A handshake with a server far away may take this many times as long as frames are held."""
 _sessions = count(1)  # of the process: links made anew after a restart of their owner start new sessions too
@@ -80,8 +84,11 @@ class PeerLink:
         self.state = LinkState.DIALING
         self.last_used = self.dialed_at = clock()
         self.stalled = False
+        """Whether only a new socket can mend the link. dialer.py reads this when the link goes down, and replaces it.
+        """
         self.frames = 0
         self._answers = 0
+        """How many frames the receiver has sent back."""
         self.bytes_to: dict[str, int] = defaultdict(int)
         """Bytes of frames by the actor they were for."""
         self._socket = socket = route.socket
@@ -90,6 +97,7 @@ class PeerLink:
         # For `zmq_poll`: `socket.get(zmq.EVENTS)` takes longer, since pyzmq looks its option up in an enum.
         self._watched = [(socket, _POLLIN | _POLLOUT)]
         self._calm = [(socket, _POLLOUT)]
+        """What `zmq_poll` returns if the socket is connected and has nothing to read."""
         self._fd = socket.fileno()
         self._stamp = stamp
         self._limits = limits
@@ -98,6 +106,7 @@ class PeerLink:
         self._clock = clock
         self._loop = route.loop
         self.route = route
+        """Connects the socket, and chooses among the addresses of a host name."""
         self._on_change: Callable[[PeerLink], None] = lambda link: None
         self._check_due = False
         self._looked_at = 0.0
@@ -249,8 +258,9 @@ class PeerLink:
                 self._on_control(frame)
             events = int(self._socket.get(_EVENTS))
         else:
+            # A whole batch was read, and there may be more.
             if self._answers > self.frames + self._limits.window_frames:
-                # A server answers a frame once at most. Only a new socket frees what anything else has piled up.
+                # A server answers a frame once at most, so this peer is no server. Only a new socket frees its frames.
                 self.stalled = True
                 self._set_state(LinkState.DOWN)
                 return
@@ -301,6 +311,7 @@ class PeerLink:
             self._acknowledged(header.sequence)
 
     def _acknowledged(self, sequence: int) -> None:
+        """Take the frames up to this sequence number out of the window."""
         arrived = max(0, len(self._under_way) - (self._sequence - sequence))
         self._under_way_bytes -= sum(self._under_way[:arrived])
         del self._under_way[:arrived]

@@ -6,6 +6,15 @@ handshake that fails, a frame announced larger than the limit) is counted from t
 ZeroMQ's queues is bounded in unread.py and backpressure.py.
 
 Which address a listener accepts on, and whether it is the only one, is decided in acceptor.py.
+
+`_drain` reads the frames. `refusal` decides which of them are let in, and those go to `on_frames` in batches. A
+server's frames are acknowledged, because the sender limits what is unacknowledged (link.py). A client's frames carry a
+*routing id*, which is ZeroMQ's name for its connection, and by which `reply` finds it again.
+
+A frame's *user* is what the ZAP handler of sockets.py has said about its connection: whether it has the key of a
+server, a client or a limited client. If a server without keys admits only its own Unix user, the user is a number
+(own_user.py). The *monitor* is a socket on which ZeroMQ reports accepted and ended connections. Each listener also owns
+a Unix socket for clients on this host (`local`).
 """
 
 from __future__ import annotations
@@ -93,7 +102,7 @@ def refusal(header: Header, origin: FrameOrigin, user: str | None, cluster_id: s
 
 
 class PeerSession(Struct):
-    """What is known of a connection from a server."""
+    """A connection from a server: its last sequence number, and the frames and bytes since the last acknowledgement."""
 
     origin: FrameOrigin
     sequence: int = 0
@@ -207,6 +216,8 @@ class Listener:
         self._check_due = False
         self._cannot_accept = False
         self._outside = ""
+        # `_outside` is the endpoint of the server's port while this listener accepts there. During a rotation, it
+        # accepts on the loopback address `_inside` instead, to which acceptor.py relays the connections.
         self._inside: Address | None = None
         self._socket = make_router(ctx, key, limits)
         # Below the method of pyzmq, which looks for options that no answer has.
@@ -219,6 +230,7 @@ class Listener:
         self._is_abandoned = False
         """Whether the next connection to end was abandoned by its caller during the handshake."""
         self.unread = UnreadAnswers(limits)
+        # These two bound the requests in ZeroMQ's queues. The first drops clients, and the second slows them down.
         self._requests = UnreadRequests(limits)
         self._backpressure = Backpressure(limits, self._requests.connections)
         self._request_check: asyncio.TimerHandle | None = None
@@ -327,6 +339,7 @@ class Listener:
         self._monitor.close(0)
 
     def _has_calmed_down(self) -> bool:
+        """Discard the monitor's events, and return whether they have come to an end."""
         try:
             for _ in range(_EVENTS_MAX):
                 news = parse_monitor_message(self._monitor.recv_multipart(_NOBLOCK))
@@ -337,6 +350,8 @@ class Listener:
 
     def reply(self, routing_id: bytes, outgoing: OutgoingMessage) -> bool:
         """Answer a client. False when it is gone or does not read its answers; never waits."""
+        # A reply carries the negated number of its request. Requests of the local socket have their own range of
+        # numbers.
         if -outgoing.ask in self.local.asks:
             return self.local.reply(outgoing)
         header = Header(PROTOCOL_VERSION, outgoing.to, outgoing.kind, outgoing.actor, 0, outgoing.ask, None)
@@ -435,6 +450,8 @@ class Listener:
                 if routing_id not in readers:
                     self.unread.add(routing_id, self._connection(int(part.get(_SOURCE_FD))))
                 connection, size = readers[routing_id].connection, len(part)
+                # `taken` counts bytes as they were on the wire. Its difference to the kernel's count is what waits in
+                # ZeroMQ.
                 sent = size + curve_bytes
                 connection.taken += sent + (_LONG_HEAD_BYTES if sent > _SHORT_BYTES_MAX else _SHORT_HEAD_BYTES)
                 if part.more:
@@ -483,6 +500,7 @@ class Listener:
         return Connection(fd, 0)
 
     def _skip_parts(self, connection: Connection) -> None:
+        """Discard the rest of a message of several parts, which Quorate never sends."""
         while self._socket.getsockopt(zmq.RCVMORE):
             sent = len(self._socket.recv(_NOBLOCK, copy=False)) + self._curve_bytes
             connection.taken += sent + (_LONG_HEAD_BYTES if sent > _SHORT_BYTES_MAX else _SHORT_HEAD_BYTES)
@@ -498,6 +516,7 @@ class Listener:
         self._requests.note_too_large(connection)
 
     def _on_arrival(self, routing_id: bytes, connection: Connection, frame: bytes, user: str | None) -> None:
+        """Check one frame, and add it to `_arrived` if it is let in."""
         try:
             header, body = unpack(frame)
         except OtherVersionError as error:
@@ -506,12 +525,15 @@ class Listener:
         except WireError as error:
             self._drops.count("bad frame", error)
             return
+        # A server names itself only in the first frame of a connection, whereas a client's frames always have an
+        # origin.
         session = self._sessions.known.get(routing_id)
         origin = header.origin or (session.origin if session else None)
         if origin is None:
             self._ask_who(routing_id, user)
             return
         refused = refusal(header, origin, user, self._stamp.cluster_id())
+        # A server of another cluster is remembered too. Otherwise each of its frames would make us ask who it is.
         if header.origin is not None and origin.sender and refused in ("", OTHER_CLUSTER):
             self._sessions.introduce(routing_id, origin)
         if refused:
@@ -527,6 +549,7 @@ class Listener:
             own = self._stamp.origin(origin.session)
             ack = Header(PROTOCOL_VERSION, header.actor, ACK_KIND, "", header.sequence, 0, own)
             self._send(routing_id, pack(ack, b""))
+        # Tests pretend that the network is cut.
         if origin.address in self._cuts.inbound:
             self._drops.quietly("cut")
             return
@@ -577,6 +600,11 @@ class Listener:
         self._loop.call_soon(self._on_monitor)
 
     def _note(self, event: int, value: int) -> None:
+        """Handle an event of the monitor. For an accepted or ended connection, `value` is its descriptor.
+
+        A connection that ends during its handshake was either abandoned by the caller, which ZeroMQ reports just before
+        the end, or turned away by ZeroMQ. Only the second case may mean a wrong key.
+        """
         if event == zmq.EVENT_ACCEPTED:
             self._cannot_accept = False
             if self._own_user is not None:

@@ -1,10 +1,12 @@
 """The server's side of the local socket (transport/local_socket.py).
 
 Each `Listener` has one, which opens with its first ticket.  So the tickets and connections of a key end with that key.
-A read goes to Raft's mailbox, and any other request to the gateway's.  It arrives under the routing id of its ticket's
-holder.  The number of its ask names the local connection, and leads the answer back here.
+A read goes to Raft's mailbox, and any other request to the gateway's.  It carries the routing id of the
+client that got the ticket, so the actors treat it like that client's requests at the port.  Each local connection has
+its own *ask*, which is the number in the header of its requests.  A reply has that number negated, and so finds its way
+back here.
 
-A client does without a connection that ends.  So closing one is the answer to every limit and every error.
+If a connection ends, its client uses the port instead.  So closing one is the answer to every limit and every error.
 """
 
 from __future__ import annotations
@@ -44,7 +46,11 @@ _READ: Final = encode_payload([0, "read"])[1:]
 
 
 class _Connection:
-    """One connection.  It has a header from the end of its handshake on."""
+    """One connection. The handshake gives it the two headers under which its requests reach the gateway and Raft.
+
+    `is_asking` says that a request awaits its answer. `unread` is the start of an incomplete request, and `unsent` is
+    the rest of an answer that the kernel has not taken yet.
+    """
 
     def __init__(self, socket: UnixSocket, ask: int) -> None:
         self.socket = socket
@@ -122,7 +128,7 @@ class LocalListener:
             remove_name(self._name)
 
     def forked(self) -> None:
-        """In a child: let go of the sockets, or clients would not notice the server's end."""
+        """In a child: redirect the sockets to /dev/null, or clients would not notice the server's end."""
         if self._socket is not None:
             cover([self._socket.fileno(), *(connection.socket.fileno() for connection in self._connections.values())])
             self._name = b""
@@ -197,6 +203,7 @@ class LocalListener:
         else:
             self.requests += 1
             connection.is_asking = True
+            # This recognizes a read by its first bytes, without decoding it.
             header = connection.read_header if body.find(_READ, 1, 2 + len(_READ)) > 0 else connection.header
             self._arrived.append((header, CLIENT, body, connection.routing_id))
             # A lone caller is served at once.  Several share a turn of the actors, and so an entry and a sync.

@@ -2,8 +2,9 @@
 
 The kernel names the owner of a connection, and ZeroMQ says on which descriptor a frame came. But a frame can outlive
 its connection, and the descriptor may then belong to somebody else's. So connections are numbered. ZeroMQ asks the ZAP
-handler before it takes any frame of a connection, and the number in our answer comes back with each frame. A verdict
-counts for a frame only if it was made before that number was given out.
+handler before it takes any frame of a connection, and the number in our answer comes back with each frame. The
+*verdict* on a connection is made when it is accepted, and is numbered by the same counter. If the verdict for a frame's
+descriptor has a higher number than the frame, it is about a later connection, and the frame is refused.
 """
 
 from __future__ import annotations

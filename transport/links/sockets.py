@@ -107,7 +107,7 @@ _FRAMES = 7  # version, request id, domain, address, identity, mechanism, key
 
 
 def zap_domain(key: ClusterKey) -> bytes:
-    """The domain of the sockets that listen with a key."""
+    """The ZAP domain of the sockets that listen with a key. By it, the handler knows which socket is asking."""
     return b"quorate." + key.fingerprint.encode()
 
 

@@ -3,6 +3,11 @@
 ZeroMQ keeps up to a thousand answers for a connection and any number of requests, and a frame may have 16 MiB. It does
 not say how many bytes wait, and can neither pause nor close one connection. But it says on which descriptor a frame
 came, the kernel counts the bytes that have crossed it, and a descriptor can be shut down.
+
+`UnreadAnswers` compares what was sent to a client with what the client's host has acknowledged. A client with too much
+waiting gets no more large answers, and is dropped if it stops reading. `UnreadRequests` compares what ZeroMQ has read
+from a connection with what the listener has taken, and drops the clients with the most. The functions at the top look
+at a descriptor that belongs to ZeroMQ.
 """
 
 from __future__ import annotations
@@ -184,6 +189,7 @@ class UnreadAnswers:
     def is_full(self, routing_id: bytes, key_file: str = "") -> bool:
         """Whether a client has to read before it gets another large answer."""
         reader = self.readers.get(routing_id)
+        # Take the connection's bytes off its former key file. The measurement below counts them for the new one.
         if reader and reader.key_file != key_file:
             self._set_waiting(reader, 0)
             reader.key_file = key_file
@@ -201,6 +207,7 @@ class UnreadAnswers:
         return self._bytes
 
     def _has_room(self, own: int, key_file: str) -> bool:
+        """Whether a client with `own` bytes waiting may get another large answer, by the rules of the class."""
         if key_file and self._bytes_of[key_file] >= self._all_max // 2:
             return False
         if own < MEASURE_BYTES:
@@ -218,7 +225,7 @@ class UnreadAnswers:
             self._set_waiting(reader, 0)
             return 0
         sent = reader.sent + reader.unseen
-        taken = self._taken(reader.connection.fd) or sent  # a kernel that does not tell
+        taken = self._taken(reader.connection.fd) or sent  # Without the kernel's counts, assume that all was read.
         # The kernel counts heartbeats and framing too: with everything read, `taken` is more than was sent.
         reader.sent = max(sent, taken)
         reader.unseen = 0
@@ -307,6 +314,7 @@ class UnreadRequests:
             del self.connections[connection.fd]
             return 0
         read = bytes_read(connection.fd)
+        # Heartbeats count as taken, or an idle connection would seem to pile up requests.
         heartbeats = int((now - connection.measured_at) * _HEARTBEAT_BYTES_PER_S)
         connection.taken, connection.measured_at = min(read, connection.taken + heartbeats), now
         return read - connection.taken

@@ -3,6 +3,9 @@
 Without the event that sockets.py forbids, ZeroMQ reports both alike. But the kernel's byte counts show whether the two
 ends have begun ZeroMQ's greeting (RFC 23). A connection may end before we have looked at it, but a caller with the
 wrong key tries again.
+
+A caller that has begun the greeting is logged with its host. The command line gives up after three quick tries, and a
+busy server may miss all of them. So three unexplained failures in a second, with silence around them, are logged too.
 """
 
 from __future__ import annotations
@@ -29,7 +32,10 @@ _log = logger("quorate.links")
 
 
 class AcceptedPeer:
-    """The other end of a connection that ZeroMQ has just accepted."""
+    """The other end of a connection that ZeroMQ has just accepted.
+
+    `has_greeted` says whether it speaks ZeroMQ's protocol. is_counted: whether the kernel has byte counts.
+    """
 
     def __init__(self, connection: Connection, loop: asyncio.AbstractEventLoop, *, is_counted: bool) -> None:
         self._connection, self._loop, self._pauses_s = connection, loop, iter(_PAUSES_S)
@@ -43,6 +49,7 @@ class AcceptedPeer:
         if not self._connection.is_open():
             return
         acknowledged, received = bytes_moved(self._connection.fd)
+        # Either our end has gone on after the signatures, or the caller has sent a signature and at most one more byte.
         self.has_greeted = acknowledged > _SIGNATURE_BYTES or received in (_SIGNATURE_BYTES, _SIGNATURE_BYTES + 1)
         if not received and (pause_s := next(self._pauses_s, None)) is not None:
             self._loop.call_later(pause_s, self._look)
@@ -56,7 +63,9 @@ class WrongKeys:
         self._why = "with another key or no key" if is_secured else "with a key although this server has none"
         self._has_byte_counts = has_byte_counts()
         self._suspects: set[tuple[str, int]] = set()
+        """The callers to blame in the loop's next turn, unless `accepted` clears them before."""
         self._unexplained, self._unexplained_at = 0, -inf
+        """How many handshakes have lately failed without a greeting, and when the last one did."""
 
     def accepted(self, connection: Connection) -> AcceptedPeer:
         """Begin to watch a new connection."""

@@ -1,13 +1,13 @@
 """A clock that goes on while the machine sleeps, which time.monotonic does not.
 
-What is measured by it, and what is not:
+Only some times are measured by it:
 
-- Guarantees are: a lease that a client holds, the age of a stale read, the time in which a server may carry out a
-  request. The others have not slept.
-- Timeouts are not, before a member is taken for dead, a leader for gone or an answer for lost: a process that has slept
+- Guarantees use this clock, because the other machines have not slept. Examples are a lease that a client holds, the
+  age of a stale read, and the time in which a server may carry out a request.
+- The timeouts for a dead member, a lost leader or a lost answer do not use it. A process that has slept
   has heard from nobody, and that proves nothing.
-- The log's time, by which leases end, is not: a server that leads again after a sleep gives their holders time to
-  renew.
+- The log's time, by which leases end, does not use it either. So a server that leads again after a sleep gives their
+  holders time to renew.
 
 The timers of an event loop stand still in sleep. So the next callback that runs checks what is due by this clock.
 """
@@ -22,7 +22,7 @@ from typing import Final
 
 
 def _boot_clock() -> Callable[[], float]:
-    # Python's own counts the sleep on Windows; on macOS the system's CLOCK_MONOTONIC does.
+    # Sleep is counted by CLOCK_BOOTTIME on Linux, by CLOCK_MONOTONIC on macOS, and by time.monotonic on Windows.
     for name in ("CLOCK_BOOTTIME", "CLOCK_MONOTONIC"):
         if hasattr(time, "clock_gettime") and hasattr(time, name):
             return partial(time.clock_gettime, getattr(time, name))

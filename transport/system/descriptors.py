@@ -43,6 +43,7 @@ def socket_of(descriptor: int) -> SocketType:
     family = -1  # The system is asked for it, because a wrong family would cut IPv6 addresses short.
     # It may be any socket of the program. gevent's class, or a default timeout without this flag, would unblock it.
     flag = getattr(net, "SOCK_NONBLOCK", 0)
+    # Without that flag, as on macOS, a default timeout unblocks the socket, so the last lines undo that.
     if flag or net.getdefaulttimeout() is None or not hasattr(os, "get_blocking"):
         return SocketType(family, net.SOCK_STREAM | flag, 0, descriptor)
     is_blocking = os.get_blocking(descriptor)

@@ -5,7 +5,7 @@ an exception runs its copy once more, since asyncio.run cancels the remaining ta
 meant for the parent, and unregister the parent's sockets. So the child gets a selector and a socket pair of its own.
 asyncio has no public way to do that, hence the private attributes.
 
-The new ones take over the old numbers: the signal module writes to the wake-up socket by its number.
+The new descriptors take over the old numbers, because the signal module writes to the wake-up socket by its number.
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ def part(loop: Any) -> None:
     for key in keys:
         with suppress(OSError):  # closed
             is_loops_own = key.fd == loop._ssock.fileno() or key.fd in loop._transports
-            # A covered descriptor would be ready for ever, and ZeroMQ's threads run in the parent only.
+            # Skip what forks.py has redirected to /dev/null, which would be ready for ever. Also skip ZeroMQ's wake-up
+            # descriptors, because its threads run in the parent only.
             if not is_null(key.fd) and (is_loops_own or not may_be_zmq_signal(key.fd)):
                 selector.register(key.fileobj, key.events, key.data)
 

@@ -127,7 +127,7 @@ def label_ports(host: str, ports: Container[int]) -> None:
 
 
 def _cover_marked() -> None:
-    """Cover every marked socket: ports and connections."""
+    """Cover every socket that has Quorate's label, whether it is a port or a connection."""
     marked = []
     for descriptor in open_descriptors():
         # macOS refuses to tell the options of a connection that was reset.

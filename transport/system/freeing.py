@@ -22,8 +22,13 @@ def free_cycles() -> None:
 
 
 async def free_in_steps(dropped: list[object]) -> None:
-    """Empty a list that has the last references to some objects. Shared parts and cycles stay as they are."""
+    """Empty a list that has the last references to some objects. Shared parts and cycles stay as they are.
+
+    Python would free a large structure in one go, which blocks the event loop. So before this drops an object, it puts
+    the object's parts on the list, and it yields to the loop now and then.
+    """
     one = object()
+    # This is the reference count of an object to which only `one` refers.
     unshared, count = sys.getrefcount(one), 0
     while dropped:
         one = dropped.pop()

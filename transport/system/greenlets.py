@@ -2,6 +2,9 @@
 
 A fork copies one thread, but all greenlets.  So each wait of a client ends with `stay_in_process`, and a greenlet that
 waits during a fork goes on in the parent only, as a thread does.
+
+`original` gives code that needs real threads the unpatched library. `make_signal`, `run_apart` and `thread_starter`
+work alike with and without gevent. A *hub* is gevent's event loop in one thread.
 """
 
 from __future__ import annotations
@@ -21,7 +24,9 @@ T = TypeVar("T")
 _forker = 0, 0
 """In a child: its pid, and the thread or greenlet that has forked it."""
 _parked: list[object] = []
-"""A greenlet that is freed would run its `finally` blocks."""
+"""The greenlets that `_park` has stopped. They are kept, because a greenlet that is freed would run its `finally`
+blocks.
+"""
 
 
 def original(module: str, name: str) -> Any:

@@ -2,6 +2,8 @@
 
 Linux has epoll.  macOS has kqueue, which a forked child does not inherit.  Windows has only select(), for sockets
 alone, and its default loop has neither `add_reader` nor `add_signal_handler`.
+
+This module hides those differences. For example, `add_reader` falls back on a thread that waits for the sockets.
 """
 
 from __future__ import annotations
@@ -64,7 +66,7 @@ def on_signal(number: int, callback: Callable[..., object], *arguments: object) 
 
 
 def add_reader(loop: asyncio.AbstractEventLoop, fd: int, callback: Callable[[], object]) -> None:
-    """Have a loop of any kind call back while a socket is readable.  The callback must bear a call in vain."""
+    """Have a loop of any kind call back while a socket is readable.  The callback may find nothing to read."""
     try:
         loop.add_reader(fd, callback)
     except NotImplementedError:
@@ -92,9 +94,11 @@ class _ReaderThread:
         self._loop = loop
         self._callbacks: dict[int, Callable[[], object]] = {}
         self._is_over = False
+        # A byte that is sent on `_button` makes `_bell` readable, which wakes the thread.
         self._bell, self._button = original("socket", "socketpair")()
         self._button.setblocking(False)
         self._served = original("_thread", "allocate_lock")()
+        """The loop releases this lock when it has run the callbacks."""
         self._served.acquire()
         original("_thread", "start_new_thread")(self._run, ())
 

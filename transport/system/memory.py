@@ -31,6 +31,7 @@ _LIMITS_V1: Final = ("memory.limit_in_bytes",)
 _LIMITS_V2: Final = ("memory.max", "memory.high")
 """Above `memory.high` the kernel kills nothing, but it slows the process until it no longer answers."""
 _MEMINFO_ROW: Final = re.compile(rb"^(MemTotal|MemAvailable): *(\d+) kB", re.MULTILINE)
+# The ARC is the cache of ZFS.
 _ARC_ROW: Final = re.compile(rb"^(size|c_min|memory_all_bytes) +\d+ +(\d+)", re.MULTILINE)
 _HELD_V1: Final = ("total_rss", "total_shmem")
 _HELD_V2: Final = ("anon", "shmem", "sock", "kernel_stack", "pagetables", "slab_unreclaimable")

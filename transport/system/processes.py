@@ -1,4 +1,7 @@
-"""Facts about processes, and the care of children, for servers and their commands.
+"""Asks the operating system about processes, for servers and their commands.
+
+The four sections give facts about one process, find the process that holds a port or a file lock, find all descendants
+of this process, and wait for blocked signals.
 
 Linux's /proc gives facts that no library does, such as a start time that a step of the clock cannot change.  Elsewhere
 psutil answers.  The small processes of `run` and `lock` import this module without site-packages, and every import
@@ -21,7 +24,9 @@ from typing import Any, Final, NamedTuple
 from transport.system import IS_LINUX
 
 LEAN_PYTHON: Final = ("-S", "-P") if IS_LINUX else ("-P",)
-"""The options of an interpreter that needs only this module.  psutil is in site-packages."""
+"""The options of an interpreter that needs only this module. -S leaves out site-packages, which is possible only on
+Linux, because other systems need psutil from there.
+"""
 ISOLATED_PYTHON: Final = ("-I", "-S") if IS_LINUX else ("-P",)
 """The same, and on Linux it ignores the user's PYTHON… variables."""
 DESCRIPTORS: Final = "/proc/self/fd" if IS_LINUX else "/dev/fd"
@@ -143,6 +148,7 @@ def _is_below_process_one() -> bool:
 
 
 def _is_in_masks(pid: int | str, number: int, *masks: bytes) -> bool:
+    """Whether a signal is in one of a process's masks: SigIgn (ignored), SigCgt (handled) or SigBlk (blocked)."""
     lines = _read(f"/proc/{pid}/status").splitlines()
     return any(int(line.split()[1], 16) >> (number - 1) & 1 for line in lines if line.startswith(masks))
 
@@ -198,7 +204,7 @@ def sockets_of(pid: int) -> set[str]:
     """Names for a process's sockets, at least for those that listen.  Those of another user cannot be seen.
 
     On Linux psutil would read the table of all the host's sockets. That is slow on a busy host, and can miss a socket
-    while others come and go, so that a manager would seem to have closed its port.
+    while others come and go, so that a process such as gunicorn's master would seem to have closed its port.
     """
     if IS_LINUX:
         return {name for name in _open_files(pid) if name.startswith("socket:")}
@@ -299,18 +305,20 @@ _PR_SET_CHILD_SUBREAPER: Final = 36
 
 
 class Descendants:
-    """All processes below this one, also those whose parents have ended.
+    """Finds all processes below this one, also those whose parents have ended.
 
-    On Linux this process becomes the parent of such an orphan, so none escapes.  macOS gives it to process 1, so there
-    a descendant is found only if it has been seen before: `look` is due every `look_s`.
+    On Linux this process becomes a *subreaper*, which means that the kernel makes it the parent of such an orphan. So
+    none escapes. macOS gives an orphan to process 1, so there it is found only if it was seen before its parent ended.
+    For that, the caller has to call `look` every `look_s` seconds. `find` returns the descendants on both systems.
     """
 
     look_s: Final = inf if IS_LINUX else 0.5
 
     def __init__(self) -> None:
         self.are_children = IS_LINUX and _control(_PR_SET_CHILD_SUBREAPER, 1)
-        """Whether this process has a child for as long as it has any descendant."""
+        """Whether orphans become children of this process. If so, having no child means having no descendant."""
         self._seen: dict[int, Any] = {}
+        """Outside Linux: the descendants that the last search has found, as psutil's processes by their ids."""
 
     def look(self) -> None:
         """Note the present descendants, where that is needed."""
@@ -328,20 +336,24 @@ class Descendants:
     def _children_by_psutil(self) -> dict[int, list[int]]:
         """The children of this process and of its descendants.  Orphans count as its own."""
         psutil = _psutil()
+        # First, list all live processes by the id of their parent.
         every: dict[int, list[Any]] = {}
         for pid in psutil.pids():
             with suppress(psutil.Error):
                 process = psutil.Process(pid)
                 if process.status() != psutil.STATUS_ZOMBIE:
                     every.setdefault(process.ppid(), []).append(process)
-        # Two of psutil's processes are equal if their ids and start times are.
+        # Start from this process's children, and from the descendants of the last search that still live. Two of
+        # psutil's processes are equal if their ids and start times are, so a reused id does not count.
         known = (member for family in every.values() for member in family if self._seen.get(member.pid) == member)
         found = {child.pid: child for child in (*every.get(os.getpid(), ()), *known)}
+        # Add everything below those. The list grows while the loop runs.
         for pid in (pids := list(found)):
             new = {child.pid: child for child in every.get(pid, ()) if child.pid not in found}
             found |= new
             pids += new
         self._seen = found
+        # Finally, group the descendants by parent. One whose parent is no descendant counts as this process's child.
         children: dict[int, list[int]] = {}
         for parent, family in every.items():
             owner = parent if parent in found else os.getpid()
@@ -370,6 +382,7 @@ def signal_at_parents_end(number: int) -> bool:
 
 
 def _control(option: int, value: int) -> bool:
+    """Set an option of this process with Linux's prctl(2), and return whether that has worked."""
     if ctypes.CDLL(None, use_errno=True).prctl(option, value, 0, 0, 0) != 0:
         _warn_once(f"prctl has failed ({os.strerror(ctypes.get_errno())}), so a command's processes may outlive it")
         return False

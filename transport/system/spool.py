@@ -3,6 +3,10 @@
 O_NONBLOCK cannot do that: files ignore it, and the application that shares the pipe would get it too.  The thread
 writes to the descriptor, since it would hold the lock of Python's stream at a fork and at the exit.  It lives only
 while there is something to write.
+
+`write` adds a text to a backlog, starts the thread if there is none, and waits briefly for it. If the reader falls
+behind, the oldest lines are dropped, and a warning later says how many. The lines of the audit log, which record
+operators' changes, have a separate backlog. At the exit, `drain` waits for the rest.
 """
 
 from __future__ import annotations
@@ -72,11 +76,13 @@ class OutputSpool:
         self.dropped = 0
         """The lines that found no room, or that the system has refused."""
         self._told = 0
+        """How many of the dropped lines a warning has reported."""
         self._ordinary, self._audit, self._places = _UnwrittenTexts(), _UnwrittenTexts(), count()
         # Reentrant, since destructors and signal handlers log too.
         self._lock = original("_thread", "RLock")()
         self._is_writing = False
         self._handoff_s, self._period_ends = 0.0, -inf
+        """How long writers may still wait for the thread in this period, and when the period ends."""
         self._pid = os.getpid()
 
     @property
@@ -113,6 +119,7 @@ class OutputSpool:
         self.dropped += text.count(b"\n")
 
     def _hand_off(self) -> None:
+        """Start the thread, and wait until it has written everything or this period's time for waiting is used up."""
         done = original("_thread", "allocate_lock")()
         done.acquire()
         try:
@@ -127,7 +134,7 @@ class OutputSpool:
         self._handoff_s -= time.monotonic() - now
 
     def _take(self) -> bytes:
-        """The oldest texts, as many as a pipe keeps apart from other processes' output.  With none, writing ends."""
+        """Take the oldest texts, up to the size that a pipe writes atomically. If there are none, end `_is_writing`."""
         batch = b""
         with self._lock:
             while backlogs := [backlog for backlog in (self._ordinary, self._audit) if backlog.texts]:
@@ -162,6 +169,7 @@ class OutputSpool:
                 original("select", "select")([], [self.descriptor], [])
 
     def _write_without_thread(self, text: bytes) -> None:
+        """Write as much as the descriptor takes without blocking, and drop the rest."""
         with suppress(OSError):
             while text and select.select([], [self.descriptor], [], 0)[1]:
                 text = text[os.write(self.descriptor, text[:_ATOMIC_BYTES]) :]

@@ -19,7 +19,7 @@ _CTRL_C_S: Final = 0.1
 
 
 def watch_this_thread(sleep: Callable[[float], object]) -> Callable[[], None]:
-    """A function for another thread, which waits from this thread's last line of Python until it has gone."""
+    """Return a function with which another thread can wait until the operating system has ended this thread."""
     path = os.path.realpath("/proc/thread-self") if IS_LINUX else ""
 
     def wait() -> None:
@@ -66,6 +66,8 @@ def before_pools_end(function: Callable[[], None]) -> None:
             function()
 
     with suppress(RuntimeError, AttributeError):  # The main thread has ended, or Python has dropped the hook.
+        # These modules register their exit hooks when they are imported. Hooks run in reverse order, so ours runs
+        # first.
         import_module("concurrent.futures.thread")
         import_module("concurrent.futures.process")
         threading._register_atexit(call_unless_threads_go_on)  # type: ignore[attr-defined]

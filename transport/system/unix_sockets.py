@@ -38,7 +38,8 @@ def has_unix_sockets() -> bool:
 class UnixSocket(_socket.socket):
     """A stream socket that never blocks, and that gevent leaves alone."""
 
-    # An interrupt may lose a socket at any line.  A method in Python would swallow the next interrupt.
+    # A KeyboardInterrupt may drop the last reference to a socket at any line, so the socket closes itself.  That is
+    # done by a method in C, because Python ignores an interrupt that arrives during a `__del__` written in Python.
     __del__ = _socket.socket.close
 
     def __init__(self, fileno: int | None = None) -> None:

@@ -3,8 +3,8 @@
 1. An exception is logged by its type and its place. Its text may hold a key, a value or a token, as that of
    `int("secret")` does. The text is logged only if Quorate or the system wrote it, or if the program's own work
    has raised it and the log is the program's (`with_error_texts`).
-2. Lines with one format are one kind, unless they name a `kind`. Each kind may have some at once, and then one in
-   PERIOD_S, which says how many were left out. Debug lines are never left out: only those who ask for them get them.
+2. Lines with one format are one kind, unless they name a `kind`. Each kind may have BURST lines at once, and then one
+   in PERIOD_S, which says how many were left out. Debug lines are never left out: only those who ask for them get them.
 3. In a program without a handler, no line waits for the reader of stderr.
 
 Where the lines go is decided in quorate/settings/log_setup.py and actors/gateway/operations/log_tap.py.
@@ -127,6 +127,7 @@ class Rate:
         return self._kinds[kind][2] if kind in self._kinds else 0
 
     def _now(self, kind: Hashable) -> tuple[float, float, int]:
+        """Return how many reports of a kind are allowed now, the time, and how many were left out."""
         now = self._clock()
         left, since, missed = self._kinds.get(kind, (float(self._burst), now, 0))
         return min(left + (now - since) / self._period_s, float(self._burst)), now, missed
@@ -235,7 +236,10 @@ def last_resort(record: logging.LogRecord) -> None:
 
 
 def _spool_if_unhandled(record: logging.LogRecord) -> bool:
-    """A filter that prints the records which neither a handler nor a filter of the program would get."""
+    """A filter that prints the records which neither a handler nor a filter of the program would get.
+
+    Python would write them to stderr directly, which can block. The *spool* writes from a thread instead.
+    """
     found = logging.getLogger(record.name)
     if found.hasHandlers() or found.filters[-1:] != [_spool_if_unhandled]:
         return True

@@ -1,4 +1,8 @@
-"""Spans of OpenTelemetry.  They name operations, routes and codes; an error's text stays out, as it may have a key."""
+"""Spans of OpenTelemetry.  They name operations, routes and codes; an error's text stays out, as it may have a key.
+
+A request carries its parent spans as texts (`Parents`). Each is a W3C traceparent, and its tracestate follows from the
+offset `STATE_AT` on. `as_parents` writes such texts, and `begin` reads one.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,9 @@ _STATE_CHARS_MAX: Final = 512
 _tracer = get_tracer("quorate")
 _w3c = TraceContextTextMapPropagator()
 _callers: Final[ContextVar[list[Callable[[], list[Span]]]]] = ContextVar("quorate_callers")
-"""What names the spans that share this task's requests. The list is emptied afterwards, also for tasks begun there."""
+"""Holds the function that `on_behalf_of` was given. It is in a list, so that emptying the list also affects the tasks
+that have inherited the context.
+"""
 
 
 def begin_call(operation: str) -> list[Span]:

@@ -29,5 +29,6 @@ def is_on() -> bool:
 
 def chosen(given: Parents) -> Parents:
     """The parents to send: the sampled ones, or else one unsampled, so that the server starts no trace."""
+    # A traceparent ends with its flags in hex, whose lowest bit means "sampled".
     sampled = tuple(one for one in given if one[:STATE_AT].rstrip().endswith(tuple("13579bdf")))
     return sampled[:PARENTS_MAX] or given[:1]

@@ -74,6 +74,9 @@ def unhide_types(annotation: Any, seen: set[int] | None = None) -> None:
 
 def _unhide_in_class(cls: type) -> None:
     """Let the class's annotations see a global or built-in type, even if a method or a field has its name."""
+    # Python 3.14 compiles a class's annotations into this function, which looks names up in the class's namespace
+    # first. It reaches that through the closure cell `__classdict__`. So the function is rebuilt with a copy of the
+    # namespace that lacks the hiding members.
     annotate = getattr(cls, "__annotate__", None)
     if not (isinstance(annotate, FunctionType) and annotate.__closure__):
         return

@@ -2,6 +2,9 @@
 
 msgspec skips unknown fields at the end, and raises a RecursionError if one of them is nested deeply; callers do not
 expect that. Frames have an error of their own (transport/wire.py).
+
+The other functions inspect MessagePack without decoding all of it. They recognize a struct by its *tag*, which is the
+first item of its array, or count the values in it.
 """
 
 from __future__ import annotations
@@ -97,6 +100,7 @@ def array_length(data: bytes | memoryview) -> int | None:
 
 def count_values(data: bytes, limit: int) -> int:
     """How many values a decoder would make at most, nested ones too. The count ends once it is beyond the limit."""
+    # An array or a map announces how many values follow. The loop steps over each value, using only its first bytes.
     at, seen, announced, end = 0, 0, 1, len(data)
     while seen < announced <= limit and at < end:
         kind = data[at]

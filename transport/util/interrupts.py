@@ -1,4 +1,4 @@
-"""Tells what a piece of code did from what happened to it.
+"""Finds out whether an exception or a call comes from a signal's handler, and not from the code that it interrupted.
 
 Python runs a signal's handler on top of whatever the main thread is doing, so the handler's exception and the handler's
 calls look like that code's own. Only the stack shows the difference. It is read only on the way to an error.
@@ -20,7 +20,10 @@ def is_from_signal(error: BaseException) -> bool:
 
 
 def is_thrown_in(error: BaseException) -> bool:
-    """Whether an exception came from outside, as a `gevent.Timeout` does: it is no error, and nothing raised it."""
+    """Whether an exception came from outside the running code, as a `gevent.Timeout` does.
+
+    Such an exception is no `Exception`, and its traceback ends at an instruction that is not a `raise`.
+    """
     if isinstance(error, Exception | SystemExit) or (place := error.__traceback__) is None:
         return False
     while place.tb_next:
@@ -39,7 +42,7 @@ def has_interrupted(*codes: CodeType) -> bool:
 
 
 def _is_handler(frame: FrameType) -> bool:
-    """A handler is passed the frame that it interrupts, and so is a debugger."""
+    """Whether a frame is that of a signal's handler, or of a debugger: both get their calling frame as an argument."""
     code = frame.f_code
     has_rest = bool(code.co_flags & inspect.CO_VARARGS)
     if frame.f_back is None or (code.co_argcount < 2 and not has_rest):

@@ -1,4 +1,7 @@
-"""Escaping untrusted text for one-line output, and reading text files in the common encodings."""
+"""Escaping untrusted text for one-line output, and reading text files in the common encodings.
+
+It also reads TOML with advice on its errors, and formats sizes and durations for people.
+"""
 
 from __future__ import annotations
 

@@ -48,6 +48,7 @@ def load_app(name: str) -> Callable[[], StateMachine]:
         found = getattr(found, part)
     if not callable(found):
         raise AppError(f"--app {name}: {class_name} is not a class, but an object of type {type(found).__name__}")
+    # This creates an instance, and so raises AppError now if the class is not a state machine.
     app_name(found)
     machine: Callable[[], StateMachine] = found
     return machine
@@ -76,6 +77,8 @@ def _module(name: str) -> Any:
         return import_module(name)
     except (Exception, SystemExit) as error:
         if isinstance(error, ModuleNotFoundError) and error.name and f"{name}.".startswith(f"{error.name}."):
+            # The module itself, or a package above it, is missing. A module that it imports is reported as any other
+            # error.
             raise AppError(
                 f"--app: the module {error.name} was not found in {os.getcwd()}, and is not installed for "
                 f"{sys.executable}"

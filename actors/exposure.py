@@ -4,6 +4,10 @@ A key (transport/keys.py) protects the server's port, which takes every command.
 (actors/gateway/admission/tokens.py) or client certificates protect HTTP and etcd's API, which read and write.  With a
 key they do so even if there are none, and only the probes answer.  Where nothing asks for a credential, only the
 server's own user and root get in (transport/system/owners.py).
+
+A server is *closed* if HTTP answers only the *probes*, which are a platform's health checks, to callers without a
+credential. --closed asks for that. It is also the default of a server that has a key but neither tokens nor a client
+CA, unless --no-closed or --insecure-http opens HTTP. --secure demands a key and tokens even on loopback.
 """
 
 from __future__ import annotations
@@ -79,14 +83,17 @@ def _own_user() -> PortAccess:
 
 
 def _has_credentials(config: NodeConfig) -> bool:
+    """Whether the settings ask for tokens or client certificates."""
     return config.secure or config.http_tokens is not None or config.tls_client_ca is not None
 
 
 def _authenticates_apis(config: NodeConfig) -> bool:
+    """Whether HTTP and etcd's API let nobody in without a credential, even if no credential exists."""
     return _has_credentials(config) or is_closed(config)
 
 
 def _opens_apis(config: NodeConfig) -> bool:
+    """Whether the operator has opened HTTP and etcd's API on purpose."""
     return config.insecure or config.insecure_http or config.closed is False
 
 
@@ -109,7 +116,8 @@ def refusals(config: NodeConfig) -> Iterator[str]:
     if config.closed and (config.insecure or config.insecure_http):
         yield f"--closed and --insecure{'-http' * config.insecure_http} contradict each other: remove one of them"
     if is_closed(config) and not config.closed:
-        # Its clients may have got in without a token before the server had a key, or under an earlier release.
+        # The server is closed only by default, but an option says that clients are expected. They may have got in
+        # without a token before the server had a key, so the start is refused rather than locking them out silently.
         asked = {"--etcd": config.etcd, "--http": config.http, "--http-host": " ".join(config.http_hosts)}
         for option in (option for option, value in asked.items() if value not in ("", "off")):
             yield (
@@ -132,6 +140,7 @@ def refusals(config: NodeConfig) -> Iterator[str]:
 
 
 def _is_exposed(config: NodeConfig, address: str, is_protected: bool, is_allowed: bool) -> bool:
+    """Whether other machines could use an address without a credential, although no option allows that."""
     return not (is_protected or is_allowed or config.insecure or parse_address(address).is_loopback)
 
 

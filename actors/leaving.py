@@ -55,7 +55,8 @@ class Leaving:
                     f"cannot leave, because {self._identity.name} is the leader and no other voter could take over "
                     f"within {STEP_TIMEOUT_S:g} s; see `raft peers`"
                 )
-            # A member that has just died acknowledges nothing, and a leader that stops too does not stay so long.
+            # The announcement waits for every member's acknowledgement. A member that has just died sends none, and a
+            # leader that is stopping too would be gone by then. So the next step begins after a short wait.
             announcing = asyncio.create_task(self._announce(), name="announce the leave")
             await asyncio.wait([announcing], timeout=ANNOUNCE_S)
             self.is_removed = await self._until(self._is_out_of_raft)
@@ -83,7 +84,10 @@ class Leaving:
         return status
 
     async def _is_out_of_raft(self) -> bool:
-        """Whether this server is out of the leader's committed configuration.  Raft does not tell a removed server."""
+        """Whether this server is out of the leader's committed configuration.
+
+        Raft does not tell a server that it was removed, so the leader is asked for its view.
+        """
         status = await self._status_unless_leader()
         if status is None:
             return False

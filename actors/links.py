@@ -2,6 +2,9 @@
 
 Frames do not pass its mailbox, which would double the cost of a message: they go from a ref straight to the links, and
 from the links straight to the receiver's mailbox (actors/runtime/system.py).
+
+The actor passes on what the links notice. A broken link is told to Raft, and a link that cannot be made is told to
+gossip. If a server's process is known to have ended, both are told, and the open asks to that server fail.
 """
 
 import asyncio
@@ -73,6 +76,7 @@ class LinksActor(Actor):
 
     @handles(KeepLinks)
     def _on_keep_links(self, msg: KeepLinks, sender: Sender) -> None:
+        """Keep links to these servers ready, because this server would need them at once as a new leader."""
         self.links.keep(msg.addresses)
 
     @handles(LookElsewhere)
@@ -85,6 +89,10 @@ class LinksActor(Actor):
         self.links.close(linger_ms=LINGER_MS)
 
     def _on_frames(self, arrived: list[Arrival]) -> None:
+        """Put the frames that have arrived into their mailboxes, and then give the receivers their turns at once.
+
+        A frame with a routing id comes from a client. Setting `is_awake` tells the scheduler that `run` will follow.
+        """
         scheduler, deliver = self._system.scheduler, self._system.deliver
         scheduler.is_awake = True
         try:

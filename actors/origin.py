@@ -1,6 +1,11 @@
 """What a cluster's id and term tell of its recoveries.
 
-Gossip needs this, and so do clients that read the ownership lease.  So it imports nothing, unlike raft/recovery.py.
+`recover` gives the surviving servers a new cluster id, which keeps the second half of the old id. It also raises the
+term to the next multiple of `TERMS` or beyond. So clusters with the same second half have one *origin*, and `term //
+TERMS` counts a cluster's recoveries.
+
+Gossip needs this, and so do clients that read the ownership lease. So this file imports nothing of the project, unlike
+actors/raft/recovery.py.
 """
 
 from typing import Final
@@ -8,7 +13,7 @@ from typing import Final
 TERMS: Final = 1_000_000
 """More elections than any cluster holds between two recoveries."""
 _OWN_CHARS: Final = 8
-"""The first half of an id, which the names of backups show."""
+"""The length of the first half of an id, which a recovery replaces. The names of backups show this half."""
 
 
 def with_origin(cluster_id: str, parent_id: str) -> str:

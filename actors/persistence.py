@@ -35,6 +35,9 @@ The actor follows these rules:
    finished.
 10. A file whose checkpoint has failed refuses writes (storage/disk/sqlite_file.py). The actor retries that checkpoint,
     and any refused write to serf.db, every second. Until they succeed, the Raft actor reports the failure.
+
+Raft numbers its writes by `sequence` within each of its incarnations. To *fold* a file's log is to make SQLite's
+checkpoint. To *shrink* a file is to give its free pages back to the disk, which the actor does in small steps.
 """
 
 from __future__ import annotations
@@ -152,24 +155,33 @@ class PersistenceActor(Actor):
         self._serf: SerfDb
         self._jobs = BlockingJobs(context, data_dir.thread)
         self._latency = CommitLatency()
+        """Tracks the disk's speed, and decides whether a commit of the log goes to the thread (rule 2)."""
         self._tell_raft = context.ref("raft").tell
         self._raft_incarnation = 0
+        """The incarnation of the Raft actor that may write (rule 6)."""
         self._written = 0
-        """The last of its writes that is on the disk."""
+        """The sequence number of that incarnation's last write that is on the disk."""
         self._refused: int | None = None
-        """The first of its writes that was refused, until it is sent again."""
+        """The sequence number of its first write that was refused, until that write is sent again (rule 3)."""
         self._serf_write: SerfWrite | None = None
         """The writes to serf.db that wait, and those that were refused, merged into one."""
         self._serf_writers: list[Sender] = []
+        """The senders of those writes, who are answered after the commit."""
         self._is_serf_write_due = False
+        """Whether a job for those writes is already waiting."""
         self._full: FullAtSync | None = None
         """The sync that has failed for lack of room; nothing is written until there is some."""
         self._is_quarantine_begun = self._is_evidence_due = False
+        """Whether the job that writes the quarantine flag was added, and whether it has succeeded, so that a restart is
+        due."""
         self._is_shrink_due = self._is_check_due = False
+        """Whether a step of shrinking or a check is already planned, so that they do not pile up behind a slow disk."""
         self._reported_call: float | None = None
         """When the call began that was last logged as stuck."""
         self._errors = 0
         self._serf_error = self._shrink_error = self._told_error = ""
+        """The last errors of serf.db and of shrinking, and the last error that Raft was told of. Each is "" if all is
+        well."""
         self._commits: defaultdict[str, CommitStats] = defaultdict(CommitStats)
 
     async def on_start(self) -> None:
@@ -200,6 +212,7 @@ class PersistenceActor(Actor):
 
     def _load_raft(self, msg: RaftLoad, sender: Sender) -> None:
         loaded = self._raft.load()
+        # The new incarnation is not sending any snapshots, so none has to be kept for that.
         self._raft.hold(())
         self._raft_incarnation, self._written, self._refused = msg.incarnation, 0, None
         # A raft actor that loads a quarantine asks for a resync at once, so the evidence comes first.
@@ -230,6 +243,7 @@ class PersistenceActor(Actor):
             self._tell_raft(RaftWritten(msg.incarnation, msg.sequence))
             return
         try:
+            # On a full disk, `_commit` refuses the write at once.
             if self._full is not None or self._latency.needs_thread(self.context.now()):
                 yield from self._commit("raft.db", partial(self._prepare_write, msg), is_of_log=True)
             else:
@@ -252,6 +266,10 @@ class PersistenceActor(Actor):
         return partial(self._raft.write, write) if size > LARGE_WRITE_BYTES else self._raft.prepare_write(write)
 
     def _write_on_loop(self, write: RaftWrite) -> None:
+        """Commit a write without the thread.
+
+        `_took` logs a slow commit, so the warning of a slow handler is turned off.
+        """
         self.context.excuse()
         began = self.context.now()
         try:
@@ -419,11 +437,16 @@ class PersistenceActor(Actor):
             yield from self._try_again()
         self._is_check_due = False
         error = str(self._full or "") or self._raft.fold_error or self._serf.fold_error or self._serf_error
-        # Each time while there is one: the raft actor may have begun anew.
+        # An error is reported at every check, because Raft may have restarted and forgotten it. Its end is reported
+        # once.
         if (error or self._told_error) and self._tell_raft(DiskErrorReport(error)):
             self._told_error = error
 
     def _check_intact(self) -> None:
+        """Crash if something else has changed the files (rule 7), and otherwise plan to shrink them.
+
+        `_fail` turns the error of a full disk into a WriteError, which is only logged.
+        """
         try:
             try:
                 self._data_dir.check_intact()
@@ -473,7 +496,11 @@ class PersistenceActor(Actor):
         return self._commit("", lambda: self._raft.fold_log)
 
     def _commit(self, file: str, prepare: Callable[[], Commit], *, is_of_log: bool = False) -> Job:
-        """Prepare a transaction here and commit it in the thread; its time counts for `file`.  Raises as `_fail`."""
+        """Prepare a transaction on the event loop, and commit it in the thread. Raises what `_fail` raises.
+
+        file: the file in whose statistics the time counts; "" for housekeeping.
+        is_of_log: the commit is a write of Raft, whose time decides whether later ones need the thread.
+        """
         if self._full is not None:
             raise WriteError(str(self._full))
         now = self.context.now

@@ -19,6 +19,7 @@ _SAMPLE_EVERY_S: Final = 1.0
 _SAMPLES: Final = 30
 """An estimate uses only the latest samples, because the speed changes with the load."""
 _FIRST_LINE_S: Final = 2.0
+"""A task is first logged after this time, and then at most every `_NEXT_LINE_S`."""
 _NEXT_LINE_S: Final = 10.0
 
 

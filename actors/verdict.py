@@ -1,4 +1,9 @@
-"""What the actor `mark` tells Raft, gossip and the gateway.  The rules are in actors/backups/ownership.py."""
+"""What the actor `mark` tells Raft, gossip and the gateway. The rules are in actors/backups/ownership.py.
+
+With --backup-to, a cluster must not serve beside a successor that was restored from its backups. `mark` checks the
+ownership lease for that, and its *verdict* says until when this server may serve. A verdict has to be renewed, so the
+server stops serving if `mark` hangs.
+"""
 
 from math import inf
 from typing import Literal

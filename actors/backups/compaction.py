@@ -5,6 +5,18 @@ and never fails a backup or delays shipping. Each round also tests whether the t
 
 If a target refuses deletes, its *backlog* of old files keeps growing. A round then lists only the log since the latest
 base, and tries a single delete. Once that delete works, the backlog is cleared piece by piece, and pruning resumes.
+
+A round (`_round`) takes these steps:
+
+- It lists the target, and stops unless the ownership lease is this cluster's.
+- It looks for a *flaw*, which is a reason why the latest state cannot be restored. The listings show missing files, and
+  a daily *rehearsal* of a restore shows damaged ones. A flaw makes the leader upload a new base, and nothing is deleted
+  while it lasts.
+- It merges runs of small parts of the log into larger parts.
+- It deletes the bases and parts that no retained moment needs. A part first has to be needless for `GRACE_S`.
+
+A part is *plain* if it can be read, and has neither a gap nor a takeover by another cluster. Only plain parts are
+merged.
 """
 
 from __future__ import annotations
@@ -50,6 +62,7 @@ ROUND_S: Final = 60.0
 IDLE_ROUND_S: Final = 600.0
 REPAIR_PAUSE_MAX_S: Final = 3600.0
 WINDOWS_PER_ROUND: Final = 16
+"""A backlog is listed in pieces, called windows. One round clears at most this many."""
 GRACE_S: Final = 120.0
 """How long a needless part stays. A restore may be reading it, and a writer relies on its number being taken."""
 READS_AT_ONCE: Final = 8
@@ -93,22 +106,31 @@ class Compaction:
         self._cluster_id, self._policy, self._now = cluster_id, policy, now
         self._woken = asyncio.Event()
         self._latest = ""
+        """The name of the latest base that `note_base` was told of."""
         self._parts: list[Part] = []
+        """The log's files, as last listed. A part that this leader has merged since has no date yet."""
         self._contents: dict[str, Content] = {}
+        """What reading a part has shown, by its name."""
         self._unmerged: dict[str, bytes] = {}
         """Small segments that were read before their merge is due, so that each costs one request."""
         self._needless_since: dict[str, float] = {}
+        """Since when each part has been waiting to be deleted."""
         self._is_listed = False
+        """Whether this leader has listed the target before. Only its first listing is limited to one page."""
         self._backlog_from: int | None = None
         """The segment from which the backlog has yet to be cleared; None without a backlog."""
         self._trial: tuple[Target, str] | None = self._folder, part_name(0)
-        """What to delete to learn whether deletes work: the last that was refused, or a name that no segment has."""
+        """The folder and name of the file whose delete shows whether deletes work; None once that delete has worked. It
+        is the last file that was refused, or at first segment 0, which never exists."""
         self._flaw = ""
         """Why the target does not restore."""
         self._base: Backup | None = None
+        """The latest base at the previous test, by which `_rehearse` notices a change."""
         self._rehearsal_flaw, self._rehearse_at = "", now() + DAY_S
         self._failed_reads = 0
+        """How many rehearsals in a row could not read the target."""
         self._repair_at, self._repair_pause_s = 0.0, ROUND_S
+        """When a flaw may next cause a new base, and the pause after that."""
 
     def note_base(self, name: str) -> None:
         """Begin a round if the latest base is a new one."""
@@ -148,10 +170,11 @@ class Compaction:
 
     @property
     def _has_work(self) -> bool:
+        """Whether the next round should come soon even in an idle cluster."""
         return bool(self._needless_since or self._flaw or (self._backlog_from and not self._trial))
 
     def _warn(self, warning: str) -> None:
-        """Show a warning, unless there is the graver one."""
+        """Show a warning in `health`, or end it with "". A flaw is graver, so it is shown in the warning's place."""
         if self._flaw:
             warning = f"{self._target} cannot be restored until a new backup is stored: {self._flaw}"
         self._leader.warn(warning, unrestorable=bool(self._flaw))
@@ -165,8 +188,11 @@ class Compaction:
         if lease is None or lease.cluster_id != self._cluster_id or lease.released or lease.restoring:
             self._needless_since, self._flaw = {}, ""
             return ""
+        # Only bases up to the one that the lease has recorded may be pruned, or make older files needless.
         backups = [backup for backup in backups_in(entries) if 0 < backup.number <= lease.latest_number]
         if await self._leader.is_in_doubt():
+            # This leader's own bases may be wrong, so it keeps all good files, and prunes only the surplus bases in
+            # doubt.
             beyond_count = surplus(backups, self._policy.keep, self._cluster_id)
             await self._target.delete(*(backup.name for backup in beyond_count if backup.is_in_doubt))
             return ""
@@ -186,6 +212,7 @@ class Compaction:
         plan = await self._plan(backups, log, clocks)
         damage = next((content.damage for content in self._contents.values() if content.damage), "")
         if damage and not self._flaw:
+            # Merging and planning have read more parts. The damage that they found may affect the latest state.
             await self._test(lease, backups_in(entries))
         if not self._flaw:  # Else the older files may be all that restores.
             await self._delete(plan.bases, plan.parts)
@@ -204,7 +231,10 @@ class Compaction:
         return Log(self._parts, self._contents)
 
     async def _list(self) -> list[Entry]:
-        """List the target, and then its log. A new leader takes more than a page of either for a backlog."""
+        """Return the files at the top of the target, and put the log's files into `_parts`.
+
+        A new leader assumes a backlog if either listing fills a page. With a backlog, only the recent files are listed.
+        """
         if not self._backlog_from:
             limit = None if self._is_listed else PAGE_NAMES
             entries, in_log = await self._target.entries(limit=limit), await self._folder.entries(limit=limit)
@@ -218,6 +248,8 @@ class Compaction:
         # The widest merge waits for the end of its range, so it needs parts from before the base.
         floor = max(first // LEVELS[-1] - 1, 0) * LEVELS[-1]
         known = await in_thread(partial(cover, self._parts, floor))
+        # The listing goes on after the parts that are known. But if only a few follow the base, they are listed again,
+        # because that costs no further request.
         if known and known[-1].last - first < PAGE_NAMES // 2:  # So few cost no further request.
             known = [part for part in known if part.last < first]
         in_log = await self._folder.entries(known[-1].name if known else part_name(max(floor - 1, 0)))
@@ -225,6 +257,7 @@ class Compaction:
         return entries
 
     def _note_parts(self, parts: list[Part]) -> None:
+        """Take a new listing of the log, and forget the contents of parts that have gone or changed."""
         dated = {part.name: part for part in self._parts if part.entry.modified_at}
         self._parts = parts
         # A file that has changed is read again.
@@ -232,7 +265,7 @@ class Compaction:
         self._contents = {name: content for name, content in self._contents.items() if name in names}
 
     async def _read(self, part: Part) -> bytes:
-        """A part's bytes. Its content is noted."""
+        """Return a part's bytes, and note in `_contents` what it holds. A part whose key is lost reads as empty."""
         if part.name in self._unmerged and part.name in self._contents:
             return self._unmerged.pop(part.name)
         try:
@@ -247,7 +280,9 @@ class Compaction:
             self._contents[part.name] = await in_thread(lambda: Content.of(segments_in(part.name, stored.data)))
         except LogError as error:
             self._contents[part.name] = Content(is_plain=False, damage=str(error))
-        if not stored.is_trusted:  # A merge would make the backup key vouch for it.
+        if not stored.is_trusted:
+            # The backup key does not vouch for this part, but it would for a merged copy. So the part must not be
+            # merged.
             self._contents[part.name] = evolve(self._contents[part.name], is_plain=False)
         if part.first == part.last and len(stored.data) < SMALL_BYTES:
             self._unmerged[part.name] = stored.data
@@ -294,6 +329,8 @@ class Compaction:
         """What the last rehearsal found. One is due daily, when the base's file has changed, and after a repair."""
         before, self._base = self._base, base
         if base != before and (self._rehearsal_flaw or (base and before and base.name == before.name)):
+            # A new base may have repaired the flaw. And if the name is the same, something has modified the base's
+            # file.
             self._rehearse_at = 0.0
         if self._now() >= self._rehearse_at:
             try:
@@ -310,6 +347,7 @@ class Compaction:
     # --- deletes ---
 
     async def _delete(self, bases: Iterable[Backup], parts: Iterable[Part]) -> None:
+        """Delete these bases now, and those of these parts that have been needless for `GRACE_S`."""
         now = self._now()
         self._needless_since = {part.name: self._needless_since.get(part.name, now) for part in parts}
         due = [name for name, since in self._needless_since.items() if now - since >= GRACE_S]
@@ -319,6 +357,7 @@ class Compaction:
             del self._needless_since[name]
 
     async def _remove(self, place: Target, names: Sequence[str]) -> None:
+        """Delete files. If the target refuses, a backlog begins, and the first of the files becomes the trial."""
         try:
             await place.delete(*names)
         except TargetError:
@@ -326,7 +365,10 @@ class Compaction:
             raise
 
     async def _clear_backlog(self, target_time: float) -> None:
-        """Delete parts that merged ones hold, until the rest can be listed whole. Raises TargetError if refused."""
+        """Delete the parts that also lie within a merged part, their *holder*, until the rest fits into one listing.
+
+        A holder is read first, to be sure that it is sound. Raises TargetError if the target still refuses deletes.
+        """
         if self._flaw:
             return
         if self._trial:

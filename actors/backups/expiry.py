@@ -3,6 +3,13 @@
 An application may crash because its data is not restored yet, and so stop its server before the lease has expired. The
 server therefore adds up the times for which its successive processes have watched the same version of the lease. The
 time between those processes does not count, because the target may have been unavailable then.
+
+For example, the lease expires after 30 s. A first process sees it unchanged for 20 s, and ends. If the next process
+finds the same version, it waits only 10 s more. Only an empty server, or a survivor with --auto-recover, counts in this
+way. Both come here with `me.is_empty`.
+
+The same file keeps four more facts that must outlast a restart: that a cluster of another deployment was seen alive at
+the target, that this cluster was replaced, which clusters it has replaced, and which servers count for self_fencing.py.
 """
 
 from __future__ import annotations
@@ -18,7 +25,8 @@ from actors.verdict import Succession
 from transport.util.text import escaped
 
 KEPT_SHARE: Final = 0.9
-"""A new process watches the rest of the time itself, since the owner may have started with it."""
+"""At most this share of the expiry is carried over. A new process watches the rest itself, because the owner may have
+restarted at the same time."""
 _LONG_ENOUGH_S: Final = 3_600.0
 """No rule waits longer for a silent owner, so the file need not be written any more."""
 
@@ -33,15 +41,21 @@ class LeaseObservation(Struct, frozen=True):
     living: tuple[str, ...] = ()
     """The DNS names of another deployment, which has written the ownership lease while this server watched."""
     is_replaced: bool = False
+    """Whether a successor of this server's cluster has served."""
     silent_s: float = 0.0
-    """How long this version has been watched in all."""
+    """How long this version has been watched in all. Unlike `unchanged_s`, this is not capped by `KEPT_SHARE`."""
     succession: Succession | None = None
+    """The clusters that this server's cluster has replaced."""
     counted: frozenset[str] = frozenset()
     """The servers that could begin a successor (self_fencing.py)."""
 
 
 class ExpiryWatch(LeaseWatch):
-    """A watch that goes on from what an earlier process has kept.  The actor saves `kept` when that changes."""
+    """A watch that goes on from what an earlier process has kept.  The actor saves `kept` when that changes.
+
+    `LeaseWatch` counts `unchanged_s` from `_since`, the time at which it first saw the present `_version` of the lease.
+    This class carries time over by moving `_since` back.
+    """
 
     def __init__(self, stale_s: float, kept: LeaseObservation) -> None:
         super().__init__(stale_s)
@@ -49,8 +63,10 @@ class ExpiryWatch(LeaseWatch):
         self._living = self.kept.living
         self.is_replaced = self.kept.is_replaced
         self._is_first = True
+        """True until this process has read the lease once."""
         self._earlier = inf, 0.0
-        """The start of the count that continues an earlier process's, and the time that it leaves out."""
+        """The value of `_since` after time was carried over, and the watched time that the cap has left out. That time
+        adds to `silent_s` only while `_since` keeps this value, which means that the count has not begun anew."""
         self.expiry_s = stale_s
         """After how long the ownership lease that was read last is free."""
 
@@ -65,10 +81,13 @@ class ExpiryWatch(LeaseWatch):
     ) -> bool:
         """Record a read; returns whether the ownership lease is stale."""
         self.expiry_s = max(self.stale_s, found.expiry_s if found else 0.0)
+        # An owner of another deployment is alive if its lease changes while this server watches. The heartbeats of its
+        # survivors (`leaderless_s`) prove that only to an empty server.
         if found is None or me.cluster_id in filter(None, (found.cluster_id, found.served)) or not are_apart(me, found):
             self._living = ()
         elif version != self._version and not self._is_first and (me.is_empty or not found.leaderless_s):
             self._living = found.peers
+        # This records the read. Its result is ignored, because the owner's expiry may be longer than this server's.
         self.is_stale(version, asked_at, answered_at)
         if self._is_first and me.is_empty and version and version == self.kept.version:
             self._since -= self.kept.unchanged_s
@@ -110,6 +129,7 @@ class ExpiryWatch(LeaseWatch):
             self._keep()
 
     def _keep(self) -> None:
+        """Bring `kept` up to date, for the actor to save."""
         unchanged_s = min(self.unchanged_s, KEPT_SHARE * self.expiry_s) if self._version else 0.0
         version = self._version if unchanged_s else None
         silent_s = min(self.silent_s, _LONG_ENOUGH_S) if version else 0.0

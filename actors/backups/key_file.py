@@ -25,6 +25,8 @@ class KeyFile:
         self._path = path.absolute() if path and path.is_file() else None
         self._load = load
         self._state: object = None
+        """The file's metadata when its key was last read, by which a change is noticed; None if it has to be read
+        again."""
         self._failing_since = inf
         self.error = ""
         """Why the file has held no usable key for a while."""

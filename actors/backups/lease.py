@@ -20,6 +20,14 @@ the put worked.
 8. Founders and recovered clusters leave the lease alone if they have seen its owner alive in another deployment
    (expiry.py).
 9. The lease lists its previous owners, so that a returning cluster learns that it was replaced (ownership.py).
+
+In this file, `me` is the cluster that wants the lease, `found` is the lease as it was just read, and `backups` are the
+target's bases, oldest first. A *recovered* cluster is one that `recover` has made from survivors. It has a new id, but
+`descends` can tell from the id and the term where it came from (actors/origin.py). Two clusters belong to different
+*deployments*, such as production and staging, if their cluster names or the DNS names of their peers differ.
+
+Besides `claim`, the file has the tests of how an owner is related to `me`, and the changes that backups and the final
+release make to the lease.
 """
 
 from __future__ import annotations
@@ -52,7 +60,8 @@ _TOLD_OWNERS: Final = 8
 """So many previous owners are named to other clusters. Gossip's messages have to stay small."""
 
 _SHIPPING_APP: Final = f"{STORE} of release 0.5.0 or later"
-"""The file has this name for the app of a cluster that ships."""
+"""The file has this in place of the app's name if the cluster ships. Releases before 0.5.0 know nothing of the log, and
+so refuse the target as another app's."""
 _RESTORING_LOG: Final = b"restoring a log\n"
 """Releases up to 0.10.0 wrote this behind the checksum while they restored, and it means nothing."""
 
@@ -116,7 +125,9 @@ class Claimant:
     retired_keys: those that its present keys have replaced.
     is_empty: it has not restored yet, and so serves nobody.
     restored: the backup that it has committed, while it is still empty for its clients; "" if it found none.
-    cluster_name: NAME, OLD:NEW or "".
+    cluster_name: NAME, or OLD:NEW while the cluster is being renamed, or "".
+    ships: it ships its changes to the target's log.
+    peers: the DNS names by which its servers find each other.
     """
 
     cluster_id: str
@@ -158,6 +169,7 @@ class LeaseWatch:
 
     def is_stale(self, version: str | None, asked_at: float, answered_at: float) -> bool:
         """Record a read; returns whether the ownership lease has expired.  version: None if there is none."""
+        # The count also begins anew after a long time without a read, in which the target may have been away.
         if version != self._version or answered_at - self._seen_at > self.stale_s / 2:
             self._version, self._since = version, answered_at
         self._asked_at, self._seen_at = asked_at, answered_at
@@ -183,7 +195,10 @@ def decode(data: bytes, location: str) -> OwnershipLease:
 
 
 def dns_names(peers: Sequence[str], own: str) -> tuple[str, ...]:
-    """The DNS names among a server's peers.  Its own follows them, since the others' lists have that."""
+    """The DNS names among a server's peers.
+
+    The server's own name is added, because the others list it as their peer.
+    """
     addresses = [*map(parse_address, peers)]
     if any(address.is_name for address in addresses):
         addresses.append(parse_address(own))
@@ -207,10 +222,11 @@ def recovers_owner(me: Claimant, found: OwnershipLease) -> bool:
 
 
 def succeeds(lease: OwnershipLease, me: Claimant) -> bool:
-    """Whether the ownership lease's owner goes on from this cluster's data, directly or through others."""
+    """Whether the lease's owner goes on from this cluster's data, directly or through other clusters."""
     if me.is_empty or lease.cluster_id == me.cluster_id:
         return False
     if recovers_owner(me, lease):
+        # Founders that restore this cluster's data succeed it. Otherwise the owner came first, and this cluster later.
         return lease.restoring
     is_former = any(have_one_origin(former, me.cluster_id) for former in lease.previous_owners)
     return is_former or descends(lease.cluster_id, lease.term, me.cluster_id, me.term)
@@ -229,9 +245,12 @@ def succession_of(lease: OwnershipLease, location: str) -> Succession | None:
 def lease_of_successor(
     theirs: Succession, ours: Succession | None, me: Claimant, location: str
 ) -> OwnershipLease | None:
-    """The ownership lease that another cluster's word stands for, if that cluster has replaced this one.
+    """If a cluster that gossip has met has replaced this one, return the lease that it would have written.
 
-    A staging that was restored from these backups names this cluster too. But it has another target, or other peers.
+    theirs, ours: the clusters that each of the two says it has replaced.
+
+    A staging cluster that was restored from these backups names this cluster too. But it has another target or other
+    peers, so the result is None.
     """
     lease = OwnershipLease(
         theirs.cluster_id,
@@ -277,14 +296,21 @@ def why_replaced(lease: OwnershipLease, me: Claimant, revision: int | None, loca
 
 
 def is_elsewhere(lease: OwnershipLease, me: Claimant) -> bool:
-    """Whether the ownership lease's owner has another DNS name of peers, and no common cluster name."""
+    """Whether the ownership lease's owner has another DNS name of peers, and no common cluster name.
+
+    This is stricter than `are_apart`, for which a different cluster name is enough.
+    """
     if lease.cluster_name and covers(me.cluster_name, lease.cluster_name):
         return False
     return bool(me.peers and lease.peers) and {*me.peers}.isdisjoint(lease.peers)
 
 
 def needs_put(me: Claimant, found: OwnershipLease, *, keeps_release: bool) -> bool:
-    """False if another founder of this cluster was first, or if the cluster's release is to stand."""
+    """Whether a claim has to write the lease. It always has to if the lease is another cluster's.
+
+    A founder, whose term is 0, need not write if another founder of the same cluster was first. keeps_release is set by
+    a sealed cluster, whose renewal must not undo its own release.
+    """
     return found.cluster_id != me.cluster_id or bool(me.term and not (found.released and keeps_release))
 
 
@@ -340,6 +366,7 @@ def _taken_over(found: OwnershipLease | None, backups: Sequence[Backup]) -> Owne
 
 
 def _renewed(me: Claimant, lease: OwnershipLease) -> OwnershipLease:
+    """The lease with this cluster as its owner. It says `restoring` until the cluster has data."""
     lease = replace(
         lease,
         cluster_id=me.cluster_id,
@@ -388,13 +415,16 @@ def recorded(lease: OwnershipLease, backup: Backup) -> OwnershipLease:
 
 
 def released(lease: OwnershipLease, backups: Sequence[Backup], *, is_shipped: bool = False) -> OwnershipLease:
-    """Free a sealed cluster's ownership lease.  It vouches for a shipped tail, or for its own final backup."""
+    """Free a sealed cluster's lease. It says `ended` if the log or the cluster's own final backup has every write."""
     ended = bool(backups) and backups[-1].is_final and backups[-1].is_of(lease.cluster_id)
     return replace(lease, released=True, ended=is_shipped or ended)
 
 
 def _check_restored(me: Claimant, found: OwnershipLease | None, backups: Sequence[Backup], location: str) -> None:
-    """Another cluster may have been the owner during the restore, or a paused owner may have ended its upload."""
+    """Raise MustWaitError if what the founders have restored is no longer the latest state.
+
+    Another cluster may have owned the target during the restore, or a paused owner may have finished an upload.
+    """
     if found is None or found.cluster_id != me.cluster_id or me.restored != (backups[-1].name if backups else ""):
         raise MustWaitError(f"{location} changed during the restore, so the restore is starting over")
 
@@ -429,6 +459,7 @@ def how_to_skip(backups: Sequence[Backup]) -> str:
 
 
 def _check_own(me: Claimant, found: OwnershipLease, backups: Sequence[Backup], location: str) -> None:
+    """Raise LeaseRefusedError unless this server may renew its own cluster's lease (rule 1)."""
     if found.term > me.term:
         raise LeaseRefusedError(
             f"a leader of term {found.term} has written {NAME} at {location}, but this server leads in term "
@@ -454,6 +485,7 @@ def _check_name(me: Claimant, found: OwnershipLease, location: str) -> None:
 
 
 def _check_vacated(me: Claimant, found: OwnershipLease, location: str, *, is_stale: bool, stale_s: float) -> None:
+    """Raise LeaseRefusedError unless a cluster without data may take another cluster's lease (rule 3)."""
     _check_name(me, found, location)
     if (found.keys or me.keys) and not {*found.keys} & {*me.keys, *me.retired_keys}:
         raise LeaseRefusedError(
@@ -484,8 +516,11 @@ def _check_vacated(me: Claimant, found: OwnershipLease, location: str, *, is_sta
 def _check_inherited(
     me: Claimant, found: OwnershipLease, backups: Sequence[Backup], location: str, *, is_stale: bool
 ) -> None:
+    """Raise LeaseRefusedError unless a cluster with data may take another cluster's lease (rule 4)."""
     _check_name(me, found, location)
     if found.restoring and not found.ships:
+        # The owners are founders that never served. Without a log, the latest base shows whose data they were
+        # restoring.
         may_take = not backups or backups[-1].is_of(me.cluster_id)
     else:
         may_take = recovers_owner(me, found)

@@ -3,6 +3,8 @@
 `LeaseClient` does the I/O for the core in ownership.py. To *claim* the lease, it reads the lease, asks the core what to
 write in its place, and puts that on the condition that the lease is still unchanged. If another server was quicker, it
 begins again. Some targets accept only one write of a file in a second, so each put first waits for its *turn*.
+
+The file `watched` in the data directory holds a `LeaseObservation` (expiry.py).
 """
 
 from __future__ import annotations
@@ -41,9 +43,12 @@ ANSWER_MAX_S: Final = 4.0
 """Beyond this the target's own patience counts."""
 
 _NO_VERSION: Final = f'"{0:032}"'
+"""A well-formed version that no file has, for `probe`."""
 
 T = TypeVar("T")
 Change = Callable[[OwnershipLease, Sequence[Backup]], OwnershipLease]
+"""Alters the lease that a claim is about to write, given the target's bases. For example, it gives out a backup's
+number."""
 
 
 def time_of(context: Context) -> Time:
@@ -78,8 +83,9 @@ class LeaseClient:
         self._written: Stored | None = None
         """The ownership lease as this server has last written it; None if it may have changed."""
         self._answer_s = ANSWER_S
+        """How long `retry` waits for an answer. It adapts to the target's speed."""
         self._claims = 0
-        """How many are under way or waiting."""
+        """How many claims are under way or waiting. A probe gives its turn up to them."""
 
     async def read(self) -> LeaseReading:
         """Read the ownership lease.  Raises TargetError, and LeaseRefusedError if it is damaged."""
@@ -104,7 +110,10 @@ class LeaseClient:
     async def claim(
         self, me: Claimant, change: Change | None = None, *, keeps_release: bool = False
     ) -> tuple[OwnershipLease, list[Backup]]:
-        """Claim or renew the ownership lease, with a change.  Returns it, and the backups if they were listed."""
+        """Claim or renew the ownership lease, with a change.  Returns it, and the backups if they were listed.
+
+        keeps_release: the cluster is sealed, so a lease that it has released must stay released.
+        """
         async with self._claiming():
             if keeps_release and self._written and self._target.write_delay_s(NAME):
                 # It was renewed within this second, and a sealed cluster needs the next turn for its release.
@@ -142,7 +151,8 @@ class LeaseClient:
             if self._written is not None:
                 data = self._written.data
                 with suppress(TargetError):
-                    # The first create is right if an operator has just removed the ownership lease.
+                    # A put that may only create the file must fail, and so must one that replaces a wrong version. The
+                    # first is tried twice, because it rightly succeeds once if an operator has just removed the lease.
                     overwrites = await is_taken(data, None) and await is_taken(data, None)
                     return not (overwrites or await is_taken(data, _NO_VERSION))
         return None
@@ -170,7 +180,11 @@ class LeaseClient:
             self._claims -= 1
 
     async def _await_turn(self) -> bool:
-        """Wait until the target takes another write, outside of an answer's limit.  Returns whether it had to."""
+        """Wait until the target takes another write of the lease. Returns whether there was a wait.
+
+        This comes before `retry`, so that the wait does not count as a slow answer. The actor `final` is told of it,
+        because a stop then has time for only a few writes.
+        """
         if delay_s := self._target.write_delay_s(NAME):
             self._context.ref("final").tell(Throttled())
             await asyncio.sleep(delay_s)
@@ -179,9 +193,11 @@ class LeaseClient:
     async def _try_claim(
         self, me: Claimant, change: Change | None, *, keeps_release: bool
     ) -> tuple[OwnershipLease, list[Backup]]:
+        """Read the lease, have the core decide, and put the result. Raises LostRaceError if the lease has changed."""
         asked_at = time_of(self._context)
         stored, self._written = self._written, None
-        # Where conditions hold, the put itself shows whether the ownership lease has changed.
+        # A plain renewal saves the read if the target honours the conditions of a put (`fences`), because the put
+        # itself then fails if the lease has changed.
         if not (stored and self._core.fences) or me.is_empty or keeps_release:
             stored = await self._target.read(NAME)
         reading = self._decode(stored, asked_at)
@@ -193,9 +209,11 @@ class LeaseClient:
         if found and not needs_put(me, found, keeps_release=keeps_release):
             return found, []
         if me.ships and not me.is_empty and (found is None or found.cluster_id != me.cluster_id):
+            # Somebody else may have changed the log too, so the shipper must not continue it without a new base.
             self._context.ref("shipper").tell(TargetChanged(f"{NAME} was missing or belonged to another cluster"))
         backups = await recent_backups(self._target) if change or needs_listing(me, found) else []
         if me.is_empty:
+            # Founders must not take the lease if they lack the backup key that the listing has named.
             self._target.check_key()
         lease = self._core.next_lease(me, found, backups, is_stale=is_stale)
         if me.is_empty and not backups and (why := self._target.why_no_first_start()):

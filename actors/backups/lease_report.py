@@ -1,6 +1,10 @@
 """Describes the ownership lease and the restore to operators.
 
 Only the leader knows what is wrong. It tells the other servers, so that `health` reports the problem on every server.
+
+The leader's core notes its errors in `lease_error` and `restore_error`, and `publish` makes a status of them in each
+round. A follower gets that status through `heard`. Errors that come from elsewhere run out, so that those of a former
+leader do not stay for ever. `stale_s` is the time after which the lease expires.
 """
 
 import logging
@@ -28,11 +32,17 @@ class LeaseReport:
         self._server_id, self._location, self._stale_s = server_id, location, stale_s
         self.latest = OwnershipStatus()
         self.lease_error = self.restore_error = ""
+        """Why the last renewal and the last attempt to restore have failed, or "". ownership.py sets and clears
+        them."""
         self._restore_work: list[WorkDone | None] = [None]
+        """Its one item is the progress of the restore, which the restore's threads replace."""
         self._progress = ProgressTracker(_log.info)
         self._cannot_restore = False
+        """Whether `restore_error` needs an operator."""
         self._current_until = inf
+        """When the error, the warning and the progress in `latest` run out. The leader's own never do."""
         self._tells_until = -inf
+        """Until when the leader keeps sending its status to the other servers."""
         self._founders: set[str] = set()
         """The servers of the cluster when this one restored.  Later ones get the present data, so they are not told."""
 
@@ -89,7 +99,12 @@ class LeaseReport:
         restored: OwnershipStatus | None,
         succession: Succession | None,
     ) -> dict[str, OwnershipStatus]:
-        """Update the leader's lines.  Returns what to tell, by address: during a fault, and shortly after a change."""
+        """Update the leader's lines.  Returns what to tell, by address: during a fault, and shortly after a change.
+
+        fences: whether the target honours the conditions of a put; None if that is not known yet.
+        restored: the outcome of a restore that has just finished.
+        succession: the clusters that this one has replaced.
+        """
         before, warning = self.latest, ""
         if restored:
             self.restore_error, self._founders = "", {peer.id for peer in peers}
@@ -121,6 +136,7 @@ class LeaseReport:
         }
 
     def _note(self, status: OwnershipStatus) -> None:
+        """Make a status the latest, and log those of its lines that are new."""
         if status.error and status.error != self.latest.error:
             _log.warning("%s", status.error)
         if status.warning and status.warning != self.latest.warning:

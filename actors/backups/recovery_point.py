@@ -3,6 +3,8 @@
 A survivor may be behind the target, because the lost leader may have shipped writes that never reached the survivor.
 The answer is a `RecoveryPoint` (shipping.py), which the caller compares with the end of the survivor's Raft log. It
 comes from the cluster's last segments in the target's log, or from its latest base if the log has none.
+
+The file also has the texts with which `recover` refuses or warns.
 """
 
 from __future__ import annotations
@@ -73,6 +75,8 @@ async def _of_log(folder: Target, parts: Sequence[Part], cluster_id: str, log_fr
                 continue  # Nothing after a gap can be restored without its base.
             if revision is None:
                 revision = segment.frames[-1].revision
+            # `index` is the entry of Raft's log up to which all is shipped. A takeover begins the cluster's log, so
+            # nothing of the cluster comes before it.
             if segment.index or segment.frames[-1].kind == "takeover":
                 return RecoveryPoint(revision, segment.term, segment.index, has_more)
             has_more = True  # This segment has changes, but does not say from which entries.
@@ -87,6 +91,7 @@ async def _segments(folder: Target, part: Part) -> list[Segment]:
 
 
 async def _of_base(target: Target, base: Backup, scratch: _Scratch) -> RecoveryPoint:
+    """The point that a base reaches. The base is downloaded for its head, which has its revision."""
     async with scratch() as file:
         await target.download(base.name, file)
         head = BackupReader(file, f"{base.name} at {target}").head

@@ -16,10 +16,11 @@ RETRY_MAX_S: Final = 30.0
 def first_wait_s(
     latest: Backup | None, cluster_id: str, every_s: float, wall_now: float, *, ships: bool = False
 ) -> float:
-    """How long a new leader waits for its first backup.
+    """How long a new leader waits before its first backup.
 
-    Not at all after a final backup, which would else pass for complete while the cluster takes writes again.
-    A successor that ships goes on from its parent's backup, so a crash loop uploads none.
+    It does not wait after a final backup, which would otherwise pass for complete while the cluster takes writes again.
+    Nor does it wait if the latest backup is another cluster's, unless it ships its changes. The log then leads on from
+    that backup, so a successor that keeps crashing does not upload a base at each start.
     """
     if latest is None or latest.is_final or not (ships or latest.is_of(cluster_id)):
         return 0.0

@@ -38,6 +38,7 @@ class SelfFence:
     def __init__(self, server_id: str, expiry_s: float, counted: Iterable[str]) -> None:
         self._server_id, self._hold_s = server_id, SERVING_SHARE * expiry_s
         self.until = -inf
+        """The time up to which no successor can have begun, less a margin. It only ever rises."""
         self.counted = frozenset(counted)
         """The ids of the servers that count. They outlast a restart, because a whole side may restart."""
         self._names: dict[str, str] = {}
@@ -82,10 +83,13 @@ class SelfFence:
         return sorted(names.get(server, server) for server in silent)
 
     def _present(self, raft: RaftStatus) -> frozenset[str]:
+        """The servers that count from now on: the voters, and the standbys that were heard lately, unless they have
+        left."""
         present = frozenset(peer.id for peer in raft.peers if peer.voter or self._silent_s(peer) < self._hold_s / 2)
         return present - self._left
 
     def _silent_s(self, peer: PeerStatus | None) -> float:
+        """How long ago the leader last heard a server; inf if it never has, or if Raft has removed the server."""
         if peer is None:
             return inf
         if peer.id == self._server_id:

@@ -1,6 +1,16 @@
-"""The actor `shipper` packs the store's changes into frames, and carries out the steps of shipping.py.
+"""The actor `shipper` uploads the store's changes to the target's log, by the rules of the pure core in shipping.py.
 
 It runs on every server that has --backup-to. Clients' writes never wait for it, and it never waits for a whole backup.
+It has three tasks:
+
+- `_keep_cutting` asks Raft for the latest changes about once a second, and gives them to the core. That is a *cut*. The
+  changes come as *frames*, each of which leads from one revision to a later one.
+- `_keep_shipping` carries out the core's steps at the target, such as finding the log's end or uploading a segment.
+- `_follow` asks the leader what it has shipped, so that a follower can drop those frames.
+
+Other actors can have the *tail* shipped at once, which is all that this server has applied (`ShipTail`). For a
+recovery, the actor also says whether the target is ahead of this server (`IsTargetAhead`), and ships a survivor's
+uncommitted writes (`HandOverLog`).
 """
 
 from __future__ import annotations
@@ -58,7 +68,9 @@ STARTING_S: Final = 0.25
 ANSWER_S: Final = 1.0
 """The least patience with a request. It doubles while requests run out of it."""
 ANSWER_MAX_S: Final = 16.0
+"""Once the patience has grown beyond this, only the target's own time limits apply."""
 SLOW_BYTES_PER_S: Final = 2 << 20
+"""A request gets the patience once more for each so many bytes that it carries."""
 
 _log = logger("quorate.backups")
 
@@ -79,10 +91,14 @@ class ShipperActor(Actor):
         self._askers: list[tuple[int, asyncio.Future[ShippingStatus]]] = []
         """Those who wait for the tail, each with the revision that it ends at."""
         self._answer_s, self._is_slow = ANSWER_S, False
+        """The present patience with a request, and whether the last request has failed after a long wait."""
         self._just_stored: LogEnd | None = None
+        """The log's end if the previous step stored a segment, which saves reading that segment back."""
         self._preview: Preview | None = None
-        """It is kept for the next attempt, because each preview may cost a restart of Raft."""
+        """The changes that this server's uncommitted entries would make. They are kept for the next attempt, because
+        Raft may have to apply those entries to tell, and then restarts."""
         self._is_failing = False
+        """Whether a failure has been logged, and no upload has worked since."""
 
     async def on_start(self) -> None:
         """Begin, and ask who leads."""
@@ -155,6 +171,10 @@ class ShipperActor(Actor):
 
     @handles(HandOverLog)
     async def _on_hand_over_log(self, msg: HandOverLog, sender: Sender) -> Json:
+        """Ship the uncommitted writes.
+
+        The answer is "" if that is done, None if they do not fit, or else a reason to retry.
+        """
         if not sender.is_local:
             return Json("only this server's own actors can ask for that")
         try:
@@ -165,6 +185,8 @@ class ShipperActor(Actor):
             return Json(f"the last entries of this server's log have not been shipped yet: {error}")
 
     async def _preview_of(self, log: HandOverLog) -> Preview | None:
+        """The changes of the unapplied entries, or None if Raft's log does not end where the survivor says."""
+
         def is_current(one: Preview | None) -> bool:
             wanted = self._identity.cluster_id, log.last_term, log.last_index
             return one is not None and (one.cluster_id, one.last_term, one.last_index) == wanted
@@ -175,7 +197,10 @@ class ShipperActor(Actor):
         return self._preview if is_current(self._preview) else None
 
     async def _ship_uncommitted(self, preview: Preview) -> str:
-        """Each segment is read back, because the survivor is about to give up the only other copy."""
+        """Upload the previewed writes, one segment at a time. Returns why they do not fit onto the log, or "".
+
+        The log's end is read back after each segment, because the survivor is about to give up the only other copy.
+        """
         number = 0
         while isinstance(step := next_segment(await self._find(number, None), preview), Segment):
             number, data = step.number, step.encode()
@@ -222,6 +247,8 @@ class ShipperActor(Actor):
                     self._core.heard(self.context.boot_now(), tail)
 
     def _report(self) -> None:
+        """Send the state of shipping to `backups`, which shows it, and to `mark`, which notes the last segment in the
+        lease."""
         tail = self._core.tail(self.context.boot_now())
         if tail.ships:
             self.context.ref("backups").tell(tail)
@@ -250,6 +277,7 @@ class ShipperActor(Actor):
                 self._fail(f"this server cannot ship changes because of {type(error).__name__}; see its log")
 
     def _answer_askers(self, *, is_over: bool) -> None:
+        """Answer those whose revision is shipped, or all of them if the core has nothing more to do at present."""
         for revision, answer in self._askers:
             if not answer.done() and (is_over or self._core.has_shipped(revision)):
                 answer.set_result(replace(self._core.tail(self.context.boot_now(), revision), is_slow=self._is_slow))
@@ -266,6 +294,7 @@ class ShipperActor(Actor):
         match step:
             case FindLogEnd(number):
                 end = await self._find(number, stored)
+                # The log may hold changes from after the last cut, which must not look as if this server lacked them.
                 await self._cut()
                 self._core.found(began, end)
             case ReadHistory(after, until):
@@ -277,7 +306,11 @@ class ShipperActor(Actor):
                 await self._put(step)
 
     async def _find(self, number: int, stored: LogEnd | None) -> LogEnd:
-        """Where the log ends. stored: the segment that this server has just created, which it need not read."""
+        """Find the end of the log. If the last segment is missing or cannot be read, the result has only its number.
+
+        number: a segment that the log is known to have reached.
+        stored: the segment that this server has just created, which it need not read.
+        """
         async with self._patience():
             for backup in () if stored else await recent_backups(self._target):
                 number = max(number, backup.log_from - 1)
@@ -311,6 +344,7 @@ class ShipperActor(Actor):
         return parts_in(await self._folder.entries(nearer)) or parts_in(await self._folder.entries(after))
 
     async def _confirm(self, why: str) -> None:
+        """Make sure that this leader has a quorum and the ownership lease, and then have the core prepare a gap."""
         await self._copy.catch_up(final=False)
         permit: Permit = await self.context.ref("mark").ask(HoldLease(), timeout_s=LEASE_TIMEOUT_S)
         if permit.why_not:

@@ -25,6 +25,9 @@ step is then segment 18 with the frames after revision 900, whose upload it repo
    log ends.
 7. A follower may commit and ship before its leader. So when a leader has caught up with the end of the target's log, it
    reads that end again.
+
+The *history* is the store's own record of its past changes. In a frame, a gap has the kind "break". Times named `now`
+are by the server's boot clock, whereas the `at` of a frame or a cut is a time of day.
 """
 
 from __future__ import annotations
@@ -53,6 +56,7 @@ GAP_APART_S: Final = 0.002
 LATE_S: Final = 3.0
 """A frame is undated if its changes may be this much older than its time. A cut and a heartbeat take less."""
 SILENCE_S: Final = 30.0
+"""If the log's end was last seen longer ago than this, it is read again after a put (rule 6)."""
 RETRY_MIN_S: Final = 0.25
 RETRY_MAX_S: Final = 2.0
 NO_BASE: Final = "the log at the backup target has a gap, and the backup that repairs the gap has not been stored yet"
@@ -89,7 +93,14 @@ Step = FindLogEnd | ReadHistory | ConfirmOwnership | Segment
 
 
 class LogEnd(NamedTuple):
-    """Where the log ends. An empty log, or a damaged last segment, is of no cluster."""
+    """Where the log ends. An empty log, or a damaged last segment, is of no cluster.
+
+    number, cluster_id, term: those of the last segment.
+    revision, at: the revision that its last frame reaches, or -1, and that frame's time.
+    awaits_base: the least `log_from` that a base needs to repair the last gap; 0 without a gap.
+    entry: the index in Raft's log up to which all changes are shipped; 0 if that is not known.
+    uncommitted: set if the log ends with a survivor's uncommitted writes.
+    """
 
     number: int = 0
     cluster_id: str = ""
@@ -130,13 +141,15 @@ class RecoveryPoint:
 
 
 class _Waiting(NamedTuple):
+    """A frame in the backlog, with the time at which it was cut and its size in memory."""
+
     frame: Frame
     since: float
     size: int
 
 
 class Backlog:
-    """Consecutive frames within a size."""
+    """The consecutive frames that are not known to be shipped, within a limit on their size."""
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max, self.size = bytes_max, 0
@@ -205,19 +218,27 @@ def _gap(first: Frame, after: int, revision: int, at: float = inf) -> Frame:
 
 
 class Shipping:
-    """One server's part in shipping. One step is under way at a time, and cuts go on meanwhile."""
+    """One server's part in shipping. One step is under way at a time, and cuts go on meanwhile.
+
+    Three revisions describe its progress. The frames are cut up to `revision`, they are due up to `_wanted`, and they
+    are in the log up to `_shipped`.
+    """
 
     def __init__(self, every_s: float, backlog_bytes: int) -> None:
         self._every_s = every_s
         self.backlog = Backlog(backlog_bytes)
         self.server = ChangeBatch()
-        """How this server stood at the last cut."""
+        """How this server stood at the last cut. `serves` says that it has a store to ship, `leads` that it is a leader
+        which has applied an entry of its term, and `is_in_term` that its last applied entry is of the present term."""
         self.revision: int | None = None
         """Where the next cut begins."""
         self.retry_at = inf
+        """When a failed step may be tried again; inf if none has failed."""
         self._led_from: float = 0
-        """The revision at which this leadership began, until it has joined the log. Disks that were put back to an
-        earlier state may have passed the log's revision since, by other changes."""
+        """The store's revision when this leadership began; inf once the leader has found that it can continue the log.
+        A log that is beyond this revision has changes that the cluster lacks. The present revision would not show that,
+        because disks that were put back to an earlier state may have passed the log's revision since, by other
+        changes."""
         self._end: LogEnd | None = None
         """None while it has to be read."""
         self._end_seen_at = -inf
@@ -226,18 +247,21 @@ class Shipping:
         self._wanted = -1
         """The revision up to which changes are due."""
         self._due_at = -inf
+        """When `_wanted` next moves up to the latest cut, which happens once in every --ship-every."""
         self._is_asked = False
         """Whether `hurry` has asked this server to ship even as a follower."""
         self._recalled: list[Frame] | None = None
         """What the history has after the log's end; None until it was asked."""
         self._sending: Segment | None = None
-        """A put is repeated unchanged: where conditions are ignored, a late copy must not replace a longer one."""
+        """The segment that is being uploaded. A retry sends it unchanged, because on a target that ignores the
+        conditions of a put, a late copy could otherwise replace a longer segment."""
         self._gap: LogEnd | None = None
         """Where the log ends with the gap that was last prepared."""
         self._forced_gap = ""
         """Why the log must get a gap although it could be continued, or ""."""
         self._error = ""
         self._pause_s = RETRY_MIN_S
+        """The pause after the next failure. It doubles with each failure in a row."""
         self._base = self._awaited_base = 0
         """The `log_from` of the latest good backup, and the least that would repair the last gap."""
         self._broken_at = inf
@@ -259,6 +283,7 @@ class Shipping:
         if self._has_caught_up(before):
             self._end = None
         if cut.differences > before.differences:
+            # Rule 5: another difference between the servers' copies was found since the last cut.
             self.force_gap("the servers' copies of the store have differed")
         for frame in self._dated(before, cut):
             self.backlog.add(frame, now)
@@ -322,6 +347,10 @@ class Shipping:
         return step
 
     def _next(self) -> Step | None:
+        """The next step of a server that may ship.
+
+        It continues the log from the backlog if it can, and otherwise from the history. If neither works, a gap is due.
+        """
         end, server = self._end, self.server
         if end is None:
             return FindLogEnd(self._number)
@@ -353,13 +382,15 @@ class Shipping:
         if server.leads and (end.term > server.term or end.revision > min(self._led_from, server.revision)):
             return "it has changes that this cluster does not have"
         tail = end.uncommitted
+        # A survivor's uncommitted writes are this cluster's only if its last write came from the same leader.
         if tail and server.revision > tail.after and server.last_write.term != tail.term:
             return "it ends with changes that this cluster may not have committed"
         return self._forced_gap if server.leads else ""
 
     def found(self, now: float, end: LogEnd) -> None:
         """Take the log's end. now: when the request began. A cut must lie between its answer and this call."""
-        if end == self._gap:  # its answer may have been lost
+        if end == self._gap:
+            # The prepared gap is in the log, even if the answer to its put was lost. So the reasons for it are settled.
             self._forced_gap, self._led_from, self._gap = "", inf, None
         self._end, self._end_seen_at, self._sending, self._recalled = end, now, None, None
         if self._why_not_continued(end):
@@ -380,7 +411,10 @@ class Shipping:
             self.server = replace(self.server, revision=cut.revision)
 
     def confirmed(self) -> bool:
-        """Prepare the gap; returns False if none is due any more."""
+        """Prepare the segment with the gap, now that the quorum and the lease are confirmed.
+
+        Returns False if no gap is due any more.
+        """
         end, server = self._end, self.server
         if end is not None and not server.doubt:
             # After a recovery the gap hides what the survivor had not shipped, of any age.
@@ -389,6 +423,7 @@ class Shipping:
                 frame = self.backlog.gap(server.at, max(end.revision, 0), server.revision)
                 frame, self._before_gap = replace(frame, at=max(frame.at, end.at + GAP_APART_S)), end.at
             index = server.applied_index if server.is_in_term else 0
+            # The gap takes the next number, so the base that repairs it must lead on with the number after that.
             self._sending = Segment(end.number + 1, server.cluster_id, server.term, [frame], end.number + 2, index)
             self._gap = LogEnd.of(self._sending)
         return self._sending is not None
@@ -402,7 +437,7 @@ class Shipping:
             self.lost_race()
 
     def lost_race(self) -> None:
-        """Note that the number was taken."""
+        """Note that the number was taken, or may have been used before (rule 6). The log's end has to be read again."""
         self._end = self._sending = None
 
     def failed(self, now: float, why: str) -> None:
@@ -431,12 +466,13 @@ class Shipping:
         """How shipping stands: in general, or for the changes up to a revision."""
         if not self.server.serves:
             return ShippingStatus(self.server.ships, "" if revision is None else "this server has no state to ship yet")
-        # One lost answer is no news, unless somebody waits.
+        # The error is shown only from the second failure in a row, unless somebody waits for this revision.
         error = self._error if revision is not None or self._pause_s > 2 * RETRY_MIN_S else ""
         why_not = f"this server's copy is in doubt: {self.server.doubt}" if self.server.doubt else error
         needs_base = bool(self._awaits_base)
         if revision is not None and not self.server.doubt:
             is_shipped = self.has_shipped(revision)
+            # If the revision is not shipped although nothing has failed, the log cannot be continued.
             needs_base |= not (is_shipped or why_not)
             if needs_base:
                 why_not = NO_BASE
@@ -452,6 +488,7 @@ class Shipping:
 
     @property
     def _awaits_base(self) -> int:
+        """The `log_from` that a base needs to repair the last gap, or 0 if such a base exists."""
         return self._awaited_base if self._awaited_base > self._base else 0
 
     @property

@@ -2,6 +2,10 @@
 
 The file has no name, so a crash leaves nothing behind. It is in the data directory, because /tmp may be kept in memory.
 A thread encodes and writes each page.
+
+`LocalReplica` is how the backups' actors reach the state: it waits until the state is up to date, and reads it from
+Raft. A `SpooledBackup` is the resulting file. Its digest shows whether an existing backup has the same content. The
+key-value store comes in `BackupPage`s of keys, and a program's own state in `StatePage`s of opaque chunks.
 """
 
 from __future__ import annotations
@@ -75,6 +79,7 @@ class SpooledBackup:
             self._hash.update(b"".join(map(encode, page.chunks)))
         else:
             self._writer.add(page.pairs, page.ttls_ms, page.heads)
+            # `ttls_ms` has the keys that have a lease. Locks are written to the file, but left out of the digest.
             rows = zip(page.pairs, page.heads, strict=True)
             kept = (row for row in rows if not (row[0][0] in page.ttls_ms and _is_lock(row[0][0], row[1])))
             self._hash.update(b"".join(map(encode, kept)))
@@ -90,6 +95,7 @@ class SpooledBackup:
 
 
 def _is_lock(key: str, head: bytes) -> bool:
+    """Whether a key that has a lease is a lock. head: the key's record, which names that lease."""
     fields = key_value(key_bytes(key), head)
     return not fields.lease or is_lock(fields.key, fields.lease)  # a view does not name a lease that has ended
 
@@ -118,6 +124,8 @@ class LocalReplica:
         """
         if final:
             await self._await_seal()
+        # The read brings the index that this server has to reach, and the store's revision. A sealed leader confirms no
+        # reads, so for a final backup it is a stale read.
         queries = [list_keys(limit=1)] if self._identity.app == STORE else []
         answers, index, _ = await self._requests.send(READ, [queries, STALE if final else LINEARIZABLE], ASK_TIMEOUT_S)
         deadline = time.monotonic() + ASK_TIMEOUT_S
@@ -131,6 +139,7 @@ class LocalReplica:
     @asynccontextmanager
     async def spooled(self, position: StatePosition, *, final: bool) -> AsyncIterator[SpooledBackup]:
         """A backup of the copy as it is now. A subclass of the store is saved whole, as any program's own state."""
+        # Raft freezes the state at the first request with this id, and serves all further pages from that view.
         view = secrets.randbits(63)
         page = await self._page(view, "")
         if isinstance(page, StatePage):
@@ -191,7 +200,10 @@ def scratch_in(folder: Path) -> Scratch:
 
 @contextmanager
 def _closing_in_thread(file: BinaryIO) -> Iterator[BinaryIO]:
-    """Freeing gigabytes takes longer than an election timeout, and another thread may still be in the file."""
+    """Close a temporary file in a thread afterwards, without waiting for that.
+
+    Freeing gigabytes takes longer than an election timeout, and another thread may still be using the file.
+    """
     try:
         yield file
     finally:

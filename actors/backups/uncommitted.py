@@ -3,6 +3,11 @@
 The lost leader may have acknowledged these entries, so --auto-recover keeps them, as `recover` does. But the old
 majority may also have committed other entries in their place, and then the same revisions stand for other writes. So a
 survivor ships these entries only as its last act before it steps aside, and labels their frames as `Uncommitted`.
+
+A `Preview` has the frames that the entries would add to the store, and the term of the last write among them. A
+`LogEnd` describes the last segment at the target, whose `uncommitted` is set if a survivor has shipped such entries
+before. Revisions mean the same writes on two servers if the last writes have the same term, because a term has only one
+leader.
 """
 
 from __future__ import annotations
@@ -38,12 +43,13 @@ def next_segment(end: LogEnd, preview: Preview) -> Segment | str:
             return ""  # A later leader has committed or replaced these entries, and the target has the outcome.
         if end.revision > preview.frames[0].after:
             return DOES_NOT_FIT
+    # The frames must follow on from the log without a gap.
     if frames[0].after > end.revision or any(frame.kind != "changes" for frame in frames):
         return DOES_NOT_FIT
     label = Uncommitted(earlier.after if earlier else end.revision, frames[0].revision, write.term)
     frame = replace(frames[0], is_undated=True, uncommitted=label)
-    # No leader continues a log that ends in a higher term than its own. So if the old cluster returns after all, its
-    # leader starts again from a full backup.
+    # Adding TERMS gives a term that no election of the old cluster reaches, and no leader continues a log that ends in
+    # a higher term than its own. So if the old cluster returns after all, its leader starts again from a full backup.
     return Segment(end.number + 1, end.cluster_id, write.term + TERMS, [frame], end.awaits_base)
 
 

@@ -46,16 +46,22 @@ class UnshippedWrites:
         self._began_at = inf
         """The time of the first read since the quorum was lost."""
         self._observed_at = -inf
+        """The time of the latest read."""
         self._may_ship = False
+        """Whether that read has shown that this server may continue the target's log."""
         self._is_free = self._is_released = False
         """Whether the ownership lease has expired or was released, and whether it was released."""
         self._restored: int | None = None
         """The revision of this cluster from which a successor has gone on."""
         self._uncommitted: Uncommitted | None = None
+        """The writes beyond that revision which the successor has restored, although they may not have been
+        committed."""
         self._shipped_index = -1
         """The target has everything that this server has applied up to this index."""
         self._ship_error, self._ships_at = "", -inf
+        """Why shipping has last failed, and when it may be tried again."""
         self._trial_error, self._retrial_at = "", inf
+        """Why the last trial restore has failed, and when it is repeated."""
 
     def observed(self, me: Claimant, found: OwnershipLease | None, now: float, *, is_free: bool) -> None:
         """Take a read of the ownership lease."""
@@ -121,7 +127,11 @@ class UnshippedWrites:
         return "" if self._is_shipped(raft) else NOT_SHIPPED
 
     def is_dispensable(self, raft: RaftStatus) -> bool:
-        """Whether founders need not wait for this server."""
+        """Whether founders need not wait for this server, so that it writes no heartbeats.
+
+        That is so once the target has its writes. Unless there is a fault, it is also so during the first
+        `FIRST_TRY_S`, and while Raft applies entries again that were shipped before it restarted.
+        """
         has_fault = _doubt(raft) or self._why_unfit or self._trial_error or self._ship_error
         is_first_try = self._has_answer and not has_fault and self._observed_at < self._began_at + FIRST_TRY_S
         is_reloading = not has_fault and raft.applied_index < raft.commit_index <= self._shipped_index
@@ -148,6 +158,10 @@ class UnshippedWrites:
         )
 
     def _is_shipped(self, raft: RaftStatus) -> bool:
+        """Whether all committed entries are applied and shipped.
+
+        Once a successor exists, nothing more can be shipped.
+        """
         is_loaded = raft.applied_index >= raft.commit_index
         return is_loaded and (raft.applied_index <= self._shipped_index or self._restored is not None)
 
@@ -159,9 +173,10 @@ class UnshippedWrites:
 
 
 def _honours_conditions(lease: OwnershipLease) -> bool:
-    """Otherwise a follower could overwrite its leader's segment."""
+    """Whether the target refuses to create a file twice. If not, a follower could overwrite its leader's segment."""
     return lease.fences
 
 
 def _doubt(raft: RaftStatus) -> str:
+    """Why this server's copy of the store cannot be trusted, or ""."""
     return raft.doubt or raft.quarantine or raft.divergence or raft.apply_error

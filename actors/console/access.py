@@ -4,6 +4,10 @@
   The command `web` shows an address with the secret; a cookie keeps it from then on.
 - A browser would send any text to the telnet port, in the body of a form.  So a connection there has to speak telnet
   from its first byte.
+
+aiomonitor has no hooks for such checks. So `install` replaces the two names by which it makes its web page and its
+telnet server. The program may have an aiomonitor of its own, which is told apart by lacking the attributes of
+`NodeMonitor` (commands.py).
 """
 
 from __future__ import annotations
@@ -68,13 +72,18 @@ def _is(given: str, secret: str) -> bool:
 
 def _make_telnet(**arguments: Any) -> TelnetServer:
     server = TelnetServer(**arguments)
+    # aiomonitor passes a `partial` whose only argument is the monitor.
     (monitor,) = arguments["interact"].args
     server.connections = _Connections(is_for_own_user=getattr(monitor, "is_for_own_user", False))
     return server
 
 
 class _Connections(set[TelnetConnection]):
-    """The telnet server's connections.  Closes those of other users and protocols: each is added before it is read."""
+    """The telnet server's set of connections, which closes those of other users and other protocols.
+
+    The server adds a connection before it reads from it, so `add` can put a check in front of the connection's `feed`,
+    which receives the bytes. Once the first bytes have passed, the original `feed` is put back.
+    """
 
     def __init__(self, *, is_for_own_user: bool) -> None:
         super().__init__()

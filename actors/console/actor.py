@@ -55,6 +55,7 @@ class ConsoleActor(Actor):
         # `stacktrace` shows the thread that called start(), unless it is told that of the server's loop.
         monitor._event_loop_thread_id = threading.get_ident()
         self._monitor = monitor
+        # A child that the program forks closes the labelled sockets, so that it does not keep these ports taken.
         label_ports(CONSOLE_HOST, range(self._first_port, self._first_port + CONSOLE_PORTS))
         log.info(
             "console: %s console --monitor-port %d (type web there for the address of its web page)",

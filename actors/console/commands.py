@@ -106,7 +106,8 @@ def on_server(ask: Ask) -> Callable[..., None]:
     @wraps(ask)
     def command(context: click.Context, **arguments: Any) -> None:
         monitor = cast("NodeMonitor", context.obj)
-        # Parsing the help option has set it, and the prompt would come before the answer.
+        # aiomonitor shows its next prompt when this event is set. Parsing the help option has already set it, so the
+        # prompt would come before the answer.
         command_done.get().clear()
         monitor._termui_tasks.add(monitor._ui_loop.create_task(print_answer(context, arguments)))
 
@@ -163,6 +164,7 @@ async def web(monitor: NodeMonitor) -> str:
 
 
 def _audited_signal(signame: str, send: Any = do_signal.callback) -> None:
+    """Replace aiomonitor's command `signal` with one that writes an audit line. `send` is the original command."""
     # The line comes first: the signal may end the process.
     AuditedChange("signal", ANONYMOUS, "console", details={"name": signame}).log(
         OK if hasattr(signal, signame) else REFUSED

@@ -2,6 +2,10 @@
 
 Clients follow the events of the cluster, and the replies to queries that this server has started.  Gossip never waits
 for this actor, so nothing here can delay gossip.
+
+A user event or query is one that somebody has sent through gossip. A *handler* is a command of --event-handler. Clients
+see every event at once, but handlers get member events and some user events *coalesced*: these are collected during a
+short window, and the handlers run once at its end (coalescing.py). A handler's output answers a query.
 """
 
 from __future__ import annotations
@@ -82,6 +86,7 @@ class EventsActor(Actor):
         self._handlers = tuple(handlers)
         self._gossip = context.ref("gossip")
         self._run = f"{identity.boot}.{context.incarnation}"
+        """Marks the cursors of this incarnation's streams, so that an older cursor is recognised as void."""
         self._feed = EventFeed(self._run)
         self._wall_clock = wall_clock
         self._replies: dict[int, EventFeed] = {}
@@ -91,9 +96,11 @@ class EventsActor(Actor):
         self._coalesced_users = UserCoalescer()
         self._runner = HandlerRunner(lambda coro: context.spawn(coro, name="handler"), self._on_handler_end)
         self._key_file = key_file
-        # Scripts print their environment, so they inherit no key's text and no credentials of the bucket.
         self._blanked = {name: "" for name in (*SECRET_VARIABLES, *map(variable_of, backup_keys)) if name in os.environ}
+        """Variables that are emptied for handlers. Scripts print their environment, so they must inherit no keys and no
+        credentials of the bucket."""
         self._tags = identity.tags
+        """This server's present tags, for the handlers' environment."""
 
     async def on_start(self) -> None:
         """Ask gossip for the present members, without waiting: it may still be starting."""
@@ -105,8 +112,12 @@ class EventsActor(Actor):
 
     @handles(MembersView)
     def _on_view(self, msg: MembersView, sender: Sender) -> None:
-        """Take gossip's answer after the start.  The first incarnation publishes an event for each member."""
-        # Without those that gossip has told of meanwhile, which is newer.
+        """Take the members that existed at this actor's start.
+
+        The first incarnation publishes an event for each of them. A later one only notes them, because those events
+        were published before the restart.
+        """
+        # Members of which gossip has told meanwhile are skipped, because that news is more recent.
         for member in [member for member in msg.members if not self._known_members.knows(member.id)]:
             if self.context.incarnation == 1:
                 self._member_changed(member, forgotten=False)
@@ -127,6 +138,8 @@ class EventsActor(Actor):
         self._publish(json_of(msg))
         if not self._wanted(USER, event.name):
             return
+        # The event that opens a window also starts the task that waits for its end. An event that may not be coalesced,
+        # or finds no room, runs its handlers at once.
         is_first = self._coalesced_users.window.deadline == inf
         if not (event.coalesce and self._coalesced_users.add(self.context.now(), event)):
             self._run_all(USER, event.name, user_job(event))
@@ -150,6 +163,7 @@ class EventsActor(Actor):
             self._run_all(USER, event.name, user_job(event))
 
     async def _end_of(self, window: Window) -> None:
+        """Wait until a window ends. Each new event may move its deadline."""
         while True:
             left_s = window.deadline - self.context.now()
             if left_s <= 0:
@@ -219,6 +233,7 @@ class EventsActor(Actor):
         return any(handler.wants(kind, name) for handler in self._handlers)
 
     def _run_all(self, kind: str, name: str, job: HandlerInvocation) -> None:
+        """Run a job with every handler that wants events of this kind and name."""
         own = self._blanked | self_environment(self._identity.name, self._identity.address, self._key_file, self._tags)
         for handler in self._handlers:
             if handler.wants(kind, name):

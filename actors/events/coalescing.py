@@ -1,8 +1,8 @@
 """Coalesces events for handlers, as Serf does: they get the outcome of a short window, while clients see each event.
 
 A window ends after a second without events, and after three seconds at the latest.  A member that failed and came back
-within it gives no event, but an update always does.  Of user events that may be coalesced, the newest of each name is
-left.
+within it gives no event, but an update always does.  Of the user events whose sender allows coalescing, only the
+newest of each name is left. Their `ltime`, a Lamport time, says which is the newest.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 QUIET_S: Final = 1.0
 LONGEST_S: Final = 3.0
 NAMES_MAX: Final = 512
+"""A window holds user events of at most this many names."""
 PER_TIME_MAX: Final = 16
+"""A window holds at most this many user events with the same name and time."""
 
 
 class Window:
@@ -50,7 +52,9 @@ class MemberCoalescer:
         self._last: dict[str, MemberEvent] = {}
         """The last event that handlers got of each member, without updates."""
         self._present: dict[str, tuple[MemberEvent, GossipMember]] = {}
+        """Each member's latest event in this window. An update does not replace another event."""
         self._updated: set[str] = set()
+        """The members that had an update in this window."""
 
     def add(self, now: float, event: MemberEvent, member: GossipMember) -> None:
         self.window.extend(now)
@@ -61,6 +65,7 @@ class MemberCoalescer:
         self._present[member.id] = (event, member)
 
     def take(self) -> list[tuple[MemberEvent, list[GossipMember]]]:
+        """End the window, and return each kind of event with the members that it concerns."""
         self.window.end()
         by_event: dict[MemberEvent, list[GossipMember]] = {}
         for member_id, (event, member) in self._present.items():
@@ -72,10 +77,12 @@ class MemberCoalescer:
         return list(by_event.items())
 
     def _outcome(self, member_id: str, event: MemberEvent) -> MemberEvent | None:
+        """The event that handlers get for a member at the end of a window, or None."""
         last = self._last.get(member_id)
         if event is MemberEvent.UPDATE:
             return event
         if event is last:
+            # The member is back in the state that handlers know. Only a change of its details is news.
             is_update = event is MemberEvent.JOIN and member_id in self._updated
             return MemberEvent.UPDATE if is_update else None
         if event is MemberEvent.REAP:

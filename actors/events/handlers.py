@@ -3,6 +3,9 @@
 Both are Serf's, with another prefix: QUORATE_EVENT, QUORATE_SELF_NAME, QUORATE_SELF_ROLE, QUORATE_TAG_*,
 QUORATE_USER_EVENT, QUORATE_USER_LTIME, QUORATE_QUERY_NAME, QUORATE_QUERY_LTIME.  A command runs without a shell, unless
 it is one: `sh -c '...'`.
+
+This file parses a handler such as `member-join,user:deploy=./notify.sh`, and builds a *job* for each event, which is
+the environment and the input with which the command is run. runner.py starts the processes.
 """
 
 from __future__ import annotations
@@ -109,7 +112,11 @@ def _parse_filter(text: str, one: str) -> EventFilter:
 
 
 def listed_handlers(text: str) -> list[str]:
-    """Split a text at the "; " between handlers, but not at those within a command."""
+    """Split a list of handlers, as the server reports it, at the "; " between them.
+
+    A command may contain "; " too. So a part begins a new handler only if the text before it is a complete handler, and
+    the part does not have an invalid filter.
+    """
     found: list[str] = []
     for part in text.split("; "):
         if found and not (_is_handler(found[-1]) and _begins_handler(part)):
@@ -163,7 +170,8 @@ def self_environment(name: str, address: str, key_file: Path | None, tags: Mappi
     told = {"QUORATE_SELF_NAME": name, "QUORATE_SELF_ROLE": tags.get("role", ""), "QUORATE_ADDRESS": address}
     if key_file is not None:
         told["QUORATE_KEY"] = str(key_file.absolute())
-    # Scripts print their environment, so a key's text is not inherited.
+    # The key may come from a variable (`env:NAME`). Scripts print their environment, so that variable is emptied, and
+    # the handler gets the path of a file that holds only the client's part of the key.
     variable = variable_of(key_file) if key_file else ""
     told |= {name: "" for name in (KEY_TEXT, variable) if name in os.environ}
     if variable and os.environ.get(variable):  # A program with a Node may have removed it since the start.
@@ -173,6 +181,7 @@ def self_environment(name: str, address: str, key_file: Path | None, tags: Mappi
 
 @cache
 def _key_file(content: str) -> str:
+    """The path of a private file with this content. It is made once, and lasts as long as the process."""
     return secret_file(content.encode())
 
 

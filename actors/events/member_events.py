@@ -1,6 +1,10 @@
 """Serf's member events, from the changes that gossip tells.
 
 A member that is suspected, or that is leaving, gives no event yet.
+
+Gossip tells of every change of a member's record, and `KnownMembers` compares it with what it has seen before. A member
+*joins* when it becomes alive, also after a failure. An *update* is a new name, address or tags of a live member, and a
+member is *reaped* when gossip forgets it.
 """
 
 from __future__ import annotations

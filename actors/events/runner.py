@@ -70,6 +70,7 @@ class HandlerRunner:
         self._limits = limits or RunnerLimits()
         self._slots = asyncio.Semaphore(self._limits.running_max)
         self._open = 0
+        """How many handlers are running or waiting."""
 
     def submit(self, job: HandlerInvocation) -> None:
         if self._open < self._limits.running_max + self._limits.waiting_max:
@@ -167,10 +168,11 @@ async def _start(job: HandlerInvocation) -> asyncio.subprocess.Process:
         )
     )
     try:
+        # The start is shielded, because cancelling it would make asyncio kill only the command, and then wait for its
+        # children.
         return await asyncio.shield(starting)
     except asyncio.CancelledError:
-        # It may run already.  If asyncio's task were cancelled, it would kill the command alone, and wait for its
-        # children.
+        # The process may be running already, so it is ended together with its children.
         with suppress(OSError, ValueError):
             await _end(await starting)
         raise

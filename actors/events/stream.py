@@ -3,6 +3,8 @@
 A client asks again and again for the entries after its cursor, and each question waits until there are some (Consul's
 blocking queries).  So the server stores nothing for a client but an open question.  A slow client learns how many
 entries it has missed.
+
+A cursor such as "3.1-42" consists of the feed's `run` and the number of entries that the client has passed.
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ class EventFeed:
         self._page = page
         self._entries: deque[Any] = deque(maxlen=kept)
         self._count = 0
+        """How many entries were ever added, including those that have been dropped."""
         self._waiting: set[asyncio.Future[None]] = set()
 
     def add(self, entry: Any) -> None:
@@ -83,6 +86,7 @@ class EventFeed:
         return self.after(page.cursor)
 
     def _position(self, cursor: str) -> int | None:
+        """How many entries a cursor has passed; None if it is not a cursor of this feed."""
         run, _, number = cursor.rpartition("-")
         if run != self._run or not (number.isascii() and number.isdigit()):
             return None

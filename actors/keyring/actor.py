@@ -7,6 +7,10 @@ is further, the offered one or its own.  It writes that to its disk, answers, an
 A member that was down is offered the ring of each server that sees it come back.  It can connect with either key until
 `keys rotate --finish`: all servers accept both, and dial with the other key where the used one is refused
 (transport/links/dialer.py).
+
+A ring's *stage* is "installed" while it also accepts the new key, "using" once it dials with the new key, and "settled"
+when it has only one key. The shared `Keyring` has the `ring` that is on the disk, and the ring that is `applied` to the
+sockets. The actor also answers `keys list`.
 """
 
 from __future__ import annotations
@@ -62,7 +66,7 @@ class KeyringActor(Actor):
         self._keyring = keyring
         self._server_id = server_id
         self._helping: dict[str, asyncio.Task[None]] = {}
-        """By id of a member that may have missed a stage."""
+        """The tasks that offer this server's ring to members which have come back, by member id."""
         self._lock = asyncio.Lock()
 
     async def on_start(self) -> None:
@@ -88,6 +92,7 @@ class KeyringActor(Actor):
         return self._report()
 
     async def _join(self, offered: Ring) -> None:
+        """Store the further of this server's ring and the offered one. Raises QuorateError if that is not possible."""
         if self._keyring.ring is None:
             raise RefusedError("this server runs without a key: start it with --key FILE")
         joined = self._keyring.ring.joined(offered)
@@ -198,6 +203,7 @@ class KeyringActor(Actor):
         return Json(self._row(report))
 
     async def _step(self, msg: KeysStep) -> KeysReport:
+        """Check an operator's request, and offer the ring of the requested stage to the member that it names."""
         ring = self._keyring.ring
         if ring is None:
             raise RefusedError("this cluster runs without a key: start its servers with --key FILE")

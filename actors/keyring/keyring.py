@@ -30,9 +30,10 @@ class Keyring:
         )
 
     def has_granted(self, grant: KeyGrant) -> bool:
-        """Whether a grant was made with one of this server's keys.
+        """Whether a grant, which states the rights of a limited key file, was made with one of this server's keys.
 
-        A retired key counts until the sockets drop it.  Its clients then connect anew, and lose no call to a refusal.
+        A retired key still counts until the sockets drop it. Its clients then connect again, so that no call of theirs
+        is refused in between.
         """
         keys = [key for ring in (self.ring, self.applied) if ring is not None for key in ring.accepted]
         return any(key.server is not None and grant.is_proven(key.server.secret) for key in keys)

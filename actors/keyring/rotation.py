@@ -33,7 +33,8 @@ STEPS: Final = (RotationStage.INSTALLED, RotationStage.USING, RotationStage.SETT
 _LIVE: Final = frozenset({"alive", "suspect"})
 
 Row = Mapping[str, Any]
-"""A member, as a row of `keys list`."""
+"""A member, as a row of `keys list`. It `holds` the keys that it accepts, and `uses` one of them. `applied` says
+whether its sockets have these keys already, and `error` says why it has not answered."""
 
 
 class ListKeys(Struct, frozen=True):
@@ -70,14 +71,18 @@ class Rotation:
     def __init__(self, new: str, goal: RotationStage, now: float, *, force: bool = False) -> None:
         self._new = new
         self._goal = STEPS.index(goal) + 1
+        """How many steps each member has to take."""
         self._force = force
         self._rows: dict[str, Row] = {}
         self._steps = 0
+        """The most steps that all members together were seen to have taken. The deadline moves whenever this rises."""
         self._deadline = now + PATIENCE_S
         self._wait_until = now
         self._is_looking = True
+        """Whether the members' keys have to be listed again before the next step."""
         self._end: Done | None = None
         self._error = ""
+        """The latest obstacle, which is reported if the deadline passes."""
 
     def next(self, now: float) -> Action:
         """What to do now."""
@@ -115,6 +120,7 @@ class Rotation:
         self._look_at(now + RETRY_S)
 
     def _act(self, now: float) -> Action:
+        """Find the first step that a live member has not taken or applied. If there is none, the rotation is done."""
         live = [row for row in self._rows.values() if row["status"] in _LIVE]
         for step in range(1, self._goal + 1):
             if step == len(STEPS) and not self._may_finish():
@@ -132,6 +138,7 @@ class Rotation:
         return self._end
 
     def _tell(self, now: float, behind: Sequence[Row], stage: RotationStage) -> Action:
+        """Have the first of these members take the step, but only once all of them answer."""
         silent = [f"{row['name']} ({row['error']})" for row in behind if row["error"]]
         if silent:
             self._error = f"no answer from {', '.join(silent)}"

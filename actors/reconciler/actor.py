@@ -53,6 +53,8 @@ class Reconciler(Actor):
         self._woken = asyncio.Event()
         """Something has happened that the next pass has to see."""
         self._reasons: dict[str, str] = {}
+        """Why each server has its place in the configuration, by id, as `raft peers` shows it. Only the leader has
+        any."""
         self._notices = StopNotices()
         self._readiness = Readiness(server_id, policy)
         self._leader_address = ""
@@ -112,8 +114,10 @@ class Reconciler(Actor):
             await asyncio.sleep(WAITING_PASS_S)
 
     async def _ask_leader(self, address: str) -> None:
+        """Give the leader's configuration and reasons to `Readiness`."""
         reasons = self._reasons
         reconciler = self.context.ref("reconciler", address)
+        # A ref to this server has no address. An actor must not ask itself, and already has its reasons.
         if reconciler.address is not None:
             reasons = (await reconciler.ask(ReconcilerStatusRequest(), timeout_s=ASK_TIMEOUT_S)).value
         view: RaftView = await self.context.ref("raft", address).ask(ViewRequest(), timeout_s=ASK_TIMEOUT_S)
@@ -148,9 +152,11 @@ class Reconciler(Actor):
             return WAITING_PASS_S
         now = self.context.now()
         stopping = self._notices.stopping(now, members.members)
+        # Gossip has forgotten the `pruned` members after `force-leave --prune`, but Raft may still count them.
         decision = self._planner.plan(now, [*members.members, *members.pruned], view, stopping)
         self._keep_reasons(decision, members, view)
         if decision.needs_probe:
+            # A change of votes waits for proof that the servers' disks work, so an idle leader appends an empty entry.
             self.context.ref("raft").tell(ProbeDisks())
         change = decision.change
         if change is not None:
@@ -166,6 +172,7 @@ class Reconciler(Actor):
         return members, view
 
     async def _configure(self, change: Configure, why: str) -> str:
+        """Ask Raft for a change, and return why it refuses, or ""."""
         answer: Json = await self.context.ref("raft").ask(change, timeout_s=ASK_TIMEOUT_S)
         outcome: dict[str, Any] = answer.value
         if outcome["ok"]:
@@ -174,6 +181,7 @@ class Reconciler(Actor):
         return str(outcome["reason"])
 
     def _keep_reasons(self, decision: Decision, members: MembersView, view: RaftView) -> None:
+        """Keep a pass's reasons, and log those that have changed. A refusal is also published as an event."""
         known = {server.id: (server.name, server.address) for server in view.servers}
         known |= {member.id: (member.name, member.address) for member in members.members}
         for server, reason in decision.reasons.items():
@@ -186,6 +194,7 @@ class Reconciler(Actor):
         self._reasons = dict(decision.reasons)
 
     async def _remove(self, name: str) -> str:
+        """Remove a server from the configuration for an operator, and return why that is refused, or ""."""
         members, view = await self._views()
         server = next((s for s in view.servers if s.name == name), None)
         if not view.is_leader:

@@ -26,6 +26,17 @@ That fault is invisible in an idle cluster. So before a vote changes, the voters
 have stored an entry.
 
 If Raft refuses a change, such as adding a 65th server, that change is tried again only when no other change is due.
+
+The rules use these words for a server, each of which is a method of `ClusterView`:
+
+- It has *failed* if gossip says so. It is *failing* if the leader does not hear it, or it is *stalled*, which means
+  that it stores no entries. It is *lost* once either has lasted for `lost_s`.
+- It is *up* if both gossip and the leader hear it, and *healthy* if it has also caught up with the log.
+- It is *stale* if neither gossip nor the leader has heard of it for a long time.
+- It is *stopping* if it has announced its stop (stop_plan.py). It may come back, unlike a server that is *leaving*.
+
+A *dispute* arises when the servers' stores differ and it is not clear which is right. Servers with equal stores form a
+*side*.
 """
 
 from collections import Counter
@@ -51,14 +62,16 @@ FAILED_STANDBYS_MAX = 8
 LAG_ENTRIES_MAX = 250
 """A healthy server lacks at most this many committed entries."""
 FRESH_LEADER_FACTOR = 1.1
-"""A leader asks for no stability before it has led for this times `stable_s`: it could not know (as in autopilot)."""
+"""A new leader cannot know how long a standby has been healthy. So it requires no stable time until it has led for this
+many times `stable_s`, as in Consul's autopilot."""
 STABILITY_WAIVED_BELOW_VOTERS = 3
+"""With fewer voters than this, the cluster survives no failure, so a healthy standby gets its vote at once."""
 RELAPSE_FACTOR = 4
 """Each time a server loses its vote to a stall again, its required stable time grows by this factor, up to an hour."""
 STALLED = "failed: it answers, but does not store entries"
 
 _VOTER = "voter"
-"""The reason that gives way to any other."""
+"""The reason for an ordinary voter. Any other rule's reason for the same server replaces it."""
 _HOUR_S = 3600.0
 _GONE = frozenset((MemberStatus.LEFT, MemberStatus.LEAVING))
 
@@ -149,6 +162,7 @@ class Observations:
     probing_since: float = inf
     """Since when a change of the votes waits for disks to store something."""
     stalled_voters: set[str] = field(factory=set)
+    """The voters that were stalled in the last pass."""
     stalls: Counter[tuple[str, int]] = field(factory=Counter)
     """How often a server has lost its vote to a stall, by id and incarnation: a restart may have fixed it."""
 
@@ -194,6 +208,7 @@ class ClusterView:
         return member.status if member else None
 
     def zone(self, server: ServerView) -> str:
+        """The server's zone, or its machine if those stand in for zones (zones.py)."""
         member = self.members.get(server.id)
         return node_of(member) if node_of(member) and self.spreads_over_nodes else zone_of(member)
 
@@ -244,7 +259,10 @@ class ClusterView:
         return not self.is_local(server) and not self._is_working(server)
 
     def is_lost(self, server: ServerView) -> bool:
-        """Whether it should give up its vote.  One that answers again may be ready before gossip knows of it."""
+        """Whether a voter should give up its vote.
+
+        It must still be failing, because a server that has returned may answer the leader before gossip knows of it.
+        """
         lost_s = self.policy.lost_s
         failing_s = self.now - self.observed.failing_since.get(server.id, self.now)
         return self.is_failing(server) and (
@@ -292,7 +310,7 @@ class ClusterView:
         return len({server.side for server in self.view.servers if server.side}) > 1
 
     def is_vote_of_side(self, server: ServerView) -> bool:
-        """Whether it is on a side of a dispute on which no other server votes."""
+        """Whether the server is on a side of a dispute, and no other voter is on that side."""
         if not (self.has_sides and server.side > 0):
             return False
         return all(voter.side != server.side for voter in self.voters if voter != server)
@@ -324,6 +342,8 @@ class ClusterView:
         """Whether it is a stopping voter, and no majority of the others has answered since that is known.
 
         A voter that was killed just before the stop still seems to be up.
+
+        So only answers from after the stop began are counted.
         """
         since = self.observed.stopping_since.get(server.id)
         if since is None or self.is_local(server):
@@ -347,11 +367,13 @@ class ClusterView:
         That is a server which gains a vote, and a majority of the new voters.  A move between zones is in no hurry,
         and waits for them all.
         """
+        # An entry counts as proof if it was stored since the change began to wait, or shortly before.
         within_s = max(self.now - self.observed.probing_since, 0.0) + self.policy.heard_s
         # These are the voters after the change, which turns its own server from a voter into a standby, or back.
         after = [server for server in self.view.servers if server.voter != (server.id == change.id)]
         up = [*filter(self.is_up, after)]
         unproven = [server for server in up if server.stored_s_ago > within_s]
+        # A promotion beyond the maximum is the first half of a move, unless it replaces a stopping voter.
         is_move = change.kind == "promote" and len(after) > self.policy.voters_max and not self.stopping_voters
         if is_move or (len(up) - len(unproven)) * 2 <= len(after):
             return unproven
@@ -413,6 +435,7 @@ class Planner:
         """Compare gossip's members and Raft's configuration.  stopping: the ids of servers that are about to end."""
         cluster = self._cluster(now, members, view, stopping)
         cluster.remember()
+        # `due` has every change that a rule wants, most urgent first. The first that Raft has not refused is made.
         due, reasons = _apply_rules(cluster)
         needs_probe = _hold_unproven(cluster, due, reasons)
         refused = self._refused = self._still_due(due, view.configuration_index)
@@ -425,9 +448,11 @@ class Planner:
         why = "" if change is None else due[change]
         refused_ids = frozenset(server for server, reason in reasons.items() if isinstance(reason, RefusalReason))
         texts = {server: str(reason) for server, reason in reasons.items()}  # msgspec encodes no subclass of str
+        # Raft takes no change until the previous one is committed, and the leader knows which servers answer.
         return Decision(change if view.is_settled else None, texts, look_again, why, needs_probe, refused_ids)
 
     def refused(self, change: Configure, why: str) -> None:
+        """Note that Raft has refused a change. It goes to the end, so that refused changes are retried in turn."""
         self._refused.pop(change, None)
         self._refused[change] = why
 
@@ -493,6 +518,7 @@ def _hold_unproven(cluster: ClusterView, due: dict[Configure, str], reasons: dic
 
 
 def _departures(cluster: ClusterView) -> Outcomes:
+    """Rule 1: remove the servers that have left or are leaving."""
     for server in cluster.view.servers:
         status = cluster.status(server.id)
         if status == MemberStatus.LEAVING and cluster.is_needed_despite_stop(server):
@@ -510,6 +536,7 @@ def _demote_silent_voters(cluster: ClusterView, leaver: ServerView) -> Outcomes:
 
 
 def _updates(cluster: ClusterView) -> Outcomes:
+    """Rule 2: take over new addresses and names."""
     view = cluster.view
     for server in view.servers:
         member = cluster.members.get(server.id)
@@ -521,6 +548,7 @@ def _updates(cluster: ClusterView) -> Outcomes:
 
 
 def _additions(cluster: ClusterView) -> Outcomes:
+    """Rule 3: add the live members that the configuration lacks."""
     known = {server.id for server in cluster.view.servers}
     for member in sorted(cluster.members.values(), key=lambda member: member.id):
         if member.id not in known and member.status == MemberStatus.ALIVE:
@@ -528,6 +556,7 @@ def _additions(cluster: ClusterView) -> Outcomes:
 
 
 def _addition(cluster: ClusterView, member: GossipMember) -> Outcomes:
+    """Add a member, or first remove a server that has its address, its name or the last free place."""
     addition = Configure("add_standby", cluster.view.configuration_index, member.id, member.name, member.address)
     holder = next((server for server in cluster.view.servers if server.address == member.address), None)
     namesake = next((server for server in cluster.view.servers if server.name == member.name), None)
@@ -654,10 +683,12 @@ def _move(cluster: ClusterView, standby: ServerView, obstacle: str) -> RuleOutco
 def _candidate(cluster: ClusterView, standby: ServerView, *, is_full: bool) -> Outcomes:
     """The next step to a vote for a standby that is fit."""
     voters = cluster.voters
-    # Whether it gets the vote of a lost server, rather than one more.
+    # The standby takes a lost voter's vote, unless one more vote is wanted anyway to make an even number odd.
     replaces = is_full or len(voters) % 2 == 1 or cluster.policy.has_spare_vote(len(voters))
     # A stopping voter cannot wait for a silent one to come back.
     lost = [*filter(cluster.is_failing if cluster.stopping_voters else cluster.is_lost, voters)]
+    # Voters that may soon be lost. The standby waits for them, and a cluster that is not full is stricter, because it
+    # would otherwise promote the standby in addition.
     failed = [voter for voter in voters if cluster.has_failed(voter) or voter.is_stalled]
     doubtful = failed if is_full else cluster.doubtful_voters(standby)
     if lost and replaces:
@@ -702,6 +733,7 @@ def _dead_servers(cluster: ClusterView) -> Outcomes:
 
 
 def _why_keep(cluster: ClusterView, server: ServerView) -> str:
+    """Why a dead server must stay in the configuration, or ""."""
     voters = len(cluster.voters)
     if not server.voter:
         return ""

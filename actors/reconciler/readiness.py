@@ -24,6 +24,8 @@ class Readiness:
     why_wait: str = "no leader has decided yet whether this server votes"
     """Why the server is not ready yet; empty once it is."""
     _first_look: float = inf
+    """When this server first saw a settled leader. Only answers to the leader since then prove that a voter is
+    alive."""
     _first_commit: int = 0
     """The commit index at the first look that found this server in the configuration."""
 
@@ -36,6 +38,7 @@ class Readiness:
             self.why_wait = self._judge(now, view, reasons.get(self.server_id, "the leader has not added it"))
 
     def _judge(self, now: float, view: RaftView, reason: str) -> str:
+        """Why the server still has to wait, or "". reason: what the leader's reconciler says about this server."""
         voters = [server for server in view.servers if server.voter]
         if any(voter.id == self.server_id for voter in voters):
             return ""

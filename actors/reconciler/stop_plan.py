@@ -18,6 +18,11 @@ too.
 7. Otherwise, the quorum ends with this server. The server asks the leader for the final backup
    (actors/backups/final.py). It stays until that backup is stored, or until too few voters are left to make it. If
    there is no quorum, the server ships what it has applied.
+
+This is a pure core. `Handover` decides steps 1 to 5, and `FinalBackupPlan` decides steps 6 and 7. Both are asked again
+and again with fresh facts, until they say that the server may go on. A `RaftView` is the configuration as one server
+sees it, and its `local` is that server's id. The *seal* in it is "" while the cluster takes writes, "held" or "closed"
+while the final backup is made, and "saved" afterwards.
 """
 
 from collections import Counter
@@ -92,6 +97,7 @@ class Handover:
         """The next step.  `view` is the leader's, or this server's own while no leader answers."""
         statuses = {member.id: member.status for member in members}
         voters = [server for server in view.servers if server.voter]
+        # `running` has the servers that answer, and `staying` has the others among them that are not stopping too.
         running = [server for server in view.servers if self._runs(server, statuses.get(server.id), view)]
         staying = [
             server
@@ -102,11 +108,16 @@ class Handover:
         ]
         is_patient = now - self.began < VOTE_WAIT_S
         if not view.servers and self.leaves:
+            # This server is so new that it has no configuration. If a leader is adding it, it waits in order to leave
+            # properly.
             return StopStep("wait" if is_patient and self._may_be_added(now, statuses, stopping) else "stop")
+        # Without a quorum, nothing can be changed.
         if sum(server.voter for server in running) * 2 <= len(voters):
             return StopStep("stop")
         if not staying:
+            # Step 1. But a new server that is just joining could still take the cluster over.
             return StopStep("wait" if is_patient and self._may_get_heir(now, statuses, stopping, view) else "stop")
+        # Step 2.
         if view.is_leader and view.local == self.server_id:
             if successors := [
                 server for server in staying if server.voter and not (server.is_catching_up and is_patient)
@@ -115,10 +126,13 @@ class Handover:
                 self._tries[successor.id] += 1
                 return StopStep("transfer", successor)
             return StopStep("wait" if is_patient else "stop")
+        # Step 3.
         if is_patient and (self._may_lose_vote(view, staying) or self._may_get_vote(now, voters, staying)):
             return StopStep("wait")
+        # Step 5.
         if not self.leaves:
             return StopStep("wait" if is_patient and self._may_save_quorum(now, view, staying) else "stop")
+        # Step 4. It takes a leader, and first waits for the notices of servers that were stopped at the same time.
         return StopStep("leave" if view.is_leader and now - self.began >= TOGETHER_S else "wait")
 
     def _may_be_added(self, now: float, statuses: Mapping[str, str], stopping: Container[str]) -> bool:
@@ -129,7 +143,10 @@ class Handover:
         return any(status == MemberStatus.ALIVE and server_id not in stopping for server_id, status in others.items())
 
     def _may_get_heir(self, now: float, statuses: Mapping[str, str], stopping: Container[str], view: RaftView) -> bool:
-        """Whether a new server may have joined that Raft does not know yet.  A seal would leave it without a quorum."""
+        """Whether a new server may have joined that Raft does not know yet, and that could take the cluster over.
+
+        The last servers wait for it, because sealing the cluster now would leave the new server without a quorum.
+        """
         if not (self.leaves and self.policy.backs_up):
             return False
         known = {self.server_id, *(server.id for server in view.servers)}
@@ -138,6 +155,7 @@ class Handover:
         return is_early or any(server_id not in known and server_id not in stopping for server_id in alive)
 
     def _runs(self, server: ServerView, status: str | None, view: RaftView) -> bool:
+        """Whether a server seems to run. A leader's view shows who answers, and otherwise only gossip can tell."""
         if server.id in (self.server_id, view.local):
             return True
         if view.is_leader:
@@ -145,6 +163,7 @@ class Handover:
         return status in _RUNNING
 
     def _fitness(self, server: ServerView, status: str | None) -> tuple[int, bool, bool, int, float, str]:
+        """The key by which the best successor is the largest. Servers that were tried less often come first."""
         is_up = status == MemberStatus.ALIVE and is_working(server, self.policy.heard_s / 2)
         round_trip_s = inf if server.round_trip_s is None else server.round_trip_s
         return (
@@ -157,6 +176,8 @@ class Handover:
         )
 
     def _may_save_quorum(self, now: float, view: RaftView, staying: Container[ServerView]) -> bool:
+        """Whether the quorum would end with this voter, but the leader can save it by demoting silent voters (step
+        5)."""
         voters = [server for server in view.servers if server.voter]
         others = [voter for voter in voters if voter.id != self.server_id]
         if len(others) == len(voters) or len(voters) <= self.policy.voters_min:
@@ -172,6 +193,7 @@ class Handover:
         return is_standby and now - self.began < TOGETHER_S and any(voter not in staying for voter in voters)
 
     def _may_lose_vote(self, view: RaftView, staying: Iterable[ServerView]) -> bool:
+        """Whether the leader can do without this server's vote, or give it to a standby that stays (step 3)."""
         voters = [server.id for server in view.servers if server.voter]
         if view.is_leader and view.configuration_index > view.commit_index:
             return True  # The change under way may need this vote, or be undone.
@@ -247,17 +269,23 @@ class FinalBackupPlan:
             return "go"
         if self.is_saved:
             return "wait" if now - self._saved_at < LINGER_S and self._is_awaited(statuses, view) else "saved"
+        # Gossip lists the `silent` servers as running, but they have not answered the roll call. Those that have sent
+        # no notice may only be `busy`, and get `DOUBT_S` to answer that they stay.
         silent = {
             server_id for server_id, status in statuses.items() if status in _RUNNING and server_id not in roll.stops
         }
         busy = {server_id for server_id in silent if server_id not in noticed and now - self.began < DOUBT_S}
         if not roll.is_quorum(roll.stops):
+            # Too few voters answer to make a backup, or to lift the seal. Wait only if the silent ones could change
+            # that.
             if view.seal == "saved":
                 return "wait" if roll.is_quorum({*roll.stops, *busy}) else "saved"
             return "wait" if roll.is_quorum({*roll.stops, *silent}) else "missed"
         if not view.seal and roll.is_quorum(roll.staying | busy):
+            # The cluster may yet go on, so it must not be sealed too early.
             return "wait"
-        # Voters that stop may yet pass their votes on, and only they know when that is over.
+        # A standby does not start a final backup, because stopping voters may yet pass their votes on, and only they
+        # know when that is over.
         return "ask" if view.is_leader and (own.voter or view.seal) else "wait"
 
     def _is_awaited(self, statuses: Mapping[str, str], view: RaftView) -> bool:
@@ -271,6 +299,7 @@ class FinalBackupPlan:
             return True  # also one that is removed already, since only the leader can tell it so
         if others and view.seal == "held":
             return True  # the seal does not say that all is saved, so they have to ask the leader
+        # A leader also stays until the servers that it hears have stored the last change of the seal.
         heard = [server for server in others if is_working(server, LINGER_S)]
         return view.local == self.server_id and any(
             (server.match_index or 0) < view.configuration_index for server in heard

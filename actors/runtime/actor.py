@@ -7,6 +7,11 @@
 3. An exception from a handler, from `on_turn_end` or from a spawned task ends the incarnation. So if a failure is part
    of the protocol, return it as an `ErrorReply` or another message instead of raising it.
 4. Messages are frozen Structs, registered with `transport.wire.message`.
+
+`Ref.tell` sends a message and does not wait, whereas `Ref.ask` waits for the answer. A message that cannot be delivered
+becomes a *dead letter*, which is counted and logged. Besides `Actor` and `Context`, this file has what they hand out:
+refs, timers, the `Sender` of a message, and the errors of an ask. `life` is always an `Incarnation` (system.py), which
+does the work behind a context.
 """
 
 from __future__ import annotations
@@ -96,6 +101,7 @@ class Asks:
         self._next = first
         self._limit = limit
         self._open: dict[int, tuple[asyncio.Future[Any], str]] = {}
+        """The future of each open ask and the address that was asked, by the ask's number."""
 
     def __len__(self) -> int:
         return len(self._open)
@@ -153,6 +159,8 @@ class Ref:
         self._system = system
         self._owner = owner
         self._routes: dict[type, MessageRoute] = {}
+        """How each class of message is framed and in which lane it travels. It is cached, because sending is a hot
+        path."""
 
     def __repr__(self) -> str:
         return f"Ref({self.label})"
@@ -251,6 +259,7 @@ class Timer:
         return self._message
 
     def _fire(self) -> None:
+        """Plan the next tick of a periodic timer, and put the stub into the mailbox unless it is still there."""
         system = self._life.system
         loop = system.loop
         system.loop_lag.note(self._due_s)
@@ -261,7 +270,8 @@ class Timer:
             self._handle = loop.call_at(self._due_s, self._fire)
         if self._is_queued:
             return
-        # Last, since within the call the stub may be taken and this timer be cancelled.
+        # The flag is set first, because `post_timer` may run the actor at once. The actor then takes the stub, and may
+        # cancel this timer, before the call returns.
         self._is_queued = True
         if not system.post_timer(self._life.name, self._number):
             self._is_queued = False

@@ -2,6 +2,8 @@
 
 The head names the message's kind and its sender. Many messages between two actors have the same head, so it is encoded
 and decoded only once. Frames between servers have a different head (transport/wire.py).
+
+A *tell* is a message that expects no answer, and an *ask* is numbered so that its answer can find it.
 """
 
 from __future__ import annotations
@@ -45,8 +47,12 @@ class MessageRoute(Struct, frozen=True, gc=False):
     told: bytes
     """All that comes before the body in the frame of a tell."""
     urgent: bool
+    """Whether the messages take the mailbox's control lane, and the urgent lane between servers."""
     owed: bool
+    """Whether the receiver waits for the messages, so that even a full mailbox must accept them."""
     wakes: bool
+    """Whether a message gives its receiver a turn. A *lazy* message does not, and is handled with the next other
+    one."""
 
     def asked(self, ask: int) -> bytes:
         """All that comes before the body in the frame of this ask."""

@@ -40,6 +40,7 @@ class BlockingJobs:
         self._jobs: deque[Job] = deque()
         """The first one is under way."""
         self._has_failed = False
+        """Whether a job has raised. That job stays first in the queue, so no later job begins."""
         self._resume = context.from_thread(self._go_on)
         self.waits_since: float | None = None
         """When the call began that the first job waits for; None while there is no job."""
@@ -56,6 +57,7 @@ class BlockingJobs:
             await asyncio.sleep(_POLL_S)
 
     def _go_on(self, error: BaseException | None) -> None:
+        """Run jobs until one yields a call for the thread, or none is left. error: what the last call has raised."""
         self.waits_since = None
         try:
             while self._jobs:

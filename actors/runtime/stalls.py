@@ -1,4 +1,9 @@
-"""Measures the lag of the event loop, and logs the stack of any code that blocks the loop for long."""
+"""Finds code that blocks the event loop, and measures how late the loop is.
+
+`HandlerWatch` has a thread that wakes up regularly. It logs the stack of a handler that runs for too long (`look`), and
+that of any other code which blocks the loop, such as the program's own (`look_at_loop`). `LoopLag` measures by how much
+timers are late, which gossip needs in order not to blame other servers for this server's delays.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +67,7 @@ class HandlerWatch:
         self._clock = clock
         self._period_s = period_s
         self._reported: Running | None = None
+        """The handler whose stack was logged last, so that it is logged only once."""
         self.excused: Running | None = None
         """A handler that logs itself how long it takes."""
         self.explain: Callable[[], str] = lambda: ""
@@ -69,6 +75,7 @@ class HandlerWatch:
         self.overdue_s: Callable[[], float] = lambda: 0.0
         """How long the loop has been late for a timer."""
         self._late_looks = 0
+        """How many looks in a row have found the loop late."""
         self._block: tuple[float, float, str] = (-inf, 0.0, "")
         """Of the last block: when it was seen last, how long it had lasted, and where."""
         self._watched_thread = threading.get_ident()
@@ -114,7 +121,7 @@ class HandlerWatch:
             where = stack[-1].name
             if why := self.explain():
                 log.error("%s. It is currently at\n%s", why, "".join(stack.format()))
-            elif self.current is None:
+            elif self.current is None:  # Otherwise `look` logs the stack, with the handler's name.
                 log.warning(
                     "the event loop has been blocked for %.0f s, and this server cannot respond until the loop "
                     "continues. Move blocking calls to a thread. The loop is currently at\n%s",

@@ -16,6 +16,10 @@ actors of a supervisor are called its children.
    only occur again.
 5. An actor that an operator kills, or that raises `StartAnew` to ask for a restart, is restarted immediately. Neither
    case counts as a crash.
+
+`RestartPolicy` makes these decisions, and `Supervisor` carries them out in a single task. That task first deals with
+every crash by stopping the affected children, then waits for the delay, and then starts the stopped children in order.
+A child's `ActorCell` (system.py) holds its state and its mailbox across restarts.
 """
 
 from __future__ import annotations
@@ -105,6 +109,7 @@ class RestartPolicy:
             multiplier=limits.first_delay_s, exp_base=limits.delay_growth, max=limits.delay_max_s
         )
         self._attempt = RetryCallState(Retrying(), None, (), {})
+        """tenacity computes the delay from the attempt number of this object. Nothing else of it is used."""
 
     def affected(self, child: str) -> tuple[str, ...]:
         """The children that are restarted with `child`, in the order they are started."""
@@ -187,9 +192,11 @@ class Supervisor:
         self._not_before = 0.0
         """When the present back-off ends."""
         self._crashed = asyncio.Event()
+        """Wakes the task from its delay when another child crashes."""
         self._work: asyncio.Task[None] | None = None
         """Starts children and deals with crashes, while there is anything to do."""
         self._starting: ActorCell | None = None
+        """The child whose `on_start` is running."""
         self._stopping = False
         self._why_stopped = f"supervisor {name} was stopped"
         system.add_supervisor(self)
@@ -250,6 +257,10 @@ class Supervisor:
             self._work.add_done_callback(self._work_done)
 
     def _work_done(self, task: asyncio.Task[None]) -> None:
+        """If the task has failed, the supervisor gives up.
+
+        Otherwise, it deals with any crash that has come meanwhile.
+        """
         self._work = None
         if not task.cancelled() and (error := task.exception()):
             self._stopping = True
@@ -274,6 +285,7 @@ class Supervisor:
                 await self._start_next()
 
     async def _start_next(self) -> None:
+        """Start the first child that is down. A failure counts as a crash, except at the child's very first start."""
         name = next(name for name in self._specs if name in self._down)
         cell = self._starting = self._cells[name]
         try:

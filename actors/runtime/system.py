@@ -3,6 +3,14 @@
 `System` delivers a message to a local mailbox, or passes it to the links. Each actor has a `ActorCell`, which survives
 restarts. Each run of the actor is an `Incarnation`, whose resources are released when it ends. The `TurnScheduler` runs
 the actors that have messages. Everything runs on one event loop, which must be running when you create the system.
+
+For example, gossip tells Raft something. `System.post` puts the encoded message into Raft's mailbox as a *frame*
+(frames.py), and queues Raft's cell in the scheduler. In its *turn*, the cell decodes each waiting frame, calls the
+handler, and finally calls `on_turn_end`. An *ask* is a message with a number, whose sender waits for the answer.
+Between servers, the answer carries that number negated.
+
+A message that cannot be delivered or handled is *buried*, which means that it is counted as a *dead letter* and logged.
+The system also kills actors for operators, tells watchers of an actor's death, and supplies the console's views.
 """
 
 from __future__ import annotations
@@ -207,12 +215,14 @@ class Incarnation:
         self.actor: Actor | None = None
         self.handlers: dict[type, Callable[[Any, Sender], Any]] = {}
         self.turn_end: Callable[[], None] | None = None
+        """The actor's `on_turn_end`; None if it has none of its own, which saves a call in each turn."""
         self.timers: dict[int, Timer] = {}
         self.tasks: set[asyncio.Task[Any]] = set()
         self.coroutines = 0
         """Coroutine handlers at work."""
         self.ended = False
         self._unanswered: dict[Sender, None] = {}
+        """The asks that still need an answer, oldest first. The dict serves as an ordered set."""
         self._on_crash = on_crash
         self._next_timer = 1
 
@@ -274,6 +284,7 @@ class Incarnation:
         """Run a callback for another thread, and give those actors their turns that it has sent something."""
         if self.ended:
             return
+        # This promises that `run` follows, so the messages that the callback sends need not schedule a run themselves.
         self.system.scheduler.is_awake = True
         try:
             callback(value)
@@ -347,6 +358,7 @@ class ActorCell:
         self.supervisor = supervisor
         self.state = ActorState.WAITING
         self.is_running = False
+        """Whether the state is RUNNING. This and `accepts` are plain fields, because every message reads them."""
         self.accepts = True
         """Whether the actor may still handle mail, now or after a restart."""
         self.incarnation = 0
@@ -356,7 +368,9 @@ class ActorCell:
         self.queued = False
         """Whether it is in the scheduler's queue."""
         self.is_being_killed = False
+        """Whether an operator's kill of this incarnation is waiting for its delay."""
         self.watchers: set[str] = set()
+        """The names of the actors that get a `Died` when an incarnation ends."""
         self.inbox = Inbox(system.zmq_context, name, system.limits)
         self._mailbox, self._taken = self.inbox.mailbox, self.inbox.taken
         self._system = system
@@ -367,7 +381,9 @@ class ActorCell:
         self._on_crash = on_crash
         self._life: Incarnation | None = None
         self._heads: dict[bytes, _Known] = {}
+        """The decoded heads of frames, by their bytes."""
         self._ending: asyncio.Task[None] | None = None
+        """The task that stops and cleans up the present incarnation."""
 
     @property
     def label(self) -> str:
@@ -408,6 +424,7 @@ class ActorCell:
             self.crash(error)
             raise
         if self.state is not ActorState.STARTING:
+            # The actor was crashed from outside during `on_start`, for example by one of its tasks.
             raise self.error or AssertionError(f"{life.label} is {self.state} after its start")
         self._move(ActorEvent.STARTED)
         if len(self.inbox):
@@ -431,6 +448,7 @@ class ActorCell:
     async def _end(self, life: Incarnation, timeout_s: float, *, server_stops: bool) -> None:
         if life.actor is not None:
             await self._run_on_stop(life, life.actor, timeout_s)
+        # After a crash, `crash` has already done this.
         if self.state is ActorState.STOPPING:
             life.end("it was stopped", server_stops=server_stops)
             self._tell_watchers(life, "it was stopped")
@@ -462,6 +480,7 @@ class ActorCell:
         self.error = error.with_traceback(None) if isinstance(error, StartAnew) else error
         life.end(describe_error(error))
         self._tell_watchers(life, describe_error(error))
+        # A crash during the start reaches the supervisor as the exception of `start` instead.
         if running:
             self._on_crash(self, error)
 
@@ -519,6 +538,7 @@ class ActorCell:
             if now - began >= watch.slow_s:
                 watch.finished(running)
         if handled == max_messages:
+            # Mail may be left, so the actor queues again behind the others.
             self._system.scheduler.add(self)
         return now
 
@@ -569,6 +589,10 @@ class ActorCell:
         return known
 
     def _take_result(self, life: Incarnation, result: object, delivery: _Delivery) -> None:
+        """Answer with a handler's result.
+
+        If the handler is a coroutine, run it as a task, which answers when it ends.
+        """
         if not isinstance(result, CoroutineType):
             life.reply(delivery.sender, result)
             return
@@ -577,6 +601,7 @@ class ActorCell:
         task.add_done_callback(partial(self._coroutine_done, life, delivery))
 
     def _coroutine_done(self, life: Incarnation, delivery: _Delivery, task: asyncio.Task[Any]) -> None:
+        """Answer with the result of a coroutine handler, and resume mail that waited for the limit of coroutines."""
         life.coroutines -= 1
         if life.ended:
             # An ask has been answered by `Incarnation.end`.
@@ -594,6 +619,7 @@ class ActorCell:
             self._system.scheduler.add(self)
 
     def _crash_at(self, error: BaseException, delivery: _Delivery) -> None:
+        """Crash because a handler has raised, and decide whether its message is tried again or buried."""
         kind = delivery.kind
         if isinstance(error, StartAnew) and delivery.sender.ask:
             pass  # The handler has asked for the restart, so there is nothing wrong with the message.
@@ -872,6 +898,8 @@ class System:
         frame = self.route(TIMER_DUE, name).told + encode_body(TimerDue(number))
         taken = cell.inbox.mailbox.put(frame, urgent=False)
         if taken and cell.is_running:
+            # The event loop has called the timer, so the turn can follow at once, without another trip through the
+            # loop.
             self.scheduler.is_awake = True
             self.scheduler.add(cell)
             self.scheduler.run()
@@ -953,6 +981,7 @@ class System:
         return True
 
     def _deliver_answer(self, head: FrameHead, ask: int, body: bytes, *, to: str) -> None:
+        """Pass another server's answer to the ask that waits for it. An answer does not go through a mailbox."""
         try:
             reply = decode_body(head.kind, body)
         except WireError as error:

@@ -45,6 +45,7 @@ async def erase_if_safe(data_dir: DataDir, config: NodeConfig, replacement: Repl
         _log.error("cannot erase this server's data: %s", error)
     else:
         with suppress(OSError):
+            # This file has what the server has seen of the ownership lease, which must not mislead a new server.
             (data_dir.path / WATCHED).unlink()
         _log.info("erased this server's data, because the other servers or the final backup have a copy")
 
@@ -65,6 +66,7 @@ async def _why_keep(config: NodeConfig, replacement: Replacement | None) -> str:
 
 
 async def _rehearse(config: NodeConfig, state: tuple[str, int]) -> str:
+    """Why the target would not restore this cluster id up to this revision, or ""."""
     from actors.backups.restorable import why_not_restorable
     from actors.backups.spool import scratch_in
     from storage.backup.encrypted_target import EncryptedTarget, refuse_plain

@@ -28,11 +28,13 @@ async def warn_of_loopback_names(config: NodeConfig, members: Collection[str]) -
 
 
 def _warnings(config: NodeConfig, members: Collection[str], found: Mapping[str, list[Address]]) -> Iterator[str]:
+    """The warnings, given the addresses to which each of the settings leads."""
     local = {
         text for text, addresses in found.items() if addresses and all(address.is_loopback for address in addresses)
     }
     others = {*config.peers, *members} - {config.bind, config.advertised}
-    # A first server cannot know from where the others will join, so it warns too.
+    # If all other servers are on loopback too, the cluster is on one machine. But a first server cannot know from where
+    # the others will join, so it warns.
     if others and others <= local:
         return
 

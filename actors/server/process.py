@@ -1,8 +1,10 @@
 """One server as a process: the main loop of the commands `start`, `run` and `hosted`.
 
-`ServerProcess.serve` starts a `Node`, waits until it is told to stop, and returns the exit code.  The first half of the
-file makes the banner that `start` prints.  Its last line, "one more", is a command that starts a second server of the
-same cluster on this machine, with free ports and with the options that the two have to share.
+`ServerProcess.serve` starts a `Node`, reloads its files on SIGUSR1, keeps systemd informed, and returns the exit code
+once the server has stopped. The function `run` does that for the command `start`.
+
+The first half of the file makes the banner that `start` prints. Its last line, "one more", is a command that starts a
+second server of the same cluster on this machine, with free ports and with the options that the two have to share.
 """
 
 from __future__ import annotations
@@ -41,7 +43,11 @@ _log = logger("quorate.node")
 
 
 def banner(config: NodeConfig, identity: Identity, remembered: Collection[str] = (), newer_key: str = "") -> str:
-    """Where the server is, and the line that starts one more, at a port that no remembered member has."""
+    """Where the server is, and the line that starts one more, at a port that no remembered member has.
+
+    remembered: the addresses of the members that the server knew before this start.
+    newer_key: the fingerprint of the cluster's key if the key file is outdated, or "".
+    """
     if config.peers:
         joined = "joining by " + ", ".join(config.peers)
     else:
@@ -92,7 +98,7 @@ def _with_unit(name: str, value: object) -> str:
     if name in ("quota", "history_size"):
         return f"{value}B"
     if name in ("dead_server_timeout", "compact_after", "history_age", "backup_every", "backup_retain"):
-        # With four places, a fraction cannot be taken for thousands.
+        # Four decimals are written, because the option would refuse 1.500s as a possible 1,500 s.
         return f"{value:.4f}s".replace(".0000", "").replace("infs", "inf")
     return str(value)
 
@@ -133,7 +139,10 @@ def _protecting_options(config: NodeConfig, newer_key: str) -> Iterator[str]:
 
 
 def _second_etcd(config: NodeConfig, port: int) -> Address:
-    """Where one more server, at `port`, can serve etcd's API: as far from this server's as its port is, if free."""
+    """The address for etcd's API of a second server whose own port is `port`.
+
+    If that port is 10 above this server's, etcd's port is 10 above this server's too, or a free port near that.
+    """
     own = parse_address(config.etcd)
     first = own.port + port - parse_address(config.advertised).port
     near = chain(range(first, first + PORTS_TRIED_MAX), range(own.port - 1, own.port - PORTS_TRIED_MAX, -1))
@@ -201,7 +210,7 @@ class ServerProcess(ABC):
             return EXIT_OK
         tasks = [loop.create_task(chore) for chore in self.chores()]
         try:
-            # The objects that exist now will stay: the garbage collector need not search them.
+            # The objects that exist now will stay, so later collections need not search them.
             gc.collect()
             gc.freeze()
             self.announce_start()

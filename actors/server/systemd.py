@@ -31,6 +31,7 @@ class Systemd:
         self._watchdog_s = int(usec) / 1e6 if usec.isdecimal() and pid in ("", str(os.getpid())) else 0.0
         self._is_ready = False
         self._told = ""
+        """The last status that was sent, so that only changes are sent."""
         # Made now: a server that has run out of file descriptors must not look hung.
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.setblocking(False)

@@ -66,8 +66,6 @@ async def servers_of(name: Address, bind: Address) -> list[Address]:
             answer = list(addresses_of(name))
         except OSError as error:
             answer = error
-        except UnicodeError:  # a label is empty or too long
-            answer = OSError("it is not a valid host name")
         with suppress(RuntimeError):  # the loop has ended
             loop.call_soon_threadsafe(settle, answer)
 

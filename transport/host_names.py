@@ -60,10 +60,19 @@ class NoAnswer(Struct, frozen=True):
     is_refused: bool = False
 
 
+def look_up(address: Address) -> list[Any]:
+    """What `getaddrinfo` says of an address for TCP. Blocks. Raises OSError, also for a name such as "a..b"."""
+    try:
+        found: list[Any] = original("socket", "getaddrinfo")(address.host, address.port, type=net.SOCK_STREAM)
+    except UnicodeError:  # A part between its dots is empty or too long.
+        raise net.gaierror(net.EAI_NONAME, "it is not a valid host name") from None
+    return found
+
+
 def addresses_of(address: Address) -> Targets:
     """All addresses of a host. Blocks. Raises OSError when the name is not known."""
     found: Targets = {}
-    for family, _, _, _, target in original("socket", "getaddrinfo")(address.host, address.port, type=net.SOCK_STREAM):
+    for family, _, _, _, target in look_up(address):
         zone = f"%{target[3]}" if family == net.AF_INET6 and target[3] else ""
         found[Address(f"{target[0]}{zone}", address.port)] = family, target
     return found

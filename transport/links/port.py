@@ -15,6 +15,7 @@ from tenacity import Retrying, retry_if_exception, stop_after_delay, wait_fixed
 
 from transport.address import Address, parse_address
 from transport.errors import LinkError
+from transport.host_names import look_up
 from transport.liveness import notice_silent_callers
 from transport.system.forks import label_socket
 
@@ -97,7 +98,7 @@ def _is_in_use(error: BaseException) -> bool:
 
 def resolved(address: Address) -> Address:
     """The address with its host as an IP literal, of IPv4 if it has one. Raises OSError for an unknown name."""
-    found = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
+    found = look_up(address)
     found.sort(key=lambda info: info[0] != socket.AF_INET)
     return Address(str(found[0][4][0]), address.port)
 

@@ -13,6 +13,7 @@ from tests.unit.transport.links.harness import Server, free_port, port_of, until
 from transport.address import Address
 from transport.client.one_server import OneServerClient
 from transport.host_names import NoAnswer, probe
+from transport.links.port import resolved
 
 NAME = "servers.test"
 
@@ -84,3 +85,10 @@ def test_a_name_is_refused_only_by_all_its_hosts(resolver: Resolver) -> None:
     with dead_hosts(port):
         resolver.names[NAME] = [REFUSING, SILENT]
         assert probe(Address(NAME, port), 0.1) == NoAnswer("no answer within 0.1 s")
+
+
+@pytest.mark.parametrize("host", ["app..test", "x" * 64 + ".test"], ids=["empty", "long"])
+def test_a_name_with_an_impossible_label_fails_like_an_unknown_name(host):
+    assert probe(Address(host, 1), 1) == NoAnswer("it is not a valid host name")
+    with pytest.raises(OSError, match="not a valid host name"):
+        resolved(Address(host, 1))

@@ -12,7 +12,7 @@ from transport.wire import message
 
 @message("events.watch", retry=False)
 class WatchEvents(Struct, frozen=True, forbid_unknown_fields=True):
-    """Asks for the events after a cursor, and waits until there are some; answered with Json, a `Page` of stream.py.
+    """Asks for the events after a cursor, and waits until there are some; answered with Json, an `EventPage`.
 
     recent: whether a client without a cursor gets the events that are kept, or only new ones.
     """
@@ -26,7 +26,7 @@ class WatchEvents(Struct, frozen=True, forbid_unknown_fields=True):
 class FollowQuery(Struct, frozen=True, forbid_unknown_fields=True):
     """Asks for the replies to a query of this server after a cursor, and waits until there are some.
 
-    Answered with Json, a `Page` of stream.py, or {"ok": False, "reason"} for an unknown query.
+    Answered with Json, an `EventPage`, or {"ok": False, "reason"} for an unknown query.
     """
 
     query: int

@@ -1,6 +1,9 @@
 """What replicas compare: a checksum of each entry's results, and a digest of the whole state.
 
 Both leave out the texts of errors, which depend on the versions of Python and msgspec.
+
+An error is either the store's result `Failed`, or a session's `Failure` for an exception of the state machine. Its code
+and its revision are still compared.
 """
 
 from array import array
@@ -33,6 +36,7 @@ def compared_result(result: bytes) -> bytes:
     kind = result[:1]
     if kind == MALFORMED:
         return kind
+    # Nearly every result has no error, and then needs no decoding.
     if result.find(_FAILED) < 0 and result.find(_RAISED) < 0:
         return result
     if kind == SESSION:
@@ -94,6 +98,7 @@ class StateDigest:
         size = 0
         for chunk in self._chunks:
             self._hash.update(chunk)
+            # A tiny chunk takes work too, so a step has at most 256 chunks.
             size += max(len(chunk), STEP_BYTES // 256)
             if size >= STEP_BYTES:
                 return None

@@ -31,7 +31,7 @@ class NewIndexes(NamedTuple):
 
 
 def new_indexes(command: object, keys: Keyspace, *, for_quota: bool) -> NewIndexes:
-    """The indexes that a decoded command defines. A needed index of a small table is not worth an estimate."""
+    """The indexes that a decoded command defines. Those of small tables count as nothing."""
     size = 0
     for key, value in {put for put in puts_of(command) if RAW_INDEX_FOLDER in put[0]}:
         table = key_bytes(table_of(key_text(key) + "/"))
@@ -54,11 +54,16 @@ def unbuilt_index_bytes(keys: Keyspace, *, for_quota: bool) -> int:
 
 
 def _is_early_build(command: object) -> bool:
-    """A program defines an index ahead of its use with a commit of this form, whereas a lookup sends a put."""
+    """Whether a command is the commit with which a program defines an index ahead of its use.
+
+    That commit has a count, and has found only the first key that it writes to be absent. A lookup that needs an index
+    at once sends a put instead.
+    """
     return isinstance(command, Commit) and bool(command.counts) and command.absent == [*command.writes][:1]
 
 
 def _index_bytes(keys: Keyspace, definition: IndexDefinition, table: bytes, *, for_quota: bool) -> int:
+    """The size of the entries of a sample of rows, scaled up to the whole table."""
     span = prefix_span(table)
     rows = keys.records.sample(*span, _SAMPLED_PLACES, _ROWS_PER_PLACE)
     entries = sorted(

@@ -3,6 +3,10 @@
 The survey of tables (sizes.py) reads a sample, which says little about one instance among thousands. This one visits
 every block in its range, but it unpacks a page only if an instance ends there, because an instance's keys are adjacent.
 Deadlines and leases are left out, because they are not ordered by instance.
+
+`steps` is a generator that yields after each block, so that the server can do other work in between. Sizes are memory
+or, with `for_quota`, the uncompressed bytes that the quota counts. A `Piece` is some pairs of one instance: one of
+their keys, their number and their size.
 """
 
 from __future__ import annotations
@@ -89,14 +93,18 @@ class InstanceSurvey:
 
 
 class _InstanceWalk(MapWalk):
-    """Divides one sorted map among the instances."""
+    """Divides one sorted map among the instances.
+
+    The base class gives the sizes: `_whole` for a block that needs no unpacking, `_packed_size` for a page, and
+    `_ratio` for each byte of a hot pair.
+    """
 
     def between(self, start: bytes, end: bytes) -> Iterator[Iterable[Piece]]:
         """The pieces of each block that overlaps a range."""
         for low, high, block in self._pairs.walk_blocks():
             if low >= end:
                 return
-            if high and high <= start:
+            if high and high <= start:  # The block lies before the range. The last block has no upper bound.
                 yield ()
             elif _is_one_instance(low, high):
                 yield [self._whole(low, block)] if block.count else ()
@@ -117,6 +125,7 @@ class _InstanceWalk(MapWalk):
 
 
 def _is_one_instance(start: bytes, end: bytes) -> bool:
+    """Whether all keys from `start` to `end` belong to one instance, and `start` can stand for them."""
     prefix = instance_of(start)
     # A piece is known by one key, and a counter would not show that the instance exists.
     return bool(prefix) and end.startswith(prefix) and not start.startswith(_KEY_COUNTERS, len(prefix))

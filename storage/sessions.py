@@ -18,6 +18,10 @@ later says that it has all answers below 8, it has *acknowledged* them, and the 
 
 Most sessions belong to clients that have gone, but a server cannot tell those from idle clients. So it keeps older
 sessions packed as bytes, which take a third of the memory. Packing changes no answer and no snapshot.
+
+`SessionMachine` also stands between the server and the state machine in other respects. It passes on the clocks and the
+level, answers batches of queries, and tells the key-value store of a recovery. A *limited key file* is a client's key
+with restricted rights. The ids of its sessions begin with its *owner tag*.
 """
 
 from __future__ import annotations
@@ -283,6 +287,7 @@ class SessionMachine(StateMachine):
         """The share of each limited key file, by its owner tag."""
 
     def _use(self, inner: StateMachine) -> None:
+        """Make this the application's state machine, and note which of the optional interfaces it has."""
         self._inner = inner
         self._timed = inner if isinstance(inner, Timed) else None
         self._weighing = inner if isinstance(inner, Weighing) else None
@@ -354,12 +359,17 @@ class SessionMachine(StateMachine):
     def seed_lease_ids(self, seed: str) -> None:
         """Give a key-value store lease ids of this cluster's own."""
         if isinstance(self._inner, KeyValueStore):
-            # A replay into the same object must come to the same ids: this does not count as a use.
+            # This does not count as a use, so the log may be replayed into the same object. The new ids depend on the
+            # last one, which is therefore reset first.
             self._inner.keyspace.leases.last_id = 0
             self._inner.keyspace.leases.seed_ids(seed)
 
     def recovered(self, wall_us: int) -> None:
-        """Begin a new epoch of a key-value store, whose latest changes may be lost."""
+        """Begin a new epoch of a key-value store, whose latest changes may be lost.
+
+        Clients may have seen those changes. So the revisions, the counters of `Table.add` and the tokens of locks jump
+        ahead, and each lease lasts for one more TTL without being renewable.
+        """
         if isinstance(self._inner, KeyValueStore):
             self._note_use()
             keys = self._inner.keyspace
@@ -416,7 +426,10 @@ class SessionMachine(StateMachine):
             self._store, self._refuses = store, False
 
     def read(self, query: bytes) -> bytes:
-        """Answer the query, or the queries, in an envelope."""
+        """Answer the query, or the queries, in an envelope.
+
+        If an answer has no room for all queries, the rest get the outcome NOT_NOW, and the client asks for them again.
+        """
         if query[:1] != MANY:
             answer = self._inner.read(query[1:])
             return answer if type(answer) is bytes else _sound(answer)
@@ -522,6 +535,7 @@ class SessionMachine(StateMachine):
             self.on_use()
 
     def _open(self, nonce: bytes, owner: bytes) -> bytes:
+        """Open a session. Its id is the owner tag if there is one, a number that counts the sessions, and the nonce."""
         self._last_number += 1
         name = owner + self._last_number.to_bytes(_NUMBER_BYTES - len(owner), "big") + nonce
         self._sessions[name] = kept = _Session().packed()
@@ -619,6 +633,7 @@ class SessionMachine(StateMachine):
         return outcomes
 
     def _expire(self) -> None:
+        """Drop sessions until their number and their size are within the limits (rule 3)."""
         limits = self._limits
         while len(self._sessions) > self._sessions_max or (
             self._size > limits.results_bytes_max and len(self._sessions) > 1

@@ -6,6 +6,10 @@ because a frozen view would make writes copy their blocks.
 
 A sampled pair or page stands for all those that were not read. For example, if it had a chance of 1 in 20 to be read,
 it counts 20 times. A key's *place* is the match of `match_place`, whose groups name its class, table and folder.
+
+`SizeEstimate.steps` is a generator that yields after each block, so that the server can do other work in between. A
+place has `table` for a row. For a key in a `folder` beside a table, such as an index's, it has `served` with that
+table's name. For a key outside of all classes it has `segment`, which is the key's first segment.
 """
 
 from __future__ import annotations
@@ -115,6 +119,7 @@ class SizeEstimate:
             if len(self._tables) == TABLES_MAX:
                 self._tables = {(kept.prefix, kept.field): kept for kept in self.largest()[: TABLES_MAX // 2]}
             table = self._tables[name] = TableSize(*name, "table")
+        # A field counts as a table until a key shows otherwise, and its first row settles the kind.
         if pairs and not table.rows and table.kind == "table":
             table.kind = _kind_of(place)
         if _is_row(place):
@@ -130,6 +135,8 @@ class MapWalk:
     def __init__(self, pairs: SortedMap, *, for_quota: bool = False, key_at: int = 0) -> None:
         self._pairs, self._for_quota, self._key_at = pairs, for_quota, key_at
         self._ratio, self._unpacked_share = (1.0, 0.0) if for_quota else pairs.packing()
+        """The memory that the budget counts for a byte which is not packed, and the number of such bytes for each
+        packed one."""
         total_bytes = pairs.size() if for_quota else pairs.memory()
         self._chance_per_byte = SAMPLED_PAIRS / max(1, total_bytes)
         """Large pairs are more likely to be read, so that a table with a few large rows is not missed."""
@@ -149,6 +156,7 @@ class MapWalk:
             yield [self._whole(start, block)] if self._is_one_table(start, end) else self._sampled(block, chance)
 
     def _is_one_table(self, start: bytes, end: bytes) -> bool:
+        """Whether a block with these bounds lies within one table. That never holds for timers, which sort by time."""
         place = None if self._key_at else match_place(start)
         return place is not None and place[0].endswith(b"/") and end.startswith(place[0])
 
@@ -163,6 +171,7 @@ class MapWalk:
         return Piece(start, block.count, self._packed_size(memory, content) + unpacked * self._ratio)
 
     def _sampled(self, block: MapBlock, least_chance: float) -> Iterator[Piece]:
+        """The pieces for a sample of a block's hot pairs and pages, each scaled up by its chance of being read."""
         for key, value in block.hot.items():
             size, drawn = (len(key) + len(value)) * self._ratio, self._random()
             if drawn < least_chance or drawn < size * self._chance_per_byte:
@@ -225,6 +234,7 @@ def _name_of(place: re.Match[bytes]) -> _Name:
 
 
 def _is_row(place: re.Match[bytes]) -> bool:
+    """Whether a key counts as a row. In the folders beside a table, only the items of a queue do."""
     return not place["folder"] or (place["folder"] == b"~queue" and place["state"] in _ITEM_STATES)
 
 

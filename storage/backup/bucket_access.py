@@ -2,6 +2,9 @@
 
 The bucket's own credentials are in the QUORATE_BUCKET_* variables.  Without those, obstore finds the application's: in
 the AWS_* or GOOGLE_* variables, or by the role of the task or the machine.  The two are never combined.
+
+`spelling` reads a variable as people type it: `plain` and `free_text` remove stray characters around its value, such as
+blanks.
 """
 
 from __future__ import annotations
@@ -63,9 +66,13 @@ def connect(bucket: Bucket, prefix: str, timeout_s: float, **s3_options: Any) ->
 
 
 def why_endpoint_is_in_doubt(bucket: Bucket) -> str:
-    """Why an empty bucket's backups may be at another service; "" if they cannot be."""
+    """Why an empty bucket's backups may be at another service; "" if they cannot be.
+
+    Release 0.4.0 used AWS_ENDPOINT_URL_S3 even if the URL named another endpoint. Founders that start empty here could
+    therefore overlook the backups which that release has made.
+    """
     if bucket.is_google or _is_set(_KEY_ID):
-        return ""  # 0.4.0 had no such settings
+        return ""  # Release 0.4.0 had neither Google's buckets nor a bucket's own credentials.
     other = spelling.plain(os.environ.get(_S3_ENDPOINT, "")).rstrip("/")
     if bucket.endpoint and other and _service(other) != _service(bucket.endpoint):
         return (
@@ -94,6 +101,7 @@ def explain(error: BaseException) -> str:
 
 
 def _s3_options(bucket: Bucket) -> dict[str, Any]:
+    """The options of obstore for S3. Raises OSError if the variables are wrong or ambiguous."""
     own, given = _own_credentials(), _options_of_variables()
     endpoint = bucket.endpoint or _endpoint_of_variables()
     if own and endpoint != bucket.endpoint:
@@ -111,6 +119,7 @@ def _s3_options(bucket: Bucket) -> dict[str, Any]:
 
 
 def _own_credentials() -> S3Credential | None:
+    """The credentials in the QUORATE_BUCKET_* variables, or None if none of those is defined."""
     # An empty variable counts: its secret may have failed to load, and the application's must not stand in.
     if not {_KEY_ID, _SECRET, _TOKEN} & os.environ.keys():
         if _is_set(_ACCOUNT):
@@ -160,6 +169,7 @@ def _options_of_variables() -> dict[str, Any]:
 
 
 def _for_header(variable: str) -> str | None:
+    """The value of a variable that goes into an HTTP header."""
     value = spelling.variable(variable, spelling.plain)
     if value and not value.isprintable():
         raise OSError(f"{variable} has characters that cannot be printed, such as a line end: leave them out")

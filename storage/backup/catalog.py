@@ -9,6 +9,8 @@ tells any server whether the store has changed since. Files with other names are
 
 In a cluster that ships its changes, twelve digits follow the digest: the segment with which the log goes on from this
 backup (segments.py). Release 0.4.0 takes them for more of the digest, and so still knows the file.
+
+"final" marks the last backup of a sealed cluster.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ LEASE_NAME: Final = "quorate.mark"
 SERIES: Final = "quorate-"
 """A listing after this has all of Quorate's names, but not the log."""
 RECENT_NUMBERS: Final = 300
+"""A listing of a long series first covers this many of the latest numbers."""
 CLUSTER_CHARS: Final = 8
 DIGEST_CHARS: Final = 20
 
@@ -46,7 +49,11 @@ _recent_after: Final[WeakKeyDictionary[Target, str]] = WeakKeyDictionary()
 
 @frozen
 class Backup:
-    """A backup as its name describes it. number: 0 outside the series. cluster: the beginning of its id."""
+    """A backup as its name describes it.
+
+    number: its number in the series, or 0 outside of it.
+    cluster: the beginning of its cluster's id.
+    """
 
     entry: Entry
     number: int
@@ -57,7 +64,8 @@ class Backup:
     is_stale: bool
     is_in_doubt: bool
     log_from: int = 0
-    """It has the changes of all segments below this number; 0 if its cluster shipped none."""
+    """The segment with which the log goes on. The backup has the changes of all earlier ones. 0 if its cluster shipped
+    none."""
 
     @property
     def name(self) -> str:
@@ -94,6 +102,7 @@ async def recent_entries(target: Target, since: float | None = None) -> list[Ent
 
 
 async def _list_series_end(target: Target, since: float | None) -> tuple[str, list[Entry]]:
+    """List ever more of the series' end, until it reaches back far enough. Returns where it began, and the listing."""
     latest, count = (await listing_hints(target)).latest_number, RECENT_NUMBERS
     while count < latest:
         entries = await target.entries(after := f"{SERIES}{latest - count:08d}")
@@ -104,6 +113,7 @@ async def _list_series_end(target: Target, since: float | None) -> tuple[str, li
 
 
 def _reaches_back(entries: Iterable[Entry], since: float | None) -> bool:
+    """Whether a listing has a good backup of the series that was made by `since`, or any for None."""
     oldest = next((backup for backup in map(_parse, entries) if backup and backup.number and backup.is_good), None)
     return oldest is not None and (since is None or oldest.made_at + 1 <= since)  # A name has only whole seconds.
 
@@ -150,10 +160,10 @@ def name_of(head: Head, number: int = 0, digest: str = "", log_from: int = 0) ->
 
 
 def surplus(backups: Sequence[Backup], keep: int, cluster_id: str) -> list[Backup]:
-    """What a cluster prunes of the series, the oldest first.
+    """The backups of the series that a cluster prunes by count, the oldest first.
 
-    Backups in doubt are counted apart, so that they never push out good ones. The last good backup of the cluster
-    before stays too: if this one began without that data, it is the only way back.
+    Backups in doubt are counted apart, so that they never push out good ones. The last good backup of an earlier
+    cluster stays too, because it is the only way back if this cluster began without that data.
     """
     good = [backup for backup in backups if backup.number and backup.is_good]
     in_doubt = [backup for backup in backups if backup.number and not backup.is_good]

@@ -9,6 +9,10 @@ This is a pure core. A state is known by its cluster and revision. Rules:
    restored another state, this one is off the chain, as the late backup of a paused owner is. They name their base.
 4. Numbers give the order, and times only say where to stop: before the first frame that is dated too late. So a wrong
    clock never leaves out a change in the middle.
+
+A frame leads from the revision `after` to `revision`. Its kind is "changes", "break" for a declared gap, or "takeover".
+A base's `log_from` is the segment with which its log goes on, or 0 if its cluster shipped nothing. The caller shows a
+`Walk` every frame from there on, and applies those that it `takes`.
 """
 
 from __future__ import annotations
@@ -37,16 +41,18 @@ class Walk:
         self.sweeps: list[PendingDelete] = []
         """The large deletes that are in progress here."""
         self.uncommitted: Uncommitted | None = None
-        """The label of the last frame that was taken."""
+        """Set if the last frame that was taken has revisions that its cluster may never have committed."""
         self.has_moved = False
+        """Whether a frame was taken."""
         self.next_at: float | None = None
         """The time of the first frame that is too late. The walk has ended if it is set."""
         self.is_next_undated = False
-        """Whether that frame may have changes that are not too late."""
+        """Whether that frame's changes have lost their times, so that some of them may not be too late after all."""
         self.broken_at: float | None = None
-        """The time of the first frame that does not lead on from here."""
+        """The time of the first frame that does not lead on from here. A later frame that is taken resets it."""
         self.other_base: str | None = None
-        """The base of a takeover from another state than this; "" if it had none."""
+        """The base that a takeover has restored instead of this state; "" if it had none, and None without such a
+        takeover."""
         self._head, self._until = head, until
         self._is_placed = base is None or base.log_from > 0
         """Whether the base says at which segment its log begins."""
@@ -57,12 +63,12 @@ class Walk:
         """Look at the next frame, which this cluster wrote; returns whether it must be applied."""
         is_own = cluster_id == self.cluster_id and not self._is_cut
         if is_own and self._has(frame):
-            if not self.has_moved:  # all that came before is older than the base too
+            if not self.has_moved:  # Any break that the walk has seen so far is older than the base too.
                 self.broken_at = self.other_base = None
             return False
         is_successor = frame.kind == "takeover" and (frame.parent, frame.after) == (self.cluster_id, self.revision)
         if not (self._is_placed or self.has_moved or is_own or is_successor) and frame.at < self._head.made_at:
-            return False  # the log of an earlier cluster than this one, which shipped nothing
+            return False  # The base has no place in the log, and this frame is of an earlier cluster.
         if frame.at > self._until:
             self.next_at, self.is_next_undated = frame.at, frame.is_undated and frame.since < self._until
             return False
@@ -97,8 +103,8 @@ class Walk:
 def bases_until(backups: Sequence[Backup], until: float) -> list[Backup]:
     """The good backups that were made by a time, as their names tell; the latest last.
 
-    One of the series is no older than those before it, whatever its leader's clock said. The target's own clock keeps
-    one that is dated in the future from hiding all later ones.
+    A backup of the numbered series counts as no older than those before it, whatever its leader's clock said. For that
+    purpose its date is limited by the target's own clock, or one date in the future would hide all later backups.
     """
     chosen, reached = [], -inf
     for backup in backups:
@@ -113,6 +119,7 @@ def first_number(base: Backup | None, backups: Sequence[Backup]) -> int:
     """The first segment that may have changes which a base lacks."""
     if base is None:
         return 1
+    # A base that names no segment still comes after the segments that earlier bases name.
     return base.log_from or max([1, *(backup.log_from for backup in backups if backup.number < base.number)])
 
 

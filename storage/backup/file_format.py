@@ -1,7 +1,8 @@
 """The file of a backup: every key with its value, as they were at one revision.
 
-It is written and read as a stream. commands/backups/backup.py and actors/etcd/snapshot.py write it, and
-commands/restore/command.py reads it.
+`BackupWriter` and `BackupReader` handle it as a stream. commands/backups/backup.py and actors/etcd/snapshot.py write
+it, and commands/restore/command.py reads it. `BackupPage` and `StatePage` are the answers in which a server hands out
+the content for one block.
 
     QUORATE BACKUP 1\n                      the format and its version
     blocks, each: length, CRC-32, payload   both big-endian, 4 bytes; the payload is MessagePack
@@ -10,7 +11,8 @@ commands/restore/command.py reads it.
         ["end", keys, bytes of keys and values]
 
 The map has the keys with a lease. Each pair has the head of its record (storage/kv/state/records.py), with its
-revisions, version and lease. Release 0.1.0 writes neither, 0.2.0 no heads, and both pass over what they do not know.
+revisions, version and lease. Release 0.1.0 writes neither the map nor these heads, 0.2.0 writes no heads, and both
+pass over what they do not know.
 
 A block in which a key has a deadline has another tag (`TimedPairs`). So releases before 0.4.0, which would make that
 key permanent, refuse the file, and read all others. A deadline is a time of day, so a backup's age counts.
@@ -207,6 +209,7 @@ class BackupWriter:
         self._crc = 0
         self._digest = _Digest() if with_digest else None
         self._zstd = ZstdCompressor(level=1) if compress and not with_digest else None
+        # The magic names the format: 3 with a digest, 2 for a program's state, 1 otherwise, and 4 if it is compressed.
         plain = DIGEST_MAGIC if with_digest else STATE_MAGIC if head.app else MAGIC
         self._write(COMPRESSED_MAGIC if self._zstd else plain)
         self._block(head)
@@ -307,6 +310,7 @@ class BackupReader:
         head = self._block()
         if not isinstance(head, Head):
             raise self._damaged("it has no head")
+        # Unless the file is compressed, its magic has to agree with its head on whether it holds a program's state.
         if not self._zstd and bool(head.app) != (magic == STATE_MAGIC):
             raise self._damaged("its head is of another format")
         self.head: Head = head

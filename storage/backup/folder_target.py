@@ -17,6 +17,9 @@ the cluster, so a put removes their drafts instead of waiting for their lock.
 
 The folder is never made, and a missing one never counts as empty: it may be on a volume that is not mounted. A folder
 below it is made by its first write.
+
+Methods such as `_read` and `_put` implement `Target` (target.py), and run in its threads. `call.check()` raises if the
+caller has stopped waiting. A file's *version* is the SHA-256 of its content.
 """
 
 from __future__ import annotations
@@ -48,7 +51,11 @@ _SYNC_BYTES: Final = 16 << 20
 
 
 class FolderTarget(Target):
-    """The files of one folder. level: gives the level of the cluster that writes, or 0 if that is unknown."""
+    """The files of one folder.
+
+    top: the target's own folder, if this one lies below it.
+    level: gives the level of the cluster that writes, or 0 if that is unknown.
+    """
 
     def __init__(self, folder: Path, top: Path | None = None, level: Callable[[], int] = int) -> None:
         self._folder, self._level = folder.absolute(), level
@@ -69,7 +76,7 @@ class FolderTarget(Target):
         return Stored(data, _version(data))
 
     def _open(self, name: str, retries: int = 3) -> BinaryIO | None:
-        """None only if the folder does not list the name: a dangling link is no missing file."""
+        """Open a file for reading, or return None if the folder does not list it. A dangling link is an error."""
         # Opening the folder also makes NFS check what it has cached of absent names.
         if not self._is_made():
             return None
@@ -91,7 +98,8 @@ class FolderTarget(Target):
         return _version(data)
 
     def _try_put(self, call: TargetCall, name: str, data: bytes, replaces: str | None) -> bool:
-        """Returns False if another writer has removed the draft. Raises LostRaceError."""
+        """Take steps 1 to 4 once. Returns False if another writer has removed the draft. Raises LostRaceError."""
+        # All drafts for one name have the same label in their own names.
         label = f"put-{_version(name.encode())[:16]}"
         with self._draft([data], label) as draft, self._locked(call) as has_lock:
             drafts = [
@@ -127,6 +135,7 @@ class FolderTarget(Target):
             now = draft.stat().st_mtime  # by the clock that has dated the others
             draft.replace(self._folder / name)
         sync(self._folder)
+        # An upload also clears away the drafts that killed processes have left.
         for other in (*self._folder.glob(_DRAFT.format("*")), *self._folder.glob(f"*/{_DRAFT.format('*')}")):
             with suppress(OSError):
                 if other.stat().st_mtime < now - _LEFT_OVER_S:
@@ -205,6 +214,7 @@ class FolderTarget(Target):
 
 
 def _share(lock: BinaryIO) -> bool:
+    """Try to take the lock as a shared one. Returns False if a writer of the previous release holds it."""
     try:
         lock_file(lock.fileno(), shared=True)
     except BlockingIOError:

@@ -31,7 +31,11 @@ class Span(Struct, order=True):
 
 
 class Inspection(Struct):
-    """findings: what is damaged or missing. notes: what else limits a restore."""
+    """The result of `inspect`: how many backups and segments are whole, and which times can be restored.
+
+    findings: what is damaged or missing.
+    notes: what else limits a restore.
+    """
 
     backups: int = 0
     segments: int = 0
@@ -41,7 +45,11 @@ class Inspection(Struct):
 
 
 async def inspect(target: Target, scratch: Scratch, reaches: int = 0) -> Inspection:
-    """Verify each backup and the log. It blocks the loop. Raises TargetError. reaches: as in `replayed`."""
+    """Verify each backup and the log. It blocks the loop. Raises TargetError.
+
+    scratch: opens an empty temporary file.
+    reaches: the last segment that the ownership lease names, which shows whether the end of the log is missing.
+    """
     result, log, backups = Inspection(), LogReader(target), backups_in(await target.entries())
     latest = next((backup for backup in reversed(backups) if backup.is_good), None)
     bases: list[tuple[Backup, Head]] = []
@@ -50,6 +58,7 @@ async def inspect(target: Target, scratch: Scratch, reaches: int = 0) -> Inspect
             if head := await _verified(target, scratch, backup, result):
                 bases.append((backup, head))
         except LostKeyError as error:
+            # An old backup whose key is lost only gets a note, but the latest good one has to be readable.
             if backup == latest:
                 raise
             _note_lost_key(result, error)
@@ -59,6 +68,7 @@ async def inspect(target: Target, scratch: Scratch, reaches: int = 0) -> Inspect
     number = min([first_number(latest, backups), *(part.first for part in log.parts)])
     # One walk begins with an empty store at the first segment, because a cluster ships before it has a base.
     walks = _Walks([(1, None, NOTHING), *((first_number(backup, backups), backup, head) for backup, head in bases)])
+    # Each round reads up to the next segment that is missing or damaged, which no walk gets past.
     while number <= last:
         walks.skip_to(number)
         try:
@@ -127,7 +137,8 @@ class _Walks:
         self._waiting = deque(sorted(bases, key=lambda base: base[0]))
         """The bases whose walks have not begun, each with the number of its first segment and its head."""
         self._going: dict[Walk, float] = {}
-        """Each with its first moment; 0 while it has no state."""
+        """The walks in progress, each with the first moment that it can restore. That is 0 for the walk from an empty
+        store, until it takes a frame."""
 
     def skip_to(self, number: int) -> None:
         """End all walks that need a segment below this one."""
@@ -141,6 +152,7 @@ class _Walks:
             moved = [walk for walk in self._going if walk.takes(segment.cluster_id, frame)]
             if moved:  # These walks now have the same state, so one of them goes on for all, from the earliest moment.
                 self._going[moved[0]] = min(self._going.pop(walk) or frame.at for walk in moved)
+                # Another walk has got past the point at which these broke off, so their spans end there.
                 for walk in [walk for walk in self._going if walk.broken_at is not None]:
                     self._end(walk)
 

@@ -2,6 +2,10 @@
 
 A URL takes no credentials, since command lines and settings are shown in many places. An error about a URL quotes
 nothing that could be one.
+
+People paste such a text with blanks, quotes or a comment around it, which `spelling.plain` removes. Release 0.4.0 took
+those for a part of the name, and may have stored backups there. So a URL is parsed both as it was *meant* and as it was
+*typed*, and the typed place is preferred if it has data.
 """
 
 from __future__ import annotations
@@ -70,12 +74,15 @@ def parse_location(text: str) -> Path | Bucket:
         return _parse_folder(text)
     meant, typed = _parse_url(plain), _as_typed(text)
     if isinstance(meant, Path):
+        # It is a file:// URL, so the disk can tell at once which of the two folders exists.
         return Path(spelling.existing(str(typed or meant), str(meant)))
     meant = evolve(meant, prefix=spelling.trimmed(meant.prefix).strip("/"))
     if not isinstance(typed, Bucket) or typed == meant:
         return meant
+    # If the difference may be a real part of the name, or is not in the prefix alone, the URL counts as it was typed.
     if spelling.may_be_comment(text) or evolve(typed, prefix=meant.prefix) != meant:
         return evolve(typed, may_have_comment=True)
+    # Only a listing can tell whether the typed prefix has data, so the target decides later.
     return evolve(meant, typed_prefix=typed.prefix)
 
 

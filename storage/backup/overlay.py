@@ -2,6 +2,9 @@
 
 Only the last change of each key counts. Changes gather in memory, and go to a file in sorted runs when they are many.
 The runs and the base are then merged in one pass. All methods block, and raise the files' OSError.
+
+`ChangeOverlay` gathers the changes, and `Overlaid` does the merge. A *sweep* is a large delete that was still in
+progress at the last frame. The merge completes it, by leaving out the keys that it would have removed.
 """
 
 from __future__ import annotations
@@ -54,12 +57,15 @@ class ChangeOverlay:
     def __init__(self, spill: BinaryIO, buffer_bytes: float = inf) -> None:
         self._spill, self._buffer_bytes = spill, buffer_bytes
         self._held: dict[bytes, Change] = {}
+        """The latest changes, which are not in a run yet."""
         self._held_bytes = 0
         self._runs: list[list[tuple[int, int]]] = []
         """The offset and the length of each block of each run."""
         self._ends: list[Frame] = []
-        """The last frame of each cluster. A successor neither goes on with large deletes, nor with the log's time."""
+        """The last frame of each cluster. A successor continues neither its predecessor's large deletes nor its log's
+        time, so each cluster's are needed."""
         self.first_revision = 0
+        """The revision of the first frame."""
 
     def add(self, frame: Frame) -> None:
         """Take the next frame."""
@@ -94,7 +100,7 @@ class ChangeOverlay:
         yield ALL_KEYS[1], None, 0
 
     def _with_time_left(self, claim: bytes) -> bytes:
-        """A claim as a backup has it (storage/kv/state/deadlines.py)."""
+        """Convert a claim's deadline from its cluster's log time to the time that is left, as a backup has it."""
         end = next((end for end in self._ends if revision_of(claim) <= end.revision), self._ends[-1])
         return with_deadline(claim, as_time_left(deadline_of(claim), end.time_ms))
 
@@ -132,13 +138,18 @@ class Overlaid:
         self._added_bytes = 0
 
     def pairs(self) -> Iterator[list[Pair]]:
-        """All pairs, in the order of the keys."""
+        """All pairs, in blocks and in the order of the keys.
+
+        As with a BackupReader, `heads`, `ttls_ms` and `deadlines` describe the block that was yielded last.
+        """
         changes = self._overlay.changes()
         change = next(changes)
         if base := self._base:
             for pairs in base.pairs():
                 heads, start = base.heads or self._new_heads(base, pairs), 0
                 keys = all_key_bytes([*map(_KEY, pairs)])
+                # For each change within this block of the base: keep the pairs before it, skip the pair that it
+                # replaces, and add the change. The last change is above all keys, so `next` never runs out.
                 while keys and change[0] <= keys[-1]:
                     at = bisect_left(keys, change[0], start)
                     if at > start:
@@ -152,6 +163,7 @@ class Overlaid:
                 self._keep(base, pairs[start:], heads[start:])
                 yield from self._flush()
             self.bytes += base.bytes
+        # The remaining changes come after the base's last key.
         for later in chain([change], changes):
             if self._put(*later):
                 yield from self._flush()
@@ -166,11 +178,12 @@ class Overlaid:
         file.seek(0)
 
     def _new_heads(self, base: BackupReader, pairs: list[Pair]) -> list[bytes]:
-        """For a backup without revisions, as of release 0.2.0."""
+        """Make up the heads for a backup of release 0.2.0 or earlier, which has no revisions."""
         new = first_head(self._overlay.first_revision)
         return [with_deadline(new, base.deadlines.get(text, 0)) for text, _ in pairs]
 
     def _keep(self, base: BackupReader, pairs: list[Pair], heads: list[bytes]) -> None:
+        """Add unchanged pairs of the base to the block."""
         self._pairs += pairs
         self.heads += heads
         if base.ttls_ms or base.deadlines:

@@ -2,6 +2,10 @@
 
 chain.py has the rules, and overlay.py makes the file. A leader may merge and prune meanwhile, so nothing counts as
 missing before a new listing shows the same.
+
+`fetched` lists the bases and the log. `_Replay` then downloads the latest base that is early enough, and walks the log
+from there. If a takeover shows that founders have restored another base, it begins again with that one. `LogReader`
+reads the log's parts ahead, and `replayed` also writes the result to a file.
 """
 
 from __future__ import annotations
@@ -29,9 +33,10 @@ from storage.backup.target import SMALL_BYTES_MAX, Stored, Target, TargetError, 
 from transport.version import __version__
 
 READS_MAX: Final = 12
+"""How many parts are read at a time."""
 AHEAD_BYTES_MAX: Final = 32 << 20
 WINDOW_NAMES: Final = 5000
-"""More than the widest merge has, with all the parts within it."""
+"""How many names one listing of the older log has. That is more than the widest merge, with all the parts within it."""
 TRIES: Final = 3
 _PAUSES: Final = wait_incrementing(0.25, 0.25)
 SAME_MOMENT_S: Final = 0.002
@@ -78,14 +83,15 @@ class BrokenLogError(BackupError):
 class ReplayedBackup:
     """A state that a cluster once had.
 
-    file: a backup of it, which has yet to be checked; None if the target has none. `fetched` gives the base alone.
-    head: its time is the moment that was found.
+    file: from `replayed`, a backup of the state that has yet to be checked. From `fetched`, it is only the base. It is
+        None if there is no such file.
+    head: describes the state, and its time is the moment that was found.
     is_replayed: whether the log has added to the base.
     lacks: which changes up to the wanted time could not be restored, and why; "" if none are known.
     next_at: the time of the first change that was left out as too late.
-    last_number: of the log's last segment.
+    last_number: the number of the log's last segment.
     read: begins to read the state, without the need for a file of it.
-    walk: the way to it, which can go on with the segment `next_number`.
+    walk: the walk that has led to the state, which can go on with the segment `next_number`.
     """
 
     file: BinaryIO | None
@@ -202,6 +208,7 @@ class LogReader:
                         break
                     yield part, stored.data
                     first, misses = part.last + 1, 0
+            # A leader may have merged the missing parts meanwhile, so list again before giving up.
             if hole:
                 if (misses := misses + 1) == TRIES:
                     raise hole
@@ -213,6 +220,7 @@ class LogReader:
         return min((part.first for part in self.parts if part.first > number), default=last + 1)
 
     async def _fetch(self, parts: Sequence[Part]) -> AsyncGenerator[tuple[Part, Stored | None]]:
+        """Yield each part with its content, or None if it is gone. The next parts are read meanwhile."""
         reads: deque[asyncio.Task[Stored | None]] = deque()
         begun = ahead_bytes = 0
         ahead_max = min(AHEAD_BYTES_MAX, self.buffer_bytes)
@@ -253,7 +261,8 @@ class _Replay:
         self._until = inf if at is None else at
         self._last = last_number(log.parts, backups, reaches)
         self._bases: dict[str, Backup | None] = {"": None}
-        """Those that have not been tried, the latest last."""
+        """The bases that have not been tried, by name and the latest last. "" stands for the empty store before the
+        log."""
         self._bases |= {backup.name: backup for backup in (backups if at is None else bases_until(backups, at))}
 
     async def find(self, files: ExitStack) -> ReplayedBackup:
@@ -284,11 +293,12 @@ class _Replay:
         with _reading_base():
             reader = read_base()
         head = reader.head if reader else NOTHING
-        if base and head.made_at > self._until:  # its name has whole seconds
+        if base and head.made_at > self._until:  # Its name has only whole seconds, so it looked early enough.
             self._bases.setdefault("", None)
             return next(reversed(self._bases))
         walk = Walk(base, head, self._until)
         overlay = ChangeOverlay(files.enter_context(self._scratch()), self._log.buffer_bytes)
+        # The log does not continue a program's own state, or a backup that is stale or in doubt.
         is_alone = head.app or head.doubt or head.stale
         number = first_number(base, self._backups)
         lacks, number = ("", number) if is_alone else await self._follow(walk, overlay, number)
@@ -330,6 +340,7 @@ class _Replay:
         except WrongKeyError as error:
             return self._ends_with_key(walk, error), number
         except LogError as error:
+            # The damage is an error unless the walk has already reached the wanted time.
             if self._until > walk.moment + SAME_MOMENT_S:
                 may_be_pruned = self._until < inf and await self._log.begins_after(number)
                 hint = ", perhaps because it was older than --backup-retain" if may_be_pruned else ""
@@ -340,7 +351,10 @@ class _Replay:
         return _lacks(walk), number
 
     def _ends_with_key(self, walk: Walk, error: WrongKeyError) -> str:
-        """An earlier key still gives the last state that was stored under it, but never as the latest state."""
+        """Say what the state lacks if the rest of the log needs another key, or raise the error.
+
+        A restore up to a time may end there. A restore of the latest state must not, because it would seem complete.
+        """
         if self._until == inf or not walk.moment:
             raise error
         return f"later changes cannot be restored: {error}"
@@ -353,6 +367,7 @@ def _is_spare(part: Part, first: int, parts: Sequence[Part]) -> bool:
 
 
 def _lacks(walk: Walk) -> str:
+    """What a walk's state lacks of the changes up to the wanted time, in words; "" if nothing is known."""
     if walk.broken_at is not None:
         return f"the log breaks off at {moment_text(walk.broken_at)}, and the changes from then on need a later base"
     if walk.next_at is not None and walk.is_next_undated:

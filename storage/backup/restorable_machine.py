@@ -2,6 +2,11 @@
 
 The backup's chunks gather in staging.py. The commit hands them to the `restore` of a new instance, which takes the old
 one's place unless it raises. Sessions stay as they are, so no command from before is applied a second time.
+
+`StagingMachine` is the part that the key-value store shares (restorable_store.py). It extends `SessionMachine`
+(storage/sessions.py), whose `inner` is the program's instance. `any_store` is that instance too if it is a subclass of
+the key-value store, and `_timed` if it has a clock. The first byte of a command is its *envelope*: RESTORE for a step
+of a restore, and RAW or SESSION for a client's command.
 """
 
 from __future__ import annotations
@@ -91,7 +96,9 @@ class RestorableMachine(StagingMachine):
         super().__init__(instances.empty())
         self._instances = instances
         self._has_preloaded = False
+        """Whether `take_preload` has given out an instance for the present upload."""
         self._preloaded: StateMachine | str | None = None
+        """The instance that `preload` has loaded, or why it has rejected the backup."""
 
     @property
     def app(self) -> str:
@@ -118,7 +125,7 @@ class RestorableMachine(StagingMachine):
             step = decode_step(command[1:])
         except ValueError:
             return MALFORMED + frozen_texts.BAD_RESTORE_STEP
-        if isinstance(step, BuildUpload):
+        if isinstance(step, BuildUpload):  # Only the key-value store builds indexes.
             return MALFORMED + frozen_texts.BAD_RESTORE_STEP
         if isinstance(step, BeginUpload) and step.app != self.app:
             return RESTORE + frozen_texts.OTHER_APP.format(self.app).encode()
@@ -144,16 +151,18 @@ class RestorableMachine(StagingMachine):
     def preload(self, instance: StateMachine) -> None:
         """Do the slow part of the commit ahead of it. A thread may call this while nothing is applied."""
         assert self._staging.upload is not None, "nothing was applied since take_preload"
-        with suppress(Exception):  # a shortage: the commit tries again, and fails as any command does
+        with suppress(Exception):  # The machine lacks memory or the like, and the commit will try again.
             self._preloaded = _load(instance, self._staging.upload)
 
     def _install(self, upload: Upload) -> str:
+        """Replace the program's instance by one with the upload's state. Returns why that is refused, or ""."""
         reached = self.inner.revision if isinstance(self.inner, KeyValueStore) else 0
         wall_ms = 0 if self.any_store is None else self.any_store.wall_ms
+        # If there is only one instance, loading destroys its state. This copy puts it back if the backup is rejected.
         before = list(self.inner.snapshot()) if self._instances.is_reused else None
         loaded = _load(self._empty(), upload) if self._preloaded is None else self._preloaded
         if isinstance(loaded, KeyValueStore) and loaded.wall_ms and self._level < DEADLINES_LEVEL:
-            # As the servers of an earlier release answer, which cannot read this snapshot.
+            # Servers of a release before level 4 cannot read this snapshot, and every server must answer as they do.
             loaded = frozen_texts.BACKUP_REJECTED.format(upload.begin.app, BadSnapshotError.__name__)
         if isinstance(loaded, str):
             if before is not None:
@@ -167,15 +176,17 @@ class RestorableMachine(StagingMachine):
         super().advance(max(self.time_ms, upload.begin.time_ms))
         if isinstance(loaded, KeyValueStore):
             loaded.keyspace.resume_claims()
+        # Clients have seen the revisions and leases of both states, so `recovered` makes the store go on above them.
         if isinstance(loaded, KeyValueStore) and upload.begin.plan is not None:
             loaded.keyspace.revision = max(loaded.revision, reached)
             self.recovered(upload.begin.plan.wall_us)
         if wall_ms:
-            self.advance_wall(wall_ms)  # the commands that follow in this entry must not count from the backup's
+            self.advance_wall(wall_ms)  # Later commands of this entry must not see the backup's wall time.
         _log.info("the state of %s was replaced by a backup", self.app)
         return ""
 
     def _empty(self) -> StateMachine:
+        """An empty instance. Taking it counts as a use of the state, because it may be the present instance."""
         instance = self._instances.empty()
         self.is_used = False  # so that a reused instance is reported as changed again
         self._note_use()

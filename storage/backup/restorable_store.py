@@ -1,6 +1,10 @@
 """The key-value store, whose keys a backup can replace at one entry of the log.
 
 staging.py counts the parts. Their keys go into a draft (store_draft.py), so the commit has little left to do.
+
+A restore is a `BeginUpload`, its parts, any number of `BuildUpload` steps that build the draft's indexes, and a commit.
+The base class keeps the sessions and `_staging`, which is the replicated state of that upload. The draft is each
+server's own, and is built again from the parts after a snapshot is loaded.
 """
 
 from __future__ import annotations
@@ -22,6 +26,7 @@ CATCH_UP_REVISIONS: Final = 32
 SURVEYED_KEYS_MAX = 128
 """How many definitions of indexes one `BuildUpload` looks at."""
 LARGE_BYTES: Final = 8 << 20
+"""A draft or an old store of this size goes into `leftovers`, because freeing it at once would stall the server."""
 
 
 class RestorableStore(StagingMachine):
@@ -49,7 +54,7 @@ class RestorableStore(StagingMachine):
         if self._draft is None:
             return
         if self._staging.upload is None:
-            self._begin_draft()
+            self._begin_draft()  # The upload has timed out, so this only drops the draft.
         elif self._kv.revision >= self._draft.seen_revision + CATCH_UP_REVISIONS:
             self._draft.catch_up()
 
@@ -59,6 +64,7 @@ class RestorableStore(StagingMachine):
         self._begin_draft()
 
     def _apply_alone(self, command: bytes) -> bytes:
+        """Apply a step of a restore, or pass on any other command that belongs to no session."""
         if command[:1] != RESTORE or self._level < STAGING_LEVEL:
             return super()._apply_alone(command)
         try:
@@ -71,12 +77,14 @@ class RestorableStore(StagingMachine):
             return RESTORE + frozen_texts.NOT_OF_STORE
         self._note_use()
         staging, upload = self._staging, self._staging.upload
-        if self._refuses:
+        if self._refuses:  # This entry has made the store raise in every replay, so the restore is given up.
             outcome = staging.end(frozen_texts.RESTORE_BUG)
         else:
             outcome = staging.apply(step, self.time_ms, self._install)
+        # If the step belongs to an upload that goes on, let the draft do its share of the work.
         if upload and staging.upload is upload and step.upload == upload.begin.upload:
             outcome = self._build() if isinstance(step, BuildUpload) else self._take_parts(upload, self._level)
+            # Empty parts follow the backup's last key, so the search for counters can be spread over them.
             if isinstance(step, UploadPart) and self._draft and self._draft.has_empty_part:
                 self._keep_counters(PART_KEYS_MAX)
         if staging.upload is not upload:
@@ -84,6 +92,7 @@ class RestorableStore(StagingMachine):
         return RESTORE + str(outcome).encode()
 
     def _begin_draft(self) -> None:
+        """Drop the draft, and make a new one from the present upload if there is one."""
         if self._draft and self._draft.size >= LARGE_BYTES:
             self.leftovers.append(self._draft)
         upload, self._draft = self._staging.upload, None
@@ -103,7 +112,10 @@ class RestorableStore(StagingMachine):
         return ""
 
     def _keep_counters(self, most: int | None = None) -> None:
-        """The level only rises, so all servers apply the rule by the commit, whenever each has made its draft."""
+        """Have the draft keep the store's counters of `Table.add` where they are higher, from COUNTERS_LEVEL on.
+
+        The level only rises, so all servers apply the rule by the commit, whenever each has made its draft.
+        """
         if self._draft and self._level >= COUNTERS_LEVEL:
             self._draft.keep_counters(most)
 
@@ -111,6 +123,11 @@ class RestorableStore(StagingMachine):
         return self._draft.parts(self._level) if self._draft else ()
 
     def _build(self) -> int:
+        """Apply a `BuildUpload`, and return how many of them are needed in all, as far as that is known.
+
+        Below SURVEY_LEVEL the first one counts the work of all indexes, and `sent` stays 0. From that level on, the
+        definitions are *surveyed* a few at a time, so the answer can rise.
+        """
         assert self._draft is not None, "each upload has a draft"
         self._keep_counters()
         building = self._staging.building

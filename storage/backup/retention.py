@@ -8,6 +8,9 @@ is. A later base may go if the log leads to it from the one before, because ever
 
 Segments with a gap or a takeover are never merged. So the name of a merged part proves that it has neither, and a new
 leader reads only the few single segments. It also keeps a takeover's number taken, which fences the writer before it.
+
+A part is *plain* if it is whole and has neither a gap nor a takeover. A base's `log_from` is the segment with which its
+log goes on. The functions are pure, so `prune` may answer with parts that the caller has to read before it asks again.
 """
 
 from __future__ import annotations
@@ -78,6 +81,7 @@ class Log:
     def __init__(self, parts: Sequence[Part], contents: Mapping[str, Content]) -> None:
         self.parts, self.contents = parts, contents
         self.chain = cover(parts)
+        """The parts that a restore would read, in order. A merged part stands in for those within it."""
         self.last = self.chain[-1].last if parts else 0
 
     def between(self, first: int, end: int) -> list[Part]:
@@ -151,6 +155,7 @@ def prune(
     kept = {*retained[:1], *(backup for backup in good if backup.name in restored)}
     floor = 0 if "" in restored else min([floor, *(backup.log_from for backup in kept)])
 
+    # A retained base goes only if --backup-keep does not need it, and the base before it can stand in for it.
     beyond_count = set(surplus(backups, policy.keep, cluster_id))
     for before, base in pairwise(retained):
         if base not in beyond_count or not _follows(before, base, log, policy, clocks):
@@ -188,7 +193,7 @@ def _anchor(good: Sequence[Backup], policy: RetentionPolicy, clocks: RetentionCl
 
 def _follows(before: Backup, base: Backup, log: Log, policy: RetentionPolicy, clocks: RetentionClocks) -> bool:
     """Whether the base before can stand in for this one, as far as the log was read."""
-    if before.made_at // DAY_S != base.made_at // DAY_S:
+    if before.made_at // DAY_S != base.made_at // DAY_S:  # The first base of each day stays.
         return False
     if not base.log_from:
         # There is no log. A crash loop must not push out the backups that the schedule alone would have left.

@@ -64,7 +64,8 @@ class Frame(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
         got to `revision`. Without a parent they began with an empty store.
     is_undated: the times of its changes were lost, so they may be much older than `at`.
     since: the changes of an undated frame are no older than this; 0 if that is not known.
-    uncommitted: see actors/backups/uncommitted.py. Releases before 0.8.0 ignore this field, and restore the changes.
+    uncommitted: set if some of its revisions may never have been committed (actors/backups/uncommitted.py).
+        Releases before 0.8.0 ignore this field, and restore the changes.
     """
 
     at: float
@@ -88,9 +89,11 @@ class Segment(msgspec.Struct, array_like=True, frozen=True):
     number: int
     cluster_id: str
     term: int
+    """The Raft term of the leader that wrote it. actors/backups/uncommitted.py uses a higher number."""
     frames: list[Frame]
     awaits_base: int = 0
-    """For the next leader: a gap needs a base with at least this `log_from`. 0 if none does."""
+    """Tells the next leader that a gap is still open, until there is a base whose log goes on with this segment or a
+    later one. It is 0 if no gap is open."""
     index: int = 0
     """An entry of this term in Raft's log, up to which all changes are shipped. 0 if that is not known."""
 
@@ -179,11 +182,13 @@ def missing(first: int, last: int) -> LogError:
 
 
 def _numbers(name: str) -> range:
+    """The numbers of the segments that an object's name promises; empty for a foreign name."""
     found = _NAME.fullmatch(name)
     return range(int(found[2] or found[1]), int(found[1]) + 1) if found else range(0)
 
 
 def _blocks(name: str, data: bytes) -> Iterator[tuple[Segment, memoryview]]:
+    """Each segment of an object, with its block as it is stored. Raises LogError."""
     if data == FORGED:
         raise LogError(f"{FOLDER}/{name} is damaged ({WHY_FORGED})")
     if re.match(rb"QUORATE LOG \d+\n", data) and not data.startswith(MAGIC):

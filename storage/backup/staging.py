@@ -6,6 +6,10 @@ restored by it. Rules:
 1. Every step may be sent again: the second time it changes nothing, and gets the same answer.
 2. One upload runs at a time. A new one replaces it, so a killed command blocks nothing.
 3. An upload that gets no part and no `BuildUpload` for IDLE_MS of the log's time is dropped.
+
+The steps are `BeginUpload`, an `UploadPart` for each part, perhaps some `BuildUpload`, and then `CommitUpload` or
+`AbortUpload`. Each names its upload by a number. The outcomes of the latest uploads are remembered, so a step that
+arrives after the end gets that outcome.
 """
 
 from __future__ import annotations
@@ -38,7 +42,12 @@ Outcome: TypeAlias = str | int
 
 
 class StorePlan(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """How keys are restored (store_draft.py). Those that need new revisions have them from the first to the last."""
+    """How keys are restored (store_draft.py).
+
+    mode: "add" refuses to overwrite a key, "overwrite" does so, and "replace" also deletes the store's other keys.
+    wall_us: the time in microseconds, from which the store's revisions go on after the restore.
+    first_revision, last_revision: the range of the new revisions, for the keys that cannot keep their own.
+    """
 
     mode: Mode
     wall_us: Revision
@@ -126,7 +135,7 @@ class Building(Struct, array_like=True, frozen=True):
 
     @property
     def is_complete(self) -> bool:
-        """Whether the commit makes the indexes ready. It would otherwise have too much work left."""
+        """Whether enough steps were applied for the commit to make the indexes ready. Otherwise they begin anew."""
         return not self.sent or self.sent >= self.steps
 
     def fields(self) -> tuple[object, ...]:
@@ -160,12 +169,13 @@ class Staging:
         self.upload: Upload | None = None
         self.building: Building | None = None
         self._outcomes: dict[int, Outcome] = {}
-        # No snapshot has these two: they only spare work.
+        # These two serve only `progress`, which spares a sender work, so no snapshot has them. They are the number of
+        # `BuildUpload` steps, and the beginning of the last upload if it has restored keys.
         self._builds = 0
         self._committed: BeginUpload | None = None
 
     def progress(self) -> UploadProgress | None:
-        """That of the latest upload, if it is in progress or has restored keys."""
+        """How far the latest upload has got, if it is in progress or has restored keys."""
         if self.upload is not None:
             return UploadProgress(self.upload.begin, len(self.upload.parts), self._builds)
         return UploadProgress(self._committed, self._committed.parts, self._builds) if self._committed else None
@@ -178,7 +188,7 @@ class Staging:
         if upload is None or upload.begin.upload != step.upload:
             if not isinstance(step, BeginUpload):
                 return _GONE
-            self.end(_GONE)
+            self.end(_GONE)  # rule 2
             self.upload, self._builds = Upload(step, time_ms + IDLE_MS), 0
             return ""
         match step:

@@ -11,6 +11,10 @@ only the parts, which the draft gives back, and a server builds it again from th
 
 After the `BuildUpload` steps, the indexes are ready at the commit, except any that a client has defined since the first
 step. Without these steps they all begin anew.
+
+The draft has three maps. `_backup` has the parts so far, `_seen` is a copy of the store as of the last `catch_up`, and
+`_records` is the result. To *settle* a key is to work out its record in the result from the other two, by the rules
+above. A key is settled again whenever a client changes it.
 """
 
 from __future__ import annotations
@@ -97,16 +101,18 @@ class StoreDraft:
         self._indexes = Indexes(BUILD_LEVEL)
         """They take the level of the first `BuildUpload`, which is replicated. The cluster's may rise meanwhile."""
         self._redefined: set[bytes] = set()
-        """The definitions that clients may have changed since the first `BuildUpload`."""
+        """The definitions of indexes that may have changed since the first `BuildUpload`."""
         self._last_key = b""
         self._records = store.records.copy() if store.records and not self._replaces else self._backup
         """The result. It is the same map as the backup until they differ, which in a new cluster they never do."""
         self.size = 0 if self._replaces else store.size
+        """The bytes of the result's keys and records."""
         self._unvisited = iter([*store.leases.of_key] if self._replaces else ())
         """Leased keys of the store that are yet to be copied."""
         self._unsearched: Iterator[tuple[bytes, bytes]] | None = None
         """The pairs of the store among which counters are yet to be found. None while rule 5 does not apply."""
         self._ttls_ms: dict[int, int] = {}
+        """The TTL of each lease in the backup."""
         self._lease_ids: dict[bytes, int] = {}
         """The lease ids of the leased keys in the backup."""
         self._leased_key_bytes = 0
@@ -159,6 +165,7 @@ class StoreDraft:
         self._leased_key_bytes += LEASED_KEY_BYTES * len(leased) + sum(map(len, leased))
         if self._backup is not self._records:
             self._backup.update(keys, part.records)
+        # The whole part is written to the result as rule 1 says. Only the keys that may be exceptions are settled.
         self.size += self._records.update(keys, part.records)
         for key in leased:
             self._settle(key)
@@ -235,8 +242,10 @@ class StoreDraft:
         if why := self._refusal(leases):
             return why
         deleted = len(store.records) + len(self._backup) - self._shared - len(self._records)
+        # The shipper of backups has to learn that no history will describe the coming change.
         store.history.end()
         store.leases.detach_all(self._detached)
+        # A restored lease lasts for one TTL, and cannot be renewed.
         for lease in leases:
             store.leases.add_retired(lease, self._ttls_ms[lease], store.time_ms, sorted(self._attached[lease]))
         if building and building.is_complete:
@@ -249,13 +258,17 @@ class StoreDraft:
         store.resume_claims()
         store.history = History(retention=store.history.retention)
         store.revision = self._plan.last_revision
+        # The revisions jump past all that clients have seen, and reads and watches of the past are refused as
+        # compacted.
         store.begin_epoch(self._plan.wall_us)
         return deleted
 
     def _was_defined(self, key: bytes, revision: int) -> bool:
+        """Whether a definition comes from the backup, or was in the store at the first `BuildUpload`."""
         return self._backup.get(key) is not None or revision_of(self._seen.get(key)) <= revision
 
     def _refusal(self, leases: list[int]) -> str:
+        """Why the draft must not become the store, or "". leases: the ids of the backup's leases that have keys."""
         store, plan = self._store, self._plan
         if plan.mode == "add" and self._overwritten:
             return frozen_texts.RESTORED_KEY_EXISTS
@@ -263,6 +276,7 @@ class StoreDraft:
             return frozen_texts.DELETE_IN_PROGRESS
         if 0 < plan.quota < self.size:
             return frozen_texts.STORE_FULL
+        # The store may have reached the revisions, or given out the lease ids, that the plan has set aside.
         if store.revision >= plan.first_revision or any(map(store.leases.get, leases)):
             return frozen_texts.NUMBERS_USED
         if len(store.leases) + len(leases) > LEASES_MAX:
@@ -283,6 +297,7 @@ class StoreDraft:
         return leased
 
     def _count(self, key: bytes, step: int) -> None:
+        """Note that a key of the backup is now also in the store (1), or no longer is (-1)."""
         self._shared += step
         self._overwritten += 0 if key in self._lease_ids else step
 
@@ -294,23 +309,24 @@ class StoreDraft:
     def _settle(self, key: bytes) -> None:
         """Apply the rules to one key."""
         now, wanted, is_held = self._seen.get(key), self._backup.get(key), key in self._store.leases.of_key
-        record = now if is_held or not self._replaces else None
+        record = now if is_held or not self._replaces else None  # rule 3
         self._detached.discard(key)
         if RAW_INDEX_FOLDER in key:
             self._redefined.add(key)
-        if lease := self._lease_ids.get(key):
+        if lease := self._lease_ids.get(key):  # rule 2
             if record:
                 self._attached[lease].pop(key, None)
             else:
                 record, self._attached[lease][key] = wanted, None
         elif now and self._is_kept_counter(key) and is_ahead(value_of(now), wanted and value_of(wanted)):
-            record = now
-        elif wanted:
+            record = now  # rule 5
+        elif wanted:  # rule 1
             record = wanted
             if is_held:
                 self._detached.add(key)
             if now and revision_of(wanted) == self._plan.first_revision:
-                # The backup has no revisions, so this is a put, which "replace" spares an equal key.
+                # The backup has no revisions, so this counts as a put on the store's key. In the mode "replace", a
+                # key that is equal already keeps its record.
                 is_spared = self._replaces and not is_held and value_of(now) == value_of(wanted)
                 is_spared = is_spared and deadline_of(now) == deadline_of(wanted)
                 record = now if is_spared else next_record(now, revision_of(wanted), value_of(wanted), wide=True)
@@ -318,6 +334,7 @@ class StoreDraft:
         if self._records is self._backup:
             if record == wanted:
                 return
+            # This is the first key in which the result differs from the backup, so they need a map each from now on.
             self._backup = self._records.copy()
         before = self._records.put(key, record) if record else self._records.delete(key)
         self._indexes.note_row(key, before, record)

@@ -2,6 +2,9 @@
 
 A restore begins with the last base and skips what came before. A timeline follows the log as far as it leads, and
 crosses a gap to the first state that is known after it.
+
+`Timeline.run` first gives its `Observer` the state at the start, and then each frame. Where the log does not lead on,
+it loads the next base, or the state that a takeover has restored, and notes a `Gap` for the time between.
 """
 
 from __future__ import annotations
@@ -58,13 +61,14 @@ class Timeline:
         self._log = LogReader(target)
         self._backups: list[Backup] = []
         self._bases: list[Backup] = []
-        """Those that may still lead across a gap, the earliest first."""
+        """The bases that may still lead across a gap, the earliest first."""
         self._walk = Walk(None, NOTHING)
         self._number = self._taken = self._last = 0
         """The segment to read next, the last one with a frame that was taken, and the log's last."""
         self._damage = ""
+        """Why the last `_follow` could not read the log to its end; "" if it could."""
         self._takeover: Segment | None = None
-        """The first one that does not lead on from the walk."""
+        """The first segment with a takeover that has restored another state than the walk's."""
 
     async def run(self, since: float) -> Head:
         """Show the observer each step; returns the last state's head. Raises BackupError, and the files' OSError."""
@@ -80,6 +84,7 @@ class Timeline:
         return Head(walk.revision, walk.cluster_id, walk.moment, __version__)
 
     async def _begin(self, since: float) -> None:
+        """Show the observer the state at the start, and list what comes after it."""
         self._backups = await recent_backups(self._target, since)
         try:
             async with fetched(self._target, self._scratch, since, self._reaches) as found:
@@ -127,11 +132,14 @@ class Timeline:
     def _step(self, segment: Segment, frame: Frame) -> bool:
         """Look at a frame; returns False if it is too late."""
         walk = self._walk
+        # A frame that overlaps the state may repeat any removal. Otherwise it repeats only those of the large deletes
+        # in progress, which an earlier step may have reported.
         repeated = [ALL_KEYS] if frame.after < walk.revision else [(delete.start, delete.end) for delete in walk.sweeps]
         start = max(walk.moment, frame.since)
         if is_taken := walk.takes(segment.cluster_id, frame):
             self._observer.apply(frame, repeated)
             self._taken = segment.number
+        # A frame without the times of its changes counts as a gap, also if only a part of it may be early enough.
         is_in_span = is_taken or (walk.next_at is not None and walk.is_next_undated)
         if frame.is_undated and frame.at > start and walk.broken_at is None and is_in_span:
             self._add_gap(start, frame.at, "they were shipped late, without their timestamps")
@@ -147,6 +155,7 @@ class Timeline:
         """Go to the first state that is known after the walk's; returns False if there is none."""
         while self._bases or self._takeover:
             takeover = self._takeover
+            # Take whichever comes first in the log: the takeover, or the next base.
             if takeover and not (self._bases and self._bases[0].log_from <= takeover.number):
                 self._takeover = None
                 if await self._cross_to_takeover(takeover):
@@ -156,6 +165,7 @@ class Timeline:
         return False
 
     async def _cross_to_takeover(self, takeover: Segment) -> bool:
+        """Go on from the state that a takeover's founders began with. Returns False if that cannot be restored."""
         try:
             async with fetched(self._target, self._scratch, takeover.frames[0].at, self._reaches) as found:
                 if found.head.cluster_id != takeover.cluster_id:
@@ -168,6 +178,7 @@ class Timeline:
         return True
 
     async def _cross_to_base(self, base: Backup) -> bool:
+        """Go on from a base. Returns False if it is too late, or if the walk has already passed it."""
         if 0 < base.log_from <= self._taken:
             return False
         with self._scratch() as file:
@@ -183,15 +194,18 @@ class Timeline:
         return True
 
     def _is_ahead(self, base: Backup, head: Head) -> bool:
+        """Whether a base has a later state than the walk."""
         walk = self._walk
         is_own = head.cluster_id == walk.cluster_id
         if is_own and head.revision > walk.revision:
             return True
-        # After a gap the revisions prove nothing. A cluster that ships nothing leaves no gap.
+        # Otherwise the times decide, but only if the log cannot lead to this base. That is so after damage or a gap,
+        # and for the base of another cluster that ships nothing.
         is_cut_off = bool(self._damage) or walk.broken_at is not None or not (is_own or base.log_from)
         return is_cut_off and head.made_at >= walk.moment
 
     def _note_gap(self, head: Head) -> None:
+        """Note the time from the walk's state to this one as a gap, unless they are the same state."""
         walk = self._walk
         if (head.cluster_id, head.revision) == (walk.cluster_id, walk.revision) and not self._is_past_gap(head):
             return
@@ -199,6 +213,7 @@ class Timeline:
         self._add_gap(walk.moment, head.made_at, why)
 
     def _add_gap(self, start: float, end: float, why: str) -> None:
+        """Add a gap, or extend the last one if it ends where this one starts and has the same reason."""
         is_joined = self.gaps and self.gaps[-1][1:] == (start, why)
         self.gaps.append(Gap(self.gaps.pop().start if is_joined else start, end, why))
 

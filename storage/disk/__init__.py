@@ -8,4 +8,8 @@
 - disk_thread.py: the thread that waits for the disk, and when it is needed
 - data_check.py, recovery.py: finding damage; writing a recovery
 - quarantine.py: the quarantine and the evidence of a store that differs from the majority's
+
+To *fold* a write-ahead log (WAL) is to copy it into its database, which SQLite calls a checkpoint. The *anchor* is the
+entry just before the first one that Raft's log keeps. A snapshot is stored in *chunks*, which are *staged* over several
+transactions until one transaction puts the snapshot *in force*. The *journal* is all that raft.db holds.
 """

@@ -72,6 +72,7 @@ def check_files(path: Path) -> DataCheck:
 def _checked(
     path: Path, kind: Callable[[Path], Db], check: Callable[[DataCheck, Db], None], result: DataCheck, opened: ExitStack
 ) -> Db | None:
+    """Open and check one database, and note its damage in `result`. Returns None if it cannot be opened."""
     db = None
     try:
         if not path.exists():

@@ -10,6 +10,9 @@ raft.db is created before serf.db, and each file gets its name only when it is c
   its votes and entries could make the cluster lose acknowledged writes.
 - If the file `begin-anew` exists, the server was interrupted while it replaced both databases with those of a new
   server. It repeats that replacement.
+
+An open `DataDir` also owns both databases and the thread that commits to them, so they outlast a restart of the
+persistence actor.
 """
 
 from __future__ import annotations
@@ -87,6 +90,7 @@ class DirLock:
         """In a child: the lock is the parent's alone."""
         if self._descriptor >= 0:
             self._is_parents = True
+            # This points the descriptor at /dev/null, which gives up the child's copy of the lock.
             cover([self._descriptor])
 
 
@@ -140,7 +144,8 @@ class DataDir:
         """Not called directly: see `open`."""
         self.path = path
         self.thread = DiskThread()
-        """It outlives the actor that uses it: a commit cannot be cancelled, and its file must stay open."""
+        """The thread for commits. It outlives the actor that uses it, because a commit cannot be cancelled, and its
+        file must stay open."""
         self._lock = lock
         self._raft: RaftDb | None = None
         self._serf: SerfDb | None = None
@@ -266,6 +271,7 @@ class DataDir:
         self._lock.give_back()
 
     def _make_files(self) -> None:
+        """Create the databases that are missing, by the rules at the top of this module."""
         raft, serf = self.path / RAFT_DB, self.path / SERF_DB
         if (self.path / _ANEW_FILE).exists():
             begin_anew(self.path)
@@ -285,6 +291,7 @@ class DataDir:
             RaftDb.create(raft, me.id)
 
     def _check_content(self) -> None:
+        """Read both databases completely, and raise CorruptFile at the first error."""
         for error in self.open_raft().errors():
             raise CorruptFile(self.path / RAFT_DB, error)
         self.open_serf().load()

@@ -17,8 +17,9 @@ Done = Callable[[BaseException | None], None]
 """Gets what a call has raised, or None."""
 
 SLOW_S: Final = 0.001
-"""Where commits take longer, the loop gains more than the way to the thread and back costs."""
+"""A commit that takes this long is slow: the loop then gains more than the way to the thread and back costs."""
 STALL_S: Final = 0.1
+"""A commit that takes this long is a stall. All writes then go to the thread for WARY_S."""
 WARY_S: Final = 10.0
 """How long after a stall another one is expected."""
 QUIET_S: Final = 0.05

@@ -3,6 +3,9 @@
 The key file of `start --key` may be read-only, and the server never writes it. So the ring of a rotation
 (transport/keys.py) is kept here. The file is replaced as a whole, readable by its owner only, and on the disk before a
 write is acknowledged.
+
+A *ring* is the set of cluster keys that a server uses and accepts while one key replaces another. The two messages
+below ask the persistence actor to write it.
 """
 
 from __future__ import annotations

@@ -58,7 +58,10 @@ class LogTable:
     def collect_garbage(
         self, first_row: int, anchor_index: int, appended: Sequence[Entry], rows_min: int = _GARBAGE_ROWS_MIN
     ) -> int:
-        """Delete some rows up to the anchor, faster than the log grows; returns the lowest index that is left."""
+        """Delete some rows up to the anchor, faster than the log grows; returns the lowest index that is left.
+
+        It deletes about a quarter more rows and bytes than `appended` has, and always at least one row.
+        """
         count = len(appended)
         end = min(first_row + max(rows_min, count + count // 4), anchor_index + 1)
         size_max = max(_GARBAGE_BYTES, sum(len(data) for data, _, _ in appended) * 5 // 4)

@@ -65,9 +65,11 @@ def keep_evidence(data_dir: Path) -> None:
     """Copy the closed databases, once for each quarantine. A failure is logged: the resync matters more."""
     reason_file = data_dir / QUARANTINE_FILE
     try:
+        # The folder is named after the time of the quarantine, so a restart during the same quarantine finds it.
         folder = data_dir / f"{_PREFIX}{datetime.fromtimestamp(reason_file.stat().st_mtime, UTC):%Y%m%dT%H%M%S.%fZ}"
         if folder.exists():
             return
+        # Remove unfinished copies, and all but the first and the latest finished one, to make room for this one.
         for old in (*data_dir.glob(f"{_PREFIX}*Z.new"), *evidence_in(data_dir)[1 : 2 - EVIDENCE_MAX]):
             shutil.rmtree(old)
         # The leader's snapshot needs as much room again.

@@ -4,6 +4,13 @@ Each write is one transaction, and is on disk when `RaftDb.write` returns. Each 
 invariants that need no other server (Raft, figures 2 and 3). The term never falls, and has only one vote. The entries
 have no gaps, and their terms never fall. A committed entry is never deleted, and the cluster id never changes. A write
 that would break an invariant raises InvalidWriteError, because it reveals a bug, and stopping is safer than storing it.
+
+`JournalState` is the one row that describes the log, and each of its methods checks one kind of change. A write has two
+halves, so that a thread can do the slow one: `prepare_write` runs the statements, and returns a `Commit` that waits for
+the disk. The fields of `RaftDb` change only after that commit.
+
+A snapshot moves the anchor, and leaves the rows before it and the chunks of the old snapshot as *garbage*. Each later
+write deletes a little of that.
 """
 
 from __future__ import annotations
@@ -171,6 +178,7 @@ class RaftDb:
                 self._state = read_state(self._file.connection, path)
                 self._snapshots = SnapshotStore(self._file.connection, path)
                 self._first_row = self._log.first_row(self._state.anchor_index + 1)
+                """The lowest index in the table. If it is not above the anchor, there is garbage."""
         except BaseException:
             self._file.abandon()
             raise
@@ -244,6 +252,7 @@ class RaftDb:
             if state.anchor_index != fresh_state("").anchor_index:
                 raise CorruptFile(self._path, f"the snapshot before log entry {state.anchor_index + 1} is missing")
             return
+        # The snapshot must end at an entry of the log with the same term, or at the anchor, whose position is -1.
         position = snapshot.index - state.anchor_index - 1
         term = entries[position][2] if 0 <= position < len(entries) else state.anchor_term
         if position >= len(entries) or position < -1 or term != snapshot.term:
@@ -273,6 +282,7 @@ class RaftDb:
     def prepare_stage(self, first: int, *chunks: bytes) -> Commit:
         """`stage` up to its commit."""
         snapshots = self._snapshots.present
+        # Forget the staging first, so that it is off if this transaction fails. The commit puts it back.
         self._snapshots.adopt(replace(snapshots, made=StagedChunks()), has_garbage=True)
         with self._file.preparation():
             for number, chunk in enumerate(chunks, first):
@@ -311,6 +321,7 @@ class RaftDb:
             if save is not None and self._term_of(state, save.index) != save.term:
                 raise InvalidWriteError(f"the snapshot at {save.index} does not belong to the log")
             in_force = snapshots.in_force
+            # Everything that a snapshot covers is committed.
             state = state.committed(max(write.commit or 0, in_force.index if in_force else 0))
             put_state(self._file.connection, state)
             if write.level is not None:
@@ -391,6 +402,7 @@ class RaftDb:
         return state
 
     def _move_anchor(self, state: JournalState, save: SnapshotSave) -> JournalState:
+        """Cut the log's beginning off for a new snapshot, or all of the log if the snapshot replaces it."""
         if save.keep_from > save.index or (save.discard_log and save.keep_from != save.index):
             raise InvalidWriteError(f"a log kept from {save.keep_from} beside a snapshot at {save.index}")
         before = self._snapshots.present.in_force

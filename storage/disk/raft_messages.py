@@ -1,4 +1,8 @@
-"""The messages between the raft actor and the persistence actor about raft.db, and the values in them."""
+"""The messages between the raft actor and the persistence actor about raft.db, and the values in them.
+
+An *ask* is a message whose sender waits for the answer. The raft actor's *incarnation* changes when it is restarted, so
+that late messages of its predecessor can be told apart. The *engine* is Raft's core.
+"""
 
 from __future__ import annotations
 
@@ -39,8 +43,8 @@ class SnapshotSave(Struct, frozen=True):
     """The snapshot comes from a leader and the log does not hold its last entry: nothing of the log stays, and
     `keep_from` is `index`."""
     staged: int = 0
-    """How many chunks lie in raft.db. Of one to save: they were staged, by `RaftWrite.stage` when it was `received`,
-    else by `SnapshotStage`. Of a loaded one: they are read one by one with `SnapshotRead`."""
+    """How many of its chunks are in raft.db already. A leader's snapshot gets them by `RaftWrite.stage`, and this
+    server's own by `SnapshotStage`. Those of a loaded snapshot are read one by one with `SnapshotRead`."""
     received: bool = False
     """The snapshot is a leader's."""
     size: int = 0

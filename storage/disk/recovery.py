@@ -3,6 +3,9 @@
 Both files are copied first. Then raft.db is changed in one transaction, followed by serf.db. After a crash in between,
 the files belong to different clusters, so no server starts with them. The copy is complete by then, so you can undo the
 recovery and repeat it. Undoing replaces one file after the other and removes the copy last, so it can be repeated too.
+
+The module also moves a server that has no log to another cluster (`move_empty_server`), and manages the copies that
+--auto-recover leaves behind.
 """
 
 from __future__ import annotations
@@ -72,7 +75,11 @@ class Stopped:
         return copy
 
     def write(self, cluster_id: str, term: int, entry: bytes, others: list[KnownMember]) -> None:
-        """Write the recovery. others: the servers that stay, beside this one; all further members are forgotten."""
+        """Write the recovery, by which this server joins the new cluster `cluster_id` in a new term.
+
+        entry: the entry with that cluster's configuration, which is appended to the log.
+        others: the servers that stay, beside this one. All further members are forgotten.
+        """
         known = {member.id: member for member in self.serf.members}
         kept = [replace(known[one.id], address=one.address) if one.id in known else one for one in others]
         gone = known.keys() - {one.id for one in others}
@@ -114,7 +121,7 @@ class Recovered:
                 shutil.copy2(self.copy / name, draft)
                 sync(draft)
                 draft.replace(self.path / name)
-                # Only now. After a crash in between, the file is refused beside the other one's log.
+                # The replaced file's WAL goes last. After a crash in between, the copy is refused beside that WAL.
                 for companion in companions(self.path / name):
                     companion.unlink()
             sync(self.path)

@@ -1,6 +1,9 @@
 """serf.db: the identity of this server, and the members that it knew.
 
 Failed members are kept too: a server that was alone when it stopped must still find the others.
+
+The file has one row about this server, and one for each member. Each row has a checksum. The messages below are those
+with which gossip asks the persistence actor to read and write the file.
 """
 
 import sqlite3
@@ -53,6 +56,7 @@ class SerfState(Struct, frozen=True):
     """Random, and never changes, whatever the server's name and address."""
     name: str = ""
     boot: int = 0
+    """How often the server has started."""
     incarnation: int = 0
     """Gossip's incarnation number.  It must never decrease, so it is written before it is used."""
     clock: int = 0
@@ -234,6 +238,7 @@ class SerfDb:
         _, *fields, crc = rows[0]
         if record_checksum(*fields) != crc:
             raise CorruptFile(self._path, "the row with the identity of the server does not match its checksum")
+        # These are `left`, `tags` and `given_tags`, which SQLite holds as a number and two blobs.
         fields[6:9] = bool(fields[6]), self._tags(fields[7]), self._tags(fields[8])
         return SerfState(*fields)
 

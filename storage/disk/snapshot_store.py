@@ -7,6 +7,9 @@ held, so that its transfer to another server can finish.
 
 A transaction changes a copy of `SnapshotSet`. The caller passes that copy to `adopt` once the transaction is on disk,
 so a transaction that is rolled back leaves no trace here.
+
+Each snapshot's chunks are stored under a number of their own, its *series*. The chunks of any series that is no longer
+needed are garbage, which later transactions delete a few at a time.
 """
 
 from __future__ import annotations
@@ -46,7 +49,10 @@ class SnapshotStore:
         # The first snapshot of a cluster has no chunks, and still a series.
         self._last_series = max(self._table.last_series(), *self.present.series)
         self._held: dict[int, SnapshotRow] = {}
+        """The replaced snapshots that are still readable, by index."""
         self._to_hold: set[int] = set()
+        """The indexes of the last `hold`. The current snapshot moves into `_held` when it is replaced, if it is among
+        them."""
         self.has_garbage = True
         """Whether there may be chunks that are no longer needed."""
 
@@ -120,6 +126,7 @@ class SnapshotStore:
         self.has_garbage |= not before.series <= snapshots.series
 
     def _put_in_force(self, save: SnapshotSave, staging: StagedChunks) -> SnapshotSet:
+        """Make a snapshot the current one. Its chunks either come with `save`, or are those in `staging`."""
         if save.staged == 0:
             staging = StagedChunks(self._new_series())
             for number, chunk in enumerate(save.chunks):

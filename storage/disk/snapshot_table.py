@@ -65,7 +65,7 @@ class StagedChunks(Struct, frozen=True):
     """The chunks staged so far of an unfinished snapshot."""
 
     series: int = 0
-    """0: there is no such snapshot."""
+    """The series of its chunks, or 0 if there is no such snapshot."""
     chunks: int = 0
     size: int = 0
     source: SnapshotSource | None = None

@@ -14,6 +14,11 @@ checks:
 
 The note is not synced. It survives a kill, but after a power failure it may be old or missing, and then fewer faults
 are detected. Releases that know nothing of generations leave the number unchanged.
+
+`check_wal` reads a log before SQLite opens it, and `FilePair` watches both files while they are open. A log consists of
+*frames*, each with one page. Its header has two *salts*, which change at each restart and which every frame
+repeats. So frames with other salts are left over from before. Each frame's checksum continues that of the frame before
+it.
 """
 
 from __future__ import annotations
@@ -207,6 +212,7 @@ _PAGE_SIZE, _SALTS = slice(8, 12), slice(16, 24)
 _FRAME_SALTS_AT = _SALTS_BYTES = 8
 
 Place = tuple[int, int]
+"""The device and the inode of a file."""
 
 
 class FilePair:
@@ -226,9 +232,12 @@ class FilePair:
         self._file_place = _place(self._file)
         self._folder = str(path.parent)
         self._folder_state: tuple[int, int, int] | None = None
+        """The `_state_of` the folder when both names were last found in place."""
         self._log = self._note = -1
+        """The descriptors of the log and of the note, or -1."""
         self._log_place: Place = (0, 0)
         self._log_header = b""
+        """The log's header after its first transaction. It must stay so until the log is folded into the file."""
         self._salts: bytes | None = None
         self._long_at = 0
         """Where the frame that makes the log long has its salts."""
@@ -237,7 +246,9 @@ class FilePair:
         self._first_bytes = b""
         """How the file began at the last check."""
         self._loss: FileGone | None = None
+        """Set once a file is gone or overwritten. Every later check raises it again."""
         self._is_spoilt = self._has_note_failed = False
+        """Whether a file was overwritten, and not just removed, and whether the note's failure has been logged."""
         self.is_half_folded = False
         """Whether a checkpoint has failed. The file may show the log's generation, and later the one before again: the
         kernel drops pages that it could not write. That must not look like an older file that was put back."""
@@ -351,6 +362,8 @@ class FilePair:
                 raise self._loss
             has_log = _is_at(self._log_path, self._log_place)
             self._folder_state = folder if has_log else None
+        # The database's header changes only by a checkpoint, which brings the latest generation. Any other generation
+        # means that somebody has overwritten the file.
         first_bytes = os.pread(self._file, _FIRST_BYTES, 0)
         if first_bytes != self._first_bytes:
             folded = generation_of(first_bytes)

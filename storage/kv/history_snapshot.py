@@ -44,7 +44,7 @@ class _HistoryHead(msgspec.Struct, array_like=True):
     """The size of the record before each change, or 0 if the change has created its key."""
     time_ms: int
     grown: int
-    """`HistoryBlock.grown`, counted from the size of the store in the snapshot."""
+    """How much larger the store was at the end of this block than in the snapshot, in bytes. It may be negative."""
     removals: list[_Natural] | None = None
     """The positions of the changes that removed their key. It is None below level 6."""
 
@@ -65,7 +65,7 @@ class FrozenHistory:
         self._grown = past.grown
         self.floor = self._left_out[-1].revisions[-1] if self._left_out else past.floor
         self.tombstones = past.tombstones
-        """Once all pieces are taken, these reach up to the floor."""
+        """The removals before the floor. `pieces` adds those of the blocks that it leaves out."""
 
     def __len__(self) -> int:
         return len(self._left_out) + len(self._blocks)
@@ -118,6 +118,7 @@ def read_blocks(stream: ChunkStream, count: int, records: SortedMap) -> list[His
     # The blocks are built from the newest to the oldest, because `_infer_removals` goes back in time.
     while heads:
         head, before = heads.pop()
+        # ELSEWHERE tells the history to look the record up when it is needed, and None marks a removal.
         after: list[bytes | None] = [ELSEWHERE] * len(before)
         removals = _infer_removals(head.keys, before, later, records) if head.removals is None else head.removals
         for position in removals:

@@ -34,7 +34,10 @@ _DENIED: Final = 7, frozen_texts.ETCD_DENIED
 
 
 def owner_prefix_of(prefixes: Iterable[str]) -> int:
-    """The upper bits of the ids that etcd's API grants for these prefixes. They tell the owner where none is stored."""
+    """The upper bits of the lease ids that etcd's API grants to a client with these prefixes.
+
+    They show whose a lease is if no owner is stored with it. The highest of the 31 bits is always set.
+    """
     digest = blake2b("\0".join(sorted(prefixes)).encode(), digest_size=4).digest()
     return int.from_bytes(digest) >> 2 | 1 << 30
 
@@ -55,6 +58,7 @@ def leased_keys(request: object) -> list[tuple[int, bytes]]:
 def refusal(keys: Keyspace, limited: kv.Limited | kv.LimitedQuery) -> kv.Failed | etcd.Refusal | None:
     """The result of a request that its client may not make; None if it may."""
     request, rights = limited.request, limited.rights
+    # A refusal has to have the form of the API that was asked, which is Quorate's own or etcd's.
     is_native = isinstance(request, kv.Command | kv.Query)
     if isinstance(request, kv.Grant | etcd.LeaseGrantRequest):
         held = keys.leases.held[rights.client]
@@ -73,6 +77,7 @@ def refusal(keys: Keyspace, limited: kv.Limited | kv.LimitedQuery) -> kv.Failed 
 
 
 def _forbidden_lease(keys: Keyspace, request: object, rights: Rights) -> LeaseRecord | None:
+    """The lease that a request must not use, by rules 1 to 3. A missing lease is left to the request's own error."""
     match request:
         case kv.Revoke(lease_id) | etcd.LeaseRevokeRequest(lease_id):
             lease = keys.lease(lease_id)

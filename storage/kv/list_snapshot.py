@@ -47,7 +47,7 @@ def read_list(stream: ChunkStream, decode: Decode[list[T]]) -> Iterator[T]:
 
 
 def short_rows(rows: Iterable[LeaseRow]) -> Iterator[LeaseRow]:
-    """The same leases, with several rows for a lease that has many keys."""
+    """The same leases, with several rows for a lease that has many keys, so that no item outgrows a frame."""
     for lease, ttl_ms, ends_ms, keys in rows:
         for first in range(0, len(keys) or 1, _KEYS_PER_ROW):
             yield lease, ttl_ms, ends_ms, keys[first : first + _KEYS_PER_ROW]

@@ -2,6 +2,18 @@
 
 The work of each is bounded: a large range is read in pages and deleted in steps, which the gateway joins
 (actors/etcd/store_client.py).
+
+`EtcdKv` looks up a handler by the request's type. A handler raises EtcdError before it changes anything, and that error
+becomes the result `Refusal`. Some requests are Quorate's own: they load keys from another store, raise the revision, or
+ask for deadlines and revisions.
+
+A delete is answered with a `DeleteStep`, whose `next` tells the caller how to go on:
+
+- It is empty if the delete is complete.
+- It is the range's start if the delete could not begin, so the caller sends the same range again.
+- It is the range's end if a sweep removes the rest. The caller then sends the empty range at that end until the sweep
+  is over.
+- It is a key in between if the store has no sweep for the rest, as below level 3. The caller deletes from there.
 """
 
 from __future__ import annotations
@@ -121,15 +133,16 @@ class EtcdKv:
         keys = self.keys
         rules.check_key(request.key)
         span = start, end = span_of(request.key, request.range_end)
-        if start == end and any(sweep.end == end for sweep in keys.sweeps):
+        if start == end and any(sweep.end == end for sweep in keys.sweeps):  # The caller waits for its sweep.
             return etcd.DeleteStep(etcd.DeleteRangeResponse(self._header()), end)
         if start < end and not is_one_key(span) and restores_of(keys).closes(span):
             # The restore would bring some of the keys back. Nothing is removed, and the client asks again.
             return etcd.DeleteStep(etcd.DeleteRangeResponse(self._header()), start)
+        # A delete that returns the old values has to fit into one step, so index entries do not end that step.
         room = maxsize if request.prev_kv else keys.indexes.step_limit(is_first=True)
         doomed, following = self._step(span, room, with_values=request.prev_kv)
         if following and request.prev_kv:
-            # Before the first step: the answers of all steps together would have no bound.
+            # It is refused before anything is removed, because the answers of all steps together would have no bound.
             raise EtcdError(etcd.INVALID_ARGUMENT, frozen_texts.PREV_KV_TOO_LARGE)
         has_room = len(keys.sweeps) < sweeps_max(keys.level)
         if not has_room and keys.level >= SCHEDULER_LEVEL and (following or keys.may_have_items_due(span)):
@@ -138,10 +151,11 @@ class EtcdKv:
         before = [keys.key_value(*pair) for pair in doomed.items()] if request.prev_kv else []
         keys.remove_records(keys.revision + 1, doomed)
         deleted = len(doomed)
+        # A delete does not see the overdue items of queues. A sweep over the whole range keeps them from returning.
         if keys.may_have_items_due(span) and has_room:
             following = start
         if following and keys.finishes_steps and has_room:
-            # The caller goes on with the empty range at the end, which has a next step until the sweep is over.
+            # A sweep removes the rest, and the answer already counts those keys.
             keys.sweeps.append(PendingDelete(following, end, keys.revision))
             deleted, following = deleted + keys.count((following, end)), end
         return etcd.DeleteStep(etcd.DeleteRangeResponse(self._header(), deleted, before), following)
@@ -149,13 +163,14 @@ class EtcdKv:
     def sweep(self, most: int) -> None:
         """Take the next step of a large delete. Keys that were written after its first step stay."""
         keys, sweep = self.keys, self.keys.sweeps[0]
-        if keys.has_items_due:
+        if keys.has_items_due:  # The sweep cannot see those, and has to last until they have been dropped.
             return
         visited, following = self._step(sweep[:2], keys.indexes.step_limit(), with_values=False, most=most)
         keys.remove_records(keys.revision + 1, {key: old for key, old in visited.items() if sweep.takes(key, old)})
         keys.note_step(sweep._replace(end=following or sweep.end))
         del keys.sweeps[0]
         if following:
+            # From level 8 on it goes to the end of the list, so that a small delete does not wait for a large one.
             takes_turns = keys.level >= SCHEDULER_LEVEL
             keys.sweeps.insert(len(keys.sweeps) if takes_turns else 0, sweep._replace(start=following))
 
@@ -199,6 +214,7 @@ class EtcdKv:
         return etcd.Revisions(keys.revision, max(keys.compacted, 0))
 
     def _load(self, request: etcd.LoadRequest) -> etcd.Result:
+        """Take over keys of another store. This does nothing at another revision than `after`, so it can be resent."""
         if request.after == self.keys.revision:
             rules.check_load(request, self.keys.value_bytes_max)
             for kv in request.kvs:
@@ -226,6 +242,7 @@ class EtcdKv:
         return etcd.RangeResponse(self._header(), kvs, count=1)
 
     def _page(self, query: etcd.RangeFrom) -> etcd.Result:
+        """Read one page of a range. Only the first page, which has no `start`, counts the range's keys."""
         keys, request = self.keys, query.request
         revision = query.revision or request.revision
         self._check_read(request.key, revision, has_begun=bool(query.start))
@@ -241,12 +258,18 @@ class EtcdKv:
             size += len(key) + len(kv.value)
             if rules.passes(request, kv):
                 kvs.append(kv)
-        if request.range_end:  # else a sorted range fetches a value, and needs the view for the next one
+        # `note_page` keeps a frozen view of the revision from the first page to the last. A read of one key leaves that
+        # view alone, because a sorted range fetches its values in this way and still needs it.
+        if request.range_end:
             keys.note_page(revision, is_first=not query.start, has_next=bool(following) and len(kvs) < needed)
         return etcd.RangePage(keys.revision, kvs, 0 if query.start else keys.count((start, end), revision), following)
 
     def _check_read(self, key: bytes, revision: int, *, has_begun: bool = False) -> None:
-        """Check the revision of a read.  A compaction does not stop a read that has begun."""
+        """Raise EtcdError unless the store can be read at this revision, where 0 is the present.
+
+        has_begun: the read continues an earlier one. A compaction does not stop it then, as long as the history or a
+        frozen view still has the revision.
+        """
         rules.check_key(key)
         if revision > 0 and not (has_begun and revision in self.keys.history.views):
             if not has_begun or revision > self.keys.revision:
@@ -268,7 +291,8 @@ class EtcdKv:
         return etcd.DeadlinesResponse(self._header(), deadlines, keys.records.timed_count, keys.wall_ms, has_overdue)
 
     def _revisions(self, _: etcd.RevisionsRequest) -> etcd.Result:
-        # A watch from before the floor is refused later, and only if its own keys have changed.
+        # A watch can begin before the oldest change in the history, as far back as removals are remembered. It is
+        # refused later, and only if its own keys have changed.
         since = self.keys.history.tombstones.since
         return etcd.Revisions(self.keys.revision, max(self.keys.compacted, since + 1 if since else 0))
 
@@ -297,7 +321,7 @@ class EtcdKv:
 
     def _renew(self, request: etcd.LeaseKeepAliveRequest) -> etcd.Result:
         lease = self.keys.lease(request.ID)
-        if lease is None or lease.is_retired:
+        if lease is None or lease.is_retired:  # A lease from before a restore or a recovery cannot be renewed.
             return etcd.LeaseKeepAliveResponse(self._header(), request.ID)
         self.keys.leases.renew(lease, self.keys.time_ms)
         return etcd.LeaseKeepAliveResponse(self._header(), lease.id, lease.ttl_ms // 1000)

@@ -1,6 +1,8 @@
-"""The rules of etcd's requests that need no state: what is refused at once, and how a range is filtered and sorted.
+"""The rules of etcd's requests that need no state.
 
-A request with several errors gets the one that etcd would report.
+The `check_` functions refuse what no store would take. A request with several errors gets the one that etcd would
+report. `holds` evaluates a comparison, `put_of_update` recognizes the most frequent transaction, and the functions at
+the end filter and sort the keys of a range.
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ def check_load(load: etcd.LoadRequest, bytes_max: int) -> None:
         raise EtcdError(etcd.INVALID_ARGUMENT, frozen_texts.BAD_LOAD_REVISION.format(REVISION_MAX // 2))
     for kv in load.kvs:
         check_put(etcd.PutRequest(kv.key, kv.value), bytes_max)
+        # A key with version 0 is to be removed, so its revisions do not matter.
         is_possible = 0 < kv.create_revision <= kv.mod_revision <= load.revision and 0 < kv.version <= REVISION_MAX
         if kv.version and not is_possible:
             raise EtcdError(etcd.INVALID_ARGUMENT, frozen_texts.BAD_LOADED_KEY)
@@ -64,7 +67,10 @@ def check_txn(txn: etcd.TxnRequest, bytes_max: int = VALUE_BYTES_MAX) -> None:
 
 
 def put_of_update(txn: etcd.TxnRequest) -> etcd.PutRequest | None:
-    """The put of a plain update, as Kubernetes makes it: if a key compares, put one, else read at most one."""
+    """The put of a transaction in the form that Kubernetes sends for an update; None for any other form.
+
+    That form compares one key. It puts one key if the comparison holds, and otherwise reads at most one key.
+    """
     if len(txn.compare) != 1 or len(txn.success) != 1 or len(txn.failure) > 1:
         return None
     compare, put = txn.compare[0], etcd.operation_of(txn.success[0])
@@ -79,6 +85,7 @@ def put_of_update(txn: etcd.TxnRequest) -> etcd.PutRequest | None:
 
 
 def _check_parts(txn: etcd.TxnRequest, room: int, bytes_max: int) -> None:
+    """Check each part. As in etcd, a nested transaction may have only as many parts as its parents have left."""
     room -= max(len(txn.compare), len(txn.success), len(txn.failure))
     if room < 0:
         raise EtcdError(*etcd.TOO_MANY_OPS)
@@ -110,6 +117,7 @@ def _writes(branch: list[etcd.RequestOp]) -> tuple[set[bytes], list[Span]]:
     for op in ops:
         if isinstance(op, etcd.TxnRequest):
             (puts_if, deletes_if), (puts_else, deletes_else) = _writes(op.success), _writes(op.failure)
+            # Only one of the two branches runs, so both may put the same key.
             add(puts_if | puts_else)
             deletes += deletes_if + deletes_else
     add(op.key for op in ops if isinstance(op, etcd.PutRequest))

@@ -5,6 +5,8 @@
 3. Work and answer are bounded. A transaction that exceeds a bound is undone, the same on every server.
 4. A read at a given revision is checked but left empty, and the gateway fills it in (actors/etcd/store_client.py).
    Answers are replicated with the sessions, so they must not depend on how much history a server has.
+
+The `check_` functions and `value_and_lease` also serve the single requests of etcd_commands.py.
 """
 
 from __future__ import annotations
@@ -74,8 +76,9 @@ class EtcdTransaction:
     def __init__(self, keys: Keyspace, sweeps_max: Callable[[int], int]) -> None:
         self._keys, self._sweeps_max = keys, sweeps_max
         self._sweeps: list[PendingDelete] = []
+        """The pending deletes that the commit adds to the store. `sweeps_max` gives their limit at a level."""
         self._changes: list[tuple[bytes, bytes | None, bytes | None, int]] = []
-        """(key, the record before, the record after, lease)."""
+        """For each change: the key, its records before and after, and its lease."""
         self._visits = 0
         self._bytes = 0
 
@@ -161,7 +164,7 @@ class EtcdTransaction:
         return etcd.PutResponse(self._header(), old if put.prev_kv else None)
 
     def _range(self, request: etcd.RangeRequest) -> etcd.RangeResponse:
-        if request.revision > 0:
+        if request.revision > 0:  # rule 4
             return etcd.RangeResponse(self._header())
         read = self._read(request, with_values=rules.needs_values(request))
         kvs = [*islice((kv for kv in read if rules.passes(request, kv)), rules.keys_needed(request))]
@@ -170,6 +173,7 @@ class EtcdTransaction:
 
     def _delete(self, request: etcd.DeleteRangeRequest) -> etcd.DeleteRangeResponse:
         kvs = [*self._read(request, with_values=request.prev_kv)]
+        # `_read` has already counted each key once.
         self._spend(0, (DELETED_KEY_WEIGHT - 1) * sum(len(kv.key) for kv in kvs))
         self._changes += [(kv.key, self._keys.records.delete(kv.key), None, 0) for kv in kvs]
         span = span_of(request.key, request.range_end)
@@ -184,6 +188,8 @@ class EtcdTransaction:
     def _read(
         self, part: etcd.Compare | etcd.RangeRequest | etcd.DeleteRangeRequest, *, with_values: bool
     ) -> Iterator[KeyValue]:
+        """The keys of a comparison or an operation. Each counts against the bounds when it is taken."""
+
         def visit(pair: tuple[bytes, bytes]) -> KeyValue:
             kv = self._keys.key_value(*pair, with_value=with_values)
             self._spend(1, len(kv.key) + len(kv.value))
@@ -203,6 +209,7 @@ class EtcdTransaction:
             )
 
     def _header(self) -> ResponseHeader:
+        """The revision is the next one as soon as the transaction has changed a key."""
         return ResponseHeader(revision=self._keys.revision + bool(self._changes))
 
     def _undo(self) -> None:

@@ -15,4 +15,7 @@
 - normal_form.py: how it also ignores whether a letter is composed
 - json_codec.py: keys, changes and transactions as JSON
 - nesting.py: the limit on how deeply a command is nested
+
+Commands are stored in the log, so their bytes and their meaning never change. A new feature belongs to a new *level*
+(storage/levels.py). A *virtual key* stands for a row in an index, and is stored nowhere (index_entries.py).
 """

@@ -10,8 +10,10 @@ from typing import Final, Literal, TypeAlias
 from msgspec import Struct
 
 WITHIN_MAX: Final = 256
+"""The most prefixes in `Browse.within`."""
 
 Kind: TypeAlias = Literal["name", "value", "table", "ready", "delayed", "claimed", "failed"]
+"""What a group is: a class or an instance ("name"), a plain field ("value"), a table, or items in one state."""
 
 
 class Browse(Struct, tag="list_catalog", array_like=True, frozen=True):
@@ -31,7 +33,11 @@ class Browse(Struct, tag="list_catalog", array_like=True, frozen=True):
 
 
 class CatalogRow(Struct, array_like=True, frozen=True):
-    """A key with the beginning of its value. deadline_ms: 0 for none. failure: of an item that was dead-lettered."""
+    """A key with the beginning of its value. deadline_ms: 0 for none.
+
+    size: the length of the whole value.
+    failure: the error and the number of attempts, if the key is that of a dead-lettered item.
+    """
 
     key: str
     value: bytes
@@ -55,6 +61,7 @@ class CatalogGroup(Struct, array_like=True, frozen=True):
     kind: Kind
     count: int
     first: CatalogRow | None = None
+    """The value of a plain field, a sample of a table, or the job that has waited longest."""
     retried: int = 0
     """At least so many of these items have failed before. Only the first ones are looked at."""
 

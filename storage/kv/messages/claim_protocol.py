@@ -1,4 +1,8 @@
-"""The messages with which consumers claim the items of a queue. What they do: storage/kv/state/claims.py."""
+"""The messages with which consumers claim the items of a queue. What they do: storage/kv/state/claims.py.
+
+To take an item, a consumer sends a random *token*. The claim that it gets has the *name* `TOKEN/ITEM`, by which the
+consumer later renews or ends it. A claim that is not renewed ends after `ttl_ms`, and its item returns to the queue.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from msgspec import Struct
 from storage.kv.messages.layout import side_prefix
 
 CLAIMS_MAX: Final = 2_000
-"""Items that one command takes, renews and ends in all."""
+"""The most items that one command takes, renews and ends in all."""
 ERROR_CHARS_MAX: Final = 1_000
 QUEUE_BYTES_MAX: Final = 1_600
 """The longest prefix of a queue that leaves room for the keys of its claims."""
@@ -19,12 +23,12 @@ class ClaimOutcome(Struct, array_like=True, frozen=True, forbid_unknown_fields=T
     """What becomes of a claimed item. "retry" and "set_aside" count a failure, and "give_back" does not."""
 
     claim: str
-    """Its name. "give_back" also takes a token alone, whose answer may never have come."""
+    """The claim's name. "give_back" also takes a token alone, because the answer with the name may never have come."""
     how: Literal["done", "give_back", "retry", "set_aside"]
     delay_ms: int = 0
     """For "retry", and from level 8 on also for "give_back"."""
     error: str = ""
-    """For "set_aside"."""
+    """Why the item is dead-lettered, which is what "set_aside" does."""
 
 
 class Claim(Struct, tag="claim", array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -34,6 +38,7 @@ class Claim(Struct, tag="claim", array_like=True, frozen=True, forbid_unknown_fi
     """
 
     queue: str
+    """The prefix of the queue's ready items."""
     ttl_ms: int
     tokens: list[str] = []
     """A random text for each item to take."""

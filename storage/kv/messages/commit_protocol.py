@@ -5,6 +5,9 @@ still holds (storage/kv/tables/commits.py). A range is the keys from its start u
 
 A message never gains a field once it is released, because servers of two releases apply the same log. So each new
 feature has brought a subclass with a tag of its own, and each subclass can do everything that its base can.
+
+`named_keys` and `named_spans` list what a message touches, so that a gateway can check a client's rights. A query that
+may take long has "list" in its tag, by which a server recognizes it without decoding it (protocol.py).
 """
 
 from __future__ import annotations
@@ -27,7 +30,8 @@ RANGES_MAX: Final = 1_000
 PAST_ALL_ROWS: Final = 1 << 53
 """An offset that skips more rows than any store has. Clients send it in place of a larger offset."""
 BEING_DELETED: Final = 0
-"""The revision of a fetch's "compacted" if a large delete is under way in its keys. No history ends there."""
+"""The revision in a fetch's error "compacted" if its keys are being deleted or restored. A real compaction never gives
+0."""
 
 Range: TypeAlias = tuple[str, str]
 PageRequest: TypeAlias = tuple[str, str, bool, int]
@@ -170,6 +174,7 @@ class Ticket(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
 
     key: str
     owner: int
+    """A number that names the caller's reservation."""
     hold_ms: int
     """How long to reserve the contested keys if it loses; 0: none."""
     commit_ms: int = 0
@@ -198,6 +203,7 @@ class Commit(Struct, tag="commit_txn", array_like=True, frozen=True, forbid_unkn
 
     revision: int = 0
     present: list[str] = []
+    """The keys that were read and found. `absent` has those that were read and missed."""
     absent: list[str] = []
     scans: list[tuple[str, str, int]] = []
     """Ranges whose rows were read, each with their number."""
@@ -266,6 +272,7 @@ class TopicCommit(KeyedCommit, tag="commit_topic", array_like=True, frozen=True,
     messages: list[tuple[str, int, bytes]] = []
     """Each message has the prefix of its topic, the milliseconds for which it is kept, and its value."""
     stamp: Annotated[bytes, Meta(min_length=STAMP_BYTES, max_length=STAMP_BYTES)] = bytes(STAMP_BYTES)
+    """Random bytes that go into the ids of this commit's messages."""
 
     @property
     def named_keys(self) -> list[str]:
@@ -293,11 +300,14 @@ def appended_key(prefix: str, revision: int, position: int) -> str:
 
 
 def stem_after(last: bytes, prefix: str, revision: int) -> str | None:
-    """A start of keys that puts this revision's numbers after the last key; None if all would be too long.
+    """What to use in place of a queue's prefix, so that the keys appended at this revision sort after `last`.
 
-    The last key's own stem comes first, so that keys do not grow with each append. The whole key comes next, because
-    clients of 0.3.0 expect a queue's keys to stay below the digits of NUMBER_MAX. A key that is too long for that is
-    cut off after the first character that can be raised.
+    It returns None if every such key would be too long. It tries three stems in this order:
+
+    - The last key's own stem, so that keys do not grow with each append.
+    - The whole last key. That keeps the keys below the digits of NUMBER_MAX, as clients of 0.3.0 expect.
+    - The last key up to its first character that can be raised, with that character raised. U+D7FF rises to U+E000,
+      because the surrogates between them cannot be encoded.
     """
     rest = key_text(last)[len(prefix) :]
     stems = [rest[: -len(appended_key("", 0, 0))], rest]

@@ -24,6 +24,7 @@ TTL_MIN_S = 2
 """A shorter lease is made this long, as by etcd with its default election timeout."""
 TTL_MAX_S = 9_000_000_000
 _LONGEST_POLL_S: Final = 0.5
+"""The longest pause of a caller that waits for a large delete."""
 
 
 class _Message(Struct, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -431,6 +432,7 @@ class EtcdError(Exception):
         self.compact_revision = compact_revision
 
 
+# Each error is the pair of a status code of gRPC and a text, as `EtcdError` and `Refusal` take them.
 EMPTY_KEY: Final = 3, frozen_texts.ETCD_EMPTY_KEY
 KEY_NOT_FOUND: Final = 3, frozen_texts.ETCD_KEY_NOT_FOUND
 VALUE_PROVIDED: Final = 3, frozen_texts.ETCD_VALUE_PROVIDED

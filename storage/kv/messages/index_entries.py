@@ -147,6 +147,7 @@ class IndexDefinition:
             raise ValueError("an index names an attribute twice")
         if len(lists) > 1:
             raise ValueError("only one attribute of an index may be a list, a tuple or a set")
+        # The default of a list has no single text, so its JSON counts instead.
         listed = sum(len(parts[at].default or b"") for at in lists)
         if listed + sum(len(text or "") for _, _, text in self._readers) > DEFAULTS_CHARS_MAX:
             raise ValueError(f"the defaults of an index's attributes are over {DEFAULTS_CHARS_MAX} characters")
@@ -161,7 +162,7 @@ class IndexDefinition:
         return self.entries_of_tree(tree_of(row))
 
     def entries_of_tree(self, tree: Any) -> list[str] | None:
-        """The same of a row that `tree_of` has decoded."""
+        """Like `entries`, for a row that `tree_of` has decoded."""
         if not self.has_list:
             entry = self.entry_of_tree(tree)
             return [entry] if entry else None
@@ -195,6 +196,7 @@ class IndexDefinition:
         return len(items) if type(items) is list else 0
 
     def _value_in(self, tree: Any, at: int) -> Any:
+        """The value of one part in a decoded row, or the part's default if the row lacks it."""
         name, default = self.parts[at].name, self._defaults[at]
         if type(tree) is dict and type(name) is str:
             return tree.get(name, default)
@@ -380,7 +382,10 @@ def _datetime_text(value: Any) -> str | None:
 
 
 def _float_text(value: float) -> str | None:
-    """The whole part and then the exact fraction, so that floats sort among the ints, and 1.0 equals 1."""
+    """The text of a float in the kind "json": its whole part, and then its exact fraction in hex.
+
+    So floats sort among the ints, and 1.0 equals 1.
+    """
     if not abs(value) < _INT_END:  # also NaN
         return None
     numerator, denominator = value.as_integer_ratio()
@@ -398,7 +403,10 @@ def _caseless_text(value: Any) -> str | None:
 
 
 def _binary_text(value: Any) -> str | None:
-    """A float's bits, in the order of the numbers, with NaN last. A lookup gives a Fraction to avoid rounding."""
+    """The text for the kind "float": the number's bits, in the order of the numbers, with NaN last.
+
+    A lookup can give a Fraction, so that its bound is not rounded.
+    """
     rest = ""
     if type(value) in (int, Decimal):
         value = float(Decimal(value))  # Unlike an int, it overflows to infinity.
@@ -449,7 +457,11 @@ def _decimal_text(value: Any) -> str | None:
 
 
 def _json_text(value: Any) -> str | None:
-    """A list sorts by its items, and an object by its sorted pairs. Within them "$" ends a value, as no text has it."""
+    """The text of any JSON value. A list sorts by its items, and an object by its sorted pairs.
+
+    A list begins with "t" and an object with "v". Inside them "$" ends each value, because "#" must end only the whole
+    text, and no other text has a "$".
+    """
     text, end, room = "", object(), JSON_VALUES_MAX
     stack = [value]  # The limit of a recursion would depend on the caller's stack.
     while stack:

@@ -7,6 +7,10 @@ The store knows only a digest of the key, because a key is users' text, and cons
 
 The tag's dot sorts before all digits, so a tag never changes the order of a queue. The rules are in
 storage/kv/state/keyed_jobs.py.
+
+A program gives a job a key so that a new job replaces the waiting one with the same key. An item's *place* is the part
+of its name that orders it in the queue. A queue's *side prefix*, `…/~queue/outbox/`, holds its items that are not
+ready.
 """
 
 from __future__ import annotations
@@ -49,7 +53,7 @@ def locator_key(queue: str, tag: str) -> str:
 
 
 def locator_key_of(item: str) -> str:
-    """The same for an item's stored key; "" if the item has no tag."""
+    """Where the locator of an item is stored, given the item's key; "" if the item has no tag."""
     return locator_key(queue, tag) if (tag := tag_in(item)) and (queue := queue_of(item)) else ""
 
 
@@ -106,6 +110,7 @@ class Locator(NamedTuple):
 
 
 def _absolute(queue: str, path: str) -> str:
+    """The full key for a path in a locator. A path is "ready/NAME", or else is relative to the side prefix."""
     return queue + path[len(_READY) :] if path.startswith(_READY) else side_prefix(queue) + path
 
 

@@ -5,6 +5,9 @@
      "otherwise": [{"op": "get", "key": "lock"}]}
 
 An unknown field is refused: a misspelt condition would otherwise be ignored.
+
+`parse_txn` turns such a text into a command of the store, and the `_report` functions turn results into dicts for JSON.
+Each struct for a part of the text has a method `made`, which gives the store's own form of that part.
 """
 
 from __future__ import annotations
@@ -137,7 +140,7 @@ def parse_txn(text: bytes) -> bytes:
 
 
 def _explained(error: str, text: str) -> str:
-    """A decoder's error with the line for a number of bytes, and with the words that stand at its place."""
+    """Improve a decoder's error: give a line and a column in place of a byte offset, or list the valid words."""
     if found := re.search(MSGSPEC_PLACE, error):
         before = text.encode()[: int(found[1])].decode(errors="ignore")
         line, column = before.count("\n") + 1, len(before) - before.rfind("\n")

@@ -4,6 +4,9 @@ The format is described in quorate/replicated/tables/new_keys.py. A restore must
 lowers a counter. It also leaves the backup's blocks out, because their processes have since used more keys of them.
 
 If writes are lost, nobody knows how far a counter had got, although other systems may know the keys. So it jumps.
+
+A *counter* holds the highest key that a table has reserved, and a *block* is a range of those keys that one process
+hands out. For example, a counter of 5,000 jumps to 1,005,500.
 """
 
 from typing import Final
@@ -12,6 +15,7 @@ GAP_MIN: Final = 1_000_000
 """A counter jumps by so many keys, and by a tenth of its value. The keys stay short enough to show to a customer."""
 
 _JUMPS_BELOW: Final = 2**52
+"""A counter from this value on has too few keys left to jump."""
 
 
 def counter_value(stored: bytes) -> int | None:

@@ -22,6 +22,7 @@ ALL_KEYS: Final[Span] = b"", _ABOVE_ALL
 
 _ESCAPE: Final = "\ufffdx"
 _TO_SPELL: Final = "[\udc80-\udcff\ufffd]"
+"""Matches a stray byte, as "surrogateescape" decodes it, and U+FFFD itself, which would otherwise be ambiguous."""
 _SPELLED: Final = f"{_ESCAPE}([89a-f][0-9a-f])".encode()
 
 
@@ -30,6 +31,8 @@ def key_bytes(text: str) -> bytes:
     if _ESCAPE not in text or len(text) > KEY_BYTES_MAX:
         return text.encode()
     key = re.sub(_SPELLED, lambda found: bytes([int(found[1], 16)]), text.encode())
+    # The text is a spelling only if the key needs one and is spelled exactly so. Otherwise two texts would name one
+    # key.
     return key if _spelled(key) == text and not is_text(key) else text.encode()
 
 

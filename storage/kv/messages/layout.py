@@ -68,7 +68,12 @@ match_place: Final = re.compile(
     rb"|[^/~.][^/]*\Z)"
     rb"|(?!replicated/)(?P<segment>/?[^/]+/)"
 ).match
-"""Matches a key that serves a table from a folder beside it, a row, a plain field, or a plain key's first segment."""
+"""Tells storage/sizes.py to which table a key counts. The groups that match depend on the kind of key:
+
+- `class` and `table` for a row, and `class` alone for a plain field.
+- `class`, `folder` and `served` for a key such as an index's, which serves the field `served` from a folder beside it.
+  `state` is then the next segment if that is a word, such as "/delayed/".
+- `segment`, the key's first segment, for a key outside of all classes."""
 
 
 class KeyPath(NamedTuple):
@@ -80,7 +85,7 @@ class KeyPath(NamedTuple):
     row: str | None
     """None for a plain field or a counter."""
     state: str = ""
-    """That of an item which is not ready."""
+    """The state of an item that is not ready, such as "delayed"; "" for any other key."""
 
     @property
     def folder(self) -> str:
@@ -148,8 +153,10 @@ def restored_instance(key: str) -> str:
 # --- queues and topics ------------------------------------------------------------------------------------------------
 
 WAITING_KEY: Final = re.compile(f"({_INSTANCE})~queue/([^/]+/)(delayed|claimed)/[^/]*/".encode())
-"""The start of the key of an item that returns to its queue when it is due."""
+"""Matches the start of a delayed or claimed item's key, up to its token. Its groups are the instance's prefix, the
+queue's name with a slash, and the state."""
 
+# This matches a queue's prefix, and the next one a key that looks like an appended item.
 is_queue: Final = re.compile(f"{ROOT}([^/\ufffd]+/){{3}}").fullmatch
 is_ready_item: Final = re.compile(ROOT + "[^/]++/[^/]++/[^/]++/[0-9]{24,}").fullmatch
 _IN_QUEUE: Final = re.compile(f"({_INSTANCE})(?:~queue/)?([^/]+/)").match
@@ -240,7 +247,7 @@ def rule_key(definition_key: str) -> str:
 
 
 def shape_keys(prefix: str) -> list[str]:
-    """Where the shapes can be that describe the keys of a prefix, the farthest from the rows first."""
+    """The keys that can hold the shapes for a prefix: outside of its class, in its class, and in its instance."""
     names = prefix.split("/")[1:-1] if prefix.startswith(ROOT) else []
     if not names:
         return []

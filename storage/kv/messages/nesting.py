@@ -25,12 +25,14 @@ _NO_CONTAINERS: Final = bytes(byte for byte in range(256) if not (0x80 <= byte <
 
 def may_be_too_deep(command: bytes) -> bool:
     """Whether a command has more than DEPTH_MAX levels, or could have and is malformed. All servers agree on that."""
+    # Each level begins with a byte of an array or a map, so a command with few such bytes needs no decoding.
     if command.startswith(FLAT) or len(command.translate(None, _NO_CONTAINERS)) <= DEPTH_MAX:
         return False
     try:
         level: list[Any] = [msgspec.msgpack.decode(command)]
     except UNDECODABLE:
         return True
+    # Go down level by level, because a recursion would depend on the stack again.
     for _ in range(DEPTH_MAX):
         containers = [
             [*item, *item.values()] if type(item) is dict else item for item in level if type(item) in _CONTAINERS

@@ -44,6 +44,7 @@ def fold_and_compose(text: str) -> str:
     """
     if text.isascii():
         return text.lower()
+    # The pattern has a group, so every second piece is one that must not be normalized.
     pieces = _left_out().split(text)
     pieces[::2] = [normalize("NFC", fold(normalize("NFD", piece))) for piece in pieces[::2]]
     pieces[1::2] = map(fold, pieces[1::2])
@@ -52,7 +53,7 @@ def fold_and_compose(text: str) -> str:
 
 @cache
 def _left_out() -> re.Pattern[str]:
-    """Matches the parts of a text that are not normalized."""
+    """Matches what is not normalized: characters outside of _KNOWN, and the marks after the first _MARKS_IN_A_ROW."""
     ranges = [[int(number, 16) for number in word.split("-")] for word in _KNOWN.split()]
     known = "".join(f"{chr(first)}-{chr(last)}" for first, last in ranges)
     characters = (chr(code) for first, last in ranges for code in range(first, last + 1))

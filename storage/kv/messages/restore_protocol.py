@@ -1,6 +1,9 @@
 """The messages with which one instance is restored, from level 11 on. What they do: storage/kv/tables/restores.py.
 
 The parts and the plan are stored as keys, so their encodings are stored formats.
+
+A client sends "begin", then each "part" of the instance's old state, then perhaps "hold", and last "commit". The store
+keeps a *plan* of how far that has come. *Waiting items* are the delayed and claimed items of queues.
 """
 
 from __future__ import annotations
@@ -60,6 +63,7 @@ class RestorePlan(Struct, array_like=True, frozen=True, forbid_unknown_fields=Tr
 
     upload: Count
     phase: Literal["uploading", "rows", "items", "done"] = "uploading"
+    """After the commit, the store first replaces the rows, and then adds the waiting items."""
     parts: Count = 0
     """How many have arrived."""
     began: Count = 0
@@ -71,7 +75,7 @@ class RestorePlan(Struct, array_like=True, frozen=True, forbid_unknown_fields=Tr
 
     @property
     def is_replacing(self) -> bool:
-        """Whether the instance may be a mixture."""
+        """Whether the replacement is under way, so that the instance may have rows of both states."""
         return self.phase in ("rows", "items")
 
 
@@ -85,7 +89,7 @@ def encode_instance_part(part: InstancePart) -> bytes:
 
 
 def instance_part_in(data: bytes) -> InstancePart | None:
-    """None if the bytes are not a part."""
+    """The part in a step's `data`, or None if the bytes are not a part."""
     try:
         return _decode_part(decompress(data)) if 0 < frame_content_size(data) <= _UNPACKED_BYTES_MAX else None
     except (ZstdError, *UNDECODABLE):
@@ -93,7 +97,7 @@ def instance_part_in(data: bytes) -> InstancePart | None:
 
 
 def plan_in(value: bytes) -> RestorePlan | None:
-    """None if the bytes are not a plan."""
+    """The plan in a key's value, or None if the bytes are not a plan."""
     try:
         return _decode_plan(value)
     except UNDECODABLE:

@@ -1,6 +1,9 @@
 """How the key of a table's row is spelled, so that the store sorts rows as Python sorts their keys.
 
 Clients write these texts, and the status page reads them.  This is a stored format: it must never change.
+
+For example, the int 42 becomes "00000000000000000042". A negative int is "-" and its distance from -10**20, so -2 sorts
+before -1. The tuple ("a b", "c") becomes "a%20b#c".
 """
 
 from __future__ import annotations

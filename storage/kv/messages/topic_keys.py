@@ -24,6 +24,8 @@ TOPIC_RESTORED: Final = "~restored"
 """Follows a topic's prefix. The restore of an instance writes and removes this key if it changes the last id."""
 
 _PADDED_CHARS: Final = 29
+"""The length of an id in a key. Its number is padded to 16 digits, so that the keys sort in the order of the messages.
+"""
 _ID: Final = re.compile("(0|[1-9][0-9]{0,15})-[0-9a-f]{12}").fullmatch
 _MESSAGE: Final = re.compile(r"([0-9]{16})-([0-9a-f]{12})\.([0-9a-f]{12})").fullmatch
 

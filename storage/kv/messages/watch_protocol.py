@@ -1,4 +1,8 @@
-"""The three forms of a watch: Quorate's own, etcd's, and that of a server's feed."""
+"""Decodes the three forms of a watch that a gateway answers.
+
+Quorate's own is the query `Watch`, and etcd's is `RangeWatch`. The third, `RawWatch`, is sent only by the server's own
+*feed*, which reads whole changes for the watchers of etcd's API.
+"""
 
 from msgspec import Struct
 

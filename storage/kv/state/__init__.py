@@ -18,4 +18,17 @@
 - leases.py: leases and their keys
 - history.py, history_block.py: the latest changes
 - tombstones.py, read_views.py: what watches and paged reads need beyond those
+
+These terms recur in the folder:
+
+- A *record* is the bytes that the store keeps for a key: a head with its revisions, lease and deadline, and its value.
+- A *span* is a range of keys, from its start up to but without its end.
+- The *wall time* is the time of day that comes with each entry of the log. The *log's time* stands still while the
+  cluster cannot commit.
+- A key is *overdue* from its deadline until the store removes it. `Keyspace.records` still has it, whereas
+  `Keyspace.record` and `Keyspace.visible` hide it. To *settle* such a key is to remove it ahead of a write.
+- A *step* is as much of a long piece of work as one entry of the log does. `Keyspace.sweeps` lists the large deletes
+  that have steps left.
+- The *floor* is the oldest revision at which a server's history can show the store.
+- Old logs are replayed by their own rules, so a rule that has changed depends on the *level* (storage/levels.py).
 """

@@ -23,6 +23,12 @@ commit, won or lost, and at the latest when the reservation would have run out. 
 
 Any other token is random. So no two claims have one key, whatever a restore does to revisions, and a claim holds as
 long as its key exists. How often to retry, and when, is for consumers to decide.
+
+The jobs of one key have a *locator*, which is a key that says where the waiting job and the claimed job are.
+`JobsOfKey` keeps it current, so every move of such a job is reported to that class. A test for TAG_BYTE comes first,
+because it quickly rules out the items without a tag.
+
+A change is made at `keys.revision + 1`, which then becomes the store's revision.
 """
 
 from __future__ import annotations
@@ -73,9 +79,9 @@ _PLACE_BYTES_MAX: Final = 256
 """An item with a longer key, which only a put by hand gives it, loses its place when it is claimed."""
 _FAILURES_MAX: Final = 10**18 - 1
 HELD_BACK_MAX: Final = 2_000
-"""The items of one queue that are held back. They all join it in one entry of the log."""
+"""The most items that one queue holds back, because they all join it in one entry of the log."""
 _QUEUES_MAX: Final = 128
-"""A commit looks for such items in so many queues of an instance. Those of further ones wait for their deadline."""
+"""A commit looks for held-back items in so many queues of an instance. Any others wait for their deadline."""
 
 
 class ItemName(NamedTuple):
@@ -136,12 +142,15 @@ def apply_claim(keys: Keyspace, claim: Claim, may_take: MayTake) -> Claimed | Fa
         return error
     if keys.sweeps and any(_is_being_deleted(keys, prefix.encode()) for prefix in claim.named_keys):
         return Failed("conflict", frozen_texts.QUEUE_BEING_DELETED.format(shown(claim.queue)))
-    # A hold does not stop claims. Consumers take a refusal for their end, and a restore that is held may still fail.
+    # Claims are refused only once a restore replaces the rows, and not while it merely holds the instance's commits
+    # before that. A consumer takes a refusal to mean that its claims have ended, and such a restore may still fail.
     replacing = restores_of(keys).replacing
     if replacing and instance_of(claim.queue.encode()) in replacing:
         return Failed("conflict", frozen_texts.QUEUE_BEING_RESTORED.format(shown(claim.queue)))
+    # The endings and renewals take effect even if no item may be taken, so this command must not be refused below.
     if claim.endings or claim.renewals:
         return apply_claims(keys, [claim], may_take)
+    # `may_take` also updates the consumers' place among the reservations, so it is asked only once.
     is_free = may_take(keys, claim)
     claimed = apply_claims(keys, [claim], lambda *_: is_free)
     if is_free or claimed.items or claimed.drained:
@@ -161,12 +170,14 @@ def apply_claims(keys: Keyspace, claims: Sequence[Claim], may_take: MayTake, rev
         if is_free and claim.tokens and keys.reserved_ms:
             release_held_back(keys, keys.revision + 1, claim.queue)  # Some of them may belong at the head.
         room = _take(keys, claim, items, room, is_free=is_free)
+    # A queue is drained if it has no ready item left.
     drained = [queue for queue in dict.fromkeys(claim.queue for claim in claims) if not _first(keys, queue)]
     return Claimed(keys.revision if revision is None else revision, items, lost, drained)
 
 
 def claims_error(claims: Sequence[Claim]) -> Failed | None:
     """Why the store refuses these claims, whatever its state; None if it does not."""
+    # Each `Claim` counts as an item too, so that a commit cannot bring any number of empty ones.
     items = sum(1 + len(claim.tokens) + len(claim.endings) + len(claim.renewals) for claim in claims)
     if items <= CLAIMS_MAX + 1 and all(map(_is_valid, claims)):
         return None
@@ -175,7 +186,10 @@ def claims_error(claims: Sequence[Claim]) -> Failed | None:
 
 
 def make_ready(keys: Keyspace, revision: int, key: bytes, record: bytes) -> None:
-    """Put a delayed or claimed item, which was due and has been removed, into its queue."""
+    """Put a delayed or claimed item, which was due and has been removed, into its queue.
+
+    An item is dropped instead if its queue is being deleted or replaced, or if its job was cancelled while it ran.
+    """
     parts = WAITING_KEY.match(key)
     assert parts is not None
     instance, field, state = parts.groups()
@@ -231,7 +245,7 @@ def release_held_back(keys: Keyspace, revision: int, queue: str) -> None:
     """Have the items that were held back join their queue, in the order in which they came."""
     for key, _ in [*islice(keys.visible.pairs(*prefix_span(_held_back_prefix(queue))), HELD_BACK_MAX)]:
         if is_waiting_item(key):
-            keys.expire(revision, key)
+            keys.expire(revision, key)  # This removes the key, and calls `make_ready`.
 
 
 @lru_cache(_QUEUES_MAX)
@@ -255,6 +269,7 @@ def _hold_back(keys: Keyspace, revision: int, queue: str, name: ItemName, value:
     span = prefix_span(prefix)
     _, last_record = next(keys.records.pairs(*span, reverse=True), (b"", None))
     held_count = keys.records.count(*span)
+    # The revision and the count make the token, so the items sort in the order in which they came.
     key = b"%s%019d%05d/%s" % (prefix, revision, held_count, str(name).encode())
     if held_count >= HELD_BACK_MAX or len(key) > KEY_BYTES_MAX or keys.records.get(key):
         return False
@@ -294,11 +309,13 @@ def _end_and_renew(keys: Keyspace, claim: Claim) -> list[str]:
         if may_have_job_key and runs_again and _drop_if_cancelled(keys, revision, claim.queue, key):
             continue
         new_name = None
+        # The claim's key is gone now. Unless the job has succeeded, its item is stored again in another state.
         if ending.how != "done":
             token, _, name = key[len(prefix.encode()) :].partition(b"/")
             new_name = _put_unfinished(
                 keys, revision, claim.queue, ending, (token, _name_in(keys, name), value_of(record))
             )
+        # Tell the locator that the claim has ended, which also lets a blocked job with the same key return.
         jobs = JobsOfKey.of(keys, claim.queue, key) if may_have_job_key else None
         if jobs and new_name and runs_again:
             failed_attempt = new_name.failures if ending.how == "retry" else 0
@@ -335,7 +352,11 @@ def _find_claim(keys: Keyspace, prefix: str, claim: str, *, may_be_token: bool) 
 def _put_unfinished(
     keys: Keyspace, revision: int, queue: str, ending: ClaimOutcome, item: tuple[bytes, ItemName, bytes]
 ) -> ItemName:
-    """Store an item whose job has not succeeded as dead-lettered, delayed or ready. Returns its new name."""
+    """Store an item whose job has not succeeded as dead-lettered, delayed or ready. Returns its new name.
+
+    item: the claim's token, the item's name and its value. The endings "retry" and "set_aside" (dead-letter) count a
+    failure, and "give_back" does not. An item that cannot get its delayed key becomes ready at once, so it is not lost.
+    """
     token, name, value = item
     is_delayed = ending.delay_ms and (ending.how == "retry" or keys.level >= JOB_KEYS_LEVEL)
     if ending.how != "give_back":
@@ -353,6 +374,7 @@ def _put_unfinished(
 
 
 def _dead_letter(keys: Keyspace, revision: int, queue: str, name: ItemName, value: bytes, error: str) -> None:
+    """Store an item at the end of `failed/`, and its error under the same id in `errors/`."""
     prefix = state_prefix(queue, "failed")
     key = _key_at_end(keys, revision, prefix, suffix=_tag_of(keys, name))
     keys.put(revision, key_bytes(key), value)
@@ -422,6 +444,7 @@ def _name_in(keys: Keyspace, end_of_key: bytes) -> ItemName:
 
 
 def _tag_of(keys: Keyspace, name: ItemName) -> str:
+    """The tag at the end of an item's place, or "" if its job has no key."""
     return tag_in(name.place) if keys.level >= JOB_KEYS_LEVEL else ""
 
 
@@ -453,6 +476,8 @@ def _key_at_end(keys: Keyspace, revision: int, prefix: str, suffix: str = "") ->
     """A free key after all others of a prefix, numbered as an append is. If none fits there, any free one."""
     first, end = key_bytes(appended_key(prefix, revision, 0)), prefix_span(key_bytes(prefix))[1]
     last = next(keys.records.pairs(first, end, reverse=True), (b"",))[0]
+    # A key is a stem, the revision and a position. The stem is the prefix, unless a key already sorts after that.
+    # `stem_after` then finds a longer stem, with which the new key comes last.
     stem, position = prefix, 0
     if last:
         last = untagged(keys, last)

@@ -9,6 +9,9 @@ commit does its full amount of work, however many small keys that takes. From th
 
 Delayed jobs and rows are counted separately, because moving a job to its queue costs several times as much as removing
 a row.
+
+A commit is said to *owe* that work, and to *pay* it by removing overdue keys. storage/kv/store.py calls
+`pay_for_writes` after each commit while keys are overdue.
 """
 
 from collections.abc import Iterable
@@ -23,6 +26,7 @@ from storage.kv.state.records import deadline_of, revision_of, value_of
 _BYTES_PER_KEY: Final = 2_048
 """Removing this many bytes of a large row takes about as long as removing a small key."""
 _FAR_BEHIND_MS: Final = 60_000
+"""The background steps count as far behind once a row has been overdue for this long."""
 
 
 def pay_for_writes(keys: Keyspace, written: Iterable[bytes], after: int) -> None:
@@ -36,6 +40,7 @@ def pay_for_writes(keys: Keyspace, written: Iterable[bytes], after: int) -> None
                 rows += 1
                 cost += _removal_cost(keys, key, record)
     _move_jobs(keys, jobs)
+    # Usually a commit removes no more rows than it has written. Far behind, only its cost limits their number.
     _remove_rows(keys, cost, most=cost if cost > rows and _is_far_behind(keys) else rows)
 
 
@@ -44,11 +49,13 @@ def _is_far_behind(keys: Keyspace) -> bool:
 
 
 def _move_jobs(keys: Keyspace, owed: int) -> None:
+    """Move up to `owed` overdue items to their queues."""
     while owed > 0 and (due := keys.records.timers.due_item_count(keys.wall_ms)):
-        owed -= keys.expire_due(min(owed, due))  # A step begins with the jobs.
+        owed -= keys.expire_due(min(owed, due))  # It takes the due items before any other key.
 
 
 def _remove_rows(keys: Keyspace, owed: int, most: int) -> None:
+    """Remove overdue rows, the oldest first, until their cost reaches `owed` or their number reaches `most`."""
     while owed > 0 and (due := keys.records.timers.due_rows(keys.wall_ms, min(owed, most, EXPIRED_KEYS_MAX))):
         most -= len(due)
         paid = []
@@ -62,7 +69,11 @@ def _remove_rows(keys: Keyspace, owed: int, most: int) -> None:
 
 
 def _removal_cost(keys: Keyspace, key: bytes, record: bytes) -> int:
-    """The unit is a small key. If index entries counted for more, an indexed commit would remove too many such keys."""
+    """The work of removing a row, in small keys.
+
+    Each index entry counts as one such key. If it counted for more, a commit to an indexed table would remove too many
+    small keys.
+    """
     entries = sum(index.items_in(value_of(record)) or 1 for index in keys.indexes.of_row(key))
     return 1 + entries + len(record) // _BYTES_PER_KEY
 

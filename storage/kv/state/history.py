@@ -16,6 +16,13 @@ and never gets a history with a gap. A watch may reach further back if its own k
 6. Dropped blocks are held aside until the shipper has read them. It reads every second, and sooner after many changes.
 7. Only the latest blocks hold the records after their changes: the store packs its own, so these would be a second
    copy of all that was written. Questions that need the others take the store's present records, and look them up.
+
+The *shipper* is the actor that uploads the changes to a backup target. The *tail* is the last few thousand changes. A
+*place* is the position of a change in its block. A block *sheds* the records after its changes by replacing each with
+the marker ELSEWHERE (rule 7). A removal keeps None there.
+
+The history also carries the frozen copies of the store that paged reads and long calls use (read_views.py), and
+`advance` drops those that are no longer read.
 """
 
 from __future__ import annotations
@@ -67,7 +74,9 @@ RECENT_BYTES = 16 << 20
 LEFT_OUT: Final = b""
 """In an answer, it stands for a record before a change that there was no room for."""
 _CHANGES_PER_STEP: Final = 65_536
+"""One call of `_drop` ends once it has dropped so many changes (rule 5)."""
 _FEW_CHANGES: Final = 128
+"""`is_surely_unchanged` looks at no more changes than these."""
 _BLOCKS: Final = 32
 """A block is full at this fraction of CHANGES_MAX or BYTES_MAX."""
 
@@ -113,14 +122,15 @@ class History:
         self.period = 0
         """The number of the present SPARED_MS, from 1; 0 until the time is known."""
         self._spared = self._spared_bytes = 0
-        """The removals that do not count yet."""
+        """The number and the bytes of the recent removals that do not count towards the limits yet (see SPARED_MS)."""
         self._spared_before = 0, 0
-        """The share of earlier periods."""
+        """The part of those two figures that dates from the previous period. It counts from the next period on."""
         self._held: list[HistoryBlock] = []
         """The dropped blocks that the shipper has yet to read (rule 6)."""
         self._held_after = maxsize
         """The revision up to which the shipper has read, or `maxsize` if it does not follow this history."""
         self._before_end: Callable[[], None] | None = None
+        """The shipper's callback for `end`. This and `_hurry` are set by `hold`, and each is called at most once."""
         self._hurry: Callable[[], object] | None = None
         self._unread = 0
         """The changes in the blocks that were filled since `hold`."""
@@ -130,7 +140,10 @@ class History:
 
     @cached_property
     def id(self) -> int:
-        """Tells it from the history of another server, and from this server's before a restart or a new state."""
+        """A random number that no other history has, not even this server's before a restart.
+
+        A client's read cache sends it back, because its revisions may mean other changes in another history.
+        """
         return 1 + randbits(62)
 
     @property
@@ -144,6 +157,7 @@ class History:
         """Add the change of a key, at the last revision or the next."""
         is_full = self._bytes * _BLOCKS > BYTES_MAX or len(self._keys) * _BLOCKS >= CHANGES_MAX
         # A block never ends within a revision, so the history always drops whole revisions.
+        # It is also full once the store has grown much, because `_bytes` leaves out the records after the changes.
         if (is_full or self.grown > self._grown_max) and revision != self._revisions[-1]:
             self._end_block()
         self._revisions.append(revision)
@@ -183,7 +197,7 @@ class History:
             self.grown += sum(map(len, compress(keys, map(not_, before))))
 
     def advance(self, time_ms: int) -> None:
-        """Drop what was kept only for a while."""
+        """Set the log's time. Once in each period, this drops the changes and views that have become too old."""
         period = time_ms // SPARED_MS + 1
         if period == self.period:
             return
@@ -202,6 +216,7 @@ class History:
 
     def compact(self, before: int) -> None:
         """Drop the changes before a revision, except the tail."""
+        # Go back from the newest block until the tail is complete. Only the blocks before it may be dropped.
         count, size = len(self._keys), self._bytes
         for block in reversed(self._blocks):
             if count >= TAIL_CHANGES_MAX or size >= TAIL_BYTES_MAX:
@@ -215,6 +230,7 @@ class History:
         return min(RECENT_BYTES, self.retention.size // 4)
 
     def _begin_block(self) -> None:
+        """Begin a new open block. `_open` shares these four columns, so it has each change as soon as it is added."""
         self._revisions = array("Q")
         self._keys: list[bytes] = []
         self._before: list[bytes | None] = []
@@ -233,6 +249,7 @@ class History:
         self._full_count, self._full_bytes = len(self), self.size
         if self._spared_bytes > self.retention.size // 2:
             self._blocks[-1].pack()  # Else a quick delete of data that compresses well would take more than it frees.
+        # The size of the records after the changes is about that of the records before them, plus the store's growth.
         self._recent.append((self._blocks[-1], self._bytes + self.grown - self._grown_before))
         excess = sum(size for _, size in self._recent) - self._recent_max
         while excess > 0 and len(self._recent) > 1:
@@ -265,6 +282,7 @@ class History:
         self.tombstones = self.tombstones.plus(removals)
 
     def _is_due(self, oldest: HistoryBlock) -> bool:
+        """Whether to drop the oldest block, because it is compacted (rule 3) or beyond the limits (rules 1 and 2)."""
         count, size, retention = len(self) - self._spared, self.size - self._spared_bytes, self.retention
         count_max = max(retention.changes_min, retention.size // ROOM_PER_CHANGE)
         if oldest.revisions[-1] < self._compacted or size > retention.size or count > count_max:
@@ -305,6 +323,7 @@ class History:
                 first = end
 
     def _changes(self, block: HistoryBlock, places: Iterable[int], records: SortedMap | None) -> Iterator[KeyChange]:
+        """The changes at these places. With the store's records, it looks up those that the block has shed."""
         for place in places:
             revision, key, after = block.revisions[place], block.keys[place], block.after[place]
             if after is ELSEWHERE and records is not None:
@@ -356,6 +375,8 @@ class History:
 
         before_end: called by `end`.
         hurry: called once, in the middle of a command, when many changes wait to be read.
+
+        The shipper calls this after each read, with the revision that it has reached.
         """
         self._held, self._held_after, self._before_end = [], revision, before_end
         self._hurry, self._unread = hurry, 0
@@ -371,7 +392,7 @@ class History:
             before_end()
 
     def anew(self, floor: int) -> History:
-        """An empty history. Unless this one has ended, it holds what the shipper has yet to read."""
+        """An empty history to replace this one. Unless `end` was called, it takes over the shipper's unread changes."""
         new = History(floor, retention=self.retention)
         if self._before_end is not None:
             new.hold(self._held_after, self._before_end, self._hurry)
@@ -408,6 +429,7 @@ class History:
         blocks = deque(chain(held, self._since(revision)))
         while blocks:
             block, first = blocks.popleft()
+            # The rest of a block is one step if its records are at hand and fit. Otherwise each revision is a step.
             rest = block.after[first:]
             is_shed = ELSEWHERE in rest
             is_one_step = not is_shed and sum(map(len, filter(None, rest))) <= size
@@ -425,11 +447,11 @@ class History:
     # --- for snapshots ------------------------------------------------------------------------------------------------
 
     def frozen(self, store_bytes: int) -> tuple[list[HistoryBlock], list[HistoryBlock]]:
-        """All blocks as of now: those that a snapshot leaves out, and the later ones that it has."""
+        """Divide the present blocks into the older ones that a snapshot leaves out, and the later ones that it has."""
         blocks = [*self._blocks, self._frozen_block()] if self._keys else [*self._blocks]
         first, room = len(blocks), self.retention.size
         for block in reversed(blocks):
-            # Within a block, the store was at most so much larger than it is now.
+            # During this block, the store was at most `excess` bytes larger than it is now (rule 4).
             excess = block.grown + block.size - self.grown
             if excess > store_bytes + SHRUNK_BYTES or block.revisions[-1] < self._compacted or room <= 0:
                 break

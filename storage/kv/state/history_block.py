@@ -2,6 +2,9 @@
 
 An object for each change would cost a fifth of a put. The columns of a full block are tuples of bytes, which the
 garbage collector does not visit, and which a snapshot can write while the history goes on.
+
+A *place* is a position in the columns. The last block of a history is *open*: its columns are lists that still grow. So
+what a block has worked out for a search also notes how many changes it covers.
 """
 
 from __future__ import annotations
@@ -23,7 +26,8 @@ from storage.kv.messages.keys import Span, is_one_key
 from storage.kv.state import pages
 
 ELSEWHERE: Final = b"?"
-"""It stands for a record after a change. The record is the one before the key's next change, or is in the store."""
+"""Stands for a record after a change that the block has shed. That record is the one before the key's next change, or
+is in the store."""
 _RUN_RECORDS: Final = 32
 
 
@@ -63,6 +67,7 @@ class PackedRecords(Sequence[bytes | None]):
 def _packed(run: tuple[bytes | None, ...]) -> bytes | tuple[bytes | None, ...]:
     if any(record and len(record) >= pages.LARGE_BYTES for record in run):
         return run
+    # The copy is smaller than zstandard's result, which keeps the room of its input.
     return bytes(memoryview(pages.this_thread.compress(msgpack.encode(run))))
 
 
@@ -84,11 +89,14 @@ class HistoryBlock:
     time_ms: int = 0
     """The log's time at its end."""
     grown: int = 0
-    """The history's `grown` at its end."""
+    """By how many bytes all changes up to its end have grown the store. It tells how large the store was then."""
     _first_places: dict[bytes, int] = field(factory=dict, init=False)
+    """The place of each key's first change, among the first `_indexed` changes."""
     _indexed: int = field(default=0, init=False)
     _next_places: array[int] | None = field(default=None, init=False)
+    """For each place, the place of the same key's next change, or 0 if it has none in this block."""
     _removed: tuple[bytes, ...] = field(default=(), init=False)
+    """The keys that the first `_sorted` changes have removed, in order."""
     _sorted: int = field(default=0, init=False)
     _bounds: tuple[bytes, bytes] | None = field(default=None, init=False)
     """The lowest and the highest key of a full block."""
@@ -111,6 +119,7 @@ class HistoryBlock:
         start, end = span
         if is_one_key(span):
             return self._places_of(start, first)
+        # A full block never changes, so its bounds can be kept, and can spare a search of the whole block.
         if not first and self.keys and isinstance(self.keys, tuple):
             lowest, highest = self._bounds = self._bounds or (min(self.keys), max(self.keys))
             if highest < start or end <= lowest:
@@ -120,11 +129,13 @@ class HistoryBlock:
     def find(self, key: bytes, first: int) -> int | None:
         """The place of a key's next change, from `first` on."""
         if self._indexed < len(self.keys):
+            # Index the new changes. The empty deque only runs the `map`, which is quicker than a loop.
             deque(map(self._first_places.setdefault, self.keys[self._indexed :], count(self._indexed)), maxlen=0)
             self._indexed = len(self.keys)
         place = self._first_places.get(key)
         if place is None or place >= first:
             return place
+        # The key's first change comes too early, and the index has no later ones.
         with suppress(ValueError):
             return self.keys.index(key, first)
         return None

@@ -5,6 +5,13 @@ one pause, and a snapshot would have to copy every map in one turn. So only larg
 maps. Every other index is *closed*: it is the bytes that a snapshot has for it, stored as one value of a shared map.
 
 Which indexes are open differs between servers. No result depends on it.
+
+An index is named by the key of its definition, and is in one of three states:
+
+- Closed: its bytes are in `_closed`, and a read has to open it first.
+- Open and unchanged: it is in `_recent` too, and is simply forgotten when it drops out of that.
+- Changed: it is in `_changed`, and its value in `_closed` is empty. When it drops out of `_recent`, it is written back
+  to `_closed`, unless it is too large.
 """
 
 from __future__ import annotations
@@ -44,14 +51,15 @@ class Entries(RecordMap):
 
     # A lookup looks at every key of a block. In a large index, each is a miss of the processor's cache.
     BLOCKS_SMALLER_BY = 8
-    # Entries are read as ranges.
+    # Entries are read as ranges, so small pages would not make a read quicker.
     PAGE_PAIRS = maxsize
-    # An entry ends with its row.
+    # An entry needs no timer of its own, because it is removed when its row expires.
     HAS_TIMERS = False
 
     @property
     def charged_bytes(self) -> int:
         """What the entries count towards the quota."""
+        # Every entry counts _ENTRY_BYTES in place of its stub, whatever the real size of that is.
         stub_bytes = len(LASTING) * (self._count - self.timed_count) + _TIMED_STUB_BYTES * self.timed_count
         return self._size - stub_bytes + _ENTRY_BYTES * self._count
 
@@ -100,11 +108,12 @@ class IndexMaps:
 
     def __init__(self) -> None:
         self._closed = SortedMap()
-        """Every index. Its value is empty while the index is in `_changed`."""
+        """The shared map, which has the key of every index. Its value is empty while the index is in `_changed`."""
         self._changed: dict[bytes, Entries] = {}
         self._recent: OrderedDict[bytes, Entries] = OrderedDict()
-        """The most recently used index comes last."""
+        """The open indexes, of which the most recently used comes last."""
         self.key_bytes = 0
+        """The size of all keys in MessagePack. A snapshot below level 8 states it before it writes those keys."""
 
     def to_read(self, key: bytes) -> Entries:
         """The entries of an index, which the caller must not change."""
@@ -157,6 +166,7 @@ class IndexMaps:
         return FrozenMaps(self._closed.copy(), changed, self.key_bytes)
 
     def _keep_open(self, key: bytes, entries: Entries) -> None:
+        """Add an index to the recently used ones, and close the least recently used one if there are too many."""
         self._recent[key] = entries
         if len(self._recent) > OPEN_MAX:
             oldest, entries = self._recent.popitem(last=False)
@@ -185,4 +195,5 @@ def _opened(data: bytes) -> Entries:
 
 
 def _encoded_bytes(key: bytes) -> int:
+    """The size of a key in MessagePack."""
     return len(key) + (2 if len(key) < 256 else 3)

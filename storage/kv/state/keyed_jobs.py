@@ -13,6 +13,11 @@ From level 9 on, the locator has notes for two more rules:
 
 The store keeps these rules, so they hold for consumers of every release. An operator can delete any item by hand.
 Therefore a job in a locator counts only if its item exists, and a blocked job also returns by itself after a while.
+
+The *locator* is a key in the store that names the items of the waiting job and of the claimed job. Its *notes* are a
+`KeyNotes`: the failures so far, when the pause before the next retry ends, whether the last claim ran out, whether the
+claimed job is cancelled, and since which revision the waiting job has been due. "Key" means the job's key here, and an
+*item* is given by its key in the store.
 """
 
 from __future__ import annotations
@@ -29,6 +34,7 @@ if TYPE_CHECKING:
     from storage.kv.state.keyspace import Keyspace
 
 BLOCKED_MS: Final = 60_000
+"""A blocked job returns to its queue after this long, even if the end of the claim has not released it."""
 TAG_BYTE: Final = ord("=")
 """Every tag has this byte. Looking for one byte costs the jobs without a key next to nothing."""
 
@@ -45,7 +51,7 @@ def read_locator(keys: Keyspace, queue: str, key: bytes) -> Locator:
 
 
 class JobsOfKey:
-    """The jobs of one key, for a single change."""
+    """The locator of one key. It is read once, so an instance serves only one change, and each change is saved."""
 
     def __init__(self, keys: Keyspace, queue: str, tag: str) -> None:
         self._keys, self._queue, self._key = keys, queue, key_bytes(locator_key(queue, tag))
@@ -53,7 +59,7 @@ class JobsOfKey:
 
     @classmethod
     def of(cls, keys: Keyspace, queue: str, item: bytes) -> JobsOfKey | None:
-        """Those that share the key of an item; None if the item has no key."""
+        """The jobs that share the key of an item; None if the item's job has no key."""
         tag = tag_in(key_text(item)) if keys.level >= JOB_KEYS_LEVEL else ""
         return cls(keys, queue, tag) if tag else None
 
@@ -80,12 +86,18 @@ class JobsOfKey:
         return self._notes.is_cancelled and key_text(claim) == self._claimed
 
     def claim_or_block(self, revision: int, ready: bytes, claim: bytes, name: bytes, value: bytes) -> bool:
-        """Whether an item that was just removed from its queue may have this claim. If not, the item is blocked."""
+        """Whether an item that was just removed from its queue may have this claim. If not, the item is blocked.
+
+        ready: the key that the item had in the queue. claim: the key that it would get. name: the last part of that
+        key.
+        """
         if self._exists(self._claimed):
             blocked = key_bytes(blocked_prefix(self._queue)) + name
+            # The job leaves its place, so note since when it has waited. The status page shows that age.
             self._notes = self._notes._replace(due_since=self._notes.due_since or revision)
             self.put_waiting(revision, blocked, value, self._keys.wall_ms + BLOCKED_MS)
             return False
+        # Only the failures outlast a new claim. The other notes were about the last claim, and about this job's wait.
         self._notes = KeyNotes(self._notes.failures, self._notes.retry_at_ms)
         self._save(revision, "" if self._waiting == key_text(ready) else self._waiting, key_text(claim))
         return True
@@ -93,7 +105,7 @@ class JobsOfKey:
     def note_removal(self, revision: int, item: bytes) -> None:
         """Forget a job that is done, dead-lettered or cancelled, together with the key's failures."""
         if (removed := key_text(item)) == self._waiting:
-            self._notes = KeyNotes(is_cancelled=True)
+            self._notes = KeyNotes(is_cancelled=True)  # rule 3
             self._save(revision, "", self._claimed)
         elif removed == self._claimed:
             self._notes = NO_NOTES
@@ -104,9 +116,10 @@ class JobsOfKey:
 
         failed_attempt: the number of the attempt that has just failed, or 0 if the claim has ended in another way.
         """
-        if key_text(claim) != self._claimed or self._claimed == self._waiting:  # The locator was overwritten.
+        if key_text(claim) != self._claimed or self._claimed == self._waiting:  # Somebody has overwritten the locator.
             self.note_removal(revision, claim)
             return
+        # An attempt counts only if it is a new one, and not the early repetition that `inherited` describes.
         if failed_attempt > self._notes.failures:
             self._notes = KeyNotes(self._notes.failures + 1, self._keys.wall_ms + pause_ms, is_lost)
         elif pause_ms and not failed_attempt:  # The handler has raised `Retry`.
@@ -127,6 +140,7 @@ class JobsOfKey:
         return bool(item and self._keys.records.get(key_bytes(item)))
 
     def _save(self, revision: int, waiting: str, claimed: str) -> None:
+        """Write the locator, or remove it if the key has no job left."""
         notes = self._notes if self._keys.level >= JOB_NOTES_LEVEL else NO_NOTES
         if value := Locator(waiting, claimed, notes).encode(self._queue):
             self._keys.put(revision, self._key, value)

@@ -13,6 +13,12 @@ Two kinds of removal can be too large for one entry of the log, so they go in st
 - A delete of a large range leaves a `PendingDelete` behind, and each later step, a *sweep*, removes more of its keys.
 
 Fields with `eq=False` are not part of the data on which the servers have to agree.
+
+After a restore or a recovery, the store begins a new *epoch*. Clients may have seen writes of the old epoch that are
+now lost, so revisions, lease ids, lock tokens and the keys of `Table.add` all jump past what that epoch may have used.
+
+A *frozen view* is a copy of the records that shares their memory. It lets a paged read or a long call go on after the
+history has dropped its revision (read_views.py).
 """
 
 from __future__ import annotations
@@ -68,6 +74,7 @@ LOST_REVISIONS_MAX: Final = 1 << 32
 _SEARCHED_KEYS: Final = 1_024
 """Once a read of the past has met so many later keys, it finds all such keys in one pass through the history."""
 _STEPS_NOTED: Final = 1_024
+"""The greatest length of `Keyspace.swept`."""
 _RAW_ROOT: Final = ROOT.encode()
 _INSTANCES: Final = prefix_span(_RAW_ROOT)
 
@@ -97,6 +104,7 @@ class Keyspace:
     compacted: int = -1
     """The revision of the last compaction. Unlike the floor of the history, it is the same on every server."""
     time_ms: int = 0
+    """The log's time at the last entry."""
     level: int = field(default=1, eq=False)
     """The level of the cluster (storage/levels.py)."""
     has_versions: bool = False
@@ -116,12 +124,13 @@ class Keyspace:
     sweeps: list[PendingDelete] = field(factory=list)
     """The large deletes in progress. The first takes the next step."""
     swept: deque[tuple[PendingDelete, int]] = field(factory=deque, eq=False)
-    """The latest steps of large deletes, each with the revision after it. Only this server's reads depend on them."""
+    """The latest steps of large deletes, each with the revision after it. A fetch of the past needs them to tell that a
+    range was half deleted then. No command depends on them."""
     restored_at: int = field(default=0, eq=False)
     """No restore of an instance has ended after this revision. Only this server's reads depend on it."""
     has_spelled_keys: bool = False
-    """Whether a key of level 1 is not its text (storage/kv/messages/keys.py).
-    Snapshots of that level are in the order of the texts."""
+    """Whether a key at level 1 differs from its text (storage/kv/messages/keys.py). A snapshot of that level then has
+    to sort the keys, because it is in the order of their texts."""
     loaded_bytes: int = 0
     """The size before the first change that was added to the history."""
     wall_ms: int = 0
@@ -129,6 +138,8 @@ class Keyspace:
     overdue_ms: int = 0
     """The wall time while overdue keys are left over (overdue.py), else 0."""
     cutoffs: Cutoffs = field(factory=Cutoffs)
+    """What `overdue_ms` was at each past revision, so that a read of the past hides the same keys as a read did then.
+    """
     large_changes: LargeChange = field(factory=LargeChange, eq=False)
     """The packing that large changes have left for later. No result depends on it."""
 
@@ -143,7 +154,10 @@ class Keyspace:
         return bool(self.overdue_ms) and any(map(is_waiting_item, self.records.timers.due(self.overdue_ms, 1)))
 
     def may_have_items_due(self, span: Span) -> bool:
-        """Whether such items may be in a range. A delete does not see them, and only a sweep keeps them away."""
+        """Whether overdue items may be in a range.
+
+        A delete does not see them, so they would return to their queue after it. Only a `PendingDelete` prevents that.
+        """
         # Only the instances of replicated classes have queues.
         is_of_instances = max(span[0], _INSTANCES[0]) < min(span[1], _INSTANCES[1])
         return self.has_items_due and is_of_instances and not is_one_key(span)
@@ -168,6 +182,8 @@ class Keyspace:
 
         deadline: a wall time after the present one or a `claim_deadline`, 0 for none, or None to keep the key's.
         """
+        # `block_for` and `grew` are the two halves of a put, which find the old record and store the new one in one
+        # search.
         block = self.records.block_for(key)
         before = block.get(key)
         if not self.has_versions:
@@ -181,7 +197,7 @@ class Keyspace:
         self.records.grew(len(record) - len(before or b""))
         if deadline is not None:
             record = with_deadline(record, deadline)
-            self.records.put(key, record)
+            self.records.put(key, record)  # Unlike a write to the block, this updates the timers.
         self.revision = revision
         self.history.add(revision, key, before, record)
         # The key may define the store's first index. 126 is the "~" of RAW_INDEX_FOLDER, which is much quicker to find.
@@ -340,7 +356,9 @@ class Keyspace:
             self._note_overdue()
 
     def _expire_all(self, keys: Sequence[bytes]) -> None:
+        """End these due keys at one new revision."""
         revision = self.revision + 1
+        # Note that this revision only removes hidden keys, so that a read of the past can skip its changes.
         if self.overdue_ms and not any(map(is_waiting_item, keys)):
             self.cutoffs.removals[revision] = max(deadlines_in(filter(None, self.records.get_all(keys))))
         for are_items, some in groupby(keys, is_waiting_item):
@@ -365,9 +383,13 @@ class Keyspace:
             self.cutoffs.add(self.revision, overdue_ms, self.history.floor)
 
     def load(self, revision: int, kvs: Sequence[KeyValue]) -> None:
-        """Take over keys of another store as they are. How they came about is unknown, so the history begins anew."""
+        """Take over keys of another store as they are. How they came about is unknown, so the history begins anew.
+
+        A key with version 0 is removed.
+        """
         if revision >= PLAUSIBLE_US.start:
-            # It is a restore, or follows one. A replay may have large deletes of the time before, which take old keys.
+            # Such a revision comes from a restore, or follows one. The shipper must not describe this as ordinary
+            # changes, because a replay of those may have earlier large deletes, which would take the loaded keys.
             self.history.end()
         for kv in kvs:
             if kv.version:
@@ -391,7 +413,7 @@ class Keyspace:
         revision = wall_us if wall_us in PLAUSIBLE_US else PLAUSIBLE_US.start
         if revision <= reached:
             revision = reached + LOST_REVISIONS_MAX
-        # One revision is left out, so that a watch from the next one is compacted too.
+        # At least one revision is left out, so that even a watch that was up to date is refused as compacted.
         self.load(max(revision, self.revision + 2), ())
         self.leases.seed_ids(str(wall_us))
 
@@ -429,7 +451,10 @@ class Keyspace:
         self.load(self.revision, changed)
 
     def note_step(self, step: PendingDelete) -> None:
-        """Note a step of a large delete. The oldest ones are joined: a frozen view may be older than all of them."""
+        """Add a step of a large delete to `swept`.
+
+        The oldest steps are joined instead of dropped, because a frozen view may be older than all of them.
+        """
         self.swept.append((step, self.revision))
         if len(self.swept) > _STEPS_NOTED:
             oldest, _ = self.swept.popleft()
@@ -504,6 +529,7 @@ class Keyspace:
     ) -> Iterator[tuple[bytes, bytes]]:
         """`pairs` at a past revision at which some keys were overdue."""
         changes = self._changes_above(span, revision, cutoff_ms)
+        # A key that was visible then has either changed since, or is still in the store and was not overdue then.
         changed = {change.key for change in changes if unless_overdue(change.before, cutoff_ms)}
         present = map(itemgetter(0), view_of(self.records, cutoff_ms).pairs(*span, reverse=reverse))
         for key, _ in groupby(merge(present, sorted(changed, reverse=reverse), reverse=reverse)):
@@ -522,7 +548,10 @@ class Keyspace:
         return self.pairs(span, revision, reverse=reverse)
 
     def note_page(self, revision: int, *, is_first: bool, has_next: bool) -> None:
-        """Keep a frozen view from the first page of a read of the present until its last page."""
+        """Keep a frozen view from the first page of a read of the present until its last page.
+
+        has_next: whether more pages follow. Several reads of one revision share its view.
+        """
         if is_first and has_next and (revision <= 0 or revision == self.revision or revision in self.history.views):
             self.history.views.open(max(revision, 0) or self.revision, self.records, self.overdue_ms)
         elif not is_first and not has_next:
@@ -540,6 +569,7 @@ class Keyspace:
         changes = [*islice(self.history.after(revision), UNDONE_CHANGES_MAX + 1)]
         if len(changes) > UNDONE_CHANGES_MAX:
             return None
+        # The view is a copy of the present records, in which the later changes are undone.
         records = self.records.copy()
         for change in reversed(changes):
             if change.before is None:
@@ -551,7 +581,11 @@ class Keyspace:
         return view
 
     def is_untouched(self, span: Span, revision: int) -> bool:
-        """Whether it is certain that no key of a span changed after a revision and up to the floor of the history."""
+        """Whether it is certain that no key of a span changed after a revision and up to the floor of the history.
+
+        A watch from before the floor can then go on. Puts show in the revisions of the records, and removals in the
+        history's tombstones.
+        """
         history, floor = self.history, self.history.floor
         if revision < history.tombstones.since:
             return False

@@ -1,6 +1,12 @@
 """The leases of the key-value store: which there are, when they end, and which keys are attached to them.
 
 They end by the log's time (actors/raft/turn.py), so at the same entry on every server.
+
+A lease ends in two stages. Once its `ends_ms` has come, clients no longer see it. It stays in the table until
+`take_keys` has taken its last key, which for a large lease needs several entries of the log.
+
+An *epoch* lasts from one restore or recovery to the next. A lease of an earlier epoch is *retired*: it lasts for one
+more TTL, and cannot be renewed. A lease's *owner* is the client with limited rights that it was granted to.
 """
 
 from __future__ import annotations
@@ -50,6 +56,7 @@ class LeaseRecord:
     ttl_ms: int
     ends_ms: int
     keys: dict[bytes, None] = field(factory=dict)
+    """Its keys, in the order in which they were attached."""
     is_retired: bool = False
     """Whether it is of a lost epoch, and cannot be renewed."""
     owner: Rights | None = None
@@ -108,7 +115,7 @@ class LeaseTable:
         return LEASE_BYTES * len(self) + LEASED_KEY_BYTES * len(self.of_key) + self._key_bytes
 
     def get(self, lease_id: int) -> LeaseRecord | None:
-        """A lease that has not ended."""
+        """The lease with this id, also if it has ended and still has keys."""
         return self._leases.get(lease_id)
 
     def seed_ids(self, seed: str) -> None:
@@ -136,6 +143,7 @@ class LeaseTable:
         """Restart the TTL of a lease."""
         lease.ends_ms = now_ms + lease.ttl_ms
         heapq.heappush(self._ends, (lease.ends_ms, lease.id))
+        # Rebuild the heap once most of its items are stale.
         if len(self._ends) > 2 * len(self._leases) + 64:
             self._ends = [(lease.ends_ms, lease.id) for lease in self._leases.values()]
             heapq.heapify(self._ends)
@@ -169,6 +177,7 @@ class LeaseTable:
             ends_ms, lease_id = heapq.heappop(self._ends)
             if (lease := self._leases.get(lease_id)) is not None and lease.ends_ms == ends_ms:
                 found[lease_id] = lease
+        # They stay in the heap until their keys are taken.
         for lease in found.values():
             heapq.heappush(self._ends, (lease.ends_ms, lease.id))
         return [*found.values()]
@@ -234,6 +243,7 @@ class LeaseTable:
         return lease
 
     def _find_next(self) -> None:
+        """Set `next`, and drop the stale items at the top of the heap."""
         ends = self._ends
         while ends:
             ends_ms, lease_id = ends[0]
@@ -251,10 +261,10 @@ def _shared(owner: Rights) -> Rights:
 
 
 def keys_with_locks_last(lease: LeaseRecord) -> Iterator[bytes]:
-    """A lease's keys in an order in which a lock's next holder finds none of the others.
+    """A lease's keys in the order of their removal, so that a lock's next holder finds none of the others.
 
-    The key of a lock or an election ends with its lease. A lock of another make is written before the keys that it
-    protects, so the newest keys come first.
+    The key of a lock or an election ends with its lease's id in hex, and comes last. A lock that a client names in
+    another way is written before the keys that it protects, so the newest keys come first.
     """
     endings = b"/%x" % lease.id, b"/%016x" % lease.id
     yield from (key for key in reversed(lease.keys) if not key.endswith(endings))

@@ -2,6 +2,9 @@
 
 A write changes no page. It marks the key as stale there, and puts the pair into the dict. So each key counts in one
 place only, and a page is compressed anew once for all the writes that it has had when its block is packed.
+
+So a key's value is in `hot` if the key is there, and otherwise in its page unless the key is in `stale`. To *pack* a
+block is to move its hot pairs into new pages (pages.py). A *run* is the pairs in the range of one page, in order.
 """
 
 from __future__ import annotations
@@ -29,6 +32,7 @@ class MapBlock(Struct, eq=False, gc=False):
     """The pairs of one range of keys."""
 
     count: int = 0
+    """The number of pairs that reads see, hot or cold. The map keeps it current."""
     hot: dict[bytes, bytes] = {}
     pages: tuple[CompressedPage, ...] = ()
     stale: dict[bytes, None] = {}
@@ -36,7 +40,8 @@ class MapBlock(Struct, eq=False, gc=False):
     deletes: int = 0
     """How many keys were deleted since the pages were made."""
     epoch: object = None
-    """Only the map that has this epoch may change the block."""
+    """The token of the map that may change the block in place. Any other map shares the block, and has to copy it
+    first."""
     order: list[bytes] | None = None
     """The hot keys in order, from the first read of a range on. A write that adds or removes one keeps it so."""
 
@@ -75,7 +80,7 @@ class MapBlock(Struct, eq=False, gc=False):
         page = self.pages[number]
         value = page.get(key)
         if value is not None:
-            if page.count == 1:
+            if page.count == 1:  # The page has nothing else, so it is dropped at once. A large value is such a page.
                 self.pages = self.pages[:number] + self.pages[number + 1 :]
             else:
                 self.stale[key] = None
@@ -124,6 +129,7 @@ class MapBlock(Struct, eq=False, gc=False):
         count = len(self.hot_keys(start, end))
         if self.pages:
             pages = [self.pages[number] for number in self._numbers_of(start, end)]
+            # Only the first and the last page can have keys outside the range.
             count += sum(_count(page.read()[0], start, end) for page in {*pages[:1], *pages[-1:]})
             count += sum(page.count for page in pages[1:-1]) - _count(self.stale, start, end)
         return count
@@ -145,6 +151,7 @@ class MapBlock(Struct, eq=False, gc=False):
         packed = [0, *accumulate(map(_COUNT, self.pages))]
 
         def keys_below(number: int) -> int:
+            """How many of the block's keys come before the range of a page."""
             first = self.pages[number].first if number else b""
             return packed[number] + bisect_left(hot, first) - bisect_left(stale, first)
 
@@ -155,7 +162,10 @@ class MapBlock(Struct, eq=False, gc=False):
         return keys[rank - keys_below(number)]
 
     def keys_with(self, part: bytes) -> list[bytes]:
-        """In order, the keys that contain these bytes."""
+        """In order, the keys that contain these bytes.
+
+        Each page notes whether it has a key with NOTED_PART, so a search for that part unpacks only those pages.
+        """
         pages = [page for page in self.pages if page.has_noted_part] if NOTED_PART in part else self.pages
         likely = (pairs for pairs in (self.hot, *map(self._current, pages)) if part in b"".join(pairs))
         return sorted(key for pairs in likely for key in pairs if part in key)
@@ -164,6 +174,7 @@ class MapBlock(Struct, eq=False, gc=False):
         """An equal block without hot pairs and stale keys. It shares the pages that had none."""
         if self.count == len(self.hot):  # No page has a pair left that is needed, so none is unpacked.
             return self.of_pages(pages_of(self.hot, pairs_max))
+        # Only the pages in whose range a key was written or deleted are made anew.
         changes: defaultdict[int, dict[bytes, bytes]] = defaultdict(dict)
         for key, value in self.hot.items():
             changes[self._number_of(key)][key] = value

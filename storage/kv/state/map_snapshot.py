@@ -7,6 +7,10 @@ MessagePack. The layout:
 - a frame that says whether a key has a deadline
 - if so: a frame with the deadlines of each block, and the three sets of timers (timers.py), each as a map.
   Those of an index are empty.
+
+A block (map_block.py) has *hot* pairs in a dict, compressed *pages*, and the *stale* keys whose pairs in those pages no
+longer count. Servers divide the same pairs differently among these. So replicas do not compare these bytes, but those
+of `compared_pairs` and `compared_timers`.
 """
 
 from __future__ import annotations
@@ -38,11 +42,15 @@ M = TypeVar("M", bound=RecordMap)
 
 
 class _Map(Struct, array_like=True):
+    """The head of a map: its number of blocks, and the bytes of its keys and values without compression."""
+
     blocks: Annotated[int, Meta(ge=1)]
     size: int
 
 
 class _SavedBlock(Struct, array_like=True):
+    """The head of a block: the lower bound of its keys, two fields of `MapBlock`, and how many frames follow."""
+
     first: bytes
     stale: dict[bytes, None]
     deletes: int
@@ -91,7 +99,7 @@ def compared_pairs(frozen: SortedMap) -> Iterator[bytes]:
 
 
 def compared_timers(frozen: RecordMap) -> Iterator[bytes]:
-    """The same for its timers."""
+    """For a digest: the timers of a map, in the form of `compared_pairs`."""
     for timers in frozen.timers.sets() if frozen.timed_count else ():
         yield from compared_pairs(timers)
 
@@ -117,6 +125,7 @@ def _no_timers() -> bytes:
 
 
 def _block_pieces(pairs: SortedMap) -> Iterator[bytes]:
+    """Freeze the blocks now. This is not a generator, because that would freeze them only when it is first read."""
     return _frozen_pieces(deque(pairs.frozen_blocks()), pairs.size())
 
 

@@ -5,6 +5,10 @@
    read goes through `Unexpired`. Otherwise the cutoff is 0.
 3. More keys become overdue only with a new revision, so a revision always shows the same keys (`Cutoffs`).
 4. The wall time follows the clocks back, but not while overdue keys remain: none of them may come back.
+
+For example, if 1,000 keys are due at 12:00, the first step removes 256 of them and sets the cutoff to 12:00. Reads then
+hide the other 744, and the cutoff returns to 0 when the last one is gone. The *floor* is the oldest revision that a
+server's history knows.
 """
 
 from __future__ import annotations
@@ -75,7 +79,8 @@ class Cutoffs:
         self._changes = [*changes]
         """Pairs of a revision and the cutoff from then on."""
         self.removals: dict[int, int] = {}
-        """Revisions that only removed overdue keys, each with their last deadline. Reads of the past skip them."""
+        """The revisions that only removed overdue keys, each with the latest of their deadlines. A read whose cutoff is
+        at least that late did not see those keys anyway, so it skips the revision. The keyspace fills this in."""
 
     def after(self, floor: int) -> list[tuple[int, int]]:
         """The changes for a snapshot; none if the cutoff has been 0 since the floor of the history."""

@@ -4,6 +4,8 @@ Suppose that 10,000 delayed items of one queue fall due, and a moment later one 
 the deadlines, that one item would wait for many steps. `in_turns` instead takes one item of each queue at a time.
 
 These maps follow from the timers (timers.py). They are rebuilt on load, and are in neither snapshots nor digests.
+
+A *waiting item* is a delayed item of a queue, or below level 5 also a claimed one.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ DEADLINE_BYTES: Final = 8
 END: Final = b"\xff"
 """Above every timer."""
 _CHANGED_MAX: Final = 256
+"""The most queues in `_changed`, which bounds the work of `_put_back`."""
 
 
 class QueueTimers:
@@ -54,6 +57,7 @@ class QueueTimers:
         return _entry_of(queue, timer)
 
     def _put_back(self) -> None:
+        """Look up the first timer of each changed queue, and put it into `_firsts` again."""
         while self._changed:
             for first in islice(self._timers_of(self._changed.pop(), END), 1):
                 self._firsts.put(first, b"")
@@ -92,6 +96,7 @@ class QueueTimers:
         return made
 
     def _timers_of(self, queue: bytes, end: bytes) -> Iterator[bytes]:
+        """The timers of a queue below `end`, in the order of their deadlines."""
         rest_at = len(queue) + DEADLINE_BYTES
         for entry, _ in self._by_queue.pairs(queue, queue + end):
             yield entry[len(queue) : rest_at] + queue + entry[rest_at:]

@@ -1,6 +1,10 @@
 """Frozen views for reads in pages and for long calls: all parts show one revision, whatever the history drops.
 
 A view shares its memory with the store (sorted_map.py). It is a server's own, and no command depends on it.
+
+A list that is read in pages uses `ReadViews`, where all readers of a revision share one view. A long call of a
+replicated class uses `CallViews`, where a random number, the *reader*, names the call's own view. A client may vanish
+at any time, so both drop a view that nobody has read for a while.
 """
 
 from __future__ import annotations
@@ -13,7 +17,8 @@ from storage.kv.state.record_map import RecordMap
 VIEWS_MAX = 40
 """The limit on open views.  One more evicts the least recently read."""
 LIST_VIEWS_MAX = 4
-"""A native list gets no view once this many are open: its client may never ask for a second page."""
+"""A list of Quorate's own API gets no view once this many are open, because its client may never ask for a second page.
+"""
 CALL_VIEWS_MAX = 16
 """The limit on the views of long calls.  A further call reads the history until one of them is closed."""
 UNDONE_CHANGES_MAX = 2_048
@@ -27,7 +32,8 @@ class _HeldView:
     records: View
     readers: int = 0
     read_ms: int | None = None
-    """None until the next entry: in an idle cluster the log's time is that of the last one, however old."""
+    """The log's time of the last read. A read sets it to None, and `is_abandoned` fills in the next time that it is
+    told, because in an idle cluster the log's time is that of the last entry, however old."""
 
     def is_abandoned(self, now_ms: int) -> bool:
         if self.read_ms is None:
@@ -48,7 +54,7 @@ class ReadViews:
         return revision in self._views
 
     def open(self, revision: int, records: RecordMap, overdue_ms: int = 0) -> None:
-        """Keep the present records for one more reader. overdue_ms: as the keyspace has it."""
+        """Keep the present records for one more reader. It hides the keys that are due at `overdue_ms`."""
         view = self._views.pop(revision) if revision in self._views else _HeldView(view_of(records.copy(), overdue_ms))
         self._views[revision] = view
         view.readers += 1
@@ -75,7 +81,10 @@ class ReadViews:
 
 
 class CallViews:
-    """The views of long calls, one for each reader. They take no room from ranges, which must never be compacted."""
+    """The views of long calls, one for each reader.
+
+    They have their own limit, so that they cannot evict the view of a paged read, which would then fail as compacted.
+    """
 
     def __init__(self) -> None:
         self._views: dict[int, tuple[int, _HeldView]] = {}

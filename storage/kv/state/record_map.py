@@ -2,6 +2,11 @@
 
 Its timers (timers.py) say which keys expire next. Each block also has a sorted array of its deadlines, so that reads
 can skip or count overdue keys (overdue.py) without unpacking the block.
+
+The base class (sorted_map.py) keeps its pairs in the list `_blocks`, with the lower bound of each block in `_firsts`.
+`_deadlines` runs parallel to those, so this class overrides each method that adds, splits or joins blocks. A record has
+a deadline if its first byte is IS_TIMED. A *cutoff* is the time up to which deadlines count as passed, and `step` is 1
+for rising keys and -1 for falling ones.
 """
 
 from __future__ import annotations
@@ -30,7 +35,8 @@ class RecordMap(SortedMap):
 
     PAGE_PAIRS = PAGE_RECORDS
     HAS_TIMERS = True
-    """Without them a map cannot tell which keys are due next. Reads still skip the overdue ones."""
+    """False for the entries of an index. Such a map cannot tell which keys are due next, but reads still skip overdue
+    ones."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -89,7 +95,9 @@ class RecordMap(SortedMap):
         return made
 
     def claims_between(self, after_ms: int, until_ms: int) -> list[tuple[bytes, bytes]]:
-        """The keys of `Timers.claims_between`, with their records."""
+        """The claimed items whose deadline is a plain number in this range, and not yet in log time, with their
+        records.
+        """
         return [(key, record) for key in self.timers.claims_between(after_ms, until_ms) if (record := self.get(key))]
 
     def for_backup(self, log_ms: int) -> Self:

@@ -9,6 +9,9 @@ This record is a head and the value. The head has one of five forms, told apart 
     full    33 bytes   0x81, revision, create_revision, version, lease
     timed   41 bytes   0x83, the same and the deadline, in milliseconds (deadlines.py); from level 4 on
 
+The first form has no marker. Its revision is big-endian and at most REVISION_MAX, so its first byte is below 0x80. A
+key's *version* counts its puts since it was created.
+
 Level 1 (storage/levels.py) writes only the first form. So its data needs no rewrite, and all servers agree on the
 versions.
 """
@@ -40,6 +43,7 @@ _SHORT_MAX: Final = (1 << 32) - 1
 _HEAD_BYTES: Final = (_FIRST.size,) * _IS_SHORT + (_SHORT.size, _FULL.size, _WIDE.size, _TIMED.size)
 """The length of a record's head, indexed by the record's first byte."""
 _READ_REVISION: Final = tuple(Struct(form).unpack_from for form in (">Q",) * _IS_SHORT + ("<xI", "<xQ", "<xQ", "<xQ"))
+"""The function that reads a record's revision, indexed by the record's first byte."""
 
 first_head = _FIRST.pack
 """The head of a new key without a lease, made of its revision."""
@@ -93,7 +97,11 @@ def deadlines_in(records: Iterable[bytes]) -> list[int]:
 def put_records(
     records: SortedMap, revisions: Sequence[int], keys: Sequence[bytes], values: Sequence[bytes], *, wide: bool = False
 ) -> tuple[list[bytes | None], list[bytes]]:
-    """Give each key its `next_record`, without a call in the usual cases. Returns the records before and after."""
+    """Give each key its `next_record`, without a call in the usual cases. Returns the records before and after.
+
+    This is the hot path of a batch of puts. `block_for` gives the dict in which the map wants a key to be set, and
+    `grew` afterwards tells the map by how much the values have grown.
+    """
     first_byte, form = (_IS_WIDE, _WIDE) if wide and revisions[0] > _SHORT_MAX else (_IS_SHORT, _SHORT)
     pack, unpack, block_for = form.pack, form.unpack_from, records.block_for
     olds, news = [], []
@@ -156,6 +164,7 @@ def are_whole(records: Sequence[bytes]) -> bool:
     """Whether each of these has a whole head."""
     if not all(records):
         return False
+    # Usually even the shortest record is longer than every head, and then no record needs a call of its own.
     shortest, forms = min(map(len, records), default=0), {record[0] for record in records}
     return all(form <= _IS_WIDE and _HEAD_BYTES[form] <= shortest for form in forms) or all(map(is_whole, records))
 

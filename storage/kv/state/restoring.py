@@ -2,6 +2,15 @@
 
 Those keys are the whole state of a restore. So snapshots and backups need nothing else, and a cluster that is restored
 from such a backup completes the replacement.
+
+A restore has three kinds of keys there:
+
+- Its *plan* says how far it has come. The instance is *being replaced* while the plan's phase is "rows" or "items".
+- Its *parts* hold the uploaded rows.
+- Its *hold* stops the instance's commits for a few seconds before the replacement begins.
+
+Every commit asks for the restores, so the answer is cached. The cache lies in `Keyspace.indexes`, which sees each
+change of these keys and then resets it.
 """
 
 from __future__ import annotations
@@ -30,11 +39,11 @@ class Restores(NamedTuple):
     """What the store has to know of the restores in progress."""
 
     replacing: dict[bytes, RestorePlan]
-    """By the prefix of the instance."""
+    """The plan of each instance that is being replaced, by the instance's prefix."""
     closed: list[Span]
     """The instances that take no commit, because they are held or being replaced."""
     abandoned: Span | None
-    """Some parts that no plan needs any more."""
+    """A range of parts that no plan needs any more, for a step to remove; None if there are none."""
 
     @property
     def has_steps(self) -> bool:
@@ -75,6 +84,7 @@ def _find_restores(keys: Keyspace) -> Restores:
     closed = [prefix_span(instance) for instance in (*replacing, *held) if instance]
     start, end = prefix_span(PARTS)
     needed = (parts_prefix(instance, plan.upload) for instance, plan in plans.items() if plan.phase != "done")
+    # Any part in a gap between the needed uploads is abandoned. The first such gap is enough for the next step.
     for first, last in [*sorted(map(prefix_span, needed)), (end, end)]:
         if keys.records.count(start, first):
             return Restores(replacing, closed, (start, first))
@@ -83,7 +93,7 @@ def _find_restores(keys: Keyspace) -> Restores:
 
 
 def _instance_in(folder: bytes, key: bytes) -> bytes:
-    """Empty for a key that names no instance."""
+    """The prefix of the instance that the key of a plan or a hold names; empty if it names none."""
     instance = _ROOT + key.removeprefix(folder)
     return instance if instance_of(instance) == instance else b""
 
@@ -94,7 +104,11 @@ def _plans_in(pairs: Iterable[tuple[bytes, bytes]]) -> dict[bytes, RestorePlan]:
 
 
 def mixed_at(keys: Keyspace, revision: int, view: View | None) -> list[Span]:
-    """The instances that were being replaced at a revision which the history knows, or of which this is the view."""
+    """The instances that were being replaced at a revision which the history knows, or of which this is the view.
+
+    A fetch must not read those, because they had rows of two states.
+    """
+    # A restore may have ended since that revision, so the present plans cannot tell.
     if 0 < revision < keys.restored_at and keys.level >= INSTANCE_RESTORE_LEVEL:
         span = prefix_span(PLANS)
         plans = _plans_in(keys.page_pairs(span, revision) if view is None else view.pairs(*span))

@@ -15,6 +15,10 @@ Packing is most of the cost of a large, scattered change. Such a change may ther
 amount, and the server packs afterwards, between other work (`LargeChange`).
 
 Which pairs are hot, and where blocks and pages end, differs between servers. No result depends on it.
+
+A write to a cold pair leaves its page alone, and only marks the key as *stale* in the block. A map *pays for* the
+blocks in `_written`: their weight is its `_hot_bytes`, and `_charged` is as much of that as it has taken from the
+budget so far. A copy pays only for the blocks that it changes, until its original is gone.
 """
 
 from __future__ import annotations
@@ -36,7 +40,7 @@ from storage.kv.state.pages import PAIR_BYTES, CompressedPage, weight_of
 from transport.system.memory import memory_limit
 
 BLOCK_PAIRS_MAX = 512
-"""Of a block without pages. One with pages holds twice as many."""
+"""The most pairs in a block without pages. A block with pages holds twice as many."""
 HOT_BYTES_MAX: Final = 64 << 20
 """The budget for hot pairs. Under a memory limit it is a sixteenth of that at most."""
 OVERDRAFT_BYTES_MAX: Final = 8 << 20
@@ -54,7 +58,9 @@ class HotBudget:
 
     left: int
     overdraft: int = 0
+    """How far `left` may fall below 0 during a large change."""
     withheld: int = 0
+    """What `withhold` has taken away."""
 
     def withhold(self, size: int) -> None:
         """Make the budget so many bytes smaller than it was at first. The maps shrink as they are written to."""
@@ -81,7 +87,7 @@ class SortedMap:
     """Smaller pages make a read of one cold pair quicker, and take more memory."""
     budget = HOT_BUDGET
     is_postponing = False
-    """Set by `LargeChange`."""
+    """Whether writes may overdraw the budget instead of packing. `LargeChange` sets it."""
     _charged = 0
     """What a map has taken from the budget."""
 
@@ -135,7 +141,11 @@ class SortedMap:
         return packed + unpacked
 
     def packing(self) -> tuple[float, float]:
-        """What `memory` counts for an unpacked byte, and how many such bytes take that ratio from each packed byte."""
+        """Two ratios by which storage/sizes.py divides `memory` among the tables.
+
+        The first is the memory that counts for a byte which is not packed. The second is the number of such bytes for
+        each byte in the pages, or 0 if their count does not depend on how well the pages compress.
+        """
         packed, content = self._page_bytes, self._page_content_bytes
         if self._size <= content:
             return packed / max(content, 1), 0
@@ -328,6 +338,7 @@ class SortedMap:
         self.grew(0)
 
     def _remove_blindly(self, pairs: Mapping[bytes, bytes]) -> None:
+        """Remove pairs without reading a page. A key that is not hot must be in a page, so it is marked as stale."""
         keys, at = sorted(pairs), 0
         longest = max(map(len, pairs.values()))
         while at < len(keys):  # Each round removes the keys of one block.
@@ -469,7 +480,7 @@ class SortedMap:
             self._pay_for(-1)
 
     def _own(self, number: int) -> MapBlock:
-        """Replace a block that may be shared by a copy."""
+        """Replace a block that may be shared by a copy that this map may change, and return that copy."""
         if self._original is not None and self._original() is None:
             self._inherit()
         self._pay_for(number)
@@ -483,11 +494,11 @@ class SortedMap:
 
     def _split(self, number: int, new: bytes) -> None:
         """Make room for a new key in a full block that this map owns."""
-        if self._blocks[number].pages:
+        if self._blocks[number].pages:  # Such a block is packed, and then divided between two pages.
             self._pack(number)
             packed = self._blocks[number].pages
             half = len(packed) // 2
-            if not half:
+            if not half:  # A single page is left, so the block stays whole.
                 return
             border, halves = packed[half].first, [*map(MapBlock.of_pages, (packed[:half], packed[half:]))]
         else:
@@ -497,7 +508,7 @@ class SortedMap:
             half = len(hot) if number == len(self._blocks) - 1 else len(hot) // 2
             parts = ({key: hot[key] for key in part if key != new} for part in (keys[:half], keys[half:]))
             border, halves = keys[half], [MapBlock(len(part), part, epoch=self._epoch) for part in parts]
-            self._written[border] = None
+            self._written[border] = None  # The weight of both halves is in `_hot_bytes` already.
         self._blocks[number : number + 1] = halves
         self._firsts.insert(number + 1, border)
 
@@ -580,9 +591,10 @@ class SortedMap:
         block = self._blocks[number]
         if not (block.hot or block.deletes):
             self._release(number)
-            block.epoch = None
+            block.epoch = None  # The next write then goes through `_own`, which pays for the block again.
             return
         self._pack(number)
+        # A block with pages may be larger, so join it with the block before if that is packed too.
         lower = self._blocks[number - 1]
         if number and not (lower.hot or lower.deletes) and lower.count + block.count <= 3 * BLOCK_PAIRS_MAX // 2:
             self._join(number - 1)

@@ -27,6 +27,7 @@ _PAIR_BYTES: Final = 32
 _CHUNK_PAIRS: Final = 128
 """A merge holds so many pairs of each run unpacked."""
 _END: Final = b"\xff"
+"""A key above all others, because no text has this byte."""
 
 _decode_chunk: Final = Decoder(tuple[list[bytes], dict[bytes, bytes]]).decode
 
@@ -49,6 +50,7 @@ class _SortedRun:
             self._chunks.append(bytes(memoryview(compress(encode(chunk)))))
 
     def take_head(self, unpacker: ZstdDecompressor) -> list[bytes]:
+        """Take all keys of the head, and unpack the next chunk as the new head."""
         head, self.head = self.head, []
         if self._chunks:
             self.head, values = _decode_chunk(unpacker.decompress(self._chunks.popleft()))
@@ -62,20 +64,23 @@ class _SortedRun:
 
 
 class Sorter:
-    """Gets all its pairs first, and then gives them in order. Keys are text, and no value is empty."""
+    """Gets all its pairs first, and then gives them in order. Keys are text, and no value is empty.
+
+    usual_value: the value of nearly all keys, which is not stored with each.
+    """
 
     def __init__(self, usual_value: bytes) -> None:
         self._usual_value = usual_value
         self._values: dict[bytes, bytes] = {}
-        """The other values, of the keys that are in no chunk."""
+        """The values that differ from the usual one, for the keys that are not in a compressed chunk just now."""
         self.next_key = b""
         """The pairs before this key have been taken."""
         self._unsorted: list[bytes] = []
         self._unsorted_bytes = 0
         self._runs: list[tuple[bytes, _SortedRun]] = []
-        """A heap, by the last key of each head."""
+        """A heap of the runs, by the last key of each run's head."""
         self._ahead: list[bytes] = []
-        """Merged, but not yet taken."""
+        """The keys that are merged, but not taken yet."""
         self._changes = SortedMap()
         """What `change` has set. An empty value stands for a removal."""
 
@@ -97,7 +102,8 @@ class Sorter:
         self._changes.put(key, value or b"")
 
     def take(self, count: int) -> tuple[list[bytes], list[bytes]]:
-        """The next keys and their values, after the work for about so many."""
+        """The next `count` keys or so, with their values. Fewer may come, because some may have been removed."""
+        # The last keys become a run too. If there is no other run, they are only sorted, by the next statement.
         if self._runs and self._unsorted:
             self._end_run()
         self._ahead += self._sorted()
@@ -112,18 +118,20 @@ class Sorter:
         changes = {key: value for key, value in changes.items() if key < self.next_key}
         if changes:
             pairs = dict(zip(keys, values, strict=True)) | changes
-            keys = sorted(filter(pairs.get, pairs))
+            keys = sorted(filter(pairs.get, pairs))  # This leaves out the removed keys.
             values = [pairs[key] for key in keys]
         return keys, values
 
     def _end_run(self) -> None:
-        # Runs of random keys would all end their chunks in the same step.
+        # Each run gets a first head of another length. Otherwise runs of random keys would all need their next chunk
+        # in the same step.
         run = _SortedRun(self._sorted(), self._values, 1 + len(self._runs) % _CHUNK_PAIRS)
         heappush(self._runs, (run.head[-1], run))
 
     def _merge(self, count: int) -> list[bytes]:
         """About so many next keys of the runs. One sort of their pieces is much quicker than `heapq.merge`."""
         keys, last, unpacker = list[bytes](), b"", ZstdDecompressor()
+        # Take the heads that end first. Every other key below `last` is then in the head of some run.
         for _ in range(1 + count // _CHUNK_PAIRS):
             if self._runs:
                 last, run = heappop(self._runs)

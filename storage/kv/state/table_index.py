@@ -6,6 +6,10 @@ entries of overdue rows without looking the rows up.
 
 While an index is being built, its entries come from a `Sorter` in rising order. A write changes the entries below the
 sorter's position directly, and passes the others to the sorter.
+
+A build has two kinds of progress. The *cursor* moves through the table alike on every server, and the index is ready
+when it reaches the end. Meanwhile, each server reads the rows into its sorter and merges them at its own pace. A *tree*
+is a row's decoded JSON, and the *table* is given by the prefix of its rows.
 """
 
 from __future__ import annotations
@@ -55,9 +59,9 @@ class TableIndex(Struct, eq=False, gc=False):
     table: bytes
     definition: IndexDefinition
     maps: IndexMaps
-    """They have its entries once it is ready."""
+    """Holds the entries of all ready indexes, and so of this one once it is ready."""
     built: Entries | None = None
-    """Its entries until then."""
+    """The entries while the index is not ready, and None afterwards."""
     next_row: bytes | None = None
     """The cursor; None once the index is ready."""
     unread: bytes | None = None
@@ -65,8 +69,10 @@ class TableIndex(Struct, eq=False, gc=False):
     sorter: Sorter | None = None
     """None once the entries are whole."""
     owed_rows: int = 0
-    """How many rows were written since the last step. Each adds work, or shortens the cursor's way."""
+    """How many rows were written since the last step. Each adds work, or leaves the cursor fewer steps in which to do
+    the work, so the next step does more."""
     size: int = 0
+    """What the entries count towards the quota."""
 
     @property
     def entries(self) -> Entries:
@@ -103,6 +109,7 @@ class TableIndex(Struct, eq=False, gc=False):
 
     def row_key(self, sort_key: bytes) -> bytes:
         """The key of the row at a sort key."""
+        # Each part of the entry ends with "#", and the row's name follows the last part.
         return self.table + sort_key.split(b"#", len(self.definition.parts))[-1]
 
     def row_keys(self, sort_keys: Iterable[bytes]) -> list[bytes]:

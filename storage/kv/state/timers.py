@@ -1,6 +1,9 @@
 """The keys that have a deadline (deadlines.py), sorted by it: which are due, and when the next one is.
 
 The timers follow from the records alone, so every server expires the same keys in the same order.
+
+A *waiting item* is a delayed or claimed item, which returns to its queue at its deadline. Any other key is deleted. A
+deadline from LOG_TIME_BASE on belongs to a claim, and is that constant plus the log's time. Lower ones are wall times.
 """
 
 from __future__ import annotations
@@ -27,10 +30,11 @@ class Timers:
         self._queues = QueueTimers()
         """The timers of `_waiting_items` again, by queue."""
         self.claim_count = 0
+        """The number of claims in log time."""
 
         # Each entry of the log asks for the next deadlines, so they are cached.
         self._first_claim_deadline = 0
-        """0 if it has to be looked up."""
+        """The first deadline in `_claims`, or 0 if it has to be looked up."""
         self._next_deadline: int | None = None
         self._next_after_ms: int | None = None
         """The wall time for which `_next_deadline` holds; None if it has to be looked up."""

@@ -6,6 +6,9 @@ written. The rest of its cache is then valid at revision 43.
 
 The history has every change of a record. But overdue keys and large deletes hide records before they remove them, so
 while there are any, clients may cache nothing. Between two revisions without them, the history is the whole difference.
+
+Each history has a random id, which the client sends back. Another id means another server or a restart, whose revisions
+this history cannot vouch for. The history reaches back to its `floor`.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 Servers know no classes. All of this follows from the layout of keys (storage/kv/messages/layout.py,
 storage/kv/state/claims.py). A field's keys are counted and skipped as a range, and an answer ends after a bounded
 amount of work.
+
+`browse` answers with one page of names (classes or instances), of fields, of queues, or of rows. A *group* is a line of
+such a page, which stands for all keys with one prefix. A queue has a group for each state of its items. A *stray* key
+lies under the prefix, but fits no part of the layout.
 """
 
 from __future__ import annotations
@@ -29,9 +33,9 @@ from storage.kv.state.records import key_value, revision_of, value_of
 PAGE: Final = 50
 PREVIEW_BYTES: Final = 400
 _STEPS_MAX: Final = 1_000
-"""The groups and stray keys that one answer passes."""
+"""The most groups and stray keys that one answer passes."""
 _SEARCHES_MAX: Final = 2 * PAGE + 8
-"""Its searches in the store, of about 50 microseconds each."""
+"""The searches in the store that one answer may make, of about 50 microseconds each."""
 _WINDOW: Final = 256
 """The keys that one search brings. Small fields and instances that follow each other need no search of their own."""
 _BLOCKED_MAX: Final = 32
@@ -72,6 +76,7 @@ class _PermittedKeys:
         self.start, self.end = prefix_span(key_bytes(query.prefix))
         self.searches = 0
         self.allowed: list[Span] = []
+        """The ranges that the client has a right to, in order and without overlaps."""
         for start, end in sorted(prefix_span(key_bytes(prefix)) for prefix in query.within):
             if not self.allowed or start >= self.allowed[-1][1]:
                 self.allowed.append((start, end))
@@ -102,6 +107,7 @@ class _PermittedKeys:
         self._place = prefix_span(prefix)[1]
 
     def _first(self, start: bytes) -> tuple[bytes, bytes] | None:
+        """The first permitted pair from a key on. It fetches a new window if the present one cannot tell."""
         at = bisect_left(self._window, (start,))
         if not (self._covered[0] <= start and (at < len(self._window) or self._covered[1] == self.end)):
             self._window, at = [*islice(self.pairs(start, self.end), _WINDOW)], 0
@@ -131,6 +137,7 @@ class _PermittedKeys:
 
 
 def _add_names(answer: Catalog, view: _PermittedKeys, start: bytes) -> None:
+    """Add a page of the classes or instances under the prefix, each with its number of keys."""
     if next(view.pairs(view.start, start, reverse=True), None):
         answer.previous = key_text(start)
     for key, _ in view.walk(start, answer):
@@ -140,7 +147,7 @@ def _add_names(answer: Catalog, view: _PermittedKeys, start: bytes) -> None:
         prefix = _named(view, key)
         if prefix.endswith(b"//"):  # The empty name holds restores, or the rules of a class.
             view.skip(prefix)
-        # The counters of `Table.add` outlive their instance.
+        # The counters of `Table.add` outlive their instance, so only another key shows that the instance exists.
         elif prefix and not (prefix.count(b"/") == 3 and key.startswith(prefix + b".keys/")):
             answer.groups.append(CatalogGroup(key_text(prefix), "name", view.count(*prefix_span(prefix))))
             view.skip(prefix)
@@ -156,7 +163,7 @@ def _names_before(view: _PermittedKeys, end: bytes) -> bytes:
         end = _named(view, pair[0]) or pair[0]
         if view.searches > _SEARCHES_MAX:
             break
-    view.searches = 0
+    view.searches = 0  # The page itself is read next, and gets the full number of searches.
     return end
 
 
@@ -166,6 +173,7 @@ def _named(view: _PermittedKeys, key: bytes) -> bytes:
 
 
 def _add_fields(answer: Catalog, view: _PermittedKeys, start: bytes, *, only_queues: bool) -> None:
+    """Add a group for each plain field and table, and for each state of a queue's items."""
     for key, record in view.walk(start, answer):
         # replicated/CLASS/INSTANCE/FIELD/KEY
         parts = key.split(b"/", 4)
@@ -189,6 +197,7 @@ def _add_fields(answer: Catalog, view: _PermittedKeys, start: bytes, *, only_que
         if kind:
             first = _first_row(view, kind, field_prefix, (key, record), only_queues=only_queues)
             span = prefix_span(group_prefix)
+            # An item that has failed before says so in its key. Only the keys in the window are counted, which is free.
             items = view.at_hand(*span) if only_queues and kind != "failed" else ()
             retried = sum(item.find(b"~failures=", len(group_prefix)) >= 0 for item, _ in items)
             answer.groups.append(CatalogGroup(key_text(field_prefix), kind, view.count(*span), first, retried))
@@ -230,7 +239,7 @@ def _longest_blocked(view: _PermittedKeys, queue: str) -> CatalogRow | None:
 
 
 def _with_age(view: _PermittedKeys, job: CatalogRow, record: bytes) -> CatalogRow:
-    """A keyed job is as old as the jobs that it has replaced."""
+    """Set the revision from which a job with a key has waited, which includes the jobs that it has replaced."""
     view.searches += 1
     created = key_value(b"", record).create_revision
     notes = read_locator(view.keys, queue_of(job.key), key_bytes(locator_key_of(job.key))).notes
@@ -238,6 +247,7 @@ def _with_age(view: _PermittedKeys, job: CatalogRow, record: bytes) -> CatalogRo
 
 
 def _add_rows(answer: Catalog, view: _PermittedKeys, start: bytes, *, reverse: bool) -> None:
+    """Add a page of rows, which begins at `start` or, with `reverse`, ends before it."""
     if reverse:
         start = min(islice(view.pairs(view.start, start or view.end, reverse=True), PAGE), default=(b"",))[0]
     pairs = [*islice(view.pairs(start, view.end), PAGE + 1)]

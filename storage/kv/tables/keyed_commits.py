@@ -3,6 +3,14 @@
 A `KeyedCommit` does not say which job an append replaces, because appends read nothing and so never conflict. The store
 looks that up, and turns the commit into plain writes. Any commit can also delete a keyed item, as `cancel`, `popleft`
 and a command that is a handler do.
+
+A job's key has a *locator* in the store, which names the item of its `waiting` job and of its `claimed` job. The
+locator's *notes* hold what the jobs pass on as they replace each other: their failures, whether the claimed job is
+cancelled, and the revision since which they have been due. A keyed item's name is its *place* in the queue, followed by
+a *tag* with the digest of the job's key.
+
+`KeyedCommit.jobs` gives the new waiting job for each locator. That is a position in `appends`, or a key in `writes`
+such as that of a delayed item, or None for no job.
 """
 
 from __future__ import annotations
@@ -58,6 +66,7 @@ def plain_writes(keys: Keyspace, commit: KeyedCommit, stems: dict[str, str], rev
     for locator, job in sorted(commit.jobs.items()):
         queue, tag = queue_of(locator), TAG_START + locator.rpartition("/")[2]
         old = read_locator(keys, queue, key_bytes(locator))
+        # The old job has to be replaced if there is one, and the commit does not delete it itself.
         is_deleted = old.waiting in writes and writes[old.waiting] is None
         is_waiting = tag in old.waiting and not is_deleted
         if isinstance(job, int):  # The new job is the append at this position.
@@ -88,6 +97,7 @@ def _notes_after(keys: Keyspace, old: Locator, new: str, delay_ms: int) -> KeyNo
         return KeyNotes(old.notes.failures if is_running else 0, is_cancelled=old.notes.is_cancelled)
     if delay_ms > _SHORT_DELAY_MS:
         return old.notes._replace(due_since=0)
+    # A ready job is replaced by an item with another key, so the notes have to remember since when it has waited.
     leaves_place = old.waiting != new and old.waiting.startswith(queue_of(new))
     if leaves_place and not old.notes.due_since and (record := keys.record(key_bytes(old.waiting))):
         return old.notes._replace(due_since=key_value(b"", record).create_revision)

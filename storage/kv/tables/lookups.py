@@ -6,6 +6,9 @@ followed by the row's name. An index holds only sort keys, and a read looks up e
 
 An index has only its present entries. To read it at an earlier revision, `Lookups` asks the history which rows have
 changed since. It leaves out the entries that those rows have now, and merges in the entries that they had then.
+
+The module also serves reservations, which need the virtual keys that a commit writes (`touched`) and the first key of a
+range (`first_sort_key`). And it answers a client's search for duplicates in an index (`first_duplicates`).
 """
 
 from __future__ import annotations
@@ -31,9 +34,9 @@ from storage.kv.tables.offsets import skip, skip_near
 UNDONE_ROWS_MAX: Final = 4_096
 """A lookup at an earlier revision is "compacted" if its table has had more changes since."""
 UNDONE_BYTES_MAX: Final = 32 << 20
-"""The same for the size of the changed rows, then and now."""
+"""Such a lookup is also "compacted" if the changed rows, then and now, have more bytes than this."""
 _UNDONE_ITEMS_MAX: Final = 4 * COMMAND_ITEMS_MAX
-"""The same for the items of their lists."""
+"""It is also "compacted" if the indexed lists of those rows have more items than this."""
 
 _Pairs: TypeAlias = list[tuple[bytes, bytes]]
 
@@ -81,6 +84,7 @@ class _AtRevision(NamedTuple):
             found = records.get_all(self.source.row_keys(sort_keys))
             if all(found):
                 return [*zip(sort_keys, filter(None, found), strict=True)], any(islice(entries, 1))
+            # A row is missing from the records, so begin again on the general path, which skips it.
             entries = self.entries.pairs(start, end, reverse=reverse)
         before = self.before[bisect_left(self.before, (start,)) : bisect_left(self.before, (end,))]
         kept = _with_records(self.source, records, (pair for pair in entries if pair[0] not in self.changed))
@@ -125,6 +129,7 @@ class Lookups:
         return index.size(*_span(key_bytes(name), start, end))
 
     def _index(self, name: str) -> _AtRevision | Unindexed | Failed:
+        """The index with this definition's key, as of the fetch's revision, or why it cannot be read."""
         key = key_bytes(name)
         if key not in self._read:
             index = _ready(self._keys, name)
@@ -140,6 +145,7 @@ class Lookups:
     def _rewind(self, index: TableIndex) -> _AtRevision | None:
         """The index at the fetch's revision, or None if the history lacks that revision or has too much to undo."""
         keys, revision = self._keys, self._revision
+        # The result is kept for the next fetches in a frozen view, so it must not see later changes of the index.
         entries = index.entries.copy() if self._is_frozen else index.entries
         if revision == keys.revision:
             return _AtRevision(index, view_of(entries, keys.overdue_ms), set(), [], [])
@@ -155,6 +161,7 @@ class Lookups:
         if index.definition.has_list and sum(map(index.items_in, map(value_of, records))) > _UNDONE_ITEMS_MAX:
             return None
         cutoff_ms = keys.cutoffs.at(revision)
+        # A row that was overdue at that revision had no entry that a read could see.
         shown = ((key, old) for key, old in olds.items() if old and unless_overdue(old, cutoff_ms))
         changed = {sort_key for sort_key, _ in index.sort_keys(zip(olds, news, strict=True))}
         view = view_of(entries, cutoff_ms)

@@ -13,6 +13,13 @@ Correctness never depends on reservations, because the commit's reads are valida
 Old logs are replayed by their own rules, so there is a class for the rules of each level, and each extends the one
 before: `SpanReservations` (level 3), `Reservations` (level 4) and `FairReservations` (level 5 until today).
 `WideReservations` combines the queues of a commit that spans several instances.
+
+A queue of reservations is not a queue of jobs, but the two meet from level 5 on. Consumers take no items while a call
+has reserved them (`may_take_at`), and new items are *held back* from such a queue, because they would make the call
+lose again (`reserved_ms`, `queues_held_for`).
+
+A ticket's `hold_ms` says for how long to reserve, and its `commit_ms` how long that client's commits take. The range of
+a single key ends at that key followed by NUL.
 """
 
 from __future__ import annotations
@@ -54,13 +61,16 @@ _CYCLE_MS: Final = 250
 _POLL_MS: Final = 5
 """The shortest wait of a commit that is blocked."""
 _FULL_MS: Final = 500
-"""How long a client waits that finds the queue full, and at most one that is blocked."""
+"""How long a client waits if the queue is full. It also limits the wait of a client that is blocked."""
 _CONSUMERS: Final = -1
 """The owner that stands for all consumers of a queue."""
 
 
 class SpanReservation(Struct, forbid_unknown_fields=True):
-    """One client's claim to a range, as level 3 stores it. An empty range only keeps its place in the queue."""
+    """One client's claim to a range, as level 3 stores it. An empty range only keeps its place in the queue.
+
+    It holds from `from_ms` to `until_ms`, by the log's time.
+    """
 
     owner: int
     start: str
@@ -171,6 +181,7 @@ class SpanReservations:
                 return _FULL_MS
             own = self._kind(ticket.owner, "", "", now, 0)
             self._claim(own, lost)
+            # The new reservation begins some time after the others that overlap it.
             rivals = [
                 other.from_ms for other in self._queue if any(overlaps(own.ranges, *part) for part in other.ranges)
             ]
@@ -226,7 +237,7 @@ class Reservations(SpanReservations):
     _decoder = json.Decoder(Annotated[list[Reservation], Meta(max_length=RESERVATIONS_MAX)])
 
     def hold(self, wait_ms: int, *, goes_last: bool) -> None:
-        """Have the ticket's reservation outlast a wait in another queue."""
+        """Extend the ticket's reservation to outlast a wait. goes_last: also move it to the end of the queue."""
         if own := self.own():
             own.until_ms = self._keys.time_ms + wait_ms + min(self._ticket.hold_ms, HOLD_MAX_MS)
             if goes_last:
@@ -234,6 +245,7 @@ class Reservations(SpanReservations):
             self._save(self._keys.revision + 1)
 
     def _claimed(self, reservation: SpanReservation) -> list[Range]:
+        """The reserved ranges, and the row at which each reserved scan would stop now."""
         ranges = reservation.ranges
         next_rows = [self._next_row(start, end) for start, end in ranges]
         return joined([*ranges, *filter(None, next_rows)])
@@ -256,7 +268,10 @@ class Reservations(SpanReservations):
         return next(((key_text(key), key_text(key) + "\0") for key, _ in pairs), None)
 
     def _widened(self, own: SpanReservation, lost: list[Range], reads: list[Range], /) -> list[Range]:
-        """A call that reads many busy rows loses on other ones each time. It would starve without all of them."""
+        """What an owner that has lost again reserves next: all its reads, if it has lost outside its reservation.
+
+        A call that reads many busy rows loses on other ones each time, and would starve without all of them.
+        """
         is_elsewhere = not all(overlaps(own.ranges, start, end) for start, end in lost)
         return (reads if is_elsewhere else lost) + own.ranges
 
@@ -293,7 +308,10 @@ class FairReservations(Reservations):
         return next((held for held in ahead if held.from_ms <= now and overlaps(held.ranges, *span)), None)
 
     def admit(self, claim: Claim) -> bool:
-        """Whether a consumer may take items now. If not, it gets a place."""
+        """Whether a consumer may take items now. If not, it gets a place.
+
+        The first consumer that is admitted after a wait begins the turn of all consumers, if it leaves items for them.
+        """
         now, span = self._keys.time_ms, _all_of(claim.queue)
         place = next((place for place in self._consumers() if place.start == claim.queue), None)
         is_free = self.holder(claim.queue) is None
@@ -316,7 +334,7 @@ class FairReservations(Reservations):
         for place in self._consumers():
             if own and self._ticket.hold_ms > 0 and overlaps(own.ranges, *_all_of(place.start)):
                 if not (place.end or blocker) and now >= max(place.from_ms, own.from_ms) + _CYCLE_MS:
-                    self._begin_turn(place)  # the call loses although they wait
+                    self._begin_turn(place)  # Their wait has not helped the call, so it ends.
                 if place.end:
                     wait_ms = max(wait_ms, min(place.until_ms - now, _CYCLE_MS))
                     self.hold(wait_ms, goes_last=False)
@@ -326,6 +344,7 @@ class FairReservations(Reservations):
         return [held for held in self._queue if held.owner == _CONSUMERS]
 
     def _begin_turn(self, place: SpanReservation) -> None:
+        """Turn the consumers' place into a turn, which lasts as long as they have waited, and at most _CYCLE_MS."""
         now = self._keys.time_ms
         place.end, place.until_ms = _all_of(place.start)[1], now + min(now - place.from_ms, _CYCLE_MS)
         self._queue.sort(key=lambda held: held is not place)  # It moves to the front.
@@ -336,6 +355,7 @@ class FairReservations(Reservations):
         super()._save(revision)
 
     def _claimed(self, reservation: SpanReservation) -> list[Range]:
+        """The consumers' place blocks no commit. It only orders them among the calls."""
         return [] if reservation.owner == _CONSUMERS else super()._claimed(reservation)
 
     def _next_row(self, start: str, end: str) -> Range | None:
@@ -461,17 +481,19 @@ def queues_held_for(keys: Keyspace, ticket: Ticket) -> list[str]:
 
 
 def _holder(keys: Keyspace, queue: str) -> SpanReservation | None:
+    """The reservation that keeps a queue's consumers waiting, if there is one."""
     reservations = _seen_by_consumers(keys, queue)
     return reservations.holder(queue) if reservations else None
 
 
 def _seen_by_consumers(keys: Keyspace, queue: str) -> FairReservations | None:
+    """The reservations of a queue's instance, with a ticket for its consumers; None if there are none."""
     key = f"{queue.rsplit('/', 2)[0]}/{RESERVATIONS_KEY}"
     return FairReservations(keys, Ticket(key, _CONSUMERS, 0, 0)) if keys.record(key_bytes(key)) else None
 
 
 def _all_of(prefix: str) -> Range:
-    """The keys of a prefix that ends in a slash."""
+    """The keys of a prefix that ends in a slash. "0" is the character after the slash."""
     return prefix, prefix[:-1] + "0"
 
 

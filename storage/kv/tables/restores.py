@@ -10,6 +10,11 @@
 
 Three kinds of keys do not go back: a counter of `Table.add` only rises, the folder of the indexes only gains keys, and
 a key with a lease stays unless the backup has that key.
+
+A *plan*, which is a key outside the instance, says how far the restore has come. Its phase is "uploading" in stage 1,
+"rows" in stage 3, "items" in stage 4, and then "done". Its *cursor* is the key at which the next step goes on. Before
+the commit, a client may *hold* the instance, which stops its commits for HOLD_MS. While the rows are replaced, the
+instance has a *marker* key, by which a reader of a backup can tell that it is a mixture of two states.
 """
 
 from __future__ import annotations
@@ -37,11 +42,12 @@ from storage.kv.state.restoring import HOLDS, PLANS, key_in, parts_prefix, resto
 from transport import frozen_texts
 
 IDLE_MS: Final = 600_000
-"""The outcome of a restore is kept for as long."""
+"""An upload is dropped after so long without a step. The outcome of a restore is kept for as long."""
 HOLD_MS: Final = 10_000
 STEP_KEYS_MAX = 1_000
 _STEP_BYTES_MAX: Final = 4 << 20
 _DROPPED_PARTS: Final = 16
+"""How many parts of an abandoned upload one step removes."""
 _POLL_MS: Final = 100
 _MARKER: Final = BEING_RESTORED.encode()
 _INDEXES: Final = INDEXES.encode()
@@ -81,6 +87,10 @@ def apply_restore(keys: Keyspace, command: RestoreInstance) -> Changed | CommitC
 def _go_on_with_upload(
     keys: Keyspace, instance: bytes, plan: RestorePlan, command: RestoreInstance
 ) -> Changed | CommitConflict | Failed:
+    """Carry out a step of an upload that is not committed yet.
+
+    "begin" and a part that was sent twice match no case. They only save the plan, which renews its deadline.
+    """
     revision, hold_key = keys.revision + 1, key_in(HOLDS, instance)
     match command.step:
         case "abort":
@@ -106,7 +116,7 @@ def _go_on_with_upload(
             keys.put(revision, instance + _MARKER, b"", deadline=0)
             keys.remove(revision, hold_key)
             _save(keys, revision, instance, replace(plan, phase="rows", began=revision))
-            return CommitConflict(_POLL_MS)
+            return CommitConflict(_POLL_MS)  # The client repeats "commit" until the plan is done.
     _save(keys, revision, instance, plan)
     return Changed(keys.revision)
 
@@ -121,7 +131,7 @@ def _part_key(instance: bytes, upload: int, number: int) -> bytes:
 
 
 def _part_in(instance: bytes, data: bytes) -> InstancePart | None:
-    """None unless the store can take every row of it."""
+    """The part in these bytes, or None if they are no part or have a row that the store cannot take."""
     part = instance_part_in(data)
     if part is None:
         return None
@@ -157,7 +167,7 @@ def _replace_some(keys: Keyspace, instance: bytes, plan: RestorePlan) -> None:
         keys.settle([key_in(PLANS, instance), part_key, instance + _MARKER])
     record = keys.records.get(part_key)
     part = _part_in(instance, value_of(record)) if record else None
-    if part is None:
+    if part is None:  # All parts are used up.
         _finish(keys, instance, plan)
         return
     if part.end is not None:  # The part has the rows of a range. Otherwise it has waiting items.
@@ -166,6 +176,7 @@ def _replace_some(keys: Keyspace, instance: bytes, plan: RestorePlan) -> None:
             _save(keys, keys.revision + 1, instance, replace(plan, cursor=cursor))
             return
     elif plan.phase == "rows":
+        # The phase changes first, because an item that becomes due during the phase "rows" is dropped.
         _save(keys, keys.revision + 1, instance, replace(plan, phase="items"))
         return
     else:
@@ -190,6 +201,7 @@ def _replace_rows(keys: Keyspace, instance: bytes, part: InstancePart, cursor: b
         for name, value, deadline in part.rows
         if span[0] <= instance + name < span[1] and not 0 < deadline <= keys.wall_ms
     }
+    # A step ends once it has cost enough in index entries (`room`), in changes, in visited keys or in bytes.
     changes: dict[bytes, _Row | None] = {}
     room, size, following = keys.indexes.step_limit(), 0, None
     for visited, (key, record) in enumerate(_side_by_side(keys, span, wanted)):
@@ -216,7 +228,7 @@ def _side_by_side(keys: Keyspace, span: Span, wanted: dict[bytes, _Row]) -> Iter
 
 
 def _stays(keys: Keyspace, instance: bytes, key: bytes, record: bytes, row: _Row | None) -> bool:
-    """Whether a key needs no change."""
+    """Whether a key needs no change. `record` is its present record or empty, and `row` is what the backup has."""
     if key == instance + _MARKER:
         return True
     if not record:
@@ -247,13 +259,17 @@ def _write(keys: Keyspace, changes: dict[bytes, _Row | None]) -> None:
 
 
 def _wake_listeners(keys: Keyspace, key: bytes) -> None:
-    """Listeners watch only a topic's messages, and those that the restore has undone may have expired long ago."""
+    """Write and remove a key in a topic whose last id the restore has changed, so that its listeners notice.
+
+    Listeners watch only a topic's messages, and those that the restore has undone may have expired long ago.
+    """
     if keys.records.get(key) is None:
         keys.put(keys.revision + 1, key, b"")
         keys.remove(keys.revision + 1, key)
 
 
 def _add_items(keys: Keyspace, instance: bytes, part: InstancePart) -> None:
+    """Write a part's delayed items. Those that are due, and all claimed items, go to their queues at once."""
     for name, value, deadline in part.rows:
         key = instance + name
         if not is_waiting_item(key) or keys.records.get(key):

@@ -40,6 +40,9 @@ def why_duplicate(
     """Why a command must not write these values, or "". A value of None deletes its key.
 
     lookups: ranges of virtual keys, each with the number of rows that the command has just found there.
+
+    Each entry that a write gives to a row must be free. It is free if no earlier write of the command has taken it, and
+    if every row that has it now is changed or deleted by the command.
     """
     if keys.level < UNIQUE_LEVEL:
         return ""
@@ -61,6 +64,7 @@ def why_duplicate(
                 # If the command has just looked this entry up and found no row, the index need not be searched again.
                 # For an index whose key is not ASCII, this text matches no lookup, which only costs that search.
                 virtual = f"{index.key.decode('ascii', 'surrogateescape')}/{entry}"
+                # The range of an entry ends where its final "#" is replaced by the next character.
                 is_known_free = (virtual, virtual[:-1] + "$", 0) in lookups
                 is_taken = virtual in taken
                 if is_known_free and not is_taken:
@@ -79,7 +83,8 @@ def _is_paused(keys: Keyspace, key: bytes) -> bool:
 
 
 def _row_has_entry(keys: Keyspace, index: TableIndex, entry: str, key: bytes) -> bool:
-    keys.indexes.get(index.key)  # The index may have yet to follow a large change.
+    """Whether the row with this key has the entry already."""
+    keys.indexes.get(index.key)  # This makes the index catch up with a large change, if it has to.
     return index.entries.get(entry.encode() + key[len(index.table) :]) is not None
 
 
@@ -116,12 +121,14 @@ class DuplicateSearch:
     """Looks through each unique index of one store once, in short steps. No command depends on the result.
 
     It keeps no reference to the store, because a server frees its store before it loads the leader's snapshot.
+
+    `Indexes.unsearched` is its list of work. The store adds an index to that when it becomes ready or unique.
     """
 
     def __init__(self, keys: Keyspace) -> None:
         self._indexes = ref(keys.indexes)
         self.found: dict[bytes, Duplicates] = {}
-        """By the key of the definition."""
+        """The first duplicates of each index that has any, by the key of its definition."""
 
     def is_of(self, keys: Keyspace) -> bool:
         """Whether it has been searching the present indexes of this store."""

@@ -11,6 +11,10 @@ The store enforces only the flags (unique.py), and a rule has the definition and
    has to see a large index before it is built.
 
 An instance that is paused for a restore gets neither.
+
+A *flag* is the key beside a definition that makes its index unique. The caches of this module lie in
+`Keyspace.indexes`, which resets them when a key in an `~index/` folder changes. `following_rules` has tables that are
+known to lack nothing, and `are_rules_spread = False` makes the leader look through the instances again.
 """
 
 from __future__ import annotations
@@ -74,7 +78,7 @@ def ruled_tables(rules: Rules, written: list[bytes]) -> dict[bytes, list[bytes]]
 
 
 def follow_rules(keys: Keyspace, rules: Rules, written: list[bytes]) -> None:
-    """Give the small tables of these keys what they lack, at a revision of its own."""
+    """Write the definitions and flags that the small tables of these keys lack, at a revision before the command's."""
     revision, followed = keys.revision + 1, keys.indexes.following_rules
     for table, its_rules in ruled_tables(rules, written).items():
         if table in followed:
@@ -100,6 +104,7 @@ def _lacking(keys: Keyspace, table: bytes, rule: bytes) -> dict[bytes, bytes]:
     Overdue keys count as present, so the answer changes only when a key in a folder of indexes does.
     """
     instance = table[: table.rindex(b"/", 0, -1) + 1]
+    # The definition's key is the rule's key with the instance's name in place of the empty one.
     key = instance + rule.split(b"/", 3)[3]
     flag, indexes = key + RAW_UNIQUE_FLAG, keys.indexes.of_table.get(table, ())
     has_index = key in keys.indexes
@@ -116,6 +121,7 @@ def _lacking(keys: Keyspace, table: bytes, rule: bytes) -> dict[bytes, bytes]:
 def spreading_step(keys: Keyspace, start: bytes, most: int) -> tuple[list[Txn], bytes | None]:
     """Look at so many instances from a key on. Returns the commands that they need, and where to go on, if anywhere."""
     rules, commands = rules_of(keys), list[Txn]()
+    # The slash makes the classes come in the order of their keys, which `start` relies on.
     for name in sorted({name for name, _ in rules}, key=lambda name: name + b"/"):
         first, end = prefix_span(_ROOT + name + b"/")
         start = max(start, first)
@@ -132,7 +138,10 @@ def spreading_step(keys: Keyspace, start: bytes, most: int) -> tuple[list[Txn], 
 
 
 def _commands(keys: Keyspace, table: bytes, rules: list[bytes]) -> Iterable[Txn]:
-    """Each does nothing if its rule is dropped or its instance is paused before it arrives."""
+    """The transactions that give a table with rows what it lacks.
+
+    Each does nothing if its rule is dropped or its instance is paused before it arrives.
+    """
     start, end = prefix_span(table)
     is_being_deleted = any(sweep.start < end and start < sweep.end for sweep in keys.sweeps)
     if is_being_deleted or next(keys.records.pairs(start, end), None) is None:

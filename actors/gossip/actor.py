@@ -9,6 +9,10 @@ The protocol itself is in the gossip core (core.py), which has no clock and no n
 This actor passes each incoming message and the current time to the core. It then carries out the effects that the core
 returns, such as sending a message, telling other actors that a member has changed, or having the persistence actor save
 the members in serf.db. After a restart, the actor loads serf.db and contacts the members that it knew.
+
+The actor also does the slow work that the core asks for, and reports each result back to the core. It looks up DNS
+names, has Raft found a cluster, and consults the actor `mark`, which manages the ownership lease at the backup target.
+`SerfWriter`, at the end of this file, does all reading and writing of serf.db.
 """
 
 from __future__ import annotations
@@ -56,6 +60,7 @@ FOUND_TIMEOUT_S = 10.0
 FOUND_RETRY_S = 0.5
 ADDRESSES_MAX: Final = 100
 LISTENERS = ("raft", "reconciler", "gateway", "events", "keys")
+"""The actors that are told of every change of a member."""
 _NO_LINK_LOG_S = 30.0
 _TIMER_SLACK_S = 0.001
 _TIMER_EARLY_S = 0.1
@@ -96,6 +101,8 @@ class GossipActor(Actor):
         self._config = config
         self._process = process
         self._verdict = OwnershipVerdict()
+        """The latest word from the actor `mark` on whether this cluster has ended or has been replaced."""
+        # The core calls these functions when it needs the answer, so it always sees the latest verdict.
         self._wanted = replace(
             wanted,
             may_end=lambda: wanted.may_end() or not self._verdict.admits_empty_servers,
@@ -111,12 +118,15 @@ class GossipActor(Actor):
         self._timer: Timer | None = None
         self._timer_at = inf
         self._joins: dict[str, asyncio.Future[str]] = {}
-        """Addresses that somebody wants joined, and why they were not."""
+        """The addresses for which the command `join` waits. Each future gets the reason of a failure, or ""."""
         self._leavers: deque[Sender] = deque()
+        """The senders of the steps of a leave. Each step ends with one `LeaveDone`, in the same order."""
         self._tagging = asyncio.Lock()
         self._asks_gate = False
+        """Whether a request for the backup target's permission to found a cluster is under way."""
         self._stops: dict[str, int] = {}
-        """By id, the incarnation in which a member has announced its stop.  Only the log depends on it."""
+        """By id, the incarnation in which a member has announced its stop. Only the log depends on it. A member's
+        incarnation is a counter that it raises at each start, and whenever it refutes a suspicion."""
         self._no_link_rate = Rate(context.now, 1, _NO_LINK_LOG_S)
 
     # --- life ---
@@ -166,7 +176,8 @@ class GossipActor(Actor):
     @handles(messages.NoLink)
     def _on_no_link(self, msg: messages.NoLink, sender: Sender) -> None:
         self._swim.no_link(msg.address, msg.reason)
-        # The address of a member that has gone is still dialled, and in containers it goes with the member.
+        # Failed members are still dialled, and in containers an address vanishes with its member. So the warning is
+        # only for a member that should answer, or for a server that has yet to join.
         holders = [member for member in self._swim.report.members(self.context.now()) if member.address == msg.address]
         should_answer = any(
             member.status == MemberStatus.ALIVE and not self._has_announced_stop(member) for member in holders
@@ -210,6 +221,7 @@ class GossipActor(Actor):
             if tags != before:
                 refusal = await self._serf.refusal(SerfWrite(tags=tags))
                 if refusal:
+                    # The failed write stays pending and may succeed later, so it has to be undone.
                     self._serf.write(SerfWrite(tags=before))
                     return _refused(f"the tags were not changed: {refusal}")
                 self._carry_out(self._swim.retag(self.context.now(), tags))
@@ -325,6 +337,7 @@ class GossipActor(Actor):
             listener.tell(change)
 
     def _add_step(self, change: messages.MemberChanged) -> None:
+        """Log a member's change. A failure is a warning only if it is news and was not announced as a stop."""
         member = change.member
         status = "forgotten" if change.forgotten else member.status
         if status == MemberStatus.FAILED and self._has_announced_stop(member):
@@ -341,15 +354,17 @@ class GossipActor(Actor):
             _log.log(level, "%s at %s is %s%s", member.name, member.address, status, why)
 
     def _has_announced_stop(self, member: GossipMember) -> bool:
-        """A member that has started again since has a higher incarnation."""
+        """Whether a member has announced a stop, and has not started again since with a higher incarnation."""
         return member.incarnation <= self._stops.get(member.id, -1)
 
     def _send(self, effect: messages.Send) -> None:
+        """Send a message. If a `Join` cannot be sent, the core hears of it at once, and need not wait for a timeout."""
         told = self.context.ref("gossip", effect.address).tell(effect.message)
         if not told and isinstance(effect.message, messages.Join):
             self._carry_out(self._swim.undelivered(self.context.now(), effect.address))
 
     def _adopt(self, adopt: messages.Adopt) -> None:
+        """Make a cluster that has let this server in its own: in memory, in Raft and in serf.db."""
         cluster_id = adopt.cluster_id
         if self._identity.adopt_cluster(cluster_id):
             self.context.ref("raft").tell(adopt)
@@ -372,6 +387,7 @@ class GossipActor(Actor):
         self._arm()
 
     async def _ask_gate(self, request: messages.MayFound) -> None:
+        """Ask whether the backup target allows founding this cluster, and give the core the answer."""
         try:
             answer = await self.context.ref("mark").ask(request, timeout_s=FOUND_TIMEOUT_S)
         except AskError as error:
@@ -396,6 +412,7 @@ class GossipActor(Actor):
         await self._serf.written(SerfWrite(cluster_id=request.cluster_id))
 
     async def _reserve(self, upto: int) -> None:
+        """Store that incarnations up to this one may be used, and then let the core use them."""
         await self._serf.written(SerfWrite(incarnation=upto))
         self._carry_out(self._swim.reserved(self.context.now(), upto))
         self._arm()
@@ -403,7 +420,8 @@ class GossipActor(Actor):
     def _arm(self) -> None:
         """Set the timer to what the core waits for now."""
         deadline = self._swim.next_deadline()
-        # One that fires a little early only looks and is set again: cheaper than moving it with every message.
+        # A timer that fires a little early finds nothing due and is set again. That is cheaper than moving it after
+        # every message.
         if self._timer_at - _TIMER_SLACK_S <= deadline <= self._timer_at + _TIMER_EARLY_S:
             return
         if self._timer is not None:
@@ -508,9 +526,10 @@ class SerfWriter:
         return written.error
 
     async def adopt(self, cluster_id: str) -> None:
-        """Write down which cluster this server belongs to now, and the members that it has met there before that.
+        """Store the members that this server has met, and only then the id of their cluster.
 
-        Killed between the two, it would know a cluster and nobody in it, and take itself for its founder.
+        In the other order, a server that is killed in between would know a cluster without members, and take itself for
+        its founder.
         """
         self.write_gathered()
         await self.written(SerfWrite(cluster_id=cluster_id))

@@ -36,6 +36,15 @@ which prevents Y. Replacements and crash loops change the set, but that only mak
 One case remains: N empty servers know of no other server, and no other server reaches them for `listen_s`. Only a
 backup target can tell them that this is not a first start. Without a target they found a cluster, and the two clusters
 report each other when they meet.
+
+A *founder* is one of these empty servers. The *ownership lease* is a record in the backup target that says which
+cluster uses the target, and the actor `mark` reads it for this module. The code has these further words:
+
+- A *seed* is an address from which a founder has to answer.
+- A *call* is a `Join` from a member of an existing cluster. The caller is *meant* if this server should join that
+  cluster. Such a caller is *followed*, which means that this server asks to join and founds nothing.
+- The *gate* is the target's permission of rule 4. A server is *gated* if it has a backup target.
+- A silent seed, or a name without an address, is *passed* if rule 2 allows leaving it out.
 """
 
 from __future__ import annotations
@@ -99,19 +108,24 @@ class _Seed(Struct):
     """An address from which a founder has to answer."""
 
     first_named_at: float
+    """When this server first learned of the address."""
     named_at: float
     """When this server's peers or another founder last gave it."""
     peer: str = ""
     """The peer that gives it at present."""
     member_id: str = ""
+    """The id of the founder that has last answered from this address."""
     answered_at: float = -inf
 
 
 class _HeardJoin(Struct, frozen=True):
+    """A call from a member of an existing cluster."""
+
     join: Join
     called_at: float
     is_from_peer: bool
-    """Whether the own peers gave the caller's address then.  Later they may give it for its next holder."""
+    """Whether this server's own peers led to the caller's address at the time of the call. If they lead there only
+    later, the address may have passed to another server."""
 
     @property
     def cluster_id(self) -> str:
@@ -119,7 +133,12 @@ class _HeardJoin(Struct, frozen=True):
 
 
 class Bootstrap:
-    """One server's part in founding a cluster, if it expects others (`Wanted.expect`)."""
+    """One server's part in founding a cluster, if it expects others (`Wanted.expect`).
+
+    Founders send each other a `BootstrapStatus` again and again. After every event, `_consider` works out anew how far
+    this server has come. It sets `_planned` once the set is complete, copies that to `_ready` after the time for
+    listening, and sets `_gate` while the target's permission is awaited. If the set changes, all of that begins again.
+    """
 
     def __init__(
         self, shared: GossipState, wanted: Wanted, joiner: Joiner, calls: FounderCalls, names: PeerNames
@@ -134,35 +153,43 @@ class Bootstrap:
         self._expect = wanted.expect
         self._peers = [peer for peer in dict.fromkeys(wanted.peers) if peer != shared.members.own.address]
         self._goes_by_name = len(self._peers) < wanted.expect - 1
-        """Whether a peer stands for several servers.  Otherwise the peers are a list, and the set is just that."""
+        """Whether one of the peers is a DNS name for several servers, so that founders have to share the addresses they
+        know. Otherwise the peers list the founders one by one, and the set is exactly that list."""
         self._seeds: dict[str, _Seed] = {}
         self._heard: dict[str, BootstrapStatus] = {}
-        """By id, of those that have answered at a seed: an answer comes first, then their questions count as well."""
+        """The latest status of each founder, by id. A founder is listed only after it has answered at a seed. From then
+        on, the status in its own questions counts too."""
         self._callers: dict[str, _HeardJoin] = {}
         """The members of living clusters that have called and are followed, by address."""
         self._calls_heard: dict[str, _HeardJoin] = {}
-        """The latest calls of the others."""
+        """The latest calls that are not followed, by address. `_weigh_calls` moves a call to `_callers` once it is
+        meant."""
         self._doubts: list[str] = []
-        """A line for each of those that may be meant."""
+        """A line for each caller of which it is unknown whether it is meant. Any such line holds the founding back."""
         self._other_list = -inf, ""
         """When a founder with another list of peers was last heard, and the line that says so."""
         self._lease_lasts_s = 0.0
+        """How long the ownership lease lasts without a renewal."""
         self._owner: list[str] | None = None
         """The ids in the target's ownership lease; None until that has been read."""
         self._replaced: tuple[str, ...] = ()
+        """The ids of the target's earlier owners, after which another cluster has served."""
         self._is_lease_free = False
+        """Whether nobody holds the ownership lease, at a target that lets only one cluster take it (rule 2)."""
         self._objection = ""
         """Why the target is not for this server.  It is then never ready, which holds the other founders back too."""
         self._is_reading_lease = False
         self._began_at = inf
         self._planned = ""
-        """The cluster that its set would found; "" while the set is not complete."""
+        """The id of the cluster that the present set would found, or "" while the set is not complete."""
         self._planned_at = inf
         self._listens_until = inf
+        """When the listening of rule 3 ends. It is infinity while this server is not listening, also afterwards."""
         self._ready = ""
         """The cluster that this server is ready to found, or has founded."""
         self._gate = ""
-        """Why the backup target holds that cluster back; "" before it is asked."""
+        """Why the backup target holds that cluster back. It is "" until all founders are ready and the target is
+        asked."""
         self._next_at = inf
         self._warns_at = inf
         """From then on the log says what this server waits for."""
@@ -170,6 +197,7 @@ class Bootstrap:
 
     def begin(self, now: float) -> None:
         if self._is_on and self._is_gated:
+            # The joiner waits until the ownership lease is read (`on_lease`), because that says which cluster to join.
             self._joiner.begins_at = now + self._config.listen_s
         if self._expect:
             self._next_at = self._began_at = now
@@ -180,6 +208,7 @@ class Bootstrap:
 
     @property
     def _is_on(self) -> bool:
+        """Whether this server is a founder that has no cluster yet."""
         return self._expect > 0 and not self._shared.cluster_id
 
     def next_deadline(self) -> float:
@@ -211,6 +240,7 @@ class Bootstrap:
             self._report_wait(now)
 
     def _report_wait(self, now: float) -> None:
+        """Log what holds the founding back. If founders are merely missing, that is no warning before `QUIET_S`."""
         lines = self._obstacles(now)
         has_owner = bool(self._owner) and not self._is_lease_free
         has_more = self._gate or self._objection or self._doubts or self._planned or self._other_list[1] or has_owner
@@ -251,6 +281,7 @@ class Bootstrap:
             self._consider(now)
 
     def _follow_names(self, now: float) -> None:
+        """Make a seed of each address of the peers, and drop the silent seeds that nobody names (rule 1)."""
         given = {address: peer for peer in self._peers for address in self._names.get(peer).addresses}
         self._goes_by_name |= any(len(self._names.get(peer).addresses) > 1 for peer in self._peers)
         for address in given:
@@ -262,6 +293,7 @@ class Bootstrap:
                 del self._seeds[address]
 
     def _name(self, now: float, address: str) -> None:
+        """Note that a peer or another founder has named this address. A new address is asked at once."""
         if address in self._seeds:
             self._seeds[address].named_at = now
         elif address != self._shared.members.own.address and len(self._seeds) < SEEDS_MAX:
@@ -272,11 +304,12 @@ class Bootstrap:
         return now - seed.answered_at < self._config.founder_silence_s
 
     def _knows(self, now: float, seed: _Seed) -> bool:
+        """Whether this server knows a seed at first hand: its own peers give it, or a fellow founder answers there."""
         shares_peers = not self._has_other_peers(self._heard.get(seed.member_id))
         return bool(seed.peer) or (shares_peers and self._answers(now, seed))
 
     def _has_other_peers(self, status: BootstrapStatus | None) -> bool:
-        """Whether a founder may be a neighbour's, met at a reused address."""
+        """Whether a founder shares no peer with this server, and so may be of another deployment."""
         return status is not None and bool(status.peers) and {*status.peers}.isdisjoint(self._peers)
 
     def _lists_others(self, status: BootstrapStatus) -> bool:
@@ -286,6 +319,7 @@ class Bootstrap:
         return len(further - {own}) > (0 if is_own_known else 1)
 
     def _forget_silent(self, now: float) -> None:
+        """Forget the founders that are at no seed any more, and the calls that have not been repeated."""
         ids = {seed.member_id for seed in self._seeds.values()}
         self._heard = {member_id: status for member_id, status in self._heard.items() if member_id in ids}
         # A member that looks for a failed one calls seldom.
@@ -300,6 +334,7 @@ class Bootstrap:
     # --- messages ---
 
     def on_status(self, now: float, source: Source, status: BootstrapStatus) -> None:
+        """Handle another founder's question or answer."""
         own, cluster_id = self._shared.members.own, self._shared.cluster_id
         if not _is_sound(status) or status.record.id != source.id:
             self._shared.counts["ignored messages"] += 1
@@ -316,11 +351,16 @@ class Bootstrap:
         if self._is_on:
             self._consider(now)
         elif cluster_id and status.addresses is not None and not status.is_answer and status.ready != cluster_id:
-            # The name may not give the asker's address here yet.
+            # A founder has asked, but this server has a cluster already. So it calls the founder directly, because the
+            # DNS name may not give the founder's address here yet.
             self._calls.call(now, source.address)
 
     def on_call(self, now: float, source: Source, join: Join) -> None:
-        """A server asks to meet this one. If its cluster is meant, this one founds none, even if it hears no more."""
+        """Remember a call from a member of a cluster that has this server's app and name.
+
+        If that cluster is meant, this server founds none. Without a backup target, that holds even if no further call
+        comes.
+        """
         record = join.record
         if not self._is_on or join.cluster_id in ("", self._ready) or record_error(record) or record.id != source.id:
             return
@@ -341,7 +381,7 @@ class Bootstrap:
         self._consider(now)
 
     def on_lease(self, now: float, owner: LeaseOwner) -> None:
-        """The backup target has said whose it is, or has failed."""
+        """Take the answer to `ReadLease`. If the target could not be read, the last answer still counts."""
         self._is_reading_lease = False
         self._joiner.begins_at = -inf
         if owner.ids is not None:
@@ -354,7 +394,10 @@ class Bootstrap:
             self._consider(now)
 
     def _prefer_owner(self, now: float) -> None:
-        """Join only the target's owner while DNS may be stale.  Later the peers count: theirs may not own it."""
+        """Let the joiner join only the target's owner at first, because stale DNS may lead to another deployment.
+
+        After `dns_lag_s`, any cluster at the peers will do, because the right cluster may not own the target.
+        """
         is_early = now - self._began_at < self._config.dns_lag_s
         self._joiner.expects = tuple(self._owner or ()) if is_early else ()
 
@@ -379,21 +422,25 @@ class Bootstrap:
 
     def _is_meant(self, join: Join) -> bool | None:
         """Whether the caller's cluster is the one for this server; None if the evidence does not tell."""
+        # `match` says how much the caller's peers have in common with this server's (same_deployment.py).
         match = self._deployment.match(join)
         if match is PeerMatch.SAME_LIST:
             return True
         if not self._is_gated:
             return None if match is PeerMatch.UNSURE else match >= PeerMatch.LIKELY
         if self._owner is None:
-            # The target is slow or down.  Nothing is founded without it, so there is no harm in waiting.
+            # The target is slow or down. Nothing is founded without it, so there is no harm in waiting. Only a caller
+            # with the same DNS name is followed, once a read of the lease has failed (`on_lease` resets `begins_at`).
             return (match is PeerMatch.SAME_NAME and self._joiner.begins_at == -inf) or None
         if join.cluster_id in self._owner or join.record.id in self._owner:
-            # The target alone may have been copied along with the key.
+            # The caller's cluster owns the target. But the option may have been copied from another deployment along
+            # with the key, so the peers must not contradict it.
             return match is not PeerMatch.NONE or not self._deployment.has_other_peers(join)
         # The cluster may be moving to a new target.
         return None if match is PeerMatch.SAME_NAME else False
 
     def _hear(self, now: float, status: BootstrapStatus) -> None:
+        """Record another founder's status and the addresses that it knows, and warn if its settings differ."""
         record = status.record
         if status.app != self._config.app:
             self._shared.note_once(
@@ -434,20 +481,24 @@ class Bootstrap:
             )
 
     def _answered(self, now: float, status: BootstrapStatus) -> None:
+        """Record which server has answered at a seed."""
         if seed := self._seeds.get(status.asked):
             seed.member_id, seed.answered_at = status.record.id, now
         caller = self._callers.get(status.asked)
         if self._is_lease_free and caller and caller.join.record.id != status.record.id:
-            del self._callers[status.asked]  # It has begun anew, so its silence need not be waited for.
+            # An empty founder has the caller's address now, so there is no need to wait until the call expires.
+            del self._callers[status.asked]
 
     # --- the decision ---
 
     def _consider(self, now: float) -> None:
+        """Take each step towards founding that is possible now: plan, listen, declare ready, ask the target, found."""
         self._weigh_calls(now)
         members = self._set(now)
         planned = _cluster_id(members) if members else ""
         if planned != self._planned:
-            # From here on, not from the start: names and routes that lead founders to each other lead callers here too.
+            # The listening begins now and not at the start, because only now are DNS and the network known to work well
+            # enough for a call to arrive. A lone founder does not listen.
             self._planned, self._planned_at = planned, now
             self._listens_until = now + self._config.listen_s if len(members) > 1 else inf
         ready = planned if self._listens_until == inf and not self._unconfirmed_names() else ""
@@ -489,7 +540,7 @@ class Bootstrap:
         )
 
     def _set(self, now: float) -> list[MemberRecord]:
-        """This server and all at its places, by id; empty while something stands in the way."""
+        """The set of rule 1, ordered by id. It is empty while something stands in the way of a plan."""
         if self._callers or any(self._gaps(now)):
             return []
         members = self._members(now)
@@ -500,6 +551,7 @@ class Bootstrap:
         return members
 
     def _members(self, now: float) -> list[MemberRecord]:
+        """This server and the founders that have answered at its seeds, ordered by id."""
         ids = {seed.member_id for seed in self._seeds.values() if not self._is_passed(now, seed)}
         others = [status.record for member_id, status in self._heard.items() if member_id in ids]
         return sorted([self._shared.members.own, *others], key=lambda member: member.id)
@@ -517,10 +569,12 @@ class Bootstrap:
                 yield f"{_label(address, seed)}: {gap}"
 
     def _is_passed(self, now: float, seed: _Seed) -> bool:
+        """Whether a silent seed may be left out, because it has had time to answer and the lease is free (rule 2)."""
         was_asked = now - seed.first_named_at >= 2 * self._config.join_timeout_s
         return self._is_lease_free and was_asked and not self._answers(now, seed)
 
     def _is_name_passed(self, peer: str) -> bool:
+        """Whether a name that does not resolve may be left out, because another does and the lease is free (rule 2)."""
         lookups = [*map(self._names.get, self._peers)]
         has_other = any(lookup.addresses and not lookup.error for lookup in lookups)
         return self._is_lease_free and has_other and bool(self._names.get(peer).error)
@@ -531,6 +585,7 @@ class Bootstrap:
         ]
 
     def _gap(self, now: float, seed: _Seed) -> str:
+        """Why a seed has no suitable founder, or "" if it has one."""
         status = self._heard.get(seed.member_id)
         if status is None or not self._answers(now, seed):
             return _DEAD_ADDRESS if self._goes_by_name else "no answer yet"
@@ -581,7 +636,7 @@ class Bootstrap:
         return [*(line for line in obstacles if line not in lines), *lines]
 
     def _obstacles(self, now: float) -> list[str]:
-        """What may need a person's help."""
+        """The lines about what holds the founding back and may need a person's help."""
         if self._gate:
             return [self._gate]
         heard_at, other_list = self._other_list
@@ -609,6 +664,7 @@ class Bootstrap:
         ]
 
     def _want(self, seed: _Seed) -> str:
+        """What a founder that has answered is doing, as the end of a line in `status`."""
         if self._listens_until != inf:
             return "is waiting to hear from an existing cluster"
         return (

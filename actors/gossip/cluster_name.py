@@ -48,12 +48,12 @@ def present(written: str) -> str:
 
 
 def covers(written: str, other: str) -> bool:
-    """Whether a name is the other one, or renames it."""
+    """Whether `written` has the other's present name as its old or its new name. "a:b" covers both "a" and "b"."""
     return present(other) in written.split(":")
 
 
 def differ(one: str, other: str) -> bool:
-    """Whether two servers must stay apart.  One without a name differs from none."""
+    """Whether two servers must stay apart because of their names. A server without a name may join any cluster."""
     return bool(one and other) and not (covers(one, other) or covers(other, one))
 
 
@@ -90,9 +90,9 @@ def why_not_start(given: str, own: Mapping[str, str], members: Iterable[Mapping[
 
 
 def dispute(records: Iterable[MemberRecord]) -> str:
-    """A line if live members have different names and none renames one to the other, or "".
+    """A warning if live members have different names and no rename covers them all, or "".
 
-    They were named while they could not hear of each other.  They share their data, so none is shut out.
+    That happens if they were named while they could not hear each other. They share their data, so none is shut out.
     """
     holders = {name_in(record.tags): record.name for record in records if record.is_live and name_in(record.tags)}
     if not holders or any(all(covers(name, other) for other in holders) for name in holders):
@@ -112,6 +112,9 @@ class ClusterName:
         self.written = given or present(stored)
 
     def learn(self, written: str) -> None:
-        """Take in the name of a member.  A rename is followed and not passed on, so two opposite ones come to rest."""
+        """Adopt a member's name, if this server was given none, and has none yet or has the one that is being renamed.
+
+        Only the new name is kept, and not OLD:NEW. Otherwise two opposite renames would chase each other forever.
+        """
         if written and not self._is_given and (not self.written or covers(written, self.written)):
             self.written = present(written)

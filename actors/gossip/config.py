@@ -2,6 +2,11 @@
 
 The formulas are memberlist's and Lifeguard's (arXiv 1707.00788); where a default differs from memberlist's, the field
 says why. Where a formula speaks of n, it means the members that are not known to be gone, this server included.
+
+A member that misses a probe is first *suspected*, and has time to object before it counts as failed. A *confirmation*
+is a further member's report of the same suspicion. A server's *health score* rises when the server seems to be slow
+itself. *Push/pull* is the exchange of all records between two members. A *call* is a member's invitation to empty
+servers that might otherwise found a second cluster.
 """
 
 from collections.abc import Mapping
@@ -103,7 +108,7 @@ class GossipConfig:
         return self.retransmit_mult * ceil(log10(n + 1))
 
     def is_new(self, sends: int, n: int) -> bool:
-        """Whether a broadcast sent this often is still in its first transmissions, in a cluster of n."""
+        """Whether a broadcast has used less than half of its transmissions, in a cluster of n."""
         return 2 * sends < self.retransmit_limit(n)
 
     @property

@@ -1,4 +1,10 @@
-"""`GossipState`, the state that the parts of the gossip core share, and the small classes that it is made of."""
+"""`GossipState`, the state that the parts of the gossip core share, and the small classes that it is made of.
+
+The core does no I/O. A part that wants something done appends an *effect* to `GossipState.out`, such as a message to
+send or a line to log, and the core (core.py) returns the effects to the actor after each event. `Wanted` and
+`InitialState` are what the actor gives the core at the start. A *record* is what is known of one member, and its
+*incarnation* and *Lamport time* are the counters that say which of two records is newer (member.py).
+"""
 
 from __future__ import annotations
 
@@ -28,7 +34,9 @@ INFO = 20
 WARNING = 30
 ERROR = 40
 SAID_MAX = 1000
+"""How many lines `note_once` remembers. It then forgets all of them, so a line may be logged again."""
 STEPS_PER_MEMBER = 24
+"""The length of each member's timeline."""
 KEPT_MAX = 16
 """How many refused servers are remembered.  Each address counts once, so retries evict no other."""
 
@@ -45,7 +53,10 @@ def _nobody(_query: str) -> bool:
 
 
 class Wanted(Struct, frozen=True):
-    """The gossip options that this server was started with."""
+    """The gossip options that this server was started with, and functions that tell the core about the other actors.
+
+    The defaults `bool` and `type(None)` are simply functions that return False and None.
+    """
 
     peers: tuple[str, ...] = ()
     expect: int = 0
@@ -59,11 +70,12 @@ class Wanted(Struct, frozen=True):
     is_gated: bool = False
     """Whether founding needs the permission of a backup target (`MayFound`)."""
     bind: str = "0.0.0.0:0"
-    """Where this server listens.  It tells which family of a name's addresses its equals have."""
+    """Where this server listens. It decides whether the IPv4 or the IPv6 addresses of a DNS name are used."""
     may_end: Callable[[], bool] = bool
-    """Whether the cluster may be about to end for good.  A new server would then wait in it for ever."""
+    """Whether the cluster may be about to end for good. No new server is let in then, because it would wait forever."""
     is_replaced: Callable[[], bool] = bool
-    """Whether the cluster has a successor.  Its calls would then hold back the founders of the next one."""
+    """Whether the cluster has a successor. Its members say so when they call founders, which then need not wait for
+    it."""
     is_empty: Callable[[], bool] = bool
     """Whether this server has no log, and has heard no leader."""
     cluster_name: str = ""
@@ -79,9 +91,9 @@ class InitialState(Struct, frozen=True):
     cluster_id: str
     """The cluster's id; "" for none yet."""
     clock: int
-    """The highest Lamport time that an earlier run may have used; CLOCK_RESERVE further ones are on disk for this."""
+    """The highest Lamport time that an earlier run may have used. A block of further times is reserved on disk."""
     reserved: int
-    """Incarnations up to and with this one are on disk."""
+    """The highest incarnation that is reserved on disk, and so may be used."""
     event_clock: int = 0
     query_clock: int = 0
     """Up to these Lamport times earlier runs have heard all user events, and all queries."""
@@ -151,6 +163,7 @@ class Deadlines:
     def __init__(self) -> None:
         self.times: dict[str, float] = {}
         self._heap: list[tuple[float, str]] = []
+        """Also holds deadlines that were changed or dropped since. `earliest` skips those."""
 
     def set(self, key: str, time: float) -> None:
         if self.times.get(key) != time:
@@ -185,7 +198,7 @@ class GossipState:
         self.is_replaced: Callable[[], bool] = bool
         self.is_empty: Callable[[], bool] = bool
         self.succession: Callable[[], Succession | None] = type(None)
-        """See `Wanted`."""
+        """These four functions are copied from `Wanted` by the core."""
         self.has_met = False
         """Whether this server has been among others of its cluster in this run."""
         self.stood_still_s = 0.0
@@ -194,6 +207,7 @@ class GossipState:
         self.rng = rng
         self.members = MemberTable(own, rng)
         self.broadcasts = Broadcasts(self.members, config)
+        """The members whose changed records are still to be spread. `user_broadcasts` has user events and queries."""
         self.user_broadcasts = UserBroadcasts(self.members, config)
         self.awareness = Awareness(config.health_max)
         self.coordinates = Coordinates(rng)
@@ -201,7 +215,9 @@ class GossipState:
         """Why each member is what it is: the last steps that led to its status, for `members --why`."""
         self.turned_away = RefusedJoins()
         self.out: list[Effect] = []
+        """The effects of the present event."""
         self.counts: Counter[str] = Counter()
+        """Counters for `status`, by name."""
         self._changes: list[tuple[str, str]] = []
         self._said: set[str] = set()
         # Random, so that an answer to a message of this server's previous run fits no message of this one.
@@ -212,6 +228,7 @@ class GossipState:
         return now - self.stood_still_s
 
     def sequence(self) -> int:
+        """A new number for a message, by which its answer is recognized."""
         self._sequence += 1
         return self._sequence
 
@@ -250,8 +267,10 @@ class GossipState:
         return changes
 
     def add_step(self, now: float, member_id: str, event: str, detail: str = "", *, by: str = "") -> None:
+        """Add a step to a member's timeline."""
         self.timelines[member_id].append(TimelineStep(now, event, by, detail))
 
     def take(self) -> list[Effect]:
+        """Return the effects so far, and begin a new list."""
         taken, self.out = self.out, []
         return taken

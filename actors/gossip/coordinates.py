@@ -8,6 +8,10 @@ origin prevents drift (Ledlie et al., "Network Coordinates in the Wild").
 All lengths are in seconds. Coordinates are not kept across a restart, because an outdated coordinate would pull other
 members the wrong way. A peer's coordinate is checked before it is used, so that it cannot be NaN or huge. If the result
 is still invalid, this server resets its coordinate to the origin.
+
+Each server has a point in space, and the distance between two points estimates the round trip. Every answer to a probe
+carries the other member's coordinate. `Coordinates.observe` then moves this server's point away from that member if the
+measured round trip is longer than the distance, and towards it if it is shorter.
 """
 
 from __future__ import annotations
@@ -25,11 +29,15 @@ if TYPE_CHECKING:
 DIMENSIONS: Final = 8
 ERROR_MAX: Final = 1.5
 CE: Final = 0.25
+"""How far one sample can change the error estimate (c_e in the paper)."""
 CC: Final = 0.25
+"""The largest share of a wrong distance that one sample corrects (c_c in the paper)."""
 ADJUSTMENT_WINDOW: Final = 20
 HEIGHT_MIN_S: Final = 10e-6
 LATENCY_FILTER: Final = 3
+"""How many round trips to one member the median filter looks at."""
 GRAVITY_RHO_S: Final = 150.0
+"""The pull towards the origin is the square of the distance divided by this."""
 RTT_MAX_S: Final = 10.0
 PLACE_MAX_S: Final = 10 * RTT_MAX_S
 """The bound on each component of a valid coordinate, since round trips above RTT_MAX_S are ignored."""
@@ -52,7 +60,8 @@ class Coordinate(Struct, frozen=True, gc=False):
 
     @property
     def is_sound(self) -> bool:
-        # Written so that a NaN fits nowhere; min and max may pass one over, a sum does not.
+        # Every comparison with NaN is false, so NaN fails these tests. `min` and `max` can skip a NaN in the vector,
+        # which is why its sum is checked too.
         fits = abs(self.adjustment) <= PLACE_MAX_S and 0 <= self.error <= ERROR_MAX and 0 <= self.height <= PLACE_MAX_S
         vector = self.vector
         return fits and isfinite(sum(vector)) and -PLACE_MAX_S <= min(vector) <= max(vector) <= PLACE_MAX_S
@@ -91,10 +100,11 @@ class Coordinates:
         self.own = ORIGIN
         self.resets = 0
         self._rng = rng
-        # Small, for there may be thousands: places as they came, and few round trips.
+        # There may be thousands of members, so their coordinates stay packed, and only a few round trips are kept.
         self._known: dict[str, bytes] = {}
         self._round_trips: dict[str, tuple[float, ...]] = {}
         self._misses: deque[float] = deque([0.0] * ADJUSTMENT_WINDOW, maxlen=ADJUSTMENT_WINDOW)
+        """By how much the latest round trips have exceeded their estimates."""
 
     def of(self, member_id: str) -> Coordinate | None:
         return unpack(self._known.get(member_id, b""))

@@ -3,6 +3,14 @@
 Call `start` once. Then call `handle` for each message, and `tick` when `next_deadline` has passed. Each call returns
 effects, which you must carry out in order. Handle all waiting messages before you call `tick`, because otherwise a
 probe could time out while its answer is in the queue. These methods never raise because of a message's content.
+
+`Swim` does little itself. It makes the parts of the protocol, which are in the other files of this folder and share one
+`GossipState` (context.py), and passes each event to the right part. The parts append their effects to
+`GossipState.out`. Each event begins with `_wake`, which takes pauses of this process out of the time, and ends with
+`_finish`, which reacts to changed members and returns the effects.
+
+A *record* is what is known of one member (member.py). Lifeguard's *health score*, `awareness`, rises when this server
+seems slow itself, and then lengthens the timeouts of its probes.
 """
 
 from __future__ import annotations
@@ -40,7 +48,7 @@ if TYPE_CHECKING:
 
 # How many members ping one that somebody has accused of being gone: all of a small cluster, some of a large one.
 _GREETERS = 8
-# What a server without a cluster hears.
+# The only messages that a server handles before it has a cluster.
 _UNJOINED = (
     messages.Join,
     messages.Joined,
@@ -113,6 +121,7 @@ class Swim:
         )
         self._handlers = self._handler_of_each_message()
         self._due = inf
+        """The earliest deadline of any part, by the core's own clock."""
 
     def _handler_of_each_message(self) -> dict[type, Callable[[float, Source, Any], None]]:
         return {
@@ -145,6 +154,7 @@ class Swim:
     # --- what drives it ---
 
     def start(self, now: float) -> list[Effect]:
+        """Take over the members from serf.db, announce this server, and contact the peers and members."""
         self._id_conflicts.begin(now)
         self._states.remember(now, self._beginning.remembered)
         self._local.announce(now, Intent.JOIN)
@@ -213,7 +223,7 @@ class Swim:
         if prune:
             self._states.announce_for(now, member.id, Intent.PRUNED)
         elif member.status is MemberStatus.FAILED:
-            # A member that is dead and leaving has left, see `MemberRecord.status`.
+            # A member that is dead and leaving counts as left. If it is alive after all, it can still object.
             self._states.announce_for(now, member.id, Intent.LEAVING)
         return self._members.get(member.id) or member, self._finish(now)
 
@@ -327,11 +337,13 @@ class Swim:
         self._bootstrap.on_call(now, source, join)
 
     def _on_ping(self, now: float, source: Source, ping: messages.Ping) -> None:
+        """Answer a probe, and send along the latest news, this server's coordinate and its digest of the members."""
         if ping.target != self._members.own_id:
             self._shared.send(source.address, messages.Stranger(ping.sequence, ping.target))
             return
         self._learn(now, source, ping.records)
-        # A pinger that is not alive to us has to know, and so has one that is behind about us.
+        # The answer has the pinger's own record if it is not alive here, so that it can refute that. It has this
+        # server's record if the ping had one, because the pinger's may be outdated.
         pinger = self._members.get(source.id)
         first = [] if pinger is None or pinger.status is MemberStatus.ALIVE else [pinger.id]
         if any(record.id == self._members.own_id for record in ping.records):
@@ -342,6 +354,7 @@ class Swim:
         self._shared.send(source.address, ack)
 
     def _on_ack(self, now: float, source: Source, ack: messages.Ack) -> None:
+        """End this server's probe, or one that it relays. A direct answer also shows if news was missed."""
         self._learn(now, source, ack.records)
         if source.id == ack.target:
             self._prober.measure(now, ack)
@@ -351,6 +364,7 @@ class Swim:
             self._gossiper.repair(now, source.address, ack)
 
     def _on_stranger(self, now: float, source: Source, stranger: messages.Stranger) -> None:
+        """Another server has a probed member's address. Tell the member that asked, or accuse the target."""
         if not self._relays.met_stranger(stranger):
             self._prober.met_stranger(now, stranger)
 
@@ -367,10 +381,11 @@ class Swim:
     # --- the beginning and the end of each call ---
 
     def _wake(self, now: float) -> float:
-        """The time by the core's own clock, which all its parts go by.
+        """Return the time by the core's own clock, which all its parts use.
 
-        A call that comes much later than the deadline (`stall_s`) means that this process stood still. The clock did
-        too then, so that no timer has run: what others sent meanwhile is read before anybody is called dead.
+        If a call comes more than `stall_s` after the deadline, this process has stood still. That pause is left out of
+        the core's clock, so no timer expires because of it. In this way, the messages that arrived meanwhile are read
+        before any member is declared dead.
         """
         late_s = now - self.next_deadline()
         if late_s > self._config.stall_s:
@@ -379,16 +394,20 @@ class Swim:
             self._shared.awareness.add(1)
             self._prober.lose_time()
             if late_s > self._config.suspicion_min_s(self._members.live_count):
+                # The pause was long enough for the others to declare this server dead, so it compares its state at
+                # once.
                 self._gossiper.catch_up(self._due)
         # What is due must not come short by a rounding error.
         return self._shared.time(now) if late_s < 0 else max(self._shared.time(now), self._due)
 
     def _finish(self, now: float) -> list[Effect]:
+        """React to the members that have changed during this call, find the next deadline, and return the effects."""
         for member_id, old_status in self._shared.take_changes():
             record = self._members.get(member_id)
             if record is not None:
                 self._follow_up(now, record, old_status)
         if self.cluster_id and self._local.record.intent is not Intent.LEFT:
+            # Probing and gossip begin as soon as this server has a cluster. `start` does nothing if they are running.
             self._show_cluster_name(now)
             self._prober.start(now)
             self._gossiper.start(now)
@@ -397,6 +416,7 @@ class Swim:
         return self._shared.take()
 
     def _show_cluster_name(self, now: float) -> None:
+        """Put the cluster's name into this server's tags, from which the other members learn it (cluster_name.py)."""
         name = self._shared.cluster_name.written
         if name and self.tags.get(CLUSTER_TAG) != name:
             tags = {**self.tags, CLUSTER_TAG: name}
@@ -421,5 +441,6 @@ class Swim:
         """Ping a member whose process others report gone, to confirm that and to let it refute."""
         told = any(accusation.evidence in PROCESS_GONE for accusation in record.accusers)
         seen = any(accusation.by == self._members.own_id for accusation in record.accusers)
+        # Not every member of a large cluster needs to check, so on average `_GREETERS` of them do.
         if told and not seen and self._shared.rng.random() * self._members.live_count < _GREETERS:
             self._prober.greet(now, record)

@@ -3,6 +3,10 @@
 News waits in two queues. `Broadcasts` has the members whose records have changed, and `UserBroadcasts` has user events
 and queries. The `Gossiper` sends from both queues whenever the `GossipTimer` is due. If a member still misses
 something, a comparison of digests reveals that, and a `StateExchange` repairs it.
+
+A *record* is what is known of one member (member.py), and its *weight* is about its size in bytes. A *digest* is a hash
+of the records that a server knows (members.py). Broadcasts also *piggyback* on probes and their answers, which means
+that they fill the spare room of those messages.
 """
 
 from __future__ import annotations
@@ -46,6 +50,7 @@ class _BroadcastQueue(Generic[T]):
         self._members = members
         self._config = config
         self._sends: dict[Hashable, int] = {}
+        """How often each item has been sent, by its key."""
         self._levels: dict[int, dict[Hashable, T]] = {}
         """The items by number of sends, and by key in the order in which they came."""
 
@@ -73,7 +78,7 @@ class _BroadcastQueue(Generic[T]):
         self._levels.setdefault(sends, {})[key] = item
 
     def _count(self, key: Hashable) -> None:
-        """Count one more transmission of an item."""
+        """Count one more transmission of an item, and drop the item if it has been sent often enough."""
         sends = self._sends[key]
         if sends + 1 < self._config.retransmit_limit(self._members.live_count):
             self._put(key, self._levels[sends][key], sends + 1)
@@ -153,11 +158,11 @@ class UserBroadcasts(_BroadcastQueue[UserEvent | UserQuery]):
 
 
 class GossipTimer:
-    """Schedules gossip rounds: new broadcasts go out at once, and later retransmissions at the interval.
+    """Schedules the rounds of gossip: new broadcasts go out at once, and later retransmissions at the interval.
 
-    When each of thirty members has passed on once what is new, one or two have mostly been passed over. So what has had
-    few of its sends goes out again after a short while, to the next members. The last of its sends keep their distance,
-    for they are there for what a broken link lost.
+    When each of thirty members has passed news on once, one or two members have usually been missed. So the first
+    transmissions follow each other quickly. The last ones are spaced out, because they make up for what a broken link
+    has lost.
 
     1. A broadcast counts as new while half of its `retransmit_limit` is unspent. While a new broadcast is waiting, the
        next round goes out `quick_s` after the last round.
@@ -172,6 +177,7 @@ class GossipTimer:
         self._quick_s = config.gossip_quick_s
         self._last_at = -inf
         self._paid_until = inf
+        """When the rounds so far would have ended at one round per interval (rule 2). It is infinity before `start`."""
 
     def start(self, now: float) -> None:
         """Start the timer, if it is not running.  The first round may go out at once."""
@@ -193,10 +199,10 @@ class GossipTimer:
 
 
 class StateExchange:
-    """Two members tell each other all records that they know: memberlist's push/pull.
+    """Two members tell each other all records that they know, which memberlist calls push/pull.
 
-    One sends the digest of all its records. One that knows anything else answers with all of its own, and gets all of
-    the other's. Two that know the same send nothing more; memberlist sends it all each time.
+    A sends B the digest of all its records. If B's digest differs, B answers with all its records, and A then sends all
+    of its own. If the digests are equal, nothing more is sent.
     """
 
     def __init__(self, shared: GossipState, states: MemberStates) -> None:
@@ -238,10 +244,10 @@ class StateExchange:
 class Gossiper:
     """Sends gossip and starts state exchanges, once this server has a cluster.
 
-    Members are told in a shuffled order, all of them before one is told again: drawn anew each time, in a small cluster
-    one would now and then be passed over until the next exchange (a joiner of ten was, for up to 16 s of simulated
-    time). What is missed all the same is found by what travels with the answers to probes: a digest of the live
-    members, and the time of the latest user event.
+    The members are told in a shuffled order, and all of them are told before any is told again. With a random choice
+    for each round, a member of a small cluster would sometimes be missed until the next exchange. If a member still
+    misses something, `repair` finds that out from the answers to probes, which carry a digest of the live members and
+    the time of the latest user event.
     """
 
     def __init__(self, shared: GossipState, exchange: StateExchange, user_messages: UserMessages) -> None:
@@ -255,6 +261,7 @@ class Gossiper:
         """Ids of the members that are still to be told before the first is told again; the next one is the last."""
         self._exchange_at = inf
         self._repair_at = 0.0
+        """`repair` starts no exchange before this time."""
 
     def start(self, now: float) -> None:
         """Start gossiping, with jitter so that servers started together do not exchange state together."""
@@ -328,6 +335,7 @@ class Gossiper:
 
     def _next_targets(self, now: float) -> list[MemberRecord]:
         targets: dict[str, MemberRecord] = {}
+        # The first pass uses up the present order, and the second takes the rest from a newly shuffled one.
         for _ in range(2):
             while self._order and len(targets) < self._config.gossip_nodes:
                 record = self._members.get(self._order.pop())

@@ -1,6 +1,15 @@
 """User events and queries, with which programs send a message or a question to all members through gossip.
 
 The Lamport times of the latest event and query are kept in serf.db, so that nothing is delivered again after a restart.
+
+An event or a query is broadcast to a few members, and each member passes it on once it hears it (dissemination.py). So
+it arrives several times, and `Recent` recognizes the copies. Each has a *Lamport time*, which is one higher than the
+highest time that its sender has heard of, the sender's *clock*. A member's *floor* is the time up to which it ignores
+everything as too old. The *teller* is the member from which something came.
+
+Members also compare their events now and then, in up to three `EventSync` messages. In step 0, A sends its floor and a
+hash of its events. If B's events above that floor have another hash, B sends them in step 1. In step 2, A sends the
+events that B lacks. Missed queries are not made up for.
 """
 
 from __future__ import annotations
@@ -76,7 +85,8 @@ class UserMessages:
         self.queries.advance_clock(min(sync.query_clock, COUNTER_MAX))
         answer = self.events.answer(source.id, sync)
         if answer is None and sync.step == 0 and sync.event_clock < self.events.clock:
-            # Nothing is missing, but a member that has heard of less would ask again after each probe.
+            # No event is missing, but the asker's clock is behind, so it would ask again after each probe. An empty
+            # last step brings it this server's clock.
             answer = self.events.sync(2, [])
         if answer is not None:
             self._sync(source.address, answer)
@@ -103,6 +113,7 @@ class UserEvents:
         self._shared = shared
         self._replay = replay
         self._told_before = 0
+        """The cluster's Lamport time when this server first joined. Events up to that time are not passed on."""
         self._recent: Recent[UserEvent] = Recent(clock, count_max=KEPT_MAX, bytes_max=EVENTS_KEPT_BYTES_MAX)
 
     @property
@@ -140,10 +151,12 @@ class UserEvents:
 
     def advance_clock(self, clock: int) -> None:
         """Witness a Lamport time, so that this server's next event is later."""
-        # Not kept: at the next start all up to what is kept is old, and this server may not have heard it yet.
+        # This time is not stored. A restarted server ignores all events up to the stored time, and this server may not
+        # have heard them all yet.
         self._recent.advance_clock(clock)
 
     def sync(self, step: int, events: list[UserEvent]) -> EventSync:
+        """The message for one step of a comparison, with these events."""
         return EventSync(step, self._recent.floor, _digest(self._recent), events)
 
     def answer(self, teller: str, sync: EventSync) -> EventSync | None:
@@ -156,6 +169,7 @@ class UserEvents:
         return self.sync(2, missed) if sync.step == 1 and missed else None
 
     def _take(self, event: UserEvent) -> None:
+        """Deliver an event here and pass it on, unless it is old or has been heard before."""
         key = (event.name, event.payload)
         if self._recent.add(event.ltime, key, event, event.weight):
             # What was told before this server came is news to nobody else.
@@ -171,7 +185,11 @@ def _digest(events: Iterable[UserEvent]) -> int:
 
 
 class AskedQuery(Struct):
-    """One query of this server. Sets of ids of members."""
+    """A query of this server that waits for replies until `until`. The sets hold the ids of members.
+
+    `expected` are the live members that match the filters, and `acked` have acknowledged the query. `answering` have
+    said in their acknowledgement that an answer will follow, and `answered` have sent one.
+    """
 
     query: UserQuery
     until: float
@@ -198,6 +216,7 @@ class Queries:
         self._shared = shared
         self._members = shared.members
         self._answers = answers
+        """Tells whether a handler on this server answers the queries of a name."""
         self._recent: Recent[None] = Recent(clock, count_max=KEPT_MAX, bytes_max=QUERIES_KEPT_BYTES_MAX)
         self._asked: dict[int, AskedQuery] = {}
         self._open: dict[int, tuple[UserQuery, float]] = {}
@@ -211,6 +230,7 @@ class Queries:
 
     def ask(self, now: float, wanted: SendQuery) -> QueryStarted:
         """Ask all members that the filters let through, this one included. Raises DispatchError."""
+        # `SendQuery` has the remaining fields of `UserQuery`, in the same order.
         query = UserQuery(self.clock + 1, self._shared.sequence(), self._members.own_id, *astuple(wanted))
         if not query.timeout_s:
             query = replace(query, timeout_s=self._shared.config.query_s(self._members.live_count))
@@ -247,6 +267,7 @@ class Queries:
         self._hear(reply)
 
     def _hear(self, reply: QueryReply) -> None:
+        """Count a reply to a query of this server, and report it. A relay may bring a second copy, which is ignored."""
         asked = self._asked.get(reply.query)
         if asked is None or reply_error(reply) or self._members.get(reply.responder) is None:
             self._shared.counts["ignored query replies"] += 1
@@ -273,7 +294,7 @@ class Queries:
                 self._take(now, query)
 
     def answer(self, now: float, query_id: int, payload: bytes, error: str) -> str:
-        """Answer a query that was heard; why not, or ""."""
+        """Answer a query that this server has heard. Return why the asker gets no payload, or ""."""
         query, until = self._open.pop(query_id, (None, 0.0))
         if query is None or until <= now:
             return "the query was already answered, or has timed out"
@@ -305,6 +326,7 @@ class Queries:
     # --- one query ---
 
     def _take(self, now: float, query: UserQuery) -> None:
+        """Pass a new query on. If it is meant for this server, acknowledge it and give it to the handlers."""
         if not self._recent.add(query.ltime, (query.origin, query.id), None, query.weight):
             return
         self._shared.user_broadcasts.add(query)
@@ -322,6 +344,7 @@ class Queries:
             self._shared.out.append(QueryHeard(query, self._members.name_of(query.origin)))
 
     def _reply(self, query: UserQuery, reply: QueryReply) -> None:
+        """Send a reply to the asker, and copies through as many other members as the query asks for."""
         origin = self._members.get(query.origin)
         if origin is None:
             self._shared.counts["queries of strangers"] += 1

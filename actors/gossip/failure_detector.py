@@ -2,6 +2,15 @@
 
 If a member does not answer, this server asks other members to probe it. An answer counts only if it arrives before the
 probe's deadline, because a late answer does not show that the member is still alive. Only this server's clock is used.
+
+A probe begins with a `Ping`. If no `Ack` comes by `direct_until`, this server sends a `PingRequest` to a few other
+members, the *relays*. A relay passes the target's `Ack` on, or sends a `Nack` if it gets none. If the probe ends
+without an `Ack`, this server accuses the target, which makes it suspect (state.py). A server that gets a ping for
+another id answers `Stranger`.
+
+`Prober` makes this server's probes, and `Relays` makes those for other members. `awareness` is Lifeguard's health
+score, which rises when this server seems to be the slow one, and then lengthens its timeouts. Pings and acks also carry
+the latest news about members (`broadcasts.take`), beginning with the members in `first`.
 """
 
 from __future__ import annotations
@@ -35,6 +44,7 @@ class Probe(Struct):
     sequence: int
     started: float
     direct_until: float
+    """When the relays are asked. It is infinity once they have been."""
     until: float
     relays: dict[str, bool] = {}
     """Members asked to probe too, and whether each has said that it got no answer."""
@@ -49,6 +59,7 @@ class Prober:
         self._awareness = shared.awareness
         self._states = states
         self._round: list[str] = []
+        """The ids of the members that have yet to be probed in this round. The last one comes next."""
         self._probe: Probe | None = None
         self._next_at = inf
 
@@ -103,6 +114,7 @@ class Prober:
     def lose_time(self) -> None:
         """Discard the probe's RTT sample, because this process was paused."""
         if self._probe is not None:
+            # The round trip then comes out as infinite, which `Coordinates.observe` rejects.
             self._probe.started = -inf
 
     def on_nack(self, now: float, source: Source, nack: Nack) -> None:
@@ -128,12 +140,13 @@ class Prober:
         direct_until = now + self._awareness.scale(config.probe_timeout_s)
         probe = self._probe = Probe(target, self._shared.sequence(), now, direct_until, self._next_at)
         self._shared.counts["probes"] += 1
-        # Lifeguard's buddy: a suspect hears of the suspicion with the very message that it answers.
+        # A suspect gets its own record with the ping, so that it can refute the suspicion at once (Lifeguard's buddy).
         buddy = () if target.liveness is Liveness.ALIVE else (target.id,)
         records = self._shared.broadcasts.take(now, first=buddy)
         self._shared.send(target.address, Ping(probe.sequence, target.id, records))
 
     def _next_target(self) -> MemberRecord | None:
+        # The first pass uses up the present round, and the second begins a newly shuffled one.
         for _ in range(2):
             while self._round:
                 record = self._members.get(self._round.pop())
@@ -164,13 +177,14 @@ class Prober:
         silent = sum(not said for said in probe.relays.values())
         self._awareness.add(silent if probe.relays else 1)
         known = self._members.get(probe.target.id)
-        # It has come up with a newer incarnation meanwhile: it spoke to somebody after this probe had begun.
+        # A higher incarnation means that the member has shown life since this probe began.
         if known is None or known.incarnation > probe.target.incarnation:
             return
         self._shared.add_step(now, known.id, "probed", self._account(probe))
         self._states.accuse(now, known.id, SILENT)
 
     def _account(self, probe: Probe) -> str:
+        """Describe a failed probe for the member's timeline, which `members --why` shows."""
         relays = ", ".join(
             f"{self._members.name_of(relay)} ({'no answer either' if said else 'silent itself'})"
             for relay, said in probe.relays.items()
@@ -220,7 +234,7 @@ class Relays:
         return relay is not None
 
     def met_stranger(self, stranger: Stranger) -> bool:
-        """Another server lives at the target's address. False when it is none of these targets."""
+        """Tell the asker that another server has the target's address. Return False if this is no relayed probe."""
         relay = self._take(stranger)
         if relay is not None:
             self._shared.send(relay.asker, Stranger(relay.sequence, relay.target))

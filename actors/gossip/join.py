@@ -1,4 +1,13 @@
-"""Joins a cluster, and decides whether to let another server join.
+"""Joins a cluster, looks for failed members, and decides whether to let another server join.
+
+A server sends `Join` to an address, and gets `Joined` with the cluster's id and members, or `JoinRefused`. Members use
+the same messages to meet again after a restart or a partition. `Joiner` decides which address is tried when, and
+`JoinHandshake` handles the three messages on both sides.
+
+A *peer* is an address or a DNS name from `--peer`. A *target* is an address that the joiner tries, and has nothing to
+do with the backup target. A *call* is a `Join` that a member sends to where founders may be waiting
+(second_cluster.py). A *neighbour* is an unrelated cluster with the same key, which has got an address that a member
+used to have. The *links* are the actor that carries messages between servers.
 
 Two clusters never merge: each side keeps its cluster id and reports the other (second_cluster.py).
 """
@@ -49,7 +58,9 @@ if TYPE_CHECKING:
 
 TARGETS_MAX = 10_000
 ASKED_ATTEMPTS = 3
+"""How many attempts the command `join` waits for before it reports a failure."""
 AT_ONCE = 8
+"""How many remembered members a restarted server asks at the same time."""
 RECENT_MAX = 16
 """This many failed members are looked for at the full pace: those that failed last."""
 SHARED_ATTEMPT_S = 5.0
@@ -62,15 +73,16 @@ class JoinTarget(Struct):
 
     address: str
     is_peer: bool = False
-    """Named on the command line or by the user: tried again whenever nobody live is there."""
+    """Whether it comes from `--peer`. Such a target is never dropped, and is tried whenever no live member is there."""
     asked: bool = False
-    """Whether a caller waits for the outcome."""
+    """Whether the command `join` waits for the outcome, which a `JoinDone` reports."""
     member_id: str = ""
     """Who is expected there, or has answered from there."""
     nonce: int = 0
-    """The attempt under way, or 0."""
+    """The number of the attempt under way, which its answer repeats. It is 0 between attempts."""
     attempts: int = 0
     delay_s: float = 0.0
+    """The pause after the last failure, which doubles each time."""
     error: str = ""
     """How the last attempt ended, or what the links have said since."""
     no_link: str = ""
@@ -96,12 +108,14 @@ class Joiner:
         """When the members that failed last did so, by address."""
         self._next_shared_at = -inf
         self.is_stopped = False
+        """Set by the core once this server has left the cluster."""
         self.begins_at = -inf
         """No attempt begins earlier: a founder reads its target's ownership lease first."""
         self.quiet_until = -inf
         """Until then this founder expects that the others have not started yet, and bootstrap.py says so."""
         self.expects: tuple[str, ...] = ()
-        """The ids in that ownership lease.  Stale DNS may lead to a neighbour, which knows none of them and refuses."""
+        """The ids of the cluster that holds that lease, and of its servers; bootstrap.py sets them. `Join` carries
+        them, so that a neighbour to which stale DNS leads knows none of them, and refuses."""
 
     # --- addresses ---
 
@@ -121,6 +135,7 @@ class Joiner:
         target.asked = True
         target.attempts = 0
         if not target.nonce:
+            # The attempt begins at the next tick, whatever pause was left.
             self._deadlines.set(address, now)
 
     def call_back(self, now: float, address: str, member_id: str) -> None:
@@ -148,6 +163,7 @@ class Joiner:
             and self._members.age_s(other.id, now) < self._members.age_s(member.id, now)
         ):
             return  # another member has had the address since
+        # A target that has just become one of the recent failures is tried at once.
         target.member_id = member.id
         was_recent = target.address in self._recent
         self._rank(now, target)
@@ -177,7 +193,8 @@ class Joiner:
         idle = [target for target in due if not target.nonce]
         for target in due:
             if target.nonce:
-                # A refused port ends an attempt at once: this one has got past it.
+                # The attempt has timed out. A refused connection would have ended it at once, so that reason is
+                # outdated.
                 why = target.no_link if target.no_link != CONNECTION_REFUSED else ""
                 self._fail(now, target, why or self._silence(target))
         for target in idle:
@@ -203,7 +220,10 @@ class Joiner:
         return True
 
     def refused(self, now: float, nonce: int, code: str, reason: str, *, by_founder: bool = False) -> bool:
-        """An attempt was refused. False for an attempt that is not under way."""
+        """Handle the refusal of an attempt, and return False if no such attempt is under way.
+
+        `by_founder` says that the refusing server has no cluster yet.
+        """
         target = self._under_way(nonce)
         if target is None:
             return False
@@ -211,7 +231,8 @@ class Joiner:
         if target.asked and code != MYSELF:
             self._shared.out.append(JoinDone(target.address, reason))
             target.asked = False
-        # A name may stand for this server and for others: it is done with only when one of them is found.
+        # An attempt may reach this server itself, by a DNS name that stands for other servers too. So such a target is
+        # given a rest only when other members have been found. A target that was only asked for once is dropped.
         is_done = code == MYSELF and self._members.live_count > 1 and not self._may_lead_to_more(target)
         if not target.asked and (is_done or not (target.is_peer or target.member_id)):
             self._lease_reached(now, target, self._members.own_id)
@@ -220,7 +241,7 @@ class Joiner:
         return True
 
     def undelivered(self, now: float, address: str) -> None:
-        """The links take no message to this address; they may have said why."""
+        """End the attempt at this address at once, because the links cannot deliver its message."""
         target = self._targets.get(address)
         if target is not None and target.nonce:
             is_starting = target.no_link in ("", CONNECTION_REFUSED)
@@ -260,7 +281,11 @@ class Joiner:
         self._deadlines.drop(target.address)
 
     def _lease_reached(self, now: float, target: JoinTarget, member_id: str) -> None:
-        """Stop trying an address whose member has answered.  Only a configured peer may be needed again."""
+        """Stop trying an address at which a member has answered. A peer is kept, and checked again later.
+
+        Despite its name, this has nothing to do with a lease. `LookElsewhere` makes the links try another address of a
+        DNS name.
+        """
         self._drop(target)
         if target.is_peer:
             again = JoinTarget(target.address, is_peer=True, member_id=member_id)
@@ -282,9 +307,11 @@ class Joiner:
         return next((target for target in self._targets.values() if target.nonce and target.nonce == nonce), None)
 
     def _must_wait(self) -> bool:
+        """Whether this server has no cluster and an attempt is under way, so that no second attempt may begin."""
         return not self._shared.cluster_id and any(target.nonce for target in self._targets.values())
 
     def _is_needed(self, target: JoinTarget) -> bool:
+        """Whether there is still a reason to try this address."""
         if target.asked or not self._shared.cluster_id:
             return True
         if target.address == self._members.own.address:
@@ -294,7 +321,7 @@ class Joiner:
         if target.is_peer:
             is_vacant = all(record is None or record.status is not MemberStatus.ALIVE for record in (holder, expected))
             return is_vacant or self._may_lead_to_more(target)
-        # A member that has failed: looked for where it was, unless somebody lives there or it has turned up.
+        # A failed or suspect member is looked for at its last address, until it is alive again or has moved.
         lost = expected is not None and expected.status in (MemberStatus.FAILED, MemberStatus.SUSPECT)
         return lost and expected is not None and expected.address == target.address
 
@@ -313,11 +340,12 @@ class Joiner:
             del self._recent[min(self._recent, key=self._recent.__getitem__)]
 
     def _attempt_if_allowed(self, now: float, target: JoinTarget) -> None:
+        """Begin an attempt, unless the member has failed long ago and has to wait for `SHARED_ATTEMPT_S`."""
         expected = self._members.get(target.member_id)
         if target.is_peer or target.asked or expected is None or expected.is_live:
             self._attempt(now, target)
             return
-        # Again, since recent ones may have come back.
+        # The target is ranked again, because members that failed later may have come back and made room.
         self._rank(now, target)
         if target.address in self._recent:
             self._attempt(now, target)
@@ -339,6 +367,7 @@ class Joiner:
         self._shared.send(target.address, join)
 
     def _expected_at(self, target: JoinTarget) -> tuple[str, ...]:
+        """The ids of the cluster or the server that should be at a target. Empty means that any will do."""
         if self._shared.cluster_id:
             holder = self._members.last_holders().get(target.address)
             return (holder.id,) if holder else ()
@@ -348,7 +377,10 @@ class Joiner:
         return self.expects or ((target.member_id,) if target.member_id and not target.is_peer else ())
 
     def _fail(self, now: float, target: JoinTarget, error: str, *, is_starting: bool = False) -> None:
-        """is_starting: whether the error means no more than that the other server has not finished starting."""
+        """End a failed attempt, schedule the next one, and log the failure if that is worth a line.
+
+        `is_starting` says that the error may only mean that the other server has not finished starting.
+        """
         target.nonce = 0
         target.error = error
         config = self._config
@@ -365,7 +397,7 @@ class Joiner:
         if now < self.quiet_until and not self._shared.cluster_id:
             if not is_starting:
                 self._shared.note_once(INFO, f"cannot reach {target.address} ({error})")
-        # The first failures, then ever fewer: it goes on for ever.
+        # The attempts never end, so only attempts 1, 2, 4, 8 and so on are logged.
         elif target.attempts & (target.attempts - 1) == 0:
             self._shared.note(
                 INFO,
@@ -392,6 +424,7 @@ class JoinHandshake:
         return self._shared.members
 
     def on_join(self, now: float, source: Source, join: Join) -> None:
+        """Refuse a server, or add it to the members and send it the cluster's id and all records."""
         code, reason = self._refusal(now, source, join)
         if code == MYSELF:
             # An answer would not arrive: links carry nothing to their own server.
@@ -409,6 +442,7 @@ class JoinHandshake:
         self._shared.cluster_name.learn(join.cluster_name)
         self._shared.turned_away.remove(source.address)
         self._states.learn(now, join.record, join.record.id)
+        # Servers that meet also share the addresses at which founders would wait, so that every member calls there.
         self._calls.learn(now, join.founders or {})
         first, *rest = self._exchange.parts(now)
         clocks = self._user_messages.events.clock, self._user_messages.queries.clock
@@ -418,6 +452,7 @@ class JoinHandshake:
             self._shared.send(source.address, Sync(part, reply=False, welcome=True))
 
     def on_joined(self, now: float, source: Source, joined: Joined) -> None:
+        """Handle a welcome: adopt the cluster if this server has none, and merge the records that came with it."""
         if not joined.cluster_id:
             return
         if self._shared.cluster_id and self._shared.cluster_id != joined.cluster_id:
@@ -435,8 +470,8 @@ class JoinHandshake:
         self._calls.answered(joined.nonce, source.id)
         met = self._members.get(source.id)
         alone = len(self._members) == 1
+        # A newcomer does not broadcast the records that it gets, also in later parts, because the others know them.
         self._exchange.welcomed_by = source.id if alone else ""
-        # To a newcomer all is new, and nothing of it is news to the others.
         self._exchange.learn(now, source, joined.records, tell=not alone)
         if self._joiner.answered(now, joined.nonce, source.id) and (met is None or not met.is_live):
             self._shared.note(INFO, f"met {self._members.name_of(source.id)} at {source.address}")
@@ -445,7 +480,7 @@ class JoinHandshake:
         self._user_messages.begin_sync(source.address)
 
     def on_refused(self, now: float, source: Source, refusal: JoinRefused) -> None:
-        """A server turns this one away, or has found out that it belongs elsewhere after it was let in."""
+        """Handle a refusal. It answers this server's `Join`, or else a `Joined` that the other server has declined."""
         reason = escaped(refusal.reason[:REASON_CHARS_MAX])
         if refusal.code == OTHER_CLUSTER:
             self._other_clusters.met(now, source, refusal)
@@ -455,10 +490,12 @@ class JoinHandshake:
         if self._joiner.refused(now, refusal.nonce, refusal.code, f"refused: {reason}", by_founder=by_founder):
             if refusal.code not in (NOT_READY, NEIGHBOUR):
                 self._shared.note_once(WARNING, f"{source.address} refused this server: {reason}")
-            # Once it was let in, a refusal is not the end of it: others may have seen more.
+            # A server that has already been among the members does not stop at one member's word. All members are asked
+            # in that case (name_conflicts.py).
             if refusal.code == NAME_TAKEN and not self._shared.has_met:
                 self._shared.out.append(EndProcess(reason))
             return
+        # This server has welcomed the sender, which has joined another cluster instead. So it is declared left here.
         elsewhere = refusal.code in (OTHER_CLUSTER, NEIGHBOUR) and refusal.cluster_id != self._shared.cluster_id
         member = self._members.get(source.id)
         if elsewhere and member is not None and member.is_live:
@@ -496,7 +533,8 @@ class JoinHandshake:
         if not join.cluster_id and self._shared.may_end():
             why = "is stopping or has no data, or its cluster is sealed or may be shutting down"
             return NOT_READY, f"{own.name} at {own.address} {why}"
-        # Two sides of a split on which everybody has a namesake on the other would never meet again else.
+        # A server that returns from a partition is let in even if its name is taken. Otherwise the two sides could
+        # never meet again if each server had a namesake on the other side.
         return ("", "") if join.has_met else self._name_taken(now, record)
 
     def _belongs_elsewhere(self, source: Source, join: Join) -> tuple[str, str] | None:
@@ -523,6 +561,10 @@ class JoinHandshake:
         return None
 
     def _name_taken(self, now: float, record: MemberRecord) -> tuple[str, str]:
+        """The refusal if another live member has this server's name, or two empty strings.
+
+        NOT_READY makes the server try again, because the holder of the name may turn out to be dead.
+        """
         namesake = self._members.namesake(record)
         known = self._members.get(record.id)
         # A live member may meet again under the name that it has: it is one of us already.

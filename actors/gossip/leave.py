@@ -1,6 +1,9 @@
-"""Announces that this server leaves. It tells each live member directly, and repeats that until the member answers.
+"""Announces that this server leaves, and finds the member that an operator wants to force out (`to_force`).
 
-actors/leaving.py coordinates this step with the server's removal from Raft.
+A leave has *phases*. The server first announces "leaving", and then "left" once Raft has removed it, or "stay" if the
+leave is called off. actors/leaving.py coordinates these steps. For each phase, this server changes the intent in its
+own record (member.py), sends the record directly to the live members, and repeats that until they answer or the time is
+up. The effect `LeaveDone` then reports who has answered.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ if TYPE_CHECKING:
 # In a large cluster these many random members are told directly, and the rest by gossip.
 TOLD_MAX = 64
 _INTENTS = {"leaving": Intent.LEAVING, "left": Intent.LEFT, "stay": Intent.JOIN}
-"""What each step says of this server. One that stays after all says what a joiner says, at a later Lamport time."""
+"""The intent that each phase announces. A server that stays announces a join again, at a later Lamport time."""
 
 
 class ForceLeaveError(LookupError):
@@ -43,8 +46,10 @@ class LeaveAnnouncement:
         self._missing: set[str] = set()
         self._acknowledged: set[str] = set()
         self._notices = 0
+        """How often the notices of the present phase have been sent."""
         self._silent: set[str] = set()
-        """Those that have not acknowledged "leaving". "left" does not wait for them if another can pass it on."""
+        """The members that never acknowledged "leaving". The next phase does not wait for them, provided that another
+        member has acknowledged it and so can pass it on."""
         self._until = inf
         self._again_at = inf
 
@@ -88,6 +93,7 @@ class LeaveAnnouncement:
         return [record for record in missing if record is not None and record.is_live]
 
     def _end_if_done(self) -> None:
+        """End the phase if nobody is awaited, or if somebody has answered and only the silent members are left."""
         if all(self._acknowledged and record.id in self._silent for record in self._awaited()):
             self._end()
 
@@ -105,9 +111,11 @@ class LeaveAnnouncement:
 
 
 def to_force(members: MemberTable, name: str, *, prune: bool) -> MemberRecord:
-    """The member meant by a name or an id: failed ones come first, for they cannot leave by themselves.
+    """Find the member that `force-leave` means by a name or an id. Raises ForceLeaveError.
 
-    One that lives would object, and Raft would lose a voter and take it in again meanwhile. Raises ForceLeaveError.
+    Among several members of one name, a failed member is chosen, because it cannot leave by itself. A live member is
+    refused, because it would object, and Raft would meanwhile remove a voter only to add it again. `prune` says that
+    the member is to be forgotten at once.
     """
     found = [record for record in members.named(name) if record.id != members.own_id]
     exact = [record for record in found if record.id == name]

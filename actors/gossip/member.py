@@ -23,13 +23,14 @@ ADDRESS_CHARS_MAX = 255
 TAG_CHARS_MAX = 512
 EVIDENCE_CHARS_MAX = 200
 ACCUSERS_MAX = 8
-# Well inside 64 bits: others count on from what this server claims.
+# The limit of incarnations and Lamport times. It is far below 64 bits, because other members count on from the value
+# that a record claims.
 COUNTER_MAX = 2**53
 _DIGEST_BYTES = 8
 DIGEST_MODULUS = 2 ** (8 * _DIGEST_BYTES)
 AGE_S_MAX = 10 * 365 * 24 * 3600
 
-# What an accuser may have seen when it saw more than silence. These words mean that the process itself is gone.
+# The kinds of evidence which show that a member's process is gone, as opposed to merely silent.
 PROCESS_GONE = frozenset((CONNECTION_REFUSED, ADDRESS_TAKEN))
 
 
@@ -61,7 +62,7 @@ class Intent(IntEnum):
     LEAVING = 1
     LEFT = 2
     PRUNED = 3
-    """Left, and to be forgotten at once. What is kept of it keeps stale news from bringing it back."""
+    """The member has left, and is no longer shown. Its record is kept, so that outdated news cannot bring it back."""
 
 
 class Accusation(Struct, frozen=True, array_like=True):
@@ -88,6 +89,7 @@ class MemberRecord(Struct, frozen=True, array_like=True):
     tags: dict[str, str]
     incarnation: int
     lamport: int
+    """The Lamport time of the intent."""
     liveness: Liveness = Liveness.ALIVE
     intent: Intent = Intent.JOIN
     accusers: tuple[Accusation, ...] = ()
@@ -97,10 +99,10 @@ class MemberRecord(Struct, frozen=True, array_like=True):
 
     @property
     def status(self) -> MemberStatus:
-        """How the two parts are shown together.
+        """The status that results from the liveness and the intent.
 
-        A member that is leaving and dead has left, it has not failed. So a failed member is declared left by the report
-        that it is leaving; should it live after all, it is only leaving, and objects.
+        A member that is leaving and dead has left, and has not failed. So `force-leave` only has to say that a failed
+        member is leaving. If the member is alive after all, it is then merely shown as leaving, and can object.
         """
         if self.intent >= Intent.LEFT:
             return MemberStatus.LEFT
@@ -114,13 +116,13 @@ class MemberRecord(Struct, frozen=True, array_like=True):
 
     @property
     def digest(self) -> int:
-        """A number that differs when the record does, for a live member. Suspicion is left out: it comes and goes."""
+        """A hash for comparing live members. It leaves suspicions out, because they come and go."""
         text = f"{self.id} {self.incarnation} {self.intent} {self.lamport}"
         return int.from_bytes(blake2b(text.encode(), digest_size=_DIGEST_BYTES).digest(), "big")
 
     @property
     def whole_digest(self) -> int:
-        """A number that differs when anything of the record does that an exchange would tell: all but its age."""
+        """A hash that also covers the liveness and the accusers, for deciding whether to exchange all records."""
         accusers = sorted(accusation.by for accusation in self.accusers)
         text = f"{self.id} {self.incarnation} {self.intent} {self.lamport} {self.liveness} {accusers}"
         return int.from_bytes(blake2b(text.encode(), digest_size=_DIGEST_BYTES).digest(), "big")
@@ -169,6 +171,7 @@ def record_error(record: MemberRecord) -> str:
 def merge(known: MemberRecord, record: MemberRecord) -> MemberRecord:
     """Merge two records about a member.  Returns `known` itself if the other adds nothing."""
     if record.incarnation > known.incarnation:
+        # The intent is merged separately below, because it goes by the Lamport time and not by the incarnation.
         merged = replace(record, lamport=known.lamport, intent=known.intent, age_s=0)
     elif record.incarnation < known.incarnation:
         merged = known
@@ -181,7 +184,7 @@ def merge(known: MemberRecord, record: MemberRecord) -> MemberRecord:
 
 def _merge_liveness(known: MemberRecord, record: MemberRecord) -> MemberRecord:
     accusers = known.accusers
-    # The dead need no further accusers, and a list that cannot grow any more cannot be told for ever.
+    # A dead member gets no further accusers, because each one would change the record and have it broadcast again.
     if record.liveness is not Liveness.ALIVE and known.liveness is not Liveness.DEAD:
         accusers = add_accusers(accusers, record.accusers)
     liveness = max(known.liveness, record.liveness)
@@ -202,5 +205,5 @@ def add_accusers(known: tuple[Accusation, ...], more: tuple[Accusation, ...]) ->
 
 
 def first_seen(status: str, address: str) -> str:
-    """The reason for a member that was not known before.  It adds nothing to the member's line in the log."""
+    """The reason for the status of a member that was not known before. The actor recognizes it, and does not log it."""
     return f"{status} at {address}"

@@ -3,6 +3,10 @@
 Only the id is unique.  A server that restarts with an empty data directory has a new id, but its old name and address.
 So the table also tracks which member *holds* each name and each address.  All changes pass through `put` and `remove`,
 which keep those indexes, the count of live members and the digests up to date.
+
+A member is *live* unless it is dead or has left, so a suspect member is live. A *pruned* member has been removed with
+`force-leave --prune`. It is not shown, but its record stays for a while so that outdated news cannot bring it back. The
+digests are sums of a hash of each record, so two servers can compare their tables with one number.
 """
 
 from __future__ import annotations
@@ -167,10 +171,12 @@ class MemberTable:
         return list(chosen.values())
 
     def _take_name(self, record: MemberRecord, now: float) -> None:
+        """Put a member last among those with its name, unless it still has a place there. Drop those that are gone."""
         holders = tuple(other for other in self._names.get(record.name, ()) if self._holds_on(other, now))
         self._names[record.name] = holders if record.id in holders else (*holders, record.id)
 
     def _holds_on(self, member_id: str, now: float) -> bool:
+        """Whether a member keeps its place among those with its name."""
         record = self._records.get(member_id)
         return record is not None and (record.is_live or self.age_s(member_id, now) < FLICKER_S)
 

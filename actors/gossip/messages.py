@@ -2,6 +2,14 @@
 
 Every message identifies members by their ids, because a name or an address can pass to another server. As in Serf, user
 events and queries have separate Lamport clocks.
+
+`@message` registers a class under its name on the wire. An `urgent` message overtakes the others, and an `owed` one is
+accepted even by a full mailbox. An *ask* is a message whose sender waits for a reply. `field(name=...)` keeps the older
+name of a field on the wire.
+
+A *record* is what is known of one member (member.py). A *relay* is a member that probes or delivers on behalf of
+another. `ltime` is a Lamport time, a counter by which events are ordered. The actor `mark` manages the ownership lease
+at the backup target. This file also checks the limits of user events and queries (`event_error`, `query_error`).
 """
 
 from __future__ import annotations
@@ -296,8 +304,9 @@ class LeaveNoticeAck(Struct, frozen=True):
 class SeedAddresses(Struct, frozen=True):
     """Where a member would look for servers of its cluster (same_deployment.py).
 
-    peers: its own and those of the founders, each with the addresses that it gives there.
-    used: addresses that members have or may have had, each with the seconds since; 0 while the member lives.
+    peers: the member's own `--peer`s and those of the founders, each with the addresses that it resolves to there.
+    used: the addresses that members have or may have had, each with the seconds since then, or 0 while a member lives
+    there.
     """
 
     peers: dict[str, tuple[str, ...]]
@@ -309,9 +318,9 @@ class Join(Struct, frozen=True):
     """A request to join a cluster, or to rejoin it.
 
     cluster_id: "" for a server that has none yet. nonce: names the attempt. app: what the state machine is called.
-    has_met: whether it has been among others of its cluster since it was started; then a split has parted us.
+    has_met: whether the sender has met other members in this run. If so, a taken name does not keep it out.
     founders: the addresses at which founders would wait (`FounderCalls.known`).
-    leads: None from a server without a cluster.
+    leads: where the sender's peers lead, which shows its deployment. It is None if the sender has no cluster.
     expects: ids of the cluster or the servers that are sought; empty for any. is_asked: a person has asked for it.
     is_replaced: its cluster has yielded to a successor, so no founder needs to wait for it.
     is_empty: it has no log, and has heard no leader.
@@ -397,7 +406,7 @@ class NameAsk(Struct, frozen=True):
 
 @message("gossip.name_answer", urgent=True)
 class NameAnswer(Struct, frozen=True):
-    """The id of the server that was first seen alive under it and still is; "" for nobody."""
+    """Answers a NameAsk with the id of the live server that was first seen under the name, or "" if there is none."""
 
     sequence: int
     holder: str
@@ -405,7 +414,7 @@ class NameAnswer(Struct, frozen=True):
 
 @message("gossip.twin", urgent=True)
 class SameId(Struct, frozen=True):
-    """The sender has the id of the receiver, and reports its uptime: the younger of the two ends."""
+    """The sender has the receiver's id, and says how long it has been running. The younger of the two then stops."""
 
     ran_s: float
     is_answer: bool = False

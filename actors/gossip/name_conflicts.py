@@ -1,4 +1,8 @@
-"""Decides which server stays when two live servers have the same name or the same id."""
+"""Decides which server stays when two live servers have the same name or the same id.
+
+Both cases end with the effect `EndProcess` on the server that has to yield. A *record* is what gossip knows about one
+member, and its *incarnation* is a counter that only the member itself raises, also at each start (member.py).
+"""
 
 from __future__ import annotations
 
@@ -17,13 +21,14 @@ if TYPE_CHECKING:
     from actors.gossip.member import MemberRecord
 
 ASKED_MAX = 64
+"""How many members are asked who owns a name."""
 CHECKS_MAX = 64
 ROUNDS_PER_TIMEOUT = 4
 """How often a member that has not answered is asked again."""
 
 
 class Check(Struct):
-    """A member whose name another server wants was asked whether it lives."""
+    """A question to a member whose name a joining server wants, to find out whether the member is still alive."""
 
     sequence: int
     asked: float
@@ -42,21 +47,23 @@ class NameConflict(Struct):
     answers: dict[str, str | None] = field(default_factory=dict)
     """The id that each member that was asked knows under the name; None as long as it has not said."""
     counted: tuple[object, ...] = ()
-    """The count before: the members asked, and how many named which server."""
+    """The previous count: the members that were asked, the votes for each rival, and how many were silent."""
 
 
 class NameConflicts:
-    """A name belongs to one live server: what happens when two have the same one.
+    """Makes sure that a name belongs to one live server.
 
-    A server that asks to be let in under a taken name is turned away (join.py), once the holder of the name has shown
-    that it lives: it is asked, since it may have died without a word a moment ago, and be replaced already.
+    A server that wants to join under a taken name is refused (join.py). The holder of the name first has to show that
+    it is alive (`confirms_life`), because it may have died a moment ago, and the new server may be its replacement.
 
-    Two can still come to have one name: both were let in at once through different members, the cluster was split when
-    the second came, or an old process goes on that others had given up and whose name has been given to another since.
-    Then each of the two asks the others which server they know under that name, and the one that fewer name yields
-    (Serf's name resolution); where as many name either, the one with the higher id. Nothing is decided before two
-    counts in a row had the same judges and the same outcome: the views of a partition that has just healed take a
-    moment to become one. The one that yields keeps its id, its data and its vote, and comes back under another name.
+    Two servers can still end up with one name. They may have joined at the same time through different members, or
+    during a partition, or an old process may resume after its name was given away. Each of these *rivals* then asks the
+    other members, the *judges*, which server they know under that name, as Serf does. The rival with fewer votes stops,
+    and in a tie the one with the higher id stops. It keeps its id, its data and its vote in Raft, so it can be
+    restarted under another name.
+
+    Nothing is decided until two counts in a row have had the same judges and the same outcome, because the members need
+    a moment to agree after a partition has healed.
     """
 
     def __init__(self, shared: GossipState) -> None:
@@ -69,7 +76,7 @@ class NameConflicts:
     # --- letting others in ---
 
     def confirms_life(self, now: float, member: MemberRecord) -> bool:
-        """Whether a member has shown of late that it lives. If not, it is asked, and will have by the next attempt."""
+        """Whether a member has lately shown that it is alive. If not, it is asked before the next attempt."""
         check = self._checks.get(member.id)
         lives = check is not None and now - check.answered < self._config.join_retry_max_s
         if lives or member.id == self._members.own_id:
@@ -84,6 +91,7 @@ class NameConflicts:
     # --- two servers with one name ---
 
     def on_change(self, now: float, record: MemberRecord) -> None:
+        """Begin a conflict if a changed member has this server's name, and warn of other namesakes."""
         if self._is_rival(record):
             if self._conflict is None:
                 self._conflict = NameConflict(record.id, now + self._config.join_timeout_s)
@@ -169,6 +177,7 @@ class NameConflicts:
                 self._shared.send(member.address, NameAsk(conflict.sequence, self._members.own.name))
 
     def _count(self, now: float, conflict: NameConflict) -> None:
+        """Count the judges' answers, and stop this server if it has lost."""
         rival = self._rival(conflict)
         if rival is None:
             return
@@ -179,6 +188,7 @@ class NameConflicts:
             self._conflict = NameConflict(rival.id, now + self._config.join_timeout_s, counted=counted)
             return
         is_tie = mine == theirs and not silent
+        # This server yields only if it would lose even with the votes of all silent judges.
         loses = theirs > mine + silent or (is_tie and self._members.own_id > rival.id)
         count = (
             f"{mine} of {len(answers)} members know this server by that name, and {theirs} know the other server by it"
@@ -205,19 +215,17 @@ def _place(record: MemberRecord) -> str:
 
 
 class IdConflicts:
-    """An id belongs to one live server: what happens when a second process runs on a copy of its data directory.
+    """Makes sure that an id belongs to one live server, if a second process runs on a copy of its data directory.
 
-    Each of the two would object to what the other says of them both, for ever, and the address of the member would go
-    back and forth; and with one vote in two places and two disks behind it, no majority would be one. So as soon as one
-    of them has proof of the other, they tell each other how long they have been running. The younger one ends, and the
-    older one stays: that is the server which the others know, and the copy is the mistake. No clocks are compared, only
-    durations.
+    Otherwise the two would refute each other's records forever, and the member's address would flip back and forth.
+    Raft would be unsafe too, because one vote would have two disks behind it. So as soon as one of them has proof of
+    the other, they tell each other how long they have been running. The younger process ends, because the older one is
+    the server that the others know. Only durations are compared, so the clocks need not agree.
 
-    The proof is a record about this server from another address, of an incarnation that this run has not come to: it
-    was made by a server that has had this id since this run began. From an earlier run at another address there is
-    none, for a server that has moved begins above all that it ever said. A proof may also be old, or made by a
-    directory that was put back from a backup; then nobody is at that address, or it is the younger one, and nothing
-    happens here.
+    The proof is a `Join` with this server's id, or a record about this server with another address and a higher
+    incarnation than its own. An earlier run at another address cannot have made such a record, because each run begins
+    above all incarnations of earlier runs. If the proof is outdated, or comes from a directory that was put back from a
+    backup, then either nobody answers at that address or the server there is younger, so this server continues.
     """
 
     def __init__(self, shared: GossipState) -> None:
@@ -229,6 +237,7 @@ class IdConflicts:
         self._began = now
 
     def _ran_s(self, now: float) -> float:
+        """How long this process has been running, including the pauses that the core's clock leaves out."""
         return now + self._shared.stood_still_s - self._began
 
     def challenge(self, now: float, address: str) -> None:

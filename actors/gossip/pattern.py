@@ -6,6 +6,10 @@ at once (Thompson, CACM 1968), so that a pattern of p characters and a text of t
 
 Known are literal characters, `.`, classes such as `[a-z_]`, `[^0-9]`, `\\d`, `\\w`, `\\s` and their capitals, groups,
 `|`, and `*`, `+`, `?`. A pattern stands for the whole text, as if it began with ^ and ended with $ (which it may).
+
+`_Parser` reads a pattern by recursive descent, and returns a `_Piece` for each part of it. The pieces then build a
+nondeterministic automaton (NFA) from back to front, because each state needs the state that follows it. `matches` keeps
+the set of all states that the text so far can lead to.
 """
 
 from __future__ import annotations
@@ -151,6 +155,7 @@ class _Parser:
             char = self._next()
             if char == "":
                 raise self._wrong("a '[' is not closed")
+            # A "]" that comes first in a class stands for itself.
             if char == "]" and tests:
                 break
             tests.append(self._range(char))
@@ -183,6 +188,7 @@ def _repeated(piece: _Piece, sign: str) -> _Piece:
     def linked(then: _NfaState) -> _NfaState:
         if sign == "?":
             return _NfaState(None, piece(then), then)
+        # `again` either goes on or repeats the piece. "*" begins there, while "+" has to pass the piece once.
         again = _NfaState(None, then)
         first = piece(again)
         again.after.append(first)

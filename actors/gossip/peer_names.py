@@ -32,8 +32,9 @@ class Lookup(Struct):
     asked_at: float = -inf
     is_under_way: bool = False
     first: tuple[str, ...] = ()
+    """The first answer of this run. It may give members that had gone before this server could know them."""
     first_as_of: float = -inf
-    """The first answer of this run.  It may give members that had gone before this server could know them."""
+    """When the first answer was asked for."""
 
 
 class PeerNames:
@@ -44,6 +45,7 @@ class PeerNames:
         self._lookups: dict[str, Lookup] = {}
 
     def get(self, peer: str) -> Lookup:
+        """What is known of a peer, without a lookup. A peer that is an address resolves to itself."""
         if peer not in self._lookups:
             if len(self._lookups) >= NAMES_MAX:
                 del self._lookups[min(self._lookups, key=lambda name: self._lookups[name].asked_at)]
@@ -59,6 +61,7 @@ class PeerNames:
         return lookup
 
     def resolved(self, name: str, addresses: list[str], error: str) -> None:
+        """Take the answer to a `LookUp` effect, which the gossip actor has carried out."""
         lookup = self.get(name)
         lookup.is_under_way = False
         lookup.error = "" if addresses else error or "no address"

@@ -1,4 +1,9 @@
-"""Gossip's reports about the members, the reasons for a member's status, and its own health."""
+"""Gossip's reports about the members, the reasons for a member's status, and its own health.
+
+The gossip actor answers `members`, `rtt` and `status` from these. `now` is the actor's time, which `GossipState.time`
+converts to the core's clock by leaving out pauses of this process. A member's *place* is its network coordinate, and
+the distance between two places estimates their round-trip time, or RTT (coordinates.py).
+"""
 
 from __future__ import annotations
 
@@ -42,7 +47,7 @@ class Report:
         return sorted(self._views(now, self._members.shown()), key=lambda member: (member.name, member.id))
 
     def pruned(self, now: float) -> list[GossipMember]:
-        """The recently pruned members, shown as left."""
+        """The members that were lately removed with `force-leave --prune`. They are shown as left."""
         return self._views(now, self._members.pruned())
 
     def other_clusters(self, now: float) -> list[str]:
@@ -57,6 +62,7 @@ class Report:
         return [self._members.view(record, self._shared.time(now)) for record in records]
 
     def why(self, now: float, name: str) -> dict[str, list[TimelineEntry]]:
+        """For each member of this name or id, the latest steps that led to its status, for `members --why`."""
         return {record.id: self._timeline(now, record.id) for record in self._members.named(name)}
 
     def rtt(self, start: str, to: str) -> dict[str, Any]:
@@ -91,6 +97,12 @@ class Report:
         return {member_id: _ms(own.distance_s(place)) for member_id, place in places if place is not None}
 
     def status(self, now: float) -> dict[str, Any]:
+        """Gossip's part of `status`.
+
+        "seeking" lists the addresses that this server tries to reach, "mustering" what a founder is waiting for, and
+        "turned_away" the servers that were refused. "health_score" is above 0 while this server seems slow itself. The
+        queues hold the news that has yet to be spread.
+        """
         now = self._shared.time(now)
         return {
             "cluster_id": self._shared.cluster_id,

@@ -7,6 +7,11 @@ incarnation 5". Otherwise the suspicion runs out, and B is declared dead (SWIM, 
 
 The gossip core (core.py) passes every record that it hears to `MemberStates`, which handles those about other members.
 `LocalMember` handles those about this server. The *teller* of a record is the member from which it came.
+
+A record also has an *intent*, which says whether the member has joined, is leaving, has left or was *pruned* (removed
+by `force-leave --prune`). Intents are ordered by their *Lamport time*, a counter that each server keeps above all times
+that it has heard. A *state exchange* is two members sending each other all their records (dissemination.py).
+`MemberStates` also forgets members that have been gone for long, and keeps the timelines for `members --why`.
 """
 
 from __future__ import annotations
@@ -94,6 +99,7 @@ class MemberStates:
             self._take(now, known, record, teller, tell=tell)
 
     def _take(self, now: float, known: MemberRecord, record: MemberRecord, teller: str, *, tell: bool = True) -> None:
+        """Merge a record about a known member, and act on the result if anything has changed."""
         merged = merge(known, self._weigh(known, record))
         if merged != known:
             self._settle(now, known, merged, teller, tell=tell)
@@ -126,6 +132,7 @@ class MemberStates:
         sound = [record for record in records if not record_error(record) and record.id != self._members.own_id]
         for record in sound:
             liveness = max(record.liveness, Liveness.SUSPECT)
+            # The incarnation is lowered by one, so that the member's unchanged record replaces this suspicion.
             known = replace(record, incarnation=max(0, record.incarnation - 1), liveness=liveness, accusers=(me,))
             self._members.put(known, now)
             self._shared.add_step(now, record.id, known.status.value, REMEMBERED)
@@ -189,12 +196,14 @@ class MemberStates:
         self._put(now, known, merged, since=now, tell=tell)
 
     def _put(self, now: float, known: MemberRecord | None, record: MemberRecord, *, since: float, tell: bool) -> None:
+        """Store a record, time its suspicion, spread it and report it. `since` is when its status began."""
         previous = self._members.holder_of_address(record.address)
         self._members.put(record, since)
         self._watch_suspicion(now, record)
         if tell:
             self._shared.broadcasts.add(record.id)
         self._report(now, known, record)
+        # If the member has just appeared at another member's address, that other member's process must be gone.
         moved = known is None or known.address != record.address or not known.is_live
         if moved and record.liveness is Liveness.ALIVE and previous is not None and previous.id != record.id:
             self._displace(now, previous, record)
@@ -317,6 +326,7 @@ class MemberStates:
 
 
 def _shown(record: MemberRecord) -> tuple[object, ...]:
+    """The parts of a record whose changes the other actors are told of."""
     return record.status, record.name, record.address, record.tags
 
 
@@ -354,13 +364,13 @@ class Suspicion:
 
 
 class AddressChanges:
-    """Reports that a live member is at another address now: believed once its old address had time to object.
+    """Holds back the news that a live member has a new address, until the server at the old address could object.
 
-    Mostly it has moved, and nobody is there any more to object. But where its data directory was copied, the original
-    lives and the copy is the mistake (name_conflicts.py). Were the copy believed at once, the leader would send it the
-    log, and count what it acknowledges as if the original had it. So the record is held back, and shown to the server
-    at the old address: one that hears such a thing of itself says something newer, and the record comes to nothing. A
-    member that is suspected or has failed already may be elsewhere at once.
+    Usually the member has moved, and nobody objects. But if its data directory was copied, the original is still
+    running and the copy is the mistake (name_conflicts.py). If the copy were believed at once, the leader would send it
+    the log, and count its acknowledgements as the original's. So the record is first sent to the old address. A server
+    that is still there refutes it with a higher incarnation, and the held record then has no effect. A member that is
+    already suspect or failed may move at once.
     """
 
     def __init__(self, shared: GossipState) -> None:
@@ -396,11 +406,12 @@ class AddressChanges:
 class LocalMember:
     """This server's own record, and its refutations of other records about it.
 
-    An incarnation is never used before it is on disk, and a refutation must not wait for a disk. So incarnations are
-    reserved in blocks: the disk knows the end of the block, and a restart begins above it. Lamport times are reserved
-    like that too, and nobody waits for them: a clock that jumps by more than half a block, as that of a server that
-    joins an old cluster, could fall back if the process were killed in that very moment. Then the others' memory of
-    what this server has said corrects it (`answer`).
+    An incarnation is never used before it is on disk, but a refutation must not wait for the disk. So incarnations are
+    reserved in blocks: the disk has the end of the block, and a restart begins above it.
+
+    Lamport times are reserved in blocks too, but they are used without waiting for the disk. So a clock that jumps by
+    more than half a block, as when a server joins an old cluster, falls back if the process is killed at that moment.
+    `answer` repairs that as soon as another member repeats what this server said before.
     """
 
     def __init__(self, shared: GossipState, id_conflicts: IdConflicts, *, clock: int, reserved: int) -> None:
@@ -451,6 +462,8 @@ class LocalMember:
         if record.incarnation >= self.record.incarnation:
             self._object(now, record, teller)
         mine = self.record
+        # There is nothing to correct if the record's intent is older, or if this server is leaving and the record only
+        # says that it has gone further.
         if (record.lamport, record.intent) <= (mine.lamport, mine.intent) or record.intent > mine.intent > Intent.JOIN:
             return
         if record.intent is not Intent.JOIN and mine.intent is Intent.JOIN:
@@ -468,6 +481,7 @@ class LocalMember:
         """Take a higher incarnation, unless the record agrees with this server's own."""
         mine = self.record
         if record.address != mine.address and record.incarnation > mine.incarnation:
+            # Another process has used this server's id since this run began, so one of the two has to stop.
             self.id_conflicts.challenge(now, record.address)
         if record.liveness is not Liveness.ALIVE:
             if mine.intent is Intent.LEFT:
@@ -487,6 +501,7 @@ class LocalMember:
         self._shared.add_step(now, self.record.id, "refuted", f"was said to be {what}", by=teller)
 
     def _raise(self, now: float, incarnation: int) -> None:
+        """Take at least this incarnation, now or once it is reserved. Reserve more when half a block is left."""
         self._wanted = max(self._wanted, incarnation)
         if self._wanted <= self._reserved:
             self._become(now, self._wanted)

@@ -32,6 +32,7 @@ def tags_error(tags: Mapping[Any, Any]) -> str:
         if not (key.isprintable() and value.isprintable()):
             return f"tag {tag} contains unprintable characters: remove them"
     chars = sum(len(key) + len(value) for key, value in tags.items())
+    # Multiplying by False gives "", so tags within the limit have no error.
     return f"the tags have {chars} characters in total, but at most {TAG_CHARS_MAX} are allowed" * (
         chars > TAG_CHARS_MAX
     )
@@ -54,10 +55,11 @@ def changed(tags: Mapping[str, str], put: Mapping[str, str], remove: Iterable[st
 
 
 def tags_at_start(kept: Mapping[str, str], given_before: Mapping[str, str], given: Mapping[str, str]) -> Tags:
-    """The tags of a restarted server.  For each tag, the latest change wins.
+    """The tags of a restarted server. For each tag, the latest change wins.
 
-    What was set or unset while the server ran stands, as long as it is started with the same tags as before: the same
-    command line is right for every start.  A tag that is given anew, with another value, or no longer, counts as a
+    `kept` are the tags that the server had when it stopped. `given_before` and `given` are the `--tag` options of the
+    previous start and of this one. A change that was made while the server ran stays as long as that tag's option is
+    the same, so that one command line is right for every start. An option that is new, different or gone counts as a
     later change.
     """
     after = dict(kept)

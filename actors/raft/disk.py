@@ -23,7 +23,7 @@ class Disk:
         self._incarnation = incarnation
         self._tell = tell
         self._open: deque[RaftWrite] = deque()
-        """What is not on disk yet."""
+        """The writes that are not on disk yet, in the order of their sequence numbers."""
         self._sent = 0
         """The write that was sent last."""
         self._stuck_at = 0
@@ -44,6 +44,7 @@ class Disk:
         if answer.incarnation != self._incarnation or not self._open:
             return None
         if answer.error:
+            # The refusals of later writes only follow from the first, and must not replace its reason.
             if not self.error or answer.sequence <= self._stuck_at:
                 self._refused(answer.sequence, answer.error)
             return None
@@ -53,7 +54,7 @@ class Disk:
         while self._open and self._open[0].sequence <= answer.sequence:
             self._open.popleft()
         if self._open and self._open[-1].sequence > self._sent and not self.error:
-            # These came while the disk took nothing, after the others had been tried again.
+            # These writes came during the error, after the last retry, so they have never been sent.
             self._send_all(write for write in self._open if write.sequence > self._sent)
         return answer.sequence
 

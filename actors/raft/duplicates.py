@@ -2,6 +2,9 @@
 
 The store refuses new duplicates, so each index is searched only once, after it has become unique or has been loaded
 (storage/kv/tables/unique.py). The search pauses between its steps, because nothing waits for it.
+
+Duplicates can exist because an index may become unique after its rows were written. Indexes in which some were found
+are checked again after the store has changed, so that the warning ends when they are removed.
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ class DuplicateWatch:
         if (keys := self._keyspace()) is None:
             self._search = None
             return
+        # A snapshot or a restore may have replaced the store, and then the search begins anew.
         if self._search is None or not self._search.is_of(keys):
             self._search = DuplicateSearch(keys)
         if keys.revision != self._revision:

@@ -2,6 +2,9 @@
 
 Readers differ in their rights and in the instances that they look at, so each question has a survey of its own
 (storage/instance_sizes.py). The surveys take turns in short steps, and the latest results are kept.
+
+A *survey* goes through the keys and adds up the size of each instance. `table_sizes.run_survey` runs it, and gives it
+up if the store is replaced meanwhile.
 """
 
 from __future__ import annotations
@@ -46,6 +49,8 @@ class InstanceSizesRequest(Struct, frozen=True):
 
 @dataclass
 class _Answer:
+    """The last result for one question. No new survey begins before `due_at`, or while `surveying` runs."""
+
     largest: list[InstanceSize] | None = None
     revision: int = -1
     begun_at: float = 0.0
@@ -59,7 +64,9 @@ class InstanceSizes:
     def __init__(self, context: Context, keyspace: Callable[[], Keyspace | None], quota: Quota) -> None:
         self._context, self._keyspace, self._quota = context, keyspace, quota
         self._answers: dict[InstanceQuestion, _Answer] = {}
+        """The latest questions. The one that was asked longest ago comes first, and is dropped first."""
         self._turn = asyncio.Lock()
+        """Lets only one survey take a step at a time."""
 
     async def answer(self, request: InstanceSizesRequest, sender: Sender) -> None:
         """Reply with the report of `sizes.instances`, or with None if there is no result yet."""
@@ -94,6 +101,8 @@ class InstanceSizes:
             answer.largest = None
             return
         answer.largest, answer.revision, answer.begun_at = survey.largest()[:LISTED_MAX], revision, begun_at
+        # The result serves `REST` times as long as it took to compute, so that surveys take little of the server's
+        # time.
         answer.due_at = monotonic() + min(REST * worked_s, _REST_MAX_S)
 
     def _report(self, answer: _Answer) -> dict[str, Any] | None:

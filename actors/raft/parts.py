@@ -1,4 +1,9 @@
-"""Makes the parts that the Raft actor shares with its apply loop, its waiting reads and its status."""
+"""Makes the parts that the Raft actor shares with its apply loop, its waiting reads and its status.
+
+The parts are made in the order in which they need each other. `send` sends (server id, message) pairs to other servers.
+`loaded_keyspace` gives the store's keys, or None while they are loading. The folder's `__init__.py` says what each part
+does.
+"""
 
 import time
 from collections.abc import Callable, Iterable
@@ -56,6 +61,7 @@ class RaftParts:
         )
         self.restoring = Restoring(core, applier, context.reply, has_target=bool(config.backup_to))
         self.wall_clock = WallClock(core, applier, lambda: time.time_ns() // 1_000_000, now)
+        # The other actors date backups by this function, which corrects the machine's clock to the cluster's time.
         identity.time_of_day = lambda: time.time() - self.wall_clock.error_s()
         log_clock = LogClock(core, applier, self.wall_clock)
         self.scheduler = BackgroundScheduler(core, applier, log_clock, self.wall_clock)

@@ -2,6 +2,10 @@
 
 A linearizable read waits until the core has confirmed which index the answer must include. A stale read waits only
 while a starting server loads its state. A watch waits until further entries are applied.
+
+A query is a pair of the gateway's *key* for the request, and the query's bytes. A batch of linearizable queries gets a
+number, its *token*, which the core returns together with the index. The applier (apply/applier.py) then answers them
+once that index is applied. A request for a snapshot waits for an index in the same way.
 """
 
 from collections.abc import Sized
@@ -40,6 +44,8 @@ class PendingReads:
         self._context, self._core, self._applier = parts.context, parts.core, parts.applier
         self._restoring, self._comparison, self._snapshots = parts.restoring, parts.comparison, parts.snapshots
         self.loading: Loading | None = Loading(parts.core, parts.applier, parts.context.now())
+        """Holds the stale reads during the start. The Raft actor sets it to None when the state is loaded."""
+        # Without a leader no message may come, so this timer brings the turn in which the wait ends.
         parts.context.after(self.loading.patience_s + TIMER_SLACK_S, RaftContinue())
         self._reads: dict[int, list[Query]] = {}
         """Linearizable queries that wait for an index, by the token that the core knows them by."""
@@ -55,7 +61,8 @@ class PendingReads:
             read = self.loading.hold(read)
         if not self._restoring.is_over and self._restoring.refuses_clients():
             for key, _, consistency in read.batch:
-                # The gateway would keep a read that finds no leader, but a local read must not wait.
+                # The founders have yet to restore their backup. With "no_leader" the gateway keeps the read and tries
+                # again, but a local read must not wait, so it gets a code that ends it.
                 self._applier.refuse([key], "diverged" if consistency == LOCAL else "no_leader", NOT_RESTORED.encode())
             return
         core = self._core
@@ -92,6 +99,7 @@ class PendingReads:
         now = self._context.now()
         self.watches.append((sender, inf if msg.applied is None else msg.applied, now + msg.wait_s))
         if msg.applied is not None:
+            # This asks the leader not to delay this server's entries for long.
             self._core.state.news_wanted_until = now + NEWS_S
 
     def wake(self, *, everybody: bool) -> None:

@@ -14,6 +14,10 @@ server measures how long it takes to apply the entries, whatever they do. Rules:
    So after a few of these snapshots, the next has to wait. The snapshot after an index build never waits.
 
 Only this server's snapshots depend on the measurements. In a simulation, applying takes no time.
+
+The apply loop adds the time of its work to `spent_s`. The maker of snapshots (snapshot_tasks.py) calls `look` every few
+seconds, and `saved` after each snapshot. For example, a delete keeps a server busy for 8 s, and a start from a fresh
+snapshot would take 2 s. A snapshot is then due at the first look that finds the server mostly idle again.
 """
 
 from typing import Final
@@ -23,6 +27,7 @@ PERIOD_S: Final = 3.0
 _BUSY_SHARE: Final = 0.01
 """A server that works for less than this share of the time is not busy, so the gaps in light traffic end nothing."""
 _DROP_FACTOR: Final = 4
+"""The work counts as ended when its rate is this many times lower than at its peak (rule 2)."""
 _ALLOWANCE_MAX: Final = 3.0
 _ALLOWANCE_PERIOD_S: Final = 600.0
 """A server earns one more snapshot in this time."""
@@ -41,14 +46,20 @@ class ReplayCost:
         self._load_s, self._size = 0.0, 0
         """How long it takes to load what remains of the last snapshot's data, and the size of that data."""
         self._peak_share = 0.0
+        """The highest share of a period that was spent on work since the last snapshot."""
         self._lacks_index = False
+        """Whether the last snapshot was made during the build of an index (rule 4)."""
         self._was_due = False
         """Whether the next snapshot uses up allowance. This stays set if new work begins while it is written."""
         self._allowance = _ALLOWANCE_MAX
         """How many snapshots may follow each other without a wait."""
 
     def saved(self, covered_s: float, size: int, load_s: float, *, is_building: bool) -> None:
-        """A snapshot is in force. The arguments describe the moment at which it began."""
+        """Record that a snapshot is in force. The arguments describe the moment at which the snapshot began.
+
+        `covered_s` is what `spent_s` was then, `size` is the size of the store, and `load_s` is an estimate of how long
+        loading the snapshot takes.
+        """
         self._covered_s, self._size, self._load_s, self._lacks_index = covered_s, size, load_s, is_building
         if self._was_due:
             self._allowance, self._was_due = self._allowance - 1, False
@@ -57,6 +68,8 @@ class ReplayCost:
 
     def look(self, now: float, size: int, *, is_building: bool) -> bool:
         """Whether a snapshot is due. Call this from `look_at` on, with the size of the store and its indexes."""
+        # Rule 3: a start would load the removed share of the data in vain, so that time moves from the load to the
+        # work.
         if size < self._size:
             load_s = self._load_s * size / self._size
             self.spent_s += self._load_s - load_s
@@ -75,4 +88,5 @@ class ReplayCost:
 
     @property
     def _is_costly(self) -> bool:
+        """Whether replaying the work since the last snapshot takes longer than a start from a new one."""
         return self.spent_s - self._covered_s > self._start_s + self._load_s

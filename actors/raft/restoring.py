@@ -42,7 +42,8 @@ class Restoring:
         self.is_over = False
         """Whether `refuses_clients` is false for good."""
         self.askers: dict[int, Sender] = {}
-        """The senders of steps in the log, by keys below those of the gateway."""
+        """The senders of the steps that wait for their result. Their keys are negative, unlike the keys by which the
+        gateway names its requests, so that `answer` can tell them apart."""
         self._keys = count(-1, -1)
 
     def refuses_clients(self) -> bool:
@@ -51,7 +52,8 @@ class Restoring:
         configuration = self._core.state.configurations.at(applied)
         if not configuration.servers:
             return self._has_target
-        # The first entry may replace this founder's own first configuration.
+        # This founder's own first configuration is in no entry, and the first leader's may differ from it. So the
+        # result is final only once an entry has been applied.
         self.is_over = applied > FRESH_ANCHOR_INDEX and not configuration.restoring
         return configuration.restoring
 
@@ -78,6 +80,7 @@ class Restoring:
         """Answer the steps among these; returns the others."""
         for key, code, result in answers:
             if key in self.askers:
+                # The first byte is the envelope's kind, and the rest is the text of the outcome.
                 outcome = result[1:].decode(errors="replace")
                 machine = self._applier.machine
                 progress = machine.upload_progress() if isinstance(machine, StagingMachine) else None

@@ -6,6 +6,11 @@
 - `SnapshotMaker` decides when a snapshot is due. It freezes the state, has the chunks stored a few at a time, and then
   tells the core, which drops the log that the snapshot replaces.
 - `ChunkSender` reads the chunks of a snapshot from the disk for a peer that needs them (core/snapshots.py).
+
+The persistence actor does all reading and writing. A snapshot is a series of *chunks*. They are first *staged*, which
+means written to disk without counting yet, and one last write then puts the snapshot *in force*. The parts of a backup
+that a restore is uploading are called staged too (`staged_bytes`). `Headroom` (memory/headroom.py) tells the *margin*,
+which is the memory left below this server's limit, and whether the server is *short* of memory.
 """
 
 import asyncio
@@ -76,6 +81,7 @@ PAUSE_AFTER_FAILURE_S = 30.0
 LOOK_PERIOD_S = 30.0
 """How often a server looks whether a snapshot would free much of its disk."""
 FREED_BYTES_MIN = 8 * 1024 * 1024
+"""Less data than this is not worth a snapshot or a garbage collection to free it."""
 _START_S = max(0.1, time.process_time() / 2)
 """A low estimate of a start on this machine, from the processor time that this process has needed to get here."""
 _LOAD_SHARE = 0.25
@@ -121,7 +127,9 @@ class SnapshotRestorer:
         self._done = done
         self._replaced = replaced
         self._has_ended = False
+        """Tells the thread that the task has ended, so that it stops at the next chunk."""
         self._dropped: list[object] = []
+        """The old state machine, which `_restore` frees in steps before it loads the new one."""
         self.is_under_way = False
         self.took_s = 0.0
         """How long the last restore took."""
@@ -133,6 +141,8 @@ class SnapshotRestorer:
         if applier.store is not None and applier.store.revision:
             store = applier.store
             self._dropped.append(applier.machine)
+            # An empty machine stands in, and reads wait until the restore is done. `unlink` cuts the old store's
+            # cycles, so that it can be freed without the garbage collector.
             applier.replace(self._machine(), applier.applied)
             applier.holds_reads = True
             unlink(store)
@@ -255,6 +265,10 @@ class SnapshotMaker:
     """Makes snapshots of the state machine, one at a time and chunk by chunk, while this server goes on.
 
     keyspace: gives the state of the key-value store, or None for another state machine.
+
+    A snapshot begins when the log has grown enough (`make_if_due`), when it would free much room or save a restart much
+    work (`tick`), or on request (`make_for`). `in_progress` is set while its chunks are staged, and then `waits_for`
+    until the write that puts it in force is on disk.
     """
 
     def __init__(
@@ -284,7 +298,8 @@ class SnapshotMaker:
         self._look_at = context.now() + LOOK_PERIOD_S
         self._requests: list[_SnapshotWaiter] = []
         self.waits_for: int | None = None
-        """The write that holds the snapshot."""
+        """The sequence number of the write that puts the finished snapshot in force, until the actor calls
+        `written`."""
         self._is_failing = False
         self.replay_cost = ReplayCost(context.now(), _START_S)
         self._chunking_s = 0.0
@@ -297,14 +312,15 @@ class SnapshotMaker:
         return []
 
     def make_if_due(self) -> None:
-        """Begin a snapshot when enough has been applied since the last one.
+        """Begin a snapshot if enough has been applied since the last one.
 
-        Enough is relative to the size of the state: a large one is not written anew for a few entries. A server that
-        still applies the log it has read at its start makes none: it is waited for, and the next one is due soon. A day
-        after the last one any entry is enough: the state may have shrunk, and the old snapshot keeps its room on disk.
+        How much is enough depends on the size of the state, so that a large state is not written anew for a few
+        entries. A day after the last snapshot, any entry is enough, because the state may have shrunk while the old
+        snapshot keeps its room on disk. A server that is short of memory makes its snapshots sooner.
 
-        A server that is short of memory makes its snapshots sooner. If it pauses, it first applies what it has, because
-        the snapshot would keep the pages that those entries replace.
+        A server that is replaying its log makes none, because clients are waiting for it and the next snapshot would be
+        due soon. A follower that pauses for lack of memory first applies what it has, because the snapshot would keep
+        the pages that those entries replace.
         """
         if self._requests:
             self._serve()
@@ -336,10 +352,16 @@ class SnapshotMaker:
 
     @property
     def _log_bytes(self) -> int:
+        """The size of the log from which a snapshot is considered: the setting, or less if memory is tight."""
         return min(self._timing.snapshot_bytes, self._headroom.log_bytes_max)
 
     def _log_bytes_due(self, snapshot_bytes: int) -> int:
-        """Half of the state. A large store takes about as much memory as its snapshot, and allows a quarter of that."""
+        """The size of the log at which a snapshot is due, given the size of the last snapshot.
+
+        That is half the size of the state. But the log is in memory, and a large key-value store takes about as much
+        memory as its snapshot. So its log may grow only to a quarter of the snapshot, or to `_log_bytes` if that is
+        more.
+        """
         half = max(snapshot_bytes, self._saved_bytes) // 2
         return min(half, max(self._log_bytes, snapshot_bytes // 4)) if self._saved_bytes else half
 
@@ -354,10 +376,12 @@ class SnapshotMaker:
     def tick(self) -> None:
         """Begin a snapshot that is old, frees much room or follows much work, also while nothing is applied."""
         now, machine = self._context.now(), self._applier.machine
+        # A large restore has just ended. The data that it has replaced is freed, and a snapshot becomes due, because
+        # otherwise each start and each new server would repeat the restore from the log.
         if type(machine) is RestorableStore and machine.leftovers:
             leftovers, machine.leftovers = machine.leftovers, []
             self._context.spawn(free_in_steps(leftovers), name="free")
-            self._old_at = self._look_at = now  # Else each start and each join would do the restore again.
+            self._old_at = self._look_at = now
         if now >= self._look_at:
             self._look_at = now + LOOK_PERIOD_S
             if not self._is_replaying() and (now >= self._old_at or self._would_free_much()):
@@ -379,7 +403,10 @@ class SnapshotMaker:
             self._begin()
 
     def make_for(self, asker: Sender, index: int | None) -> None:
-        """Answer once a snapshot on disk covers this index and all that is applied. None: no leader has named one."""
+        """Answer `asker` once a snapshot on disk covers this index, and all that is applied now.
+
+        The index is None if no leader has confirmed one. The answer then warns that later writes may be missing.
+        """
         covers = max(index or 0, self._applier.applied)
         self._requests.append(_SnapshotWaiter(asker, covers, _UNCONFIRMED if index is None else ""))
         self._serve("nothing new since the last snapshot")
@@ -402,7 +429,10 @@ class SnapshotMaker:
         return 0 if keys is None else keys.snapshot_bytes
 
     def _cost_settler(self) -> Callable[[float], None]:
-        """A function that takes the time of a load, and records that a snapshot of the present state is in force."""
+        """Note the present state for the `ReplayCost`, and return the function to call once its snapshot is in force.
+
+        That function takes an estimate of how long loading the snapshot would take.
+        """
         keys, cost = self._keyspace(), self.replay_cost
         size, is_building = (keys.charged_bytes, bool(keys.indexes.building)) if keys else (0, False)
         return partial(cost.saved, cost.spent_s, size, is_building=is_building)
@@ -485,6 +515,7 @@ class SnapshotMaker:
         self._save(SnapshotSave(index, term, configuration, [], 0, 0, discard_log=False, staged=count, size=size))
 
     def _is_overtaken(self, index: int) -> bool:
+        """Whether a snapshot from the leader, at this index or a later one, has come into force meanwhile."""
         newer = self._core.state.snapshot
         return newer is not None and newer.index >= index
 
@@ -516,8 +547,10 @@ class SnapshotMaker:
         return (TIGHT_SPEED_FACTOR if is_tight else SPEED_FACTOR) * self._applier.bytes_since_snapshot
 
     def _save(self, made: SnapshotSave) -> None:
+        """Give the core the staged snapshot, and tell it how much of the log to keep for slow peers."""
         journal, headroom = self._core.state.journal, self._headroom
-        # Half of this size is kept for slow peers. Sending them another snapshot is better than being killed.
+        # The log keeps up to half of this size for slow peers. Without a margin it keeps less, because sending them
+        # another snapshot is better than being killed.
         size = made.size if headroom.margin > 0 else min(made.size, 2 * headroom.log_bytes)
         keep_from = self._core.sender.keep_from(made.index, size, self._timing.tail_entries, self._log_bytes)
         keep_from_term = journal.term_at(keep_from)
@@ -526,6 +559,7 @@ class SnapshotMaker:
         snapshot = replace(made, keep_from=keep_from, keep_from_term=keep_from_term)
         self._core.save_snapshot(self._context.now(), snapshot)
         self.waits_for = journal.next_promise
+        # This runs in a task, so a message has to bring the turn that writes the snapshot.
         self._context.me.tell(Tick())
         _log.info("snapshot at index %d, the log is kept from %d", made.index, keep_from + 1)
 

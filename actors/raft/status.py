@@ -1,6 +1,11 @@
 """Describes Raft's state for ``status``, ``raft peers`` and the reconciler.
 
 Do not rename the fields of ``RaftStatus`` and ``PeerStatus``, because scripts read them as keys of JSON.
+
+`StatusReporter.report` collects a `RaftStatus` from the parts of the Raft actor. `raft_view` makes the smaller
+`RaftView` for the reconciler. A *dispute* is a difference between the servers' stores that no majority could settle,
+and its *sides* are the groups of equal stores. A store that was outvoted is in *quarantine*, and its files are kept as
+*evidence* (apply/comparison.py).
 """
 
 from __future__ import annotations
@@ -31,8 +36,8 @@ if TYPE_CHECKING:
     from storage.quota import Quota
 
 BEHIND_MAX_S: Final = 5.0
-"""A server has caught up if it has applied all that was committed this long ago.  Its own commit index cannot tell:
-that ends where its log ends."""
+"""A server has caught up if it has applied all that was committed this long ago. Its own commit index cannot tell,
+because that never goes beyond the end of its own log."""
 _SAMPLED_BUILDS: Final = 16
 
 
@@ -48,6 +53,7 @@ class PeerStatus(Struct, frozen=True, kw_only=True):
     lag: int | None = None
     heard_s_ago: float | None = None
     stalled: bool | None = None
+    """Whether it answers the leader, but stores no entries."""
     snapshot: dict[str, int] | None = None
     """How far a snapshot has come on its way there."""
     quarantined: bool | None = None
@@ -76,8 +82,10 @@ class RaftStatus(Struct, frozen=True, kw_only=True):
     configuration_index: int = 0
     configuration_committed: bool = False
     is_newcomer: bool = False
+    """Whether this server has no vote, and no committed configuration lists it yet."""
     elections: int = 0
     follower_commits: int = 0
+    """How many entries this server has committed before its leader said so (core/follower_commit.py)."""
     established: bool = False
     """Whether this server leads and has committed an entry of its term."""
     voters: list[str] = []
@@ -93,9 +101,10 @@ class RaftStatus(Struct, frozen=True, kw_only=True):
     """How long the leader's entries have waited with none committed."""
     clock_offset_s: float = 0.0
     divergence: str = ""
+    """Why a leader contradicts what is committed here, which means that a data directory was put back."""
     peers: list[PeerStatus] = []
 
-    # The key-value store, if `has_keys`.  The two texts are alarms.
+    # These fields describe the key-value store, if `has_keys`. The two texts are alarms, or "".
     store_keys: int = 0
     store_bytes: int = 0
     store_quota_bytes: int = 0
@@ -109,12 +118,15 @@ class RaftStatus(Struct, frozen=True, kw_only=True):
 
     # The comparison of replicas (actors/raft/apply/comparison.py).
     compared_index: int = 0
+    """The index at which the stores were last found equal."""
     differences: list[str] = []
+    """The differences that need an operator. Those that heal by themselves are among the `warnings`."""
     quarantine: str = ""
     doubt: str = ""
     """Why this server's copy may be wrong."""
     sides: list[list[str]] = []
     has_last_copy: bool = False
+    """Whether this server is the only one left on its side of a dispute."""
     evidence: list[str] = []
 
     restoring: bool = False
@@ -142,7 +154,10 @@ class StatusReporter:
         self.progress = ProgressTracker(logger("quorate.raft").info)
 
     def report(self, prefixes: tuple[str, ...]) -> RaftStatus:
-        """Return the current status. Its lines about the store's size name the largest table, if `prefixes` allow."""
+        """Return the current status.
+
+        `prefixes` are the keys that the reader may see. Warnings name tables and rows only under those prefixes.
+        """
         parts = self._parts
 
         def with_largest(line: str) -> str:
@@ -262,7 +277,7 @@ def _has_quorum(core: RaftCore) -> bool:
     """Whether a majority works.  A leader counts replies; a follower assumes so while it hears a leader."""
     state = core.state
     if not state.configuration.voters:
-        # That it hears a leader says nothing: it may have got the address of a voter that is gone.
+        # An empty server may hear a leader only because it has got the address of a voter that is gone.
         return False
     return state.is_quorum(core.leader.working_peers()) if state.engine.is_leader else state.hears_leader()
 

@@ -2,6 +2,11 @@
 
 They all share the latest survey of this server's store (storage/sizes.py). A survey runs in short steps, and only when
 somebody asks for it or the store is nearly full.
+
+A survey estimates the tables' sizes from samples. With --quota, a size is the uncompressed bytes that count towards the
+quota (`charged_bytes`), and otherwise it is the memory that counts towards the budget. `prefixes` are the keys that a
+reader may see. Keys outside of replicated classes are grouped by their first *segment*, the part before a slash, and
+such a group has the kind "keys".
 """
 
 from __future__ import annotations
@@ -72,6 +77,7 @@ class TableSizes:
         self._surveying: asyncio.Task[None] | None = None
         self._look_at = -inf
         self._is_logged = False
+        """Whether the largest table has been logged for the present alarm."""
 
     def tick(self, now: float) -> None:
         """Keep an estimate of a nearly full store at hand, so that `health` never waits. Log it once for each alarm."""
@@ -204,16 +210,20 @@ async def run_survey(
 
 
 def may_be_secret(line: dict[str, Any]) -> bool:
-    """Whether only `sizes` may show a line. A small segment may be a login token or a user's name: TOKEN/cart."""
+    """Whether only `sizes` may show a line, and no log or warning.
+
+    The first segment of a few small keys may be a login token or a user's name, as in TOKEN/cart.
+    """
     return bool(line["kind"] == "keys" and line["bytes"] < _NAMED_SEGMENT_BYTES)
 
 
 def _is_visible(table: TableSize, prefixes: tuple[str, ...]) -> bool:
-    """The figures cover all instances, so only the right to a whole class reveals them."""
+    """Whether a reader may see a table's size. It covers all instances, so that needs the right to the whole class."""
     return key_text(table.prefix).startswith(prefixes)
 
 
 def _line(table: TableSize, scale: float) -> dict[str, Any]:
+    """One row of `sizes`. `scale` shrinks the estimates if they add up to more than the whole store."""
     prefix, field = (name.decode(errors="backslashreplace") for name in (table.prefix, table.field))
     owner, name = ("", prefix) if table.kind == "keys" else (unquote(prefix.split("/")[1]), field)
     return {

@@ -1,6 +1,16 @@
 """Defines the steps of a turn, which the Raft actor and the simulator's servers take after each batch of messages.
 
-This file also keeps the log's time, and decides which reads a server can answer alone.
+`Turn`, at the end, has those steps. The rest of the file is further logic that the actor and the simulator share:
+`LogClock` keeps the log's time, `Suspensions` notices when the machine has slept, and `answer_local` decides which
+reads a server can answer alone. There are four kinds of read:
+
+- A *linearizable* read needs an index from the leader (core/reads.py).
+- An *attested* read is as safe, but the client confirms the leader itself, by asking a majority for their terms.
+- A *local* read comes from a replicated call, whose commit later checks that it was current.
+- A *stale* read takes whatever this server has.
+
+The *applier* (apply/applier.py) owns the state machine, and collects each answer under the *key* by which the gateway
+knows the request.
 """
 
 from collections.abc import Callable, Sequence
@@ -33,13 +43,15 @@ def answer_local(read: Read, core: RaftCore, applier: Applier, *, differs: bool 
     for key, query, consistency in read.batch:
         if consistency == ATTESTED:
             _attest((key, query), core, applier)
-            continue  # The leader's clients ask for this, and need none of a follower's data.
+            continue  # A follower only tells its term, so this client does not count as one of its readers.
+        # This server has readers, so the leader should not delay its entries for long.
         core.state.news_wanted_until = core.state.now + NEWS_S
         if core.state.quarantine.why:
             applier.refuse([key], "diverged", core.state.quarantine.why.encode())
         elif consistency == LINEARIZABLE:
+            # This copy may be the wrong one. The refusal makes the gateway send the read to the leader.
             if (differs or core.state.dispute) and not core.state.engine.is_leader:
-                applier.refuse([key], "no_leader")  # the gateway asks the leader's copy, as clients do
+                applier.refuse([key], "no_leader")
             else:
                 linearizable.append((key, query))
         elif consistency == LOCAL:
@@ -71,6 +83,7 @@ def _attest(query: Query, core: RaftCore, applier: Applier) -> None:
 
 
 def _attest_at(query: Query, core: RaftCore, applier: Applier, index: int) -> None:
+    """Answer an attested read at this index. With -1, the answer has only this server's id and term."""
     state = core.state
     if index >= 0:
         attestation = Attestation(state.self_id, state.engine.term, sorted(state.configuration.voters))
@@ -101,7 +114,7 @@ class Suspensions:
 
     def look(self) -> None:
         """Check whether the machine has slept. Call this more often than every ``doubt_s``."""
-        # In this order: a pause between the two looks like no sleep.
+        # `boot_now` is read first, so that a delay between the two readings cannot look like a sleep.
         slept_s = self._boot_now() - self._now()
         if slept_s > self._slept_s + NOTICED_S:
             self._sleeps.append((self._now(), slept_s - self._slept_s))
@@ -117,8 +130,8 @@ class Suspensions:
 STAMP_S: Final = 1.0
 """While a deadline is pending, the leader logs the time at least this often, because a restart forgets later time."""
 STALLED_S: Final = 0.25
-"""A leader that has waited this long for a commit cannot commit. It is less than the shortest lease has left when it is
-renewed, and more than a commit takes on a sound disk and across an ocean."""
+"""A leader that has waited this long for a commit counts as unable to commit. This is less than the shortest lease has
+left when it is renewed, and more than a commit takes on a sound disk and across an ocean."""
 
 
 class LogClock:
@@ -154,11 +167,13 @@ class LogClock:
         self._turn_due_at = inf
         """When the time stops unless the leader has a turn. This is infinity while no deadline is pending."""
         self._stamped_at = -inf
+        """When this leader last wrote the time into an entry."""
         self._tail = 0, 0
         """The index and term of a follower's last entry."""
         self._led_s = 0.0
         """For how long it has heard a leader since that entry came."""
         self._counted_to = 0.0
+        """The moment up to which `_led_s` has been counted."""
 
     @property
     def is_known(self) -> bool:
@@ -243,6 +258,7 @@ class LogClock:
         self._turn_due_at = now + state.timing.heartbeat_s + STALLED_S if is_timed else inf
 
     def _pause(self, began: float, ended: float) -> None:
+        """Take a stretch of time out of the log's time, except for what an earlier call has taken out already."""
         self._since += max(0.0, ended - max(began, self._looked_at))
 
     def _last_ms(self) -> int:
@@ -273,8 +289,9 @@ class Turn:
     apply: Callable[[], None]
     answer: Callable[[], None]
     holds: bool = True
-    """Whether snapshots may be held that are not sent any more."""
+    """Whether ``hold`` must run even without a transfer, to release the snapshots of transfers that have ended."""
     applies_later: bool = False
+    """Whether the last turn has put off applying entries."""
 
     def take(self) -> None:
         """Take a turn."""
@@ -285,8 +302,8 @@ class Turn:
         # These messages wait for no write any more, so they leave before this turn's write.
         if state.outbox.waits_for <= state.journal.written_sequence:
             self.send(core.take_messages())
-        # A write may replace a snapshot that is being sent: hold that one before it.
-        # It may also save the snapshot that is sent next: read chunks after it.
+        # The write may replace a snapshot that is being sent, so that snapshot is held before the write. The write may
+        # also save the snapshot that is sent next, so chunks are read after it.
         sends_snapshots = self.holds or bool(core.sender.outgoing)
         if sends_snapshots:
             self.hold()
@@ -302,6 +319,7 @@ class Turn:
         has_entries = core.applied_index < state.engine.commit and not state.quarantine.why
         if not self.applies_later and (has_entries or core.restore is not None):
             self.apply()
+            # Reads were waiting for these entries, so they get their index now, and followers are told in this turn.
             if core.reads.is_held:
                 core.reads.flush()
                 if state.outbox.waits_for <= state.journal.written_sequence:
@@ -312,6 +330,7 @@ class Turn:
         """Return None while a write is in progress. Each write costs a sync, so later changes share the next write."""
         core, journal = self.core, self.core.state.journal
         if journal.issued_sequence == journal.written_sequence:
+            # The disk is idle, so the time after which it counts as stuck begins with this write.
             core.stuck_disk.moved_at = core.state.now
         elif journal.can_wait:
             return None

@@ -5,6 +5,9 @@ the duplicates in an instance to which nobody writes. storage/kv/tables/unique_r
 
 Nobody waits for the results of its commands, which a full store may refuse. Instead it goes through the instances
 again after a pause, until it finds nothing to do.
+
+A *rule* is the definition of a unique index, stored once for a whole class. Each instance needs its own copy of the
+definition, and `spreading_step` returns the commands that write the missing copies.
 """
 
 from __future__ import annotations
@@ -25,19 +28,21 @@ _STEP_INSTANCES: Final = 32
 _STEP_S: Final = 0.02
 _AGAIN_S: Final = 10.0
 _KEY: Final = -1 << 62
-"""Of all its proposals. It is below the keys of the gateway and of a restore."""
+"""The key under which all these commands are proposed and answered. The gateway's keys and a restore's are higher."""
 
 
 class UniqueBackfill:
-    """keyspace: gives the store, or None while the store is loading."""
+    """One server's passes through the instances. `keyspace` gives the store, or None while the store is loading."""
 
     def __init__(self, keyspace: Callable[[], Keyspace | None]) -> None:
         self._keyspace = keyspace
         self._start: bytes | None = b""
-        """The key with which the next step goes on; None if there is nothing to do."""
+        """The key at which the next step continues. It is b"" at the start of a pass, and None if no pass is due."""
         self._has_sent = False
+        """Whether the present pass has proposed anything. If so, another pass checks that it has worked."""
         self._step_at = 0.0
         self.unanswered = 0
+        """How many of the commands have no answer yet. The Raft actor calls `take_own` while there are any."""
 
     def tick(self, now: float, *, leads: bool) -> list[Proposal]:
         """The commands to propose now."""
@@ -49,6 +54,7 @@ class UniqueBackfill:
         return []
 
     def _step(self, keys: Keyspace, now: float) -> list[Proposal]:
+        # The store clears this flag when an instance may lack a rule again, as after a new rule or a restore.
         if self._start is None and not keys.indexes.are_rules_spread:
             self._start = b""
         if self._start is None or now < self._step_at:

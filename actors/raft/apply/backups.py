@@ -2,6 +2,10 @@
 
 A view shares its memory with the store (storage/kv/state/sorted_map.py), and stays the same however much is written
 meanwhile.
+
+The client chooses a random number for its backup, and asks for one page after another. The first request, with an empty
+`start`, makes the view, and `Views` keeps it between the requests. A key's *record* is its value with a *head* in
+front, which holds the key's revisions and other metadata.
 """
 
 from __future__ import annotations
@@ -32,11 +36,16 @@ _log = logger("quorate.raft")
 
 
 class BackupView:
-    """A frozen view of the keys, without those that large deletes have yet to remove: no restore would go on."""
+    """A frozen view of the keys.
+
+    It leaves out the keys that a large delete (a *sweep*) has yet to remove, because a restore would not continue that
+    delete. It does include keys that are past their deadline, because a delayed item of a queue must still become
+    ready.
+    """
 
     def __init__(self, keys: Keyspace) -> None:
         self._revision, self._time_ms = keys.revision, keys.time_ms
-        self._records = keys.records.for_backup(keys.time_ms)  # with overdue keys: delayed items must become ready
+        self._records = keys.records.for_backup(keys.time_ms)
         self._leases = keys.leases.of_key.copy()
         self._sweeps = [*keys.sweeps]
 
@@ -64,7 +73,10 @@ class BackupView:
         return BackupPage(self._revision, pairs, ttls_ms, "", heads)
 
     def _leased_head(self, key: bytes, record: bytes) -> bytes:
-        """A record of level 1 does not name its lease.  One that has ended is not named, so that it stays ended."""
+        """The head of a key with a lease. It is made anew, because a record from level 1 does not name its lease.
+
+        A lease that has ended is not named, so that a restore does not bring it back.
+        """
         lease, fields = self._leases[key], key_value(key, record, with_value=False)
         fields.lease = lease.id if lease.ends_ms > self._time_ms else 0
         return record_of(fields, deadline_of(record))
@@ -103,7 +115,10 @@ class Views:
     def page(
         self, now: float, number: int, start: str, keys: Keyspace, *, keep: bool = False
     ) -> BackupPage | StatePage | None:
-        """A page of a backup, which begins with the keys as they are now; None if its view was dropped."""
+        """A page of the keys for the backup with this number, or None if its view was dropped.
+
+        With `keep`, the view stays after its last page, so that it can be read again.
+        """
         return self._page(now, number, start, lambda: BackupView(keys), keep=keep)
 
     def state_page(self, now: float, asked: BackupRequest, applier: Applier) -> object:

@@ -2,6 +2,12 @@
 
 Frames are made from the history, so shipping adds no work to a command. A burst or a long backlog is split into many
 small frames, because each frame is copied several times on its way to the target and back.
+
+The *shipper* (actors/backups/shipper.py) regularly asks Raft for a *cut*, which is the changes since the revision that
+it has. A *frame* leads from one revision to a later one, and has the last record of each key that changed in between,
+or None for a removed key. A *break* is a frame without changes, which says that they are not available, and leaves a
+gap in the target. A *recall* asks for older changes again, from the history that the store keeps anyway. A *sweep* is a
+large delete that is still in progress.
 """
 
 from __future__ import annotations
@@ -110,7 +116,7 @@ class ChangeCapture:
     def __init__(self, wall_time: Callable[[], float], hurry: Callable[[], object]) -> None:
         self._wall_time, self._hurry = wall_time, hurry
         self._tail: list[Frame] = []
-        """The last changes before a restore."""
+        """The last changes of a store that a restore has replaced. They wait here for the next cut."""
         self.differences, self._differs = 0, False
 
     def compared(self, *, differs: bool) -> None:
@@ -119,7 +125,7 @@ class ChangeCapture:
         self._differs = differs
 
     def cut(self, keys: Keyspace, asked: ChangeBatchRequest) -> list[Frame]:
-        """The frames from a revision up to the present. Without a revision they are one break."""
+        """The frames from the revision `asked.after` up to the present, or one break if that is None."""
         after = asked.after
         if after is None:
             frames = [Frame(self._wall_time(), 0, keys.revision, kind="break")]
@@ -130,6 +136,8 @@ class ChangeCapture:
         else:
             frames = [*self._frames(keys, after, asked)]
         self._tail = []
+        # The history keeps all further changes for the next cut. It calls `_save_tail` if a restore is about to end it,
+        # and `_hurry` if many changes are waiting.
         keys.history.hold(keys.revision, partial(self._save_tail, keys, keys.revision, asked), self._hurry)
         return frames
 
@@ -138,6 +146,8 @@ class ChangeCapture:
         self._hurry()
 
     def _frames(self, keys: Keyspace, after: int, asked: ChangeBatchRequest) -> Iterator[Frame]:
+        """Yield the frames after a revision, with a break where the history is missing or too large."""
+        # `known` is the revision at which the next frame begins. The history reaches back only to `held_floor`.
         at, known = self._wall_time(), max(after, keys.history.held_floor)
         if after < known:
             yield Frame(at, after, known, kind="break")
@@ -146,8 +156,10 @@ class ChangeCapture:
         if asked.is_recall:
             frame_bytes = min(frame_bytes, LOOKED_UP_BYTES)
         elif not keys.history.is_held:
-            room = min(room, LOOKED_UP_BYTES)  # the past of a snapshot is mostly shipped, and the rest is recalled
+            # This store has just been loaded. Most of its past is shipped already, and the rest can be recalled.
+            room = min(room, LOOKED_UP_BYTES)
         for revision, step in keys.history.steps(known, keys.records, frame_bytes // 2, asked.until):
+            # A key that changes again replaces its earlier record in the frame, so it counts only once.
             again = step.keys() & changes.keys()
             size += size_of(step, step.values()) - size_of(again, map(changes.get, again))
             changes |= step
@@ -155,7 +167,8 @@ class ChangeCapture:
                 yield Frame(at, known, keys.revision, kind="break")
                 return
             is_complete = size >= frame_bytes or 0 < asked.until <= revision
-            # A restore must complete a large delete, and only the present tells exactly what is left of one.
+            # A frame must not end in the middle of a large delete. A restore would have to finish that delete, and what
+            # is left of it is known exactly only for the present, which the last frame reports.
             if is_complete and revision < keys.revision and not keys.spans_being_deleted(revision):
                 yield Frame(at, known, revision, changes, _ttls_ms(keys, changes.values()), [], keys.time_ms)
                 known, changes, size, room = revision, {}, 0, room - size

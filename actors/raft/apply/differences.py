@@ -3,6 +3,10 @@
 The leader sends `CompareReplicas`, each server answers with its `Digests`, and the leader tells all of them the
 `ComparisonResult`. If servers A and B have one digest and C has another, C is *outvoted*, but only if A and B are
 independent copies (actors/raft/core/lineage.py). A server that got its store from another repeats that one's faults.
+
+A *digest* is a hash of a server's state, or a checksum of one entry's results. The functions below take such values by
+server id. If the values differ and none can be shown to be right, the servers are in a *dispute*. A server that is
+outvoted goes into *quarantine*, and waits for the leader's snapshot.
 """
 
 from collections.abc import Iterator, Mapping
@@ -93,7 +97,10 @@ class ResolveDispute(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def majority_of(values: Mapping[str, bytes], configuration: Configuration) -> bytes | None:
-    """The value that a majority of the voters has, and most of these servers: a lone voter outvotes no standby."""
+    """The value that a majority of the voters has, or None.
+
+    More than half of the servers that have answered must have it too, so that a lone voter cannot outvote a standby.
+    """
     for value in set(values.values()):
         holders = {server for server in values if values[server] == value}
         if configuration.is_quorum(holders) and 2 * len(holders) > len(values):
@@ -138,6 +145,7 @@ def unequal_results(answers: Mapping[str, Digests], index: int) -> Iterator[tupl
     places = set()
     for run in set(runs.values()):
         if not longest.endswith(run):
+            # This is a negative offset in bytes, and the division turns it into a negative number of entries.
             first_unequal = next(at for at in range(-len(run), 0) if run[at] != longest[at])
             places.add(first_unequal // CHECKSUM_BYTES)
     for place in sorted(places):

@@ -25,6 +25,7 @@ class Loading:
         self._core = core
         self._applier = applier
         self._last_index = core.state.journal.last_index
+        """The end of the log at the start. Once that is applied, the server has everything that was on its disk."""
         self.patience_s = 2 * core.state.timing.election_max_s
         self._patient_until = now + self.patience_s
         self.held = Read([])
@@ -43,8 +44,10 @@ class Loading:
     def is_over(self, now: float) -> bool:
         """Whether the state is loaded, or will get no further soon."""
         state, applied = self._core.state, self._applier.applied
+        # This server doubts its own copy, so the reads will be refused, and waiting would not help.
         if state.why_no_reads:
             return True
+        # `fresh_at` is set once this server has applied everything that a leader has called committed.
         has_caught_up, is_late = state.freshness.fresh_at > -inf, now >= self._patient_until
         if self._last_index <= FRESH_ANCHOR_INDEX:
             # A new server loads its state from the leader.

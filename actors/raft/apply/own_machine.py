@@ -80,6 +80,7 @@ class ReusedMachineError(QuorateError):
     """A factory returns an object that has applied commands, and the object cannot be emptied."""
 
     is_final = True
+    """The supervisor does not restart the actor after this error."""
 
 
 class _InitialState:
@@ -110,14 +111,15 @@ class _InitialState:
         attributes = getattr(machine, "__dict__", {})
         before = dict(attributes)
         machine.restore(iter(self.chunks))
-        # Many a `restore` gets the empty state wrong: b"".split(b",") has one item. Attributes that it leaves alone
-        # are no state, and stay as the program has set them.
+        # A program's `restore` often gets the empty state wrong, for example because b"".split(b",") has one item. So a
+        # container that it has replaced is set back to its first value. An attribute that it has left alone is not part
+        # of the state, and stays as the program has set it.
         for name, first in self._containers.items():
             if attributes.get(name) is not before.get(name) and attributes.get(name) != first:
                 attributes[name] = deepcopy(first)
         if isinstance(machine, Timed):
             machine.time_ms = 0
-        # The lengths, since equal states may give their parts in another order.
+        # Only the lengths are compared, because equal states may list their parts in different orders.
         if sum(map(len, machine.snapshot())) > sum(map(len, self.chunks)):
             raise ValueError("its restore method does not replace the whole state")
         self.may_have_changed = False
@@ -145,7 +147,7 @@ class OwnMachines:
 
     def __call__(self) -> SessionMachine:
         """An empty state machine, with sessions around it. Raises ReusedMachineError."""
-        # The plain store must behave as on servers that were given no factory.
+        # A factory may return the built-in store, which must then behave as on servers that were given no factory.
         store = self.empty() if type(self._first) is KeyValueStore else None
         machine = RestorableStore(store) if isinstance(store, KeyValueStore) else RestorableMachine(self)
         if initial := _initial_states.get(id(machine.inner)):

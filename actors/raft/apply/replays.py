@@ -7,6 +7,9 @@ This module uses no clock and does no I/O. The same `Replays` object serves all 
    the command as failed (`SessionMachine.fail`), and continues.
 3. Rule 2 never applies to an error that depends on the machine, because other servers may have applied the command. If
    such an error occurs again, the server does not exit. It waits before it retries the entry, longer each time.
+
+An *incarnation* is one run of the Raft actor, which restarts for each replay. An error *depends on the machine* if it
+is a shortage such as `MemoryError`.
 """
 
 from math import inf
@@ -47,13 +50,16 @@ class Replays:
         self.retry_at = -inf
         """When that entry may be applied again."""
         self._bugs: set[tuple[Place, type[BaseException]]] = set()
+        """The commands that have failed once, each with the type of its exception (rule 2)."""
         self._furthest = 0
+        """The highest index at which an entry has failed. The server is unhealthy until it has applied that index."""
         self._pause_s = 0.0
         self._why = ""
         self._failed_at = -inf
 
     def failed(self, error: StateLostError, now: float) -> str:
         """Note a failure; returns a line that says what follows from it."""
+        # There is no pause after progress, which is a failure at a later entry than ever, or a step of rule 2.
         is_progress = error.index > self._furthest
         plan = "this server drops its state and replays its log"
         if error.bug is not None and error.bug[0] not in self.failing:

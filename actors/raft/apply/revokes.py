@@ -3,6 +3,9 @@
 A client that has revoked a lease expects its keys to be gone. But a lease with many keys ends in several steps, each an
 entry of the log, and the store returns the result at the first step (storage/kv/store.py). So the applier offers every
 answer to `hold`, and calls `take_finished` after later entries.
+
+An answer is (the gateway's key for the request, code, result). An *envelope* is what a client's request puts into the
+log: a first byte for its kind, and then one command or several commands of a session.
 """
 
 from collections.abc import Iterator

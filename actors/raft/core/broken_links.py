@@ -14,6 +14,10 @@ This happens on a host that loses large packets. Without these rules, its heartb
    same term and answers reads again. In a new term it could not, because it would have to commit an entry first.
 5. A server that has given way lets the others stand first in the next elections (election.py). It also waits longer
    each time before it gives way again.
+
+The core calls `add` for each broken connection, and `look` once a heartbeat. The probe of rule 3 takes three messages:
+the leader sends `ProbeLinks` to the other voters, they send each other a large `LinkProbe`, and each reports what it
+got with `ProbeArrived`. A peer *works* if it answers the leader and is not known to have a stalled disk.
 """
 
 from math import inf
@@ -49,6 +53,7 @@ class BrokenLinks:
         self._broke_at = -inf
         self._silent_until = -inf
         self._next_try_at = -inf
+        """This leader does not give way again before this time (rule 5)."""
         self._backoff_s = BACKOFF_MIN_S
         self._probed_at = -inf
         self._arrived: dict[tuple[str, str], bool] = {}
@@ -56,12 +61,13 @@ class BrokenLinks:
 
     @property
     def is_giving_way(self) -> bool:
-        """Whether this leader is silent, or its peers have not had the time to answer since."""
+        """Whether this leader is silent or has just been. It must not step down for lack of answers then (rule 4)."""
         return self._state.now < self._silent_until + self._state.timing.election_max_s
 
     def add(self, peer: str) -> None:
         """Record that a connection for entries between this leader and a peer has broken."""
         now, progress = self._state.now, self._leader.progress.get(peer)
+        # If the peer does not answer heartbeats either, it is simply down or cut off (rule 1).
         if progress is None or not self._leader.is_heard(progress):
             return
         if now - self._broke_at > REPAIRED_S:
@@ -146,4 +152,5 @@ class BrokenLinks:
             if leader.is_heard(progress) and state.now - progress.link_broke_at < BROKEN_S
         }
         working = set(leader.working_peers())
+        # `state.is_quorum` counts this server in, while `configuration.is_quorum` counts only the given servers.
         return not state.is_quorum(working - broken) and state.configuration.is_quorum(working | broken)

@@ -4,6 +4,10 @@ Only the snapshot and the log determine the current configuration. A configurati
 appended, and the previous configuration returns if that entry is truncated. *Applying* the entry changes nothing
 (docs/internals/raft.md, row 13). An entry holds the whole configuration rather than a change, so two servers cannot
 disagree about it, in whatever order they replay.
+
+The configuration also holds a few facts about the whole cluster that have to survive restarts and elections: its level,
+its seal, whether it is being restored or was recovered, and any dispute between its replicas. `ConfigurationLog` keeps
+the versions by their index in the log.
 """
 
 from collections.abc import Iterable, Sequence
@@ -21,11 +25,10 @@ from transport.util.decoding import decoder
 SERVERS_MAX = 64
 
 Seal: TypeAlias = Literal["", "held", "closed", "saved"]
-"""A sealed cluster takes no commands (actors/backups/final.py).
+"""How far a cluster has come in ending with a final backup (actors/backups/final.py). Any seal stops all commands.
 
-held: it has not given up the ownership lease at its target.  closed: it may have.  saved: the target also has every
-write.
-"""
+With "held", the cluster still has the ownership lease at its target. With "closed", it may have released the lease.
+With "saved", the target also has every write."""
 
 
 class ChangeRefusedError(Exception):
@@ -49,7 +52,10 @@ class Party(Struct, frozen=True, array_like=True, order=True):
 
 
 class Dispute(Struct, frozen=True):
-    """Stores differ, and it is not known which is right (lineage.py). Servers of one side have equal stores."""
+    """The servers' stores differ, and it is not known which is right (lineage.py).
+
+    The servers of one side have equal stores. `where` says for people where the difference was found.
+    """
 
     where: str
     sides: tuple[tuple[Party, ...], ...]
@@ -74,11 +80,12 @@ class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
     recovered: bool = False
     """Whether `recover` has made it, and no leader has begun a new epoch since (actors/raft/recovery.py)."""
     dispute: Dispute | None = None
-    """It is here to outlast restarts and leaders, and to reach new servers."""
+    """The dispute that stands, if any. It is kept here so that it survives restarts and elections, and reaches new
+    servers."""
     restoring: bool = False
     """Whether the founders have yet to restore their backup (actors/raft/restoring.py)."""
     seal: Seal = ""
-    """It is in force once appended, so no command stands behind it in any log."""
+    """The seal takes effect when its entry is appended, so no log has a command after it."""
 
     @cached_property
     def voters(self) -> frozenset[str]:
@@ -117,10 +124,11 @@ class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
         return _decode(data) if data else cls()
 
     def changed(self, kind: str, server: Server) -> "Configuration":
-        """This configuration after one change; raises ChangeRefusedError.
+        """Return this configuration after one change. Raises ChangeRefusedError.
 
-        kind: ``add_standby``, ``promote``, ``demote``, ``remove`` or ``update`` (new name or address). If another
-        server has the new address it gets the old one: of servers that have swapped theirs one is updated first.
+        `kind` is ``add_standby``, ``promote``, ``demote``, ``remove`` or ``update``, which gives a server a new name or
+        address. If another server has that address, it gets the updated server's old address. Otherwise two servers
+        that have swapped their addresses could never be updated one at a time.
         """
         known = self.get(server.id)
         if kind == "add_standby":
@@ -150,7 +158,7 @@ class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
 
 
 class ConfigurationEntry(Configuration, frozen=True):
-    """A configuration's entry, with what it may tell the store. Later entries do not repeat that."""
+    """A configuration as an entry of the log, with instructions for the store that only this one entry carries."""
 
     lease_seed: str = ""
     """Chooses the cluster's lease ids."""
@@ -195,7 +203,7 @@ class ConfigurationLog:
         return next((c for i, c in reversed(self._versions) if i <= index), self._versions[0][1])
 
     def is_newcomer(self, server_id: str, commit: int) -> bool:
-        """Whether none of these gives a server a vote, and none that is committed gives it a place."""
+        """Whether no version gives this server a vote, and no committed version lists it at all."""
         return not any(server_id in c.voters or (i <= commit and c.get(server_id)) for i, c in self._versions)
 
     def append(self, entries: Iterable[Entry]) -> bool:

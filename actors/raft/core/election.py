@@ -22,6 +22,10 @@ stickiness from the Raft thesis (§9.6, §4.2.3).
    that it stands for election too, because it may have the longest log. A server that has given way because of its
    broken links does the same (broken_links.py).
 8. Entries that take long to apply extend the timeout (long_entries.py).
+
+An election goes like this. `tick` asks for pre-votes when the timer is due, and `on_reply` tells the core (core.py)
+when a majority has agreed. The core then calls `campaign`, and the engine makes this server the leader once it has
+counted enough votes. `outbox.promise` sends a message only after the term and the vote are on disk.
 """
 
 from math import inf
@@ -49,6 +53,7 @@ class Election:
         self._asked_at = state.now
         self._trip_s = 0.0
         """How long the latest successful pre-vote took."""
+        # `is_quorum` counts this server in. So a server that is the only voter keeps this deadline, and stands at once.
         if not state.is_quorum(()):
             self.reset()
 
@@ -56,6 +61,7 @@ class Election:
     def due_at(self) -> float:
         """When this server asks for pre-votes, unless it hears a leader before."""
         state = self._state
+        # Long entries extend the timeout only while there is a leader that may be busy with one (rule 8).
         if not state.long_entries.latest or state.leader is None or state.leader_gone_until > -inf:
             return self.deadline
         return self.deadline + max(state.long_entries.busy_s(self._reset_at), state.leader_allowance_s())
@@ -88,7 +94,7 @@ class Election:
         state = self._state
         if state.now < self.due_at or state.engine.is_leader:
             return False
-        # The answers to an earlier question count for this one.
+        # Late answers to the previous request also count for a repeated one, so the pre-vote is timed from the first.
         if self._stage != "pre" or state.now - self._asked_at > state.timing.election_max_s:
             self._asked_at = state.now
         self.reset()
@@ -122,7 +128,7 @@ class Election:
 
     def on_request(self, sender: str, request: VoteRequest) -> None:
         """Answer a request. If ``moves_term`` says so, its term has been adopted before."""
-        if sender in self._state.divergence.leaders:
+        if sender in self._state.divergence.leaders:  # rule 6
             self._answer(sender, request, granted=False)
         elif request.pre:
             granted = request.term > self._state.engine.term and not self._state.hears_leader()

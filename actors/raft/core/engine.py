@@ -70,8 +70,9 @@ class _Peer(str, Node):
 
 
 class _NoTransport(Transport):
-    """Nothing that the engine sends leaves. It asks for votes and gives them, and the guard says so once that is on
-    disk; anything else is a mistake.
+    """Drops the engine's messages. The guard sends the vote requests and votes itself, once they are on disk.
+
+    The engine must not send anything else.
     """
 
     def __init__(self) -> None:
@@ -89,7 +90,11 @@ class _NoTransport(Transport):
 
 
 def _kept_as(name: str) -> Any:
-    """A private attribute of the engine that is kept under this name. A write reads dozens, and the engine few."""
+    """A property that keeps one of the engine's private attributes under a plain name.
+
+    The guard reads these values dozens of times for each write and the engine seldom, so the engine pays for the
+    property.
+    """
     return property(lambda engine: getattr(engine, name), lambda engine, value: setattr(engine, name, value))
 
 
@@ -175,7 +180,8 @@ class Engine(SyncObj):
         """
         matches = [self.match_index[peer] for peer in self._SyncObj__otherNodes]
         matches.sort()
-        # With this server's own disk, half of the others, rounded up, make a majority.
+        # With this server's own disk, half of the other voters, rounded up, make a majority. `others` is the highest
+        # index that so many have.
         others = matches[len(matches) // 2] if matches else self._journal.last_index
         if others <= self.commit:
             return
@@ -188,6 +194,7 @@ class Engine(SyncObj):
         self._SyncObj__newAppendEntriesTime = _NEVER_S
         self._SyncObj__connectedNodes.update(self._SyncObj__otherNodes)
         self._SyncObj__raftElectionDeadline = -_NEVER_S
+        # The tick starts the election. Only `advance_commit` may commit, so whatever the tick commits is taken back.
         before = self.commit
         self.doTick(0.0)
         self._SyncObj__raftElectionDeadline = 2 * _NEVER_S
@@ -237,11 +244,13 @@ class Engine(SyncObj):
         """Replicate to these peers and count these voters (this server itself in neither)."""
         wanted_voters, wanted_standbys = set(map(_Peer, voters)), set(map(_Peer, standbys))
         others, readonly = self._SyncObj__otherNodes, self._SyncObj__readonlyNodes
+        # A peer that stays keeps its progress, also if it gains or loses its vote.
         kept = {
             node: (self.next_index[node], self.match_index[node])
             for node in (others | readonly) & (wanted_voters | wanted_standbys)
         }
-        # As standby it goes before it comes as voter: the other order raises KeyError in every tick (row 15).
+        # A promoted server is removed as a standby before it is added as a voter. In the other order, the engine would
+        # raise KeyError in every tick (row 15).
         for node in (readonly - wanted_standbys) | (others - wanted_voters):
             others.discard(node)
             self._SyncObj__lastResponseTime.pop(node, None)

@@ -19,6 +19,10 @@ entries. This module compares the logs, and puts only new or conflicting entries
 6. The follower accepts nothing from a log whose level it does not know, because it would apply the entries differently
    from the other servers (storage/levels.py).
 7. The log does not grow while this server pauses for lack of memory (actors/raft/memory/flow_control.py).
+
+`state.verified_index` is how far the log has been compared with this term's leader (rule 3). `state.divergence.leaders`
+are the leaders that have contradicted committed entries (rule 5). `outbox.promise` sends a message only after the log
+is on disk, while `outbox.send` does not wait for the log. An entry is a tuple (bytes, index, term).
 """
 
 from math import inf
@@ -40,10 +44,13 @@ class Follower:
         self._state = state
         self._clocks = clocks
         self.is_paused = False
+        """Whether this server takes no new entries for lack of memory (rule 7). The Raft actor sets it."""
         self.room_bytes = inf
-        """How much of the log this follower takes before the next measurement. The driver sets both."""
+        """How many more bytes of entries this server takes before the Raft actor has measured its memory again."""
         self._foreign_level = 0
+        """The last level for which a refusal has been logged."""
         self._said_loading = False
+        """Whether the last reply has told the leader that this server is loading its state."""
         self._heard_commit = 0, 0
         """The latest term in which a leader has said what is committed, and the highest index that it has named."""
 
@@ -57,7 +64,10 @@ class Follower:
             state.engine.learn_commit(min(self._heard_commit[1], state.verified_index))
 
     def want_commits(self, until: float) -> None:
-        """Have the leader send entries, syncs and commits at once (leader.py, rule 10). Heartbeats renew this."""
+        """Ask the leader to send entries and commits without delay until then, because clients read locally here.
+
+        The first request is sent at once, and the replies to heartbeats repeat it (leader.py, rule 10).
+        """
         state = self._state
         is_new = state.commits_wanted_until <= state.now
         state.commits_wanted_until = until
@@ -108,6 +118,7 @@ class Follower:
             self.room_bytes -= len(data)
         state.verified_index = max(state.verified_index, end)
         if state.divergence.why and state.verified_index >= state.engine.commit:
+            # This leader has everything that is committed here, so this server may answer reads again.
             state.divergence.end()
         self.hear_commit(append.commit)
         state.outbox.promise(leader, AppendReply(state.engine.term, append.sequence, True, end))
@@ -119,6 +130,7 @@ class Follower:
         if leader in state.divergence.leaders:
             return
         self.hear_commit(heartbeat.commit)
+        # Other followers may have committed `ahead` further entries, and the age of a stale read has to count those.
         state.freshness.heard(state.now, heartbeat.commit + heartbeat.ahead)
         state.leader_applied = heartbeat.commit - heartbeat.unapplied
         if heartbeat.wants_reply:
@@ -129,6 +141,7 @@ class Follower:
     def _answer_round(
         self, leader: str, round_: int, clock: ClockAnswer | None = None, *, link_broke: bool = False
     ) -> None:
+        """Answer a round of heartbeats with this server's condition. Round 0 is a report that nobody has asked for."""
         state = self._state
         self._said_loading = state.loads_until > 0
         verified = state.verified_index

@@ -8,6 +8,11 @@ raft.db, and records how far the log is durable (docs/internals/raft.md, row 22)
 2. A write holds everything that has changed since the previous write, so the writes in their order rebuild the log.
 3. ``durable_index`` never exceeds what a finished write holds, and a truncation lowers it at once.
 4. The engine addresses entries by their position after the anchor. All other code uses Raft's indexes.
+
+An entry is a tuple (bytes, index, term). The *hard state* is the term and the vote. Each change updates the log in
+memory, and is noted in `_unsaved`. `take_write` turns those notes into a `RaftWrite` with the next sequence number, and
+`written` reports that it is on disk. A leader's snapshot arrives in chunks, which are *staged*: they are written to
+disk, but count only once the whole snapshot is installed.
 """
 
 import zlib
@@ -29,7 +34,11 @@ ENTRY_OVERHEAD_BYTES = 200
 
 
 class _Unsaved(Struct):
-    """What the next write must carry."""
+    """What the next write must carry.
+
+    `hard_state` and `commit` say whether those have changed. `first_index` is the first new entry. `stage` has chunks
+    of a leader's snapshot, and `source` identifies that snapshot if its first chunk is among them.
+    """
 
     hard_state: bool = False
     commit: bool = False
@@ -58,6 +67,7 @@ class Journal(EngineJournal):
     def __init__(self, loaded: RaftLoaded, incarnation: int = 1) -> None:
         """Go on with what a server found on its disk, as this incarnation of the raft actor."""
         self._incarnation = incarnation
+        """Which run of the Raft actor this is. The persistence actor refuses the writes of earlier runs."""
         self._log: list[Entry] = [(NO_OP, loaded.anchor_index, loaded.anchor_term), *loaded.entries]
         self.anchor_index = loaded.anchor_index
         """The index that the entries here follow."""
@@ -76,10 +86,11 @@ class Journal(EngineJournal):
         self._hard_state_in = 0
         """The last write that holds a term and a vote."""
         self.durable_index = self.last_index
+        """The index up to which the log is on disk (rule 3)."""
         self.is_write_due = False
-        """Whether something has changed that must be on disk. The commit index is a hint (a restart finds it again), so
-        only `save_commit` gives it a write of its own. The cluster id is not needed until there is a log, and the
-        level changes with what the log holds."""
+        """Whether something has changed that must be written. The commit index, the cluster id and the level do not set
+        this, and go along with the next write. A restart can learn the commit index again, the cluster id is not needed
+        until there is a log, and the level changes only together with the log."""
 
     # --- reading --------------------------------------------------------------------------------------------------
 
@@ -141,7 +152,7 @@ class Journal(EngineJournal):
         return sum(map(len, map(itemgetter(0), entries))) + ENTRY_OVERHEAD_BYTES * len(entries)
 
     def before_tail(self, index: int, entries_max: int, bytes_max: int) -> int:
-        """The index before the longest tail up to ``index`` within ``entries_max`` and ``bytes_max``."""
+        """The earliest index such that the entries after it, up to ``index``, stay within both limits."""
         first = max(index - entries_max, self.anchor_index)
         for data, at, _ in reversed(self.entries(first + 1, index)):
             bytes_max -= len(data)
@@ -182,6 +193,7 @@ class Journal(EngineJournal):
         if unsaved.first_index is not None and unsaved.first_index >= index:
             unsaved.first_index = None
         self.durable_index = min(self.durable_index, index - 1)
+        # The writes under way hold the old entries, so their end must not make the new ones count as durable.
         for issued in self._issued:
             issued.last_index = min(issued.last_index, index - 1)
 
@@ -275,7 +287,7 @@ class Journal(EngineJournal):
         self.is_write_due = True
 
     def unstage(self) -> None:
-        """Keep no more chunks of a leader's snapshot: one of our own has ended their staging."""
+        """Drop the unwritten chunks of a leader's snapshot, because a snapshot of this server has made it needless."""
         self._unsaved.stage.clear()
 
     def install_snapshot(self, snapshot: SnapshotSave) -> None:
@@ -285,6 +297,7 @@ class Journal(EngineJournal):
             self.anchor_index = self.last_index = snapshot.index
             self._unsaved.first_index = None
             self._unsaved.truncate_from = None
+            # Nothing of the new log is durable until the write with this snapshot has finished.
             self.durable_index = 0
             for issued in self._issued:
                 issued.last_index = 0
@@ -298,7 +311,7 @@ class Journal(EngineJournal):
         term = self.term_at(index)
         if term is None:
             raise AssertionError(f"no entry {index} to compact the log to")
-        # Entries that go before they were saved need no write: the snapshot's says that the log goes on behind them.
+        # Dropped entries that were never written need no write, because the snapshot that replaces them is written.
         self._log[: index - self.anchor_index + 1] = [(NO_OP, index, term)]
         self.anchor_index = index
 

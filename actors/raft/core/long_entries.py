@@ -20,6 +20,7 @@ LARGE_BYTES: Final = 16 * 1024
 """The leader cannot know beforehand how long an entry takes, so it goes by the size. A smaller entry changes a few
 hundred rows at most. Telling the followers of every commit would add a message for each of them to every lone write."""
 _KEPT: Final = 64
+"""How many long entries are remembered."""
 
 
 class _LongEntry(NamedTuple):

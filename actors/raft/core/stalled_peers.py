@@ -11,6 +11,11 @@ its acknowledgements, which every release sends.
    log has merely moved on while the peer stored nothing.
 5. A peer stays stalled until it keeps up again. An occasional acknowledgement is not enough.
 6. A pause for lack of memory (actors/raft/memory/flow_control.py) may take ``CHUNK_S`` too.
+
+`look` keeps two times in each peer's `Lag` (leader.py). `idle_s` is how long the peer has lacked a committed entry and
+stored nothing. `behind_s` is how long it has been working towards its `goal`, which is the commit index at the time
+when it reached its previous goal. So a peer that stores steadily but too slowly has a low `idle_s` and a growing
+`behind_s`.
 """
 
 from math import inf
@@ -69,7 +74,8 @@ class StalledPeers:
                 lag.behind_s += period_s
                 if lag.is_stalled or not self._is_overdue(progress):
                     continue
-                # A probe for each probe that a slow peer lacks would never end.
+                # The peer is blamed only if the other disks are known to work, by a new commit or by a committed probe.
+                # One probe is enough, because a probe for each probe that a slow peer lacks would never end.
                 if has_committed or commit == self._probe_index:
                     self._stall(peer, lag)
                 else:
@@ -90,6 +96,7 @@ class StalledPeers:
         return 0.0 if self._state.engine.match_index[peer] > lag.match else self._state.now - lag.stored_at
 
     def _note_progress(self, peer: str, lag: Lag) -> None:
+        """Reset a peer's times if it has stored something, and end its stall if it keeps up again (rule 5)."""
         state = self._state
         match, commit = state.engine.match_index[peer], state.engine.commit
         transfer = self._sender.progress_of(peer)
@@ -106,6 +113,7 @@ class StalledPeers:
             lag.goal, lag.behind_s = commit, 0.0
 
     def _is_overdue(self, progress: PeerProgress) -> bool:
+        """Whether a peer has been idle or behind for too long (rules 1, 4 and 6)."""
         lag = progress.lag
         is_excused = progress.is_paused or (progress.has_snapshot_pending and lag.may_need_snapshot)
         patience_s = CHUNK_S if is_excused else self._stuck_s

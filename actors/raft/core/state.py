@@ -1,4 +1,10 @@
-"""What the parts of the Raft core share: ``RaftState``, and the small states in it."""
+"""What the parts of the Raft core share: ``RaftState``, and the small states in it.
+
+`Divergence` and `StoreQuarantine` are the two reasons for which a server doubts its own data: a leader contradicts its
+log, or its store differs from the majority's. `Freshness` gives the age of a stale read. `DurableOutbox` holds messages
+back until what they say is on disk. The *engine* is PySyncObj (engine.py), and the *journal* is the log in memory
+(journal.py). A *dispute* is a difference between the servers' stores that no majority could settle (lineage.py).
+"""
 
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -56,6 +62,10 @@ class StoreQuarantine:
 
     Its log is sound, so it still votes and acknowledges entries. It applies none, answers no read, makes no snapshot
     and does not stand for election, until it has restored a leader's snapshot.
+
+    A quarantine has three stages. At first only `why` is set, and the Raft actor has to keep the files as evidence. It
+    then restarts with a new core, which has `resync_from` and waits for a snapshot. Once that snapshot is installed,
+    `is_resynced` is set until the store has been loaded from it.
     """
 
     why: str = ""
@@ -107,6 +117,7 @@ class Freshness:
         if commit <= self.applied_index:
             self.fresh_at = now
             return
+        # The oldest one is kept too, because under steady writes the latest may never be applied before the next comes.
         self._latest = (commit, now)
         self._waiting = self._waiting or self._latest
 
@@ -152,10 +163,10 @@ PROMISES_MAX = 10_000
 class DurableOutbox:
     """Outgoing messages, each held until the state that it depends on is durable.
 
-    A promise (a vote, a vote request, an acknowledgement, an installed snapshot) leaves after the write that makes it
-    true. What promises nothing (entries, heartbeats, refusals) leaves at once, unless the term it speaks in is not on
-    disk yet: a leader that forgot its term in a crash could lead it again with other entries. Promises keep their
-    order, and so do the others.
+    A *promise* is a vote, a vote request, an acknowledgement or the report of an installed snapshot. It leaves only
+    after the write that makes it true. Other messages, such as entries and heartbeats, leave at once, provided that
+    their term is on disk. Otherwise a leader could forget its term in a crash, and lead that term again with other
+    entries. Promises keep their order, and so do the other messages.
     """
 
     def __init__(self, journal: Journal) -> None:
@@ -211,7 +222,7 @@ class RaftState:
     known_level: int
     """The highest level of a cluster that this release knows (storage/levels.py)."""
     max_level: int = 0
-    """The operator's limit for the level, or 0."""
+    """The operator's limit for the level (--max-level), or 0."""
     leaders_level: int = 0
     """The level that a leader last named. A server that catches up has not reached it in its own log."""
     snapshot: SnapshotSave | None = None
@@ -238,9 +249,10 @@ class RaftState:
     freshness: Freshness = field(factory=Freshness)
     quarantine: StoreQuarantine = field(factory=StoreQuarantine)
     lineage: Lineage = field(factory=Lineage)
+    """Where this server's store comes from, which decides whether it may outvote another store."""
     long_entries: LongEntries = field(factory=LongEntries)
     heard_dispute: Dispute | None = None
-    """The dispute in the last verdict. The configuration has it later."""
+    """The dispute in the leader's last result of a comparison. The configuration gets it only later."""
     may_serve: Callable[[], bool] | None = None
     """With a backup target: whether this server may take it that its cluster has no successor."""
 
@@ -278,6 +290,7 @@ class RaftState:
     def cluster_level(self) -> int:
         """The highest level that this server knows its cluster to have; 0 before it has heard of one."""
         latest = self.configurations.latest
+        # An empty server's configuration has only the default level, which says nothing before a leader is known.
         is_higher = latest.level > self.leaders_level and (latest.servers or self.leader)
         return latest.level if is_higher else self.leaders_level
 

@@ -53,21 +53,25 @@ class StuckDisk:
         return self._since_s(self.moved_at)
 
     def _since_s(self, moment: float) -> float:
+        """The time since a moment, without the time spent on applying long entries (rule 5)."""
         return self._state.now - moment - self._state.long_entries.busy_s(moment)
 
     def must_hand_over(self) -> bool:
         """Whether the others would do better without this leader. To be called at each of its ticks."""
         state = self._state
+        # The first entry that this server's disk lacks is timed. If there is none, nothing is stuck.
         index = state.journal.durable_index + 1
         if index > state.journal.last_index:
             return False
         if self._watched != (state.engine.term, index):
             self._watched, self._watched_from, self._others_at = (state.engine.term, index), state.now, inf
         heard = [peer for peer in self._leader.working_peers() if not self._leader.progress[peer].is_in_quarantine]
+        # Rule 2. `configuration.is_quorum` does not count this server in.
         if state.configuration.is_quorum(peer for peer in heard if state.engine.match_index[peer] >= index):
             self._others_at = min(self._others_at, state.now)
             others_took_s = self._others_at - self._watched_from
             return self._since_s(self._others_at) > max(self._stuck_s, SLOWER * others_took_s)
+        # Rule 3.
         is_unsent = state.configurations.latest_index >= index
         is_overdue = self._since_s(self._watched_from) > UNPROVEN * self._stuck_s
         return is_unsent and is_overdue and state.configuration.is_quorum(heard)

@@ -68,7 +68,10 @@ class Transfer:
         return ""
 
     def pass_on(self, index: int) -> None:
-        """Hand over as soon as another voter has said that it has loaded its state, and applied the log up to index."""
+        """Hand over if the best other voter has answered a heartbeat, and has applied the log up to this index.
+
+        A leader that is still catching up calls this at each tick.
+        """
         successor = self.successor()
         if self.attempt is None and successor is not None:
             progress = self._leader.progress[successor]
@@ -76,7 +79,7 @@ class Transfer:
                 self.begin("")
 
     def successor(self) -> str | None:
-        """The other voter to hand over to, if there is one: heard last, loaded, with most of the log, and nearest."""
+        """The best other voter to hand over to (`_fitness`), or None if there is no other voter."""
         return max(self._state.configuration.voters - {self._state.self_id}, key=self._fitness, default=None)
 
     def ask_successor(self) -> None:
@@ -110,12 +113,18 @@ class Transfer:
             state.outbox.send(attempt.target, TimeoutNow(state.engine.term))
 
     def _fitness(self, peer: str) -> tuple[bool, bool, int, float, str]:
+        """The key by which successors are ranked.
+
+        Best is a voter that answers, has a sound store and a working disk. Next it counts whether it has caught up with
+        applying, then the length of its log, and then how near it is.
+        """
         progress = self._leader.progress[peer]
         is_fit = self._is_heard(peer) and not progress.is_in_quarantine and not progress.lag.is_stalled
         round_trip_s = min(progress.latest_trips_s, default=inf)
         return is_fit, not progress.is_catching_up, self._state.engine.match_index[peer], -round_trip_s, peer
 
     def _is_heard(self, peer: str) -> bool:
+        """Whether a peer has answered within three heartbeats, and since its process was last reported dead."""
         last_ack = self._leader.progress[peer].last_ack
         since = self._state.now - 3 * self._state.timing.heartbeat_s
         return last_ack >= since and last_ack > self._gone_at.get(peer, -inf)

@@ -10,6 +10,13 @@
    rule 3 applies to it.
 7. Writes that add nothing take memory too, until snapshots and backups have let go of the old values. So writes are
    slowed while little memory is left.
+
+The *margin* is the measured memory that is left below the limit, apart from a small reserve. The *budget* is what rule
+2 computes for the data, and the *room* is how much more the data may take. A store is *over* when it has no room, and
+*full* when it also refuses growth, which an exempt store (rule 6) does only without a margin. A full store still has an
+*overdraft* for jobs and for keys with a lease.
+
+For example, three voters have room for 10, 200 and 300 MiB. The cluster then has room for 200 MiB.
 """
 
 from __future__ import annotations
@@ -30,14 +37,18 @@ RESERVE_BYTES: Final = 24 << 20
 RESERVE_SHARE: Final = 1 / 32
 """These two stay free for requests and for a leader's buffers."""
 EMPTY_SERVER_BYTES: Final = 48 << 20
+"""The memory that a server takes without any data."""
 LEFT_BYTES_MIN: Final = 96 << 20
-"""Sizes follow what the other processes leave, but only down to this, because the server would become too slow."""
+"""The working memory shrinks with what other processes leave of the limit, but is never sized for less than this,
+because the server would become too slow."""
 SMALL_SHARE: Final = 1 / 50
+"""A store below this share of the limit is never full (rule 5)."""
 LASTING_S: Final = 10.0
 """A voter's report counts for so long. The memory of other processes counts once they have had it for so long."""
 WARNING_SHARE: Final = 0.7
 CLEAR_SHARE: Final = 0.97
-"""A full store stays full down to this share of its budget. Deleting a tenth gets there also from the overdraft."""
+"""A full store stays full until it is below this share of its budget. Deleting a tenth of the data is enough for that,
+even after the whole overdraft was used."""
 OVERDRAFT_SHARE: Final = 1 / 16
 """Jobs and keys with a lease may grow a full store by this share."""
 _LEASE_GROWTH_BYTES: Final = 1 << 20
@@ -46,17 +57,19 @@ RESTORE_SHARE: Final = 1.1
 """A restore may take this share of the budget, so that the backup of a full store fits."""
 _SETTLING_S: Final = 300.0
 _SETTLING_GROWTH: Final = 1.1
-"""An application takes its memory after its server has started. This time, or this growth of the store, proves it."""
+"""An exemption ends when the store has stayed within its budget for this time, or while it grew by this factor. It
+cannot end at once, because an application takes its memory only after its server has started."""
 SMALL_WRITE_BYTES: Final = 4 << 10
 TIGHT_SHARE: Final = 1 / 6
+"""Writes are slowed (rule 7) while the margin is below this share of what other processes leave of the limit."""
 PACE_SHARE_PER_S: Final = 0.01
-"""With a margin below the first share of what other processes leave, the log takes the second share a second."""
+"""The log may then grow by this share of that memory in a second."""
 _FREE_SHARE_PER_S: Final = 0.5
 """Beside a large application, the log may take this share of the free memory a second, if that is more."""
 _PACE_SLACK_S: Final = 0.25
 WINDOW_BYTES_MIN: Final = 256 << 10
 _MEMORY_PER_COMMAND_BYTE: Final = 32
-"""Tiny rows with indexes take so much."""
+"""The memory that one byte of a command can take in the store, as with tiny rows that have indexes."""
 
 
 def usable_bytes(limit: int) -> float:
@@ -68,9 +81,10 @@ class Usage(Struct, frozen=True):
     """One server's memory, in bytes. The default is that of a server without a limit."""
 
     size: int = 0
-    """Of its store without compression, by `storage.growth.size_of`. It tells how far a server has applied."""
+    """The size of the store without compression. It depends only on the log, so it shows how far a server has
+    applied."""
     held: float = 0
-    """The memory of that store's data."""
+    """The memory that the store's data takes."""
     budget: float = inf
     margin: float = inf
     """What is left of the limit above the reserve, as measured. At 0 the server is near the kill."""
@@ -98,7 +112,7 @@ class Usage(Struct, frozen=True):
         return replace(self, budget=self.held + self.margin)
 
     def grown_to(self, other: Usage) -> Usage:
-        """This usage once the server has applied what the other one has."""
+        """Estimate this usage, which may be seconds old, once its server has applied as much as the other."""
         more = max(0, other.size - self.size) * (other.held / other.size if other.held and other.size else 1)
         return replace(self, size=other.size, held=self.held + more, margin=self.margin - more)
 
@@ -124,10 +138,14 @@ class MemoryBudget:
         self._within_since: tuple[float, int] | None = None
         """When an exempt store came within its budget, and its size then."""
         self._overdraft = 0.0
+        """The bytes that have been admitted since the store became full."""
         self._held_when_full = self._leases_when_overdrawn = inf
+        """The least memory of the data since the store became full, and that of the leases since it outgrew the
+        overdraft."""
         self._allowed_before = self._least_allowed = inf
         """What the data was allowed just before it was over its budget, and the least since then."""
         self.paused_until = -inf
+        """The leader appends no proposals before this time (rule 7)."""
 
     def hear(self, now: float, server: str, usage: Usage) -> None:
         """Take a voter's report, which may be this server's own."""
@@ -140,6 +158,7 @@ class MemoryBudget:
         quorum = len(voters) // 2 + 1
         if len(usages) < quorum:
             return
+        # Both figures are the best that a whole majority reaches (rule 4).
         margin = sorted(usage.margin for usage in usages)[-quorum]
         self.usage = replace(sorted(usages, key=lambda one: one.room)[-quorum], margin=margin)
         self._note_share()
@@ -150,7 +169,11 @@ class MemoryBudget:
             self._overdraft, self._held_when_full, self._leases_when_overdrawn = 0, inf, inf
 
     def _note_share(self) -> None:
-        """A store at 98% that another program's peak has filled must not need a delete once that peak is over."""
+        """Decide whether the store is over its budget. Once it is, it usually stays so down to `CLEAR_SHARE`.
+
+        The exception is a store that has not grown, and was over only because its budget shrank for a while. For
+        example, a store at 98% that another program's peak has filled must not need a delete once that peak is over.
+        """
         usage = self.usage
         has_recovered = usage.held < self._allowed_before and self._least_allowed < CLEAR_SHARE * usage.allowed
         self.is_over = usage.share >= (CLEAR_SHARE if self.is_over and not has_recovered else 1)
@@ -160,12 +183,14 @@ class MemoryBudget:
             self._allowed_before, self._least_allowed = usage.allowed, inf
 
     def _has_settled(self, now: float, own: Usage) -> bool:
+        """Whether the exemption of rule 6 can end."""
         usage = self.usage
         if usage.share >= CLEAR_SHARE:
             self._within_since = None
             return False
         since, size = self._within_since = self._within_since or (now, usage.size)
-        # Just after the level has risen, the reports of the other servers still follow the earlier rules.
+        # This server's own usage is checked too, because just after the level has risen, the reports of the other
+        # servers still follow the earlier rules.
         is_small = all(
             not candidate.limit or candidate.held < SMALL_SHARE * candidate.limit for candidate in (usage, own)
         )
@@ -192,7 +217,7 @@ class MemoryBudget:
         return max(WINDOW_BYTES_MIN, self.room / _MEMORY_PER_COMMAND_BYTE)
 
     def pace(self, now: float, size: int) -> None:
-        """Count the bytes of a proposal. The next ones wait for `paused_until`."""
+        """Count the bytes of a proposal. If memory is tight, this moves `paused_until`, so that the next ones wait."""
         usage = self.usage
         left = usage.left or usage.limit
         if usage.margin < TIGHT_SHARE * left and usage.share >= WARNING_SHARE:
@@ -202,7 +227,11 @@ class MemoryBudget:
             self.paused_until = max(self.paused_until, now - _PACE_SLACK_S) + size / rate
 
     def admits(self, growth: Growth, lease_bytes: float = inf) -> bool:
-        """Whether a full store takes a command. lease_bytes: the memory of all the store's leases."""
+        """Whether a full store takes a command with this growth. `lease_bytes` is the memory of all the store's leases.
+
+        A command that adds nothing is usually admitted. One that adds data is admitted only from the overdraft, and
+        only if it `is_work`, which means that a job sends it or that all its keys end with a lease.
+        """
         if growth.written > SMALL_WRITE_BYTES and self.usage.margin < -RESERVE_BYTES / 2:
             return False  # Even a write that adds nothing takes memory for a while.
         is_overdrawn = self.usage.held > (1 + OVERDRAFT_SHARE) * self._held_when_full
@@ -220,7 +249,7 @@ class MemoryBudget:
         return True
 
     def admits_restore(self, result_bytes: int) -> bool:
-        """Whether a restore may continue whose result takes so much memory. It gathers beside the store."""
+        """Whether a restore may continue, given the memory of the new store that it builds beside the old one."""
         usage = self.usage
         most = inf if self.is_exempt else RESTORE_SHARE * max(usage.budget, usage.held, SMALL_SHARE * usage.limit)
         return result_bytes <= most and (usage.margin > 0 or result_bytes < SMALL_SHARE * usage.limit)

@@ -27,6 +27,7 @@ def must_pause(state: RaftState, allowance_bytes: int, snapshot_in_progress: int
     applied = state.freshness.applied_index
     if snapshot_in_progress is None and not state.loads_until and applied >= state.engine.commit:
         return False
+    # The entries after `base` stay in memory until the work of rule 1 ends, so they count against the allowance.
     base = applied if snapshot_in_progress is None else snapshot_in_progress
     if state.snapshot is not None:
         base = max(base, state.snapshot.index)

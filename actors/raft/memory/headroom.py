@@ -6,6 +6,10 @@ as a leader it holds large writes back as a last resort (actors/raft/proposals.p
 
 These measures delay writes, so they go by what the other processes leave of the limit. For example, under a limit of
 2 GiB with an application of 1,860 MiB, a server acts as if it were alone under a limit of 188 MiB.
+
+The Raft actor calls `look` from `look_at` on, and passes the properties below to the parts that they limit. The
+*reserve* is memory that always stays free for requests, and the *margin* is what is left above it. A *trim* returns
+freed memory to the kernel.
 """
 
 from math import inf
@@ -30,7 +34,7 @@ _MEMORY_PER_RECEIVED_BYTE: Final = 5
 _LOOK_MIN_S: Final = 0.02
 _LOOK_MAX_S: Final = 1.0
 _BYTES_PER_S: Final = 256 << 20
-"""No server grows faster."""
+"""The fastest that a server's memory grows. The next look comes before the spare memory could be gone at this rate."""
 _TRIM_S: Final = 1.0
 
 
@@ -71,6 +75,7 @@ class Headroom:
 
     @property
     def _spare_bytes(self) -> float:
+        """How much more memory this server can take before it is short."""
         return self.margin - SHORT_SHARE * self._left
 
     @property

@@ -2,6 +2,9 @@
 
 An index that a call needs may take all the room that is left. An *optional* index (storage/index_growth.py) has to
 leave room for writes, because a deploy alone must never fill the store.
+
+An index is optional if a program defines it ahead of its use. The new index has to fit beside the indexes that are
+still being built, and beside those whose definitions are in the log but not applied yet.
 """
 
 from collections.abc import Callable
@@ -44,6 +47,7 @@ class IndexRoom:
         new = new_indexes(command, keys, for_quota=self._has_quota)
         if not new.size:
             return True
+        # Once those definitions are applied, the store counts them among its unbuilt indexes.
         if self._core.applied_index >= self._promised_until:
             self._promised = 0
         needed = new.size + self._promised + unbuilt_index_bytes(keys, for_quota=self._has_quota)

@@ -53,7 +53,10 @@ def while_they_fit(chunks: Iterable[bytes], size: int) -> Iterator[bytes]:
 
 
 def _check(use: MemoryUse, taken: int, loaded: int, size: int) -> None:
-    """taken: the memory of the bytes that are loaded so far."""
+    """Raise SnapshotTooLargeError if the rest of the snapshot cannot fit.
+
+    `loaded` of its `size` bytes have been read, and have `taken` so much memory. `whole` extrapolates that to the end.
+    """
     left, whole = use.limit - use.used, taken * size // loaded
     # If other programs have taken the memory, refusing a small store would save nothing.
     if left >= NEAR_BYTES or whole < SMALL_SHARE * use.limit or whole - taken <= left + free_swap_bytes():

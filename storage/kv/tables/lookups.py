@@ -169,17 +169,36 @@ class Lookups:
         return _AtRevision(index, view, changed, sorted(index.sort_keys(shown)), after)
 
 
-def holds(keys: Keyspace, start: str, end: str, count: int, revision: int) -> bool:
-    """Whether a range of virtual keys has so many rows, none newer than the revision, in an index that is ready."""
-    index = keys.indexes.get(key_bytes(index_of(start)))
-    if index is None or index.next_row is not None:
-        return False
-    found = view_of(index.entries, keys.overdue_ms).pairs(*_span(index.key, start, end))
-    if not count:  # as for each new unique value
-        return next(found, None) is None
-    pairs = [*islice(found, abs(count) + 1)]
-    rows = _with_records(index, keys.records, pairs)
-    return len(pairs) == count and all(revision_of(record) <= revision for _, record in rows)
+def outdated_lookups(
+    keys: Keyspace, lookups: Iterable[tuple[str, str, int]], revision: int
+) -> set[tuple[str, str, int]]:
+    """Those lookups that no longer hold. Each is a range of virtual keys, with the number of rows that it has found.
+
+    A lookup holds if its index is ready, and its range has just so many rows, none of them newer than the revision.
+    """
+    outdated, prefix = set(), ""
+    index: TableIndex | None = None
+    # In key order, the lookups of one index come together, and neighbours share the unpacking of a page.
+    for lookup in sorted(lookups):
+        start, end, count = lookup
+        if index is None or not start.startswith(prefix):
+            name = index_of(start)
+            index, prefix = keys.indexes.get(key_bytes(name)), name + "/"
+            if index is None or index.next_row is not None:
+                index = None
+                outdated.add(lookup)
+                continue
+            entries = view_of(index.entries, keys.overdue_ms)
+        found = entries.pairs(*_span(index.key, start, end))
+        if count:
+            pairs = [*islice(found, abs(count) + 1)]
+            rows = _with_records(index, keys.records, pairs)
+            holds = len(pairs) == count and all(revision_of(record) <= revision for _, record in rows)
+        else:  # Each new unique value comes here.
+            holds = next(found, None) is None
+        if not holds:
+            outdated.add(lookup)
+    return outdated
 
 
 def touched(keys: Keyspace, writes: Mapping[str, Write]) -> list[str]:

@@ -47,14 +47,16 @@ def why_duplicate(
     if keys.level < UNIQUE_LEVEL:
         return ""
     taken: set[str] = set()  # the entries that earlier writes of this command have taken, as virtual keys
-    indexes = keys.indexes
+    indexes, table = keys.indexes, b""
+    unique: list[TableIndex] = []  # the ready unique indexes of `table`, whose rows mostly come one after another
     for key, value in writes.items():
         if value is None:
             continue
+        if not (table and key.startswith(table)):
+            of_table = indexes.of_row(key)
+            table, unique = (of_table[0].table, _enforced(keys, of_table)) if of_table else (b"", [])
         row = None
-        for index in indexes.of_row(key):
-            if index.next_row is not None or keys.records.get(index.key + RAW_UNIQUE_FLAG) is None:
-                continue  # The index is not ready, or not unique.
+        for index in unique:
             if row is None:
                 # The indexes reuse the decoded row and its entries when the command writes it.
                 row = indexes.checked_row = (value, tree_of(value), {})
@@ -76,6 +78,14 @@ def why_duplicate(
                 elif not _is_paused(keys, key):
                     return frozen_texts.DUPLICATE.format(shown(key_text(key)), attributes_of(index))
     return ""
+
+
+def _enforced(keys: Keyspace, indexes: Collection[TableIndex]) -> list[TableIndex]:
+    """Those of the indexes that are ready, and flagged as unique."""
+    records = keys.records
+    return [
+        index for index in indexes if index.next_row is None and records.get(index.key + RAW_UNIQUE_FLAG) is not None
+    ]
 
 
 def _is_paused(keys: Keyspace, key: bytes) -> bool:

@@ -78,7 +78,9 @@ MUTANTS = {
     "rows expire late": Mutant("expiry", commits._put_all, "wall_ms + in_ms", "wall_ms + 2 * in_ms"),
     "a deleted row's expiry stays": Mutant("expiry", Transaction.delete, "self.expire(key, 0)", "pass"),
     "lookups are not validated": Mutant("indexes", commits._changed, "= _lookups(commit)", "= ()"),
-    "a free value is not validated": Mutant("indexes", commits._changed, "if not holds(", "if count and not holds("),
+    "a free value is not validated": Mutant(
+        "indexes", commits._changed, "(keys, lookups, revision)", "(keys, [one for one in lookups if one[2]], revision)"
+    ),
     "counts are not validated": Mutant("counts", commits._changed, "if Lookups(", "if False and Lookups("),
     "a lost claim commits": Mutant(
         "consumers", MethodCall._check_guard, "held = guard.key", "held = ''", "twice|two claims"

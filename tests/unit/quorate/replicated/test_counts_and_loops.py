@@ -228,6 +228,16 @@ def test_a_loop_takes_few_requests_in_whatever_order_it_goes_through_its_list(or
     assert cost.requests <= 14
 
 
+def test_a_loop_that_jumps_about_in_a_long_list_prefetches_ever_more_though_its_first_passes_miss():
+    def count_likes(state, names):
+        return sum(state.likes.count(prefix=(name,)) for name in sorted(names))
+
+    names = [str(number) for number in Random(1).sample(range(1_500), 1_500)]
+    with count_requests() as cost:
+        assert Blog.in_memory().ask(count_likes, names) == 0
+    assert cost.requests <= 20
+
+
 def test_a_value_that_a_loop_passes_over_fails_no_fetch():
     blog, names = Blog.in_memory(), ["a", "b", "\ud800!", "x" * 3_000, 77, "c"]
     with count_requests():

@@ -23,7 +23,7 @@ from bench.harness.slow_link import Network
 from bench.workloads.loops import CHILDREN_EACH, LOOPS, Ledger, ModelLedger, fill
 
 _ROWS: Final = max(loop.size for loop in LOOPS.values())
-_SAMPLE_S: Final = 0.2
+_SAMPLE_S: Final = 0.5
 """The kernel counts another process's time in hundredths of a second, so a short loop is repeated for this long."""
 _TABLES: Final = f"""
     CREATE TABLE parents (id int PRIMARY KEY, name text, parent int, amount int);

@@ -330,13 +330,13 @@ class GossipActor(Actor):
                 self.context.ref("mark").tell(succession)
 
     def _tell_change(self, change: messages.MemberChanged) -> None:
-        self._add_step(change)
+        self._log_change(change)
         if change.forgotten:
             self._stops.pop(change.member.id, None)
         for listener in self._listeners:
             listener.tell(change)
 
-    def _add_step(self, change: messages.MemberChanged) -> None:
+    def _log_change(self, change: messages.MemberChanged) -> None:
         """Log a member's change. A failure is a warning only if it is news and was not announced as a stop."""
         member = change.member
         status = "forgotten" if change.forgotten else member.status

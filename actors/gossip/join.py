@@ -216,7 +216,7 @@ class Joiner:
             return False
         if target.asked:
             self._shared.out.append(JoinDone(target.address, ""))
-        self._lease_reached(now, target, member_id)
+        self._mark_reached(now, target, member_id)
         return True
 
     def refused(self, now: float, nonce: int, code: str, reason: str, *, by_founder: bool = False) -> bool:
@@ -235,7 +235,7 @@ class Joiner:
         # given a rest only when other members have been found. A target that was only asked for once is dropped.
         is_done = code == MYSELF and self._members.live_count > 1 and not self._may_lead_to_more(target)
         if not target.asked and (is_done or not (target.is_peer or target.member_id)):
-            self._lease_reached(now, target, self._members.own_id)
+            self._mark_reached(now, target, self._members.own_id)
         else:
             self._fail(now, target, reason, is_starting=by_founder)
         return True
@@ -280,11 +280,10 @@ class Joiner:
         self._recent.pop(target.address, None)
         self._deadlines.drop(target.address)
 
-    def _lease_reached(self, now: float, target: JoinTarget, member_id: str) -> None:
+    def _mark_reached(self, now: float, target: JoinTarget, member_id: str) -> None:
         """Stop trying an address at which a member has answered. A peer is kept, and checked again later.
 
-        Despite its name, this has nothing to do with a lease. `LookElsewhere` makes the links try another address of a
-        DNS name.
+        `LookElsewhere` makes the links try another address of a DNS name.
         """
         self._drop(target)
         if target.is_peer:

@@ -98,11 +98,9 @@ def restore_keys(
         now_us, first_revision = new_epoch(survey.head, alive.header.revision)
         plan = StorePlan(mode, now_us, first_revision, first_revision + len(survey.places))
         # The servers also go through the present store, a few keys with each part. So we may have to add empty parts.
-        # Each part takes some of the store's leased keys into the draft.
-        parts_min = store_keys // PART_KEYS_MAX if replace and alive.leases else 0
-        if mode != "add":
-            # Each empty part after the backup's searches some of the store's keys for counters of `Table.add`.
-            parts_min = survey.parts + store_keys // PART_KEYS_MAX
+        # In a replacement, each part takes some of the store's leased keys into the draft. Each empty part after the
+        # backup's also searches some of the store's keys for counters of `Table.add`.
+        parts_min = 0 if mode == "add" else survey.parts + store_keys // PART_KEYS_MAX
         leases = {lease.ID for lease in alive.leases}
         file.seek(0)
         backup = BackupReader(file, "the backup")

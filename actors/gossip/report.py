@@ -76,7 +76,7 @@ class Report:
         if ends[0].id == ends[1].id:
             return {
                 "ok": False,
-                "reason": (f"{ends[0].name} and {ends[0].name} are the same member: name two different members"),
+                "reason": f"both ends of the round trip are {ends[0].name}: name two different members",
             }
         places = [self._place(end.id) for end in ends]
         if places[0] is None or places[1] is None:

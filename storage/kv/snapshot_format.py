@@ -125,4 +125,4 @@ def read_footer(stream: ChunkStream, decode: Decode[T]) -> T:
     try:
         return decode(encoded)
     except ValueError as error:
-        raise BadSnapshotError(f"the leases of the snapshot do not decode: {error}") from error
+        raise BadSnapshotError(f"the footer of the snapshot does not decode: {error}") from error

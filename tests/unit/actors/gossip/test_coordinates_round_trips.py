@@ -97,6 +97,6 @@ def test_questions_without_an_answer_say_why() -> None:
 
     assert report.rtt("nobody", "")["reason"] == "there is no member named 'nobody'; run 'members' to list them"
     assert report.rtt("a", "nobody")["reason"] == "there is no member named 'nobody'; run 'members' to list them"
-    assert report.rtt("me", "")["reason"] == "me and me are the same member: name two different members"
+    assert report.rtt("me", "")["reason"] == "both ends of the round trip are me: name two different members"
     assert report.rtt("a", "")["reason"].startswith("me has not measured the round trip to a yet")
     assert not report.rtt("b", "a")["ok"]

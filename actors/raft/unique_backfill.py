@@ -16,7 +16,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from actors.raft.apply.applier import Answer
+from actors.raft.apply.applier import SHORT_KEYS, Answer
 from actors.raft.proposals import Proposal
 from storage.envelope import RAW
 from storage.errors import DamagedPageError
@@ -27,8 +27,11 @@ from storage.kv.tables.unique_rules import rules_of, spreading_step
 _STEP_INSTANCES: Final = 32
 _STEP_S: Final = 0.02
 _AGAIN_S: Final = 10.0
-_KEY: Final = -1 << 62
-"""The key under which all these commands are proposed and answered. The gateway's keys and a restore's are higher."""
+_KEY: Final = SHORT_KEYS
+"""The key under which all these commands are proposed and answered.
+
+Nothing else uses it, because the keys of local reads are lower, and those of the gateway and of a restore are higher.
+"""
 
 
 class UniqueBackfill:

@@ -276,7 +276,7 @@ class ShapeReader:
         return _checked(lambda _: self._note_unchecked(place, "its keys"))
 
     def _choice(self, members: list[Any], place: str, *, is_lax: bool) -> Any:
-        """The type for the members of an enum or a Literal, or Any if we cannot check members of their types."""
+        """The type for the members of an enum or a Literal, or Any if the class may convert other values to them."""
         kinds = {*map(type, members)}
         if kinds == {int} and self._has_note(FLAG, place):
             # No combination of members is above this number. msgspec's bounds must fit into 64 bits.
@@ -285,7 +285,10 @@ class ShapeReader:
         if is_lax and self._follows_models and int in kinds and kinds <= {str, int}:
             return _checked(partial(model_values.check_member, members))
         exact_kinds = {str} if is_lax and self._is_lenient else {str, int}  # Pydantic may convert "1" to the member 1.
-        return Literal[tuple(members)] if kinds <= exact_kinds else Any
+        if kinds <= exact_kinds:
+            return Literal[tuple(members)]
+        # msgspec has no Literal for other members, such as floats.
+        return Any if self._is_lenient else _checked(partial(_check_among, members))
 
     def _of_model(self, kind: Type, place: str) -> Any:
         """The type for a scalar in a Pydantic model, if no type of msgspec can stand for it; else None."""
@@ -405,6 +408,11 @@ def _checked(check: Callable[[Any], None]) -> Any:
 def _read_checked(kind: type[_Checked], tree: Any) -> _Checked:
     kind.check(tree)
     return kind()
+
+
+def _check_among(members: list[Any], tree: Any) -> None:
+    if tree not in members:
+        raise ValueError(f"Expected one of {', '.join(map(repr, members))}")
 
 
 def _either(options: list[Any]) -> Any:

@@ -4,7 +4,7 @@ import json
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Flag
+from enum import Enum, Flag
 from typing import Annotated, Any, Literal
 from uuid import UUID
 
@@ -173,3 +173,11 @@ def test_a_model_reads_every_digit_of_a_decimal():
     raw = check_of(row).with_exact_decimals(b'{"prices":[19.90,0.1234567890123456789,2.5],"kg":1.50}')
     assert [*map(str, ValueCodec(row, "").decode(raw, "").prices)] == ["19.90", "0.1234567890123456789", "2.5"]
     assert raw.endswith(b',2.5],"kg":1.50}')
+
+
+@pytest.mark.parametrize(("kind", "member"), [(Literal[True], True), (Enum("Rate", {"LOW": 0.5}), 0.5)])
+def test_a_value_outside_a_choice_of_bools_or_floats_gets_a_warning(kind, member):
+    check = check_of(model_of(kind))
+    assert check.misfit("a", row_with(member)) is None
+    for wrong in (False, 0.25, "seven", [member]):
+        assert check.misfit("a", row_with(wrong)).doubt

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, date, datetime, timedelta, timezone
+from itertools import permutations
 from random import Random
 from typing import Any, Generic, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
 from uuid import UUID, uuid4
@@ -640,6 +641,27 @@ def test_watches_and_stale_answers_use_indexes_on_a_cluster() -> None:
             wait_until("the copy has it", lambda: site.ask.stale(found, "age", 7).answer == [3, 7])  # noqa: B023 - used at once
             options = {"stop": 6, "reverse": True, "limit": 3}
             assert site.ask.stale(ranged, "age", options).answer == [5, 4, 2]
+
+
+@pytest.mark.slow
+def test_a_stale_query_scans_if_the_servers_refuse_its_index() -> None:
+    """The table is too large for the copy to load at once, and has no room for another index."""
+    others = [("email", *more) for size in (1, 2, 3) for more in permutations(("plan", "age", "note"), size)]
+    crowded_class = site_of(User, index=[*others, "plan"])
+    questions = [
+        (lambda site: found(site, "age", 7), [7]),
+        (lambda site: site.users.by("age").count(stop=9), 9),
+        (lambda site: ranged(site, "age", {"offset": 700, "limit": 2}), [700, 701]),
+    ]
+    with Servers(1) as servers, SyncClient(*servers.addresses) as client:
+        crowded = crowded_class.on(client)
+        crowded.change(fill, people(1_500))
+        for attributes in (*others, "plan"):
+            crowded.ask(ranged, attributes, {"limit": 1})
+        for question, expected in questions:
+            # Each needs a new client, because a scan leaves the whole table in the client's copy.
+            with SyncClient(*servers.addresses) as reader:
+                assert site_of(User, index=["age"]).on(reader).ask.stale(question).answer == expected
 
 
 def test_the_manuals_site_works() -> None:

@@ -41,7 +41,7 @@ A *founder* is one of these empty servers. The *ownership lease* is a record in 
 cluster uses the target, and the actor `mark` reads it for this module. The code has these further words:
 
 - A *seed* is an address from which a founder has to answer.
-- A *call* is a `Join` from a member of an existing cluster. The caller is *meant* if this server should join that
+- A *call* is a `Join` from a member of an existing cluster. The caller is *intended* if this server should join that
   cluster. Such a caller is *followed*, which means that this server asks to join and founds nothing.
 - The *gate* is the target's permission of rule 4. A server is *gated* if it has a backup target.
 - A silent seed, or a name without an address, is *passed* if rule 2 allows leaving it out.
@@ -96,7 +96,7 @@ _SAME_LIST = (
 )
 _REACH_OWNER = "if that cluster is still running, let this server reach it with --peer"
 _SHOWN_PEERS_CHARS = 200
-_NOT_MEANT = "has invited this server, but is ignored because this server's peers do not lead to its cluster"
+_NOT_INTENDED = "has invited this server, but is ignored because this server's peers do not lead to its cluster"
 _IN_DOUBT = (
     "which may be an unrelated cluster that used to have this address. The founders wait until DNS or the backup "
     "target settles the question. To join that cluster, run `join` with its address; to stay separate, give each "
@@ -163,9 +163,9 @@ class Bootstrap:
         """The members of living clusters that have called and are followed, by address."""
         self._calls_heard: dict[str, _HeardJoin] = {}
         """The latest calls that are not followed, by address. `_weigh_calls` moves a call to `_callers` once it is
-        meant."""
+        intended."""
         self._doubts: list[str] = []
-        """A line for each caller of which it is unknown whether it is meant. Any such line holds the founding back."""
+        """A line for each caller that may or may not be intended. Any such line holds the founding back."""
         self._other_list = -inf, ""
         """When a founder with another list of peers was last heard, and the line that says so."""
         self._lease_lasts_s = 0.0
@@ -358,8 +358,8 @@ class Bootstrap:
     def on_call(self, now: float, source: Source, join: Join) -> None:
         """Remember a call from a member of a cluster that has this server's app and name.
 
-        If that cluster is meant, this server founds none. Without a backup target, that holds even if no further call
-        comes.
+        If that cluster is intended, this server founds none. Without a backup target, that holds even if no further
+        call comes.
         """
         record = join.record
         if not self._is_on or join.cluster_id in ("", self._ready) or record_error(record) or record.id != source.id:
@@ -402,14 +402,14 @@ class Bootstrap:
         self._joiner.expects = tuple(self._owner or ()) if is_early else ()
 
     def _weigh_calls(self, now: float) -> None:
-        """Follow the callers that are meant.  The others are weighed again, since DNS and the target may tell more."""
+        """Follow the intended callers. The others are weighed again, since DNS and the target may tell more."""
         self._doubts = []
         for address, call in list(self._calls_heard.items()):
-            is_meant, record = call.is_from_peer or self._is_meant(call.join), call.join.record
-            if is_meant is None:
+            is_intended, record = call.is_from_peer or self._is_intended(call.join), call.join.record
+            if is_intended is None:
                 self._doubts.append(f"{address}: has invited this server to cluster {call.cluster_id}, {_IN_DOUBT}")
-            elif not is_meant:
-                self._shared.note_once(INFO, f"{record.name} at {address} {_NOT_MEANT}")
+            elif not is_intended:
+                self._shared.note_once(INFO, f"{record.name} at {address} {_NOT_INTENDED}")
             elif address in self._callers or len(self._callers) < CALLERS_MAX:
                 if address not in self._callers:
                     line = (
@@ -420,7 +420,7 @@ class Bootstrap:
                     self._joiner.call_back(now, address, record.id)
                 self._callers[address] = self._calls_heard.pop(address)
 
-    def _is_meant(self, join: Join) -> bool | None:
+    def _is_intended(self, join: Join) -> bool | None:
         """Whether the caller's cluster is the one for this server; None if the evidence does not tell."""
         # `match` says how much the caller's peers have in common with this server's (same_deployment.py).
         match = self._deployment.match(join)

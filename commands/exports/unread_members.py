@@ -57,7 +57,7 @@ class UnreadMembers:
         self._root = _Node(field, coercions, (ROW,), [_Option(shape, shape.fields[field].of[-1]) for shape in versions])
         self._texts: dict[_Member, str] = {}
         """The warning for each unread member, with the first row that has had it."""
-        self._meant: dict[_Member, str] = {}
+        self._suggestions: dict[_Member, str] = {}
         """The field that each one was probably meant to be; "" if there is none, or if the class may read it."""
         self._counts = Counter[_Member]()
 
@@ -72,11 +72,11 @@ class UnreadMembers:
             if member not in self._texts and len(self._texts) < _NAMES_MAX:
                 where = key if line is None else f"line {line}: {key}"
                 self._texts[member] = f"{where}: {node.explain(member[1])}"
-                self._meant[member] = "" if node.doubt else node.meant(member[1])
+                self._suggestions[member] = "" if node.doubt else node.suggestion(member[1])
             if member in self._texts:
                 self._counts[member] += 1
                 # `names` has the members of this object. If the right name is there too, nothing is lost.
-                if not mistake and (meant := self._meant[member]) and meant not in names:
+                if not mistake and (suggestion := self._suggestions[member]) and suggestion not in names:
                     mistake = node.explain(member[1])
         return mistake
 
@@ -158,11 +158,11 @@ class _Node:
         text += self.doubt
         if name in self._renamed:
             return f"{text}; write {shown(self._renamed[name])}, which is the stored name of that field"
-        if meant := self.meant(name):
-            return f"{text}; you may mean {shown(meant)}"
+        if suggestion := self.suggestion(name):
+            return f"{text}; you may mean {shown(suggestion)}"
         return f"{text}; the stored names are {', '.join(map(shown, self._latest_names)) or 'none':.300}"
 
-    def meant(self, name: str) -> str:
+    def suggestion(self, name: str) -> str:
         """The stored name of the field that a member resembles; "" if there is none."""
         meanings = {own.lower(): stored for own, stored in self._renamed.items()}
         meanings |= {stored.lower(): stored for stored in self._latest_names}

@@ -65,8 +65,8 @@ class ClientOnly:
         except Unreachable:
             return False
         # This object describes the cluster that we expect, and the client tells it of that cluster's health.
-        meant = self._destination.meant
-        return meant is not None and meant.is_ready()
+        expected = self._destination.expected_cluster
+        return expected is not None and expected.is_ready()
 
     def _forget_client(self) -> None:
         self._client = None

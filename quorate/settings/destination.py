@@ -27,13 +27,13 @@ CLIENT_ONLY: Final = "QUORATE_CLIENT_ONLY"
 class Destination(NamedTuple):
     """The servers that a client begins with, and its key file.
 
-    meant: makes the client keep to one cluster, even if an address leads to another. It is set if the process is a
-    client only, or if QUORATE_CLUSTER_NAME names the cluster.
+    expected_cluster: makes the client keep to one cluster, even if an address leads to another. It is set if the
+    process is a client only, or if QUORATE_CLUSTER_NAME names the cluster.
     """
 
     addresses: tuple[str, ...]
     key_file: Path | None
-    meant: ExpectedCluster | None = None
+    expected_cluster: ExpectedCluster | None = None
 
 
 def is_client_only() -> bool:
@@ -57,7 +57,7 @@ def from_environment(*, needs_key: bool) -> Destination:
     return Destination(
         given_addresses() or (f"127.0.0.1:{DEFAULT_PORT}",),
         _anchored(Path(key_file) if key_file else None),
-        _meant(name) if name else None,
+        _cluster_named(name) if name else None,
     )
 
 
@@ -69,10 +69,10 @@ def of_client_only(config: NodeConfig) -> Destination:
             f"no server is started because {CLIENT_ONLY} is set, and there is no address to connect to. Set {ADDRESS} "
             "or QUORATE_PEER"
         )
-    return Destination(addresses, _anchored(config.key_file), _meant(config.cluster_name))
+    return Destination(addresses, _anchored(config.key_file), _cluster_named(config.cluster_name))
 
 
-def _meant(name: str) -> ExpectedCluster:
+def _cluster_named(name: str) -> ExpectedCluster:
     from transport.client.expected_cluster import ExpectedCluster
 
     # While a cluster is renamed, its name is OLD:NEW, and either of the two will do.

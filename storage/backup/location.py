@@ -4,7 +4,7 @@ A URL takes no credentials, since command lines and settings are shown in many p
 nothing that could be one.
 
 People paste such a text with blanks, quotes or a comment around it, which `spelling.plain` removes. Release 0.4.0 took
-those for a part of the name, and may have stored backups there. So a URL is parsed both as it was *meant* and as it was
+those for a part of the name, and may have stored backups there. So a URL is parsed both *normalized* and as it was
 *typed*, and the typed place is preferred if it has data.
 """
 
@@ -72,18 +72,18 @@ def parse_location(text: str) -> Path | Bucket:
         raise LocationError("it has only blanks, quotes or a comment: name a place, or leave it out")
     if not is_url(plain):
         return _parse_folder(text)
-    meant, typed = _parse_url(plain), _as_typed(text)
-    if isinstance(meant, Path):
+    normalized, typed = _parse_url(plain), _as_typed(text)
+    if isinstance(normalized, Path):
         # It is a file:// URL, so the disk can tell at once which of the two folders exists.
-        return Path(spelling.existing(str(typed or meant), str(meant)))
-    meant = evolve(meant, prefix=spelling.trimmed(meant.prefix).strip("/"))
-    if not isinstance(typed, Bucket) or typed == meant:
-        return meant
+        return Path(spelling.existing(str(typed or normalized), str(normalized)))
+    normalized = evolve(normalized, prefix=spelling.trimmed(normalized.prefix).strip("/"))
+    if not isinstance(typed, Bucket) or typed == normalized:
+        return normalized
     # If the difference may be a real part of the name, or is not in the prefix alone, the URL counts as it was typed.
-    if spelling.may_be_comment(text) or evolve(typed, prefix=meant.prefix) != meant:
+    if spelling.may_be_comment(text) or evolve(typed, prefix=normalized.prefix) != normalized:
         return evolve(typed, may_have_comment=True)
     # Only a listing can tell whether the typed prefix has data, so the target decides later.
-    return evolve(meant, typed_prefix=typed.prefix)
+    return evolve(normalized, typed_prefix=typed.prefix)
 
 
 def _parse_folder(text: str) -> Path:

@@ -22,7 +22,7 @@ from urllib.parse import quote
 
 from actors.etcd.errors import NO_LEADER, STOPPED, TOO_MANY_REQUESTS
 from quorate.client import Client
-from quorate.internals import propose_own_blocking, read_own_blocking
+from quorate.internals import propose_own_blocking, read_from_local_server_blocking
 from quorate.sync_client import SyncClient
 from storage.kv.messages.protocol import Changed, Found, cas, decode_result, get, put
 from tests.etcd.servers import post
@@ -122,10 +122,10 @@ class LocalAdapter(ApiAdapter):
         return self._seen.get(key)
 
     def _read(self, key: str) -> bytes:
-        return read_own_blocking(self._client, get(key), LINEARIZABLE) or self._client.read(get(key))
+        return read_from_local_server_blocking(self._client, get(key), LINEARIZABLE) or self._client.read(get(key))
 
     def _change(self, key: str, value: str, command: bytes) -> bool:
-        read_own_blocking(self._client, get(key), LOCAL)  # A command fetches its rows first.
+        read_from_local_server_blocking(self._client, get(key), LOCAL)  # A command fetches its rows first.
         if done := isinstance(decode_result(propose_own_blocking(self._client, command)), Changed):
             self._seen[key] = value
         return done

@@ -20,8 +20,8 @@ from quorate.internals import (
     has_local_socket,
     propose_own,
     propose_own_blocking,
-    read_own,
-    read_own_blocking,
+    read_from_local_server,
+    read_from_local_server_blocking,
 )
 from storage.kv.messages.protocol import decode_result, get, put
 from tests.cluster.harness import generate, lose, recover
@@ -65,7 +65,7 @@ def write(client, key, value=b""):
 
 
 def read(client, key):
-    return read_own_blocking(client, get(key)[:], LINEARIZABLE)
+    return read_from_local_server_blocking(client, get(key)[:], LINEARIZABLE)
 
 
 def local_requests(server):
@@ -202,7 +202,7 @@ def test_a_stale_query_fetches_a_row_that_the_copy_lacks(shared, monkeypatch, ci
 async def test_a_task_can_send_its_own_server_a_query_that_is_marked_for_the_store(shared):
     async with Client(shared.leader().address, timeout_s=DEADLINE_S) as client:
         await client.kv.put("marked", "found")
-        while not (answer := await read_own(client, ForStore(get("marked")), LINEARIZABLE)):  # noqa: ASYNC110
+        while not (answer := await read_from_local_server(client, ForStore(get("marked")), LINEARIZABLE)):  # noqa: ASYNC110
             await asyncio.sleep(PERIOD_S)
         assert b"found" in answer
 

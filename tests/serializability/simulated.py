@@ -189,7 +189,7 @@ class _LockstepLink(LoopLink):
         self._wait(asyncio.sleep(seconds))
 
     async def _read_local(self, query: bytes) -> bytes | None:
-        return await self.read_own(query, LOCAL)
+        return await self.read_from_local_server(query, LOCAL)
 
     def _wait(self, work: Awaitable[Any]) -> Any:
         self.asked.put(work)
@@ -227,7 +227,7 @@ async def _join_directly(batcher: Any, client: Any, call: calls.MethodCall) -> N
 
 def _run_fast(link: _LockstepLink, call: Any) -> None:
     def read(query: bytes, consistency: str, _: None) -> bytes | None:
-        return run_at_once(link.read_own(query, consistency))
+        return run_at_once(link.read_from_local_server(query, consistency))
 
     short = SingleFetchQuery(call.method, read, call.pid)
     if call.method.read_cache and call.method.at_least is not None:

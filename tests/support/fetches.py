@@ -22,7 +22,7 @@ def record_fetches(patch=setattr):
 
     patch(own_server, "PATIENCE_S", DEADLINE_S)  # On a busy machine, a late answer would add a fetch.
     spy(links.BatchLink, "read", lambda *_: LINEARIZABLE)
-    spy(links, "read_own", lambda _, options: options["consistency"])
-    spy(ClientThread, "read_own", lambda arguments, _: arguments[2])
+    spy(links, "read_from_local_server", lambda _, options: options["consistency"])
+    spy(ClientThread, "read_from_local_server", lambda arguments, _: arguments[2])
     spy(LocalRoute, "read_from_task", lambda *_: LOCAL)
     return fetches

@@ -12,7 +12,8 @@ client = SyncClient(sys.argv[1], timeout_s=240)
 client.kv.put_many({"ann": "for ann", "bob": "for bob"})
 
 def check(name):
-    while not (has_local_socket(client) and (answer := read_own_blocking(client, get(name)[:], "linearizable"))):
+    query = get(name)[:]
+    while not (has_local_socket(client) and (answer := read_from_local_server_blocking(client, query, "linearizable"))):
         time.sleep(0.01)
     assert f"for {name}".encode() in answer
 

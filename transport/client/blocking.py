@@ -234,7 +234,7 @@ class ClientThread(Generic[C]):
         """Whether calls can go by the local socket now.  If not, it is prepared for later ones."""
         return self.client._local.is_ready(self.later)
 
-    def read_own(self, query: bytes, consistency: str, timeout_s: float | None) -> Any:
+    def read_from_local_server(self, query: bytes, consistency: str, timeout_s: float | None) -> Any:
         """The answer of this host's server to a query for the store; None if it gives none soon."""
         client, query = self.client, query[:]  # MessagePack cannot encode a ForStore, but its slice is plain bytes.
         if client._local.is_ready(self.later):

@@ -100,7 +100,7 @@ class Client:
     It belongs to the cluster that answers first, unless it is told which one is meant.
     """
 
-    _meant: ExpectedCluster | None = None
+    _expected_cluster: ExpectedCluster | None = None
     """The cluster to look for. A process that has no server sets this before the client connects."""
 
     def __init__(
@@ -199,7 +199,7 @@ class Client:
         self._up = asyncio.Event()
         """Set while at least one connection works."""
         self.is_open = True
-        self._servers.open(loop, self._meant)
+        self._servers.open(loop, self._expected_cluster)
         self._discovery = loop.create_task(self._discover(), name="quorate client")
 
     async def close(self) -> None:

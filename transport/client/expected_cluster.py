@@ -69,9 +69,9 @@ class ExpectedCluster:
         found = "; ".join(f"{address} {_belonging(status)}" for address, status in sorted(answers.items()))
         if not any(answer.get("cluster_id") for answer in answers.values()):
             return found
-        meant = " or ".join(map(shortened, sorted(self.names))) or self.cluster_id
-        if meant:
-            return f"cluster {meant} was not found ({found}): check the address and QUORATE_CLUSTER_NAME"
+        expected = " or ".join(map(shortened, sorted(self.names))) or self.cluster_id
+        if expected:
+            return f"cluster {expected} was not found ({found}): check the address and QUORATE_CLUSTER_NAME"
         return (
             f"several clusters answer ({found}): give each cluster a name, and set QUORATE_CLUSTER_NAME to the name "
             "that you mean"

@@ -63,7 +63,7 @@ class ReadSnapshot:
     async def ask_local(self, query: Fetch, consistency: str) -> Fetched | None:
         """Fetch from this host's server; None if it is silent, lacks the revision, or answers with an error."""
         self._is_at_local |= bool(self._view_id)
-        result = await self._link.read_own(self._encoded(query), consistency)
+        result = await self._link.read_from_local_server(self._encoded(query), consistency)
         if result is None:
             return None
         try:
@@ -104,7 +104,7 @@ class ReadSnapshot:
         query = encode(CloseView(self._view_id))
         with suppress(ClientError):
             if self._is_at_local:
-                await self._link.read_own(query, LOCAL)
+                await self._link.read_from_local_server(query, LOCAL)
             if self._is_at_leader:
                 await self._link.read(ForStore(query))
 

@@ -56,9 +56,9 @@ class TwoServers(Client):
 
     def _ask(self, op: str, body: Any, timeout_s: float | None) -> Any:
         assert op == OWN
-        return None, self._read_own(body[0])
+        return None, self._read_from_local_server(body[0])
 
-    async def _read_own(self, query: bytes) -> bytes | None:
+    async def _read_from_local_server(self, query: bytes) -> bytes | None:
         self.silences -= 1
         return None if self.silences >= 0 else await self._read(self.other, query)
 

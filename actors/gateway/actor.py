@@ -1,9 +1,13 @@
 """The gateway actor: clients' requests come in here, and their answers go out.
 
-It carries messages to the cores (actors/gateway/data/requests.py, actors/gateway/data/watches.py) and their effects
-out, and runs operators' requests (actors/gateway/operations/operations.py) as tasks.  Requests about data start no task
-and wait for no timer: handlers only note them, and `on_turn_end` sends what all messages of the turn led to.  So the
-puts of a turn reach Raft as one message.  A *turn* is one batch of the messages in the actor's mailbox.
+The decisions are made by two pure cores: `_core` for reads and writes (actors/gateway/data/requests.py), and `_watches`
+(actors/gateway/data/watches.py).  The actor passes its messages to them, and sends what they return.  Operators'
+requests, such as `status`, run as tasks (actors/gateway/operations/operations.py), and the actor writes the audit log's
+line for those that change something.
+
+Requests about data start no task and wait for no timer.  The handlers only note them, and `on_turn_end` sends what all
+messages of the turn led to, so the puts of a turn reach Raft as one message.  A *turn* is one batch of the messages in
+the actor's mailbox.  Each command or query travels with a *key*, a number by which its answer finds the request again.
 
 To follow a request, start at `on_request`.  A large one first waits for its client's share of the time and is checked
 for its size (`_throttle`, `_screen`).  `_take` then admits it, and hands it to the core, the watches or an operation.
@@ -73,13 +77,17 @@ _NO_LEADER: Final = Code.NO_LEADER.value
 """Every answer is compared with it, and a member of an enum is slow to look up."""
 _GONE: Final = frozenset({"failed", "left"})
 _KEYS_PER_INCARNATION_BITS: Final = 40
-"""Each incarnation has 2**40 keys of its own, more than it can use."""
+"""Each incarnation has 2**40 keys of its own, so a late answer to an earlier incarnation matches no request."""
 
 log = logger("quorate.gateway")
 
 
 class Gateway(Actor):
-    """One incarnation of the gateway of a server."""
+    """One incarnation of the gateway of a server, which lasts from a start of the actor to its next restart.
+
+    admission, calls: the server's rules and counters for clients.  They outlast the incarnation.
+    ticket: gives a client the name and the secret of the local socket, or None if the server has no such socket.
+    """
 
     def __init__(
         self,
@@ -98,6 +106,7 @@ class Gateway(Actor):
         self._app = server.identity.app
         self._limits = limits or GatewayLimits()
         self._calls = calls or ClientCalls(self._limits, self._admission)
+        # An earlier incarnation may have set the flag, and `calls` has outlived it.
         self._calls.is_stopping = False
         first_key = context.incarnation << _KEYS_PER_INCARNATION_BITS
         epoch = server.identity.boot
@@ -110,6 +119,7 @@ class Gateway(Actor):
             self._limits, epoch=epoch, first_key=first_key, is_full=context.is_full, calls=self._calls
         )
         self._watches = Watches(self._limits, first_key)
+        # It adds the reason to each answer that says "no leader".
         self._leaderless = Leaderless(
             context,
             server.identity,
@@ -122,6 +132,7 @@ class Gateway(Actor):
         self._restore_audits: dict[tuple[Sender, int], AuditedChange | None] = {}
         """Commits of restores whose audit line waits for their answer, by sender and request."""
         self._backlog = ThrottledWork(DecodeThrottle(context.now), self._limits.pending_bytes_max)
+        """The large requests that wait for their client's share of the time, with a queue for each connection."""
         self._is_resume_due = False
         """Whether a `Resume` is on its way."""
         self._ticking = False
@@ -140,7 +151,11 @@ class Gateway(Actor):
             self.context.spawn(self._follow_seal(), name="follow the seal")
 
     async def _follow_seal(self) -> None:
-        """A cluster that stays sealed may have a successor, of which a silent target cannot tell it."""
+        """Refuse watches while the cluster stays sealed.
+
+        A successor may have taken over, and the watches would miss its changes.  The backup target usually tells of
+        that (`on_verdict`), but it may be out of reach.
+        """
         while True:
             await asyncio.sleep(SEAL_CHECK_S)
             if self._watches.count or self._leaderless.is_sealed:
@@ -180,9 +195,10 @@ class Gateway(Actor):
             self.context.after(min(self._backlog.wait_s(), self._limits.tick_s), Resume())
 
     def _throttle(self, request: Request, sender: Sender, take: Callable[[], None]) -> None:
-        """Queue a request, so that one client's large requests cannot take all of the event loop's time."""
+        """Screen and take a request now, or queue it if its client has used up its share of the time."""
         work = partial(self._screen, request, sender, take, self.context.boot_now())
         if self._stopping.is_set():
+            # A server that stops refuses every request, so there is nothing to wait for.
             work()
         elif not self._backlog.add(sender.client, sender.routing_id, work, len(request.payload)):
             self.context.reply(sender, refusal(request.id, Code.OVERLOADED))
@@ -203,6 +219,7 @@ class Gateway(Actor):
             take()
 
     def _take(self, msg: Request | LimitedRequest, sender: Sender) -> None:
+        """Check the client's rights, and pass the request to the part that answers its operation."""
         request = self._calls.admit(msg)
         if isinstance(request, Response):  # It is refused.
             if change := self._change_of(msg, sender):
@@ -212,6 +229,7 @@ class Gateway(Actor):
                     log_answer(change, request.code)
             self.context.reply(sender, request)
         elif request.op in _FOR_RAFT:
+            # Most steps of a restore only upload data.  Only the one that commits it gets an audit line.
             if request.op == RESTORE_STEP and not only_stages(request.payload):
                 self._restore_audits[sender, request.id] = self._change_of(msg, sender)
             self._core.request(self.context.boot_now(), sender, request)
@@ -249,7 +267,7 @@ class Gateway(Actor):
 
     @handles(OwnershipVerdict)
     def on_verdict(self, msg: OwnershipVerdict, sender: Sender) -> None:
-        """Keep what the backup target says, for errors, reports and watches."""
+        """Keep the verdict on whether this cluster holds the ownership lease, or has been replaced by a successor."""
         if sender.is_local:
             self._leaderless.verdict = msg
             self._watches.refuse_all(self._leaderless.why_no_watches())
@@ -295,14 +313,18 @@ class Gateway(Actor):
         self._backlog.resume(everything=True)
         self._finishing.append(sender)
         self._core.finish(self.context.boot_now(), msg.within_s)
-        self._watches.tick(inf)  # each gets its revision, and goes on at another server
+        # This ends every wait.  Each client is told its revision, and goes on from there at another server.
+        self._watches.tick(inf)
 
     def on_turn_end(self) -> None:
         """Send what the messages of this turn led to."""
         now = self.context.boot_now()
-        # What is refused leads to other effects: answers, or requests that wait.  So this loop ends.
+        # If a message cannot be sent, the core answers its requests or lets them wait, and has to be flushed again.
+        # Neither leads to the same message, so this loop ends.
         while self._carry_out(now, self._core.flush(now)):
             pass
+        # Thousands of watches or deadlines may be due at once, so the cores handle one portion in a turn.  `has_more`
+        # says that some are left, and `GatewayContinue` starts the turn for the next portion.
         if (self._watches.count or self._core.has_more) and not self._is_continue_due:
             for of_watches in self._watches.flush():
                 self._carry_out_watch(of_watches)
@@ -333,6 +355,7 @@ class Gateway(Actor):
                 else:
                     self.context.reply(effect.sender, effect.response)
             elif isinstance(effect, ToRaft):
+                # A lost `ExpectForwarded` does no harm, because the leader answers those commands anyway.
                 if not self._raft.tell(effect.message) and not isinstance(effect.message, ExpectForwarded):
                     self._core.refused(now, [item[0] for item in effect.message.batch], Code.OVERLOADED)
                     is_refused = True
@@ -383,6 +406,8 @@ class Gateway(Actor):
         return AuditedChange(request.op, who, sender.actor or "port", host, details)
 
     def _samples(self) -> Samples:
+        """The gateway's own metrics."""
+        # etcd's watchers share a few "raw" watches, so the watchers are counted in place of those.
         watches = self._watches.count - self._watches.raw_count + self._admission.etcd_watchers.used
         return gateway_samples(self._core, watches, self._server.link_stats().get("local_requests", 0))
 
@@ -394,6 +419,10 @@ class Gateway(Actor):
         change: AuditedChange | None,
         prefixes: Prefixes = None,
     ) -> None:
+        """Start a task for an operator's request.
+
+        change: its audit line, if it needs one.  prefixes: those of the client's key file, if that file is limited.
+        """
         if self._operations_running >= self._limits.operations_max:
             why = f"{self._operations_running} administrative requests are already in progress; try again later"
             log_answer(change, Code.OVERLOADED)
@@ -412,6 +441,7 @@ class Gateway(Actor):
     ) -> None:
         answer = Response(0, Code.OUTCOME_UNKNOWN, b"")  # if the gateway ends meanwhile
         try:
+            # Only other servers have an address, and a request that one of them has forwarded is not forwarded again.
             answer = await self._answer(request, prefixes, hop=not sender.address)
         finally:
             log_answer(change, answer.code)
@@ -420,6 +450,7 @@ class Gateway(Actor):
             # Without the answer's message, which may name a key or a tag.
             log.debug("%s: %s", escaped(request.op), answer.code)
         response = Response(request_id, answer.code, answer.payload, answer.message)
+        # Only an answer that the client can safely ask for again may be withheld from a slow reader.
         if operation(request.op).is_repeatable:
             self._reply_to_read(sender, response)
         else:

@@ -1,10 +1,16 @@
 """Admission of clients at every port: who calls, with which rights, how often, and for how long.
 
-A server has one `Admission`.  HTTP, etcd's JSON and gRPC make a `Caller` for each call and serve the call inside
-`with caller:`.  When the tokens change, each open call is judged again, and ends if it has lost its rights.
+A server has one `Admission`.  HTTP, etcd's JSON and gRPC make a `Caller` for each call and serve the call inside `with
+caller:`.  The caller finds the *grant* of its token, which is a role ("read" or "write") and the prefixes of the keys
+that it may use.  It also holds the call's share of the memory budget until the block ends.
 
-Quorate's own port needs no object for a call.  A key file's rights come with each request and never change, and
-removing a key closes its connections (transport/links/acceptor.py).
+A watch may stay open for days, so `require` remembers what a call has relied on.  When the file of tokens changes, each
+open call is judged again.  If it has lost those rights, its task is cancelled, and the `with` block turns the
+cancellation into a refusal.
+
+Quorate's own port needs no object for a call.  A limited key file's grant comes with each request, together with a
+proof that the cluster's key has issued it.  It never changes, and removing a key closes its connections
+(transport/links/acceptor.py).
 """
 
 from __future__ import annotations
@@ -42,7 +48,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 INVALID_KEY_FILE: Final = "key:invalid"
-"""All false grants are one client: they gain no share, and use up none of a true key file's."""
+"""The name of all key files whose proof is wrong.  They count as one client, so forging grants gains no share of the
+limits, and uses up none of a valid file's."""
 
 
 class DenialReason(Enum):
@@ -78,9 +85,10 @@ class Serving(Protocol):
 class Admission:
     """The rules that all ports of a server share.
 
-    tokens: None if no call needs one.  is_closed: a caller without one gets only the verdicts of the probes.
-    is_for_own_user: there are no tokens, and the server is closed to all users but its own and root.
-    closes_http: there are no tokens, and HTTP is closed to all.
+    tokens: None if no call needs one.
+    is_closed: a caller without a token learns only whether the probes, such as /health, pass.
+    is_for_own_user: there are no tokens, and only the server's own system user and root may call.
+    closes_http: there are no tokens, and HTTP serves only the probes, because an application runs beside the server.
     unknown_token: what a caller with an unknown token is told.
     """
 
@@ -100,6 +108,7 @@ class Admission:
         self.is_for_own_user = is_for_own_user
         self.closes_http = closes_http
         self._own_connections: WeakSet[asyncio.BaseTransport] = WeakSet()
+        """The connections whose system user has been checked and let in."""
         self.is_closed = is_closed
         self.tokens = tokens
         self.rate = rate
@@ -109,7 +118,7 @@ class Admission:
         self._proven: dict[KeyGrant, str] = {}
         """The names of the key files whose proof has been checked."""
         self._proven_by = (self._keyring.ring, self._keyring.applied)
-        """The keys with which those proofs were checked."""
+        """The keys on disk and the keys in use when those proofs were checked.  A rotation changes them."""
         self.memory = ClientMemory()
         self.etcd_watchers = Slots()
         self.open_calls: dict[Caller, Serving] = {}
@@ -141,6 +150,7 @@ class Admission:
         if why := why_refused(grant.role, grant.prefixes, request, self.identity.app):
             return f"this key file {why}"
         try:
+            # Only the store can judge a request about a lease, so the rights travel with such a request.
             return with_rights(request, rights_of(grant.prefixes), self.identity)
         except NoLeasesError as error:
             return str(error)
@@ -179,11 +189,14 @@ class Caller:
     _found_in: list[TokenGrant] | None = None
     """The server's list of grants when `_grant` was looked up.  A new list means that the file has changed."""
 
-    # What the call has relied on.  A stream may name any number of keys, so only their common prefix is kept.
+    # `require` notes here what the call has relied on: the highest role, and the keys.  A stream may name any number
+    # of keys, so `_prefix` holds only their common prefix, or nothing before the first key.
     _admitted_by: TokenGrant | None = None
+    """The grant at the last `require`; None if the call has required nothing."""
     _role: Role = "read"
     _prefix: tuple[str, ...] = ()
     _ended_by: tuple[DenialReason, str] | None = None
+    """The refusal, once `has_lost_rights` has found that the call must end."""
 
     def __init__(self, admission: Admission, authorization: str, transport: asyncio.BaseTransport | None) -> None:
         self.admission = admission
@@ -210,7 +223,11 @@ class Caller:
 
     @cached_property
     def body(self) -> MemoryReservation:
-        """The memory for its request.  This and the next two are taken in this order, and end with the call."""
+        """The memory for its request.
+
+        A call reserves `body`, `result` and `answer` in this order, so that calls never wait for each other in a
+        circle.
+        """
         return self._reservation(self.admission.memory.budget.bodies)
 
     @cached_property
@@ -308,6 +325,8 @@ class Caller:
         if now is None:
             reason = DenialReason.UNKNOWN_TOKEN if self._authorization else DenialReason.FORBIDDEN
             self._ended_by = reason, f"the token {before.name} was removed"
+        # The common prefix may be wider than any of the token's own prefixes.  So it only counts if the token has
+        # really lost something.
         elif now.refusal(self._role, before.prefixes) and (why := now.refusal(self._role, self._prefix)):
             self._ended_by = DenialReason.FORBIDDEN, why
         return self._ended_by is not None
@@ -329,7 +348,8 @@ class Caller:
     def __exit__(self, kind: type[BaseException] | None, error: object, _traceback: object) -> None:
         self.release()
         if self._reservations and isinstance(error, ConnectionError | asyncio.CancelledError):
-            error.__traceback__ = None  # its frames would keep what was just released
+            # The traceback's frames would keep the request and the answer in memory, although their room is released.
+            error.__traceback__ = None
         task = self.admission.open_calls.pop(self, None)
         is_cancelled = kind is asyncio.CancelledError
         # If the task was also cancelled for another reason, that cancellation has to go on.

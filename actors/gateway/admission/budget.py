@@ -6,6 +6,9 @@
 3. Small reservations have a share of their own, and the last quarter of the pool.  So a watch goes on beside a long
    list, also where both programs count as one client.
 4. Calls and watches are counted, and one client cannot take the last slots.
+
+A *holder* is the object that stands for one reservation, and a client may have many.  Each client has two *accounts* in
+a pool: one for its reservations of up to SMALL_BYTES, and one for the larger ones.
 """
 
 from __future__ import annotations
@@ -27,7 +30,10 @@ _Account = tuple[Hashable, bool]
 
 
 class MemoryPool(Generic[Holder]):
-    """Bytes for one purpose.  Call `grant` after each change that may have made room."""
+    """Bytes for one purpose.  Call `grant` after each change that may have made room.
+
+    capacity: the bytes of the whole pool.  share, small_share: the most that a client's two accounts may hold.
+    """
 
     def __init__(self, capacity: int, share: int, small_share: int) -> None:
         self.capacity = capacity
@@ -44,8 +50,10 @@ class MemoryPool(Generic[Holder]):
         """Resize a holder's reservation.  Returns False, and leaves it with nothing, if there is no room now."""
         account, had = self._held.get(holder) or ((client, False), 0)
         self.release(holder)
+        # A reservation that shrinks always fits, and stays in its account.
         if size > had:
             account = client, size <= SMALL_BYTES
+            # A new reservation must not overtake those that wait in its account.
             if (account in self.waiting and not had) or not self._fits(account, size):
                 return False
         self._book(holder, account, size)
@@ -77,7 +85,10 @@ class MemoryPool(Generic[Holder]):
         return granted
 
     def _fits(self, account: _Account, size: int) -> bool:
-        """Whether a reservation fits.  A client that holds nothing may exceed its share, or it would starve."""
+        """Whether a reservation fits.
+
+        An empty account or pool may exceed its limit, because a very large reservation would otherwise never fit.
+        """
         own, (_, is_small) = self._used_by.get(account, 0), account
         share, capacity = (self.small_share, self.capacity) if is_small else (self.share, self.capacity * 3 // 4)
         return (not own or own + size <= share) and (not self.used or self.used + size <= capacity)
@@ -109,7 +120,11 @@ def with_spare(limit: int) -> int:
 
 
 class Slots:
-    """Counts what clients have open.  Beyond the limit, spare slots are left for clients that have few."""
+    """Counts what clients have open.
+
+    Anybody may take slots up to the limit.  Beyond it there are an eighth as many spare slots, for clients that hold at
+    most a sixteenth of the limit.  So one greedy client cannot lock the others out.
+    """
 
     def __init__(self) -> None:
         self.used = 0

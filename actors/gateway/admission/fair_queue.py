@@ -1,4 +1,9 @@
-"""The gateway's one definition of fairness: a queue for each client, served round-robin."""
+"""A queue for each client, served round-robin, so that a client with many requests cannot hold up one with few.
+
+The gateway uses it wherever clients wait: for memory, for time to decode, for long reads and for large writes.  A *key*
+names a client or a connection, and an *item* is what waits.  For example, if client A adds a1 and a2, and then client B
+adds b1, the items are served as a1, b1, a2.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +18,9 @@ Item = TypeVar("Item", bound=Hashable)
 class FairQueue(dict[Key, OrderedDict[Item, None]]):
     """Maps each key to its waiting items, oldest first.  The key that is served next comes first.
 
-    A key that was served goes to the back, and a key without items is dropped.  Change it only through these methods.
-    It is a dict so that a put or a get can ask whether anything waits without a Python call.
+    A key that was served goes to the back, and a key without items is dropped.  Change the queue only through these
+    methods.  It is a dict so that the code for every put and get can ask whether anything waits without the cost of a
+    Python call.  Each `OrderedDict` serves as an ordered set, from which any item can be withdrawn quickly.
     """
 
     def add(self, key: Key, item: Item) -> None:
@@ -60,6 +66,7 @@ class FairQueue(dict[Key, OrderedDict[Item, None]]):
         for key in keys:
             if is_ready(self.first(key)):
                 item = self.take(key)
+                # The key has more items, so it gets another turn: the loop also visits what is appended.
                 if key in self:
                     keys.append(key)
                 yield item

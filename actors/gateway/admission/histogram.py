@@ -12,9 +12,9 @@ BOUNDS_S: Final = tuple(float(f"{FIRST_BOUND_S * GROWTH**step:.3g}") for step in
 
 
 class Histogram:
-    """Durations of requests, counted in buckets.  The difference of two reports has the quantiles of the time between.
+    """Durations of requests, counted in buckets.  Subtract two reports to get the quantiles of the time between them.
 
-    commands: how many there were in these requests.
+    commands: how many commands or queries these requests had in all.
     """
 
     __slots__ = ("_buckets", "_sum_s", "commands")
@@ -31,7 +31,7 @@ class Histogram:
         self.commands += commands
 
     def report(self) -> dict[str, Any]:
-        """Counts since the start; `buckets` has one for each bound, whose durations are up to it, and one beyond."""
+        """The counts since the start.  `buckets` has one for each of BOUNDS_S, and a last one for longer durations."""
         return {
             "requests": sum(self._buckets),
             "commands": self.commands,

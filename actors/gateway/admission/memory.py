@@ -56,7 +56,10 @@ class MemoryReservation:
             await self._granted.wait()
 
     async def read(self, read: Callable[[], Awaitable[T]], size_of: Callable[[T], int]) -> T:
-        """The result of a read whose size is not known before.  Without room it is dropped, and read again later."""
+        """Call `read`, and reserve the size of its result.
+
+        If there is no room, the result is dropped, and read again after the wait.  A waiting call thus holds no memory.
+        """
         while True:
             result = await read()
             size = size_of(result)
@@ -66,6 +69,7 @@ class MemoryReservation:
             await self.wait(size)
 
     def _wake(self) -> None:
+        """Wake the reservations for which the pool has room now."""
         if self._pool.waiting:
             for reservation in self._pool.grant():
                 reservation._granted.set()
@@ -103,6 +107,7 @@ class ClientMemory:
             self._readers.pop(reader, None)
 
     def _drop_stalled(self) -> None:
+        """Drop the clients that have read nothing for too long.  The limit is shorter while others wait for memory."""
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(STALL_CHECK_S, self._drop_stalled) if self._readers else None
         now, is_crowded = loop.time(), bool(self.budget.answers.waiting)

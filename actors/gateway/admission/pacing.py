@@ -3,6 +3,10 @@
 A request within all limits may still take milliseconds to decode, and a client can send hundreds at once.  So the time
 is measured, and the client's next large request waits for three times as long.  Ordinary requests cost more to carry
 out than that, and lose nothing.
+
+For example, a request that took 10 ms is *charged* 40 ms from its start, because SHARE_PERCENT is 25.  `DecodeThrottle`
+keeps these accounts, and lets a task wait in `decode`.  The gateway actor cannot wait in a handler, so it queues its
+work in `ThrottledWork`.
 """
 
 from __future__ import annotations
@@ -25,8 +29,11 @@ SHARE_PERCENT: Final = 25
 _SKIP_QUEUE_BYTES: Final = 4 << 10
 """A request up to this size may skip its client's queue, which ordinary puts would otherwise never let drain."""
 _YIELDS_BETWEEN: Final = 4
-"""Carrying a request out may fill the whole wait, and another client's put needs a dozen passes of the event loop."""
+"""How often a queued request lets the event loop run before it is decoded.  The wait alone is not enough, because
+carrying out the previous request may fill it, and another client's put needs a dozen passes of the loop."""
 _BURST_S: Final = 0.01
+"""A client may be this far behind with its charges before it has to wait.  A pass of `resume` also ends after this
+time."""
 _CHARGE_MAX_S: Final = 0.5
 """The most time that one request is charged.  A longer one means that the whole process was paused."""
 _CLIENTS_KEPT: Final = 4_096
@@ -40,6 +47,8 @@ class DecodeThrottle:
         self._paid_at: dict[Hashable, float] = {}
         """When each client will have waited off what it was charged."""
         self._queues: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
+        """For each client whose tasks wait in `decode`, the lock at which they queue.  It disappears with the last of
+        them."""
 
     def wait_s(self, client: Hashable) -> float:
         """The time until the client may decode again."""
@@ -61,6 +70,7 @@ class DecodeThrottle:
     def charge(self, client: Hashable, took_s: float) -> None:
         """Charge the client for work that has just ended."""
         began, charge_s = self.clock() - took_s, min(took_s * 100 / SHARE_PERCENT, _CHARGE_MAX_S)
+        # `pop` moves the client to the end of the dict, so the first one is the client that has been quiet longest.
         self._paid_at[client] = max(self._paid_at.pop(client, began), began) + charge_s
         if len(self._paid_at) > _CLIENTS_KEPT:
             del self._paid_at[next(iter(self._paid_at))]
@@ -93,6 +103,7 @@ class ThrottledWork:
         self._throttle = throttle
         self._bytes_max = bytes_max
         self._room = Slots()
+        """The bytes of each client's waiting work."""
         self.queues: FairQueue[Hashable, _Work] = FairQueue()
         """The waiting work, by connection."""
 
@@ -121,7 +132,8 @@ class ThrottledWork:
                 resting.add(work.client)
             return work.client not in resting
 
-        # Four busy clients fill all the time between them, so this has to end by itself.
+        # Four busy clients, with a quarter of the time each, would always have work that is due.  So a pass has a
+        # limit.
         ends_at = self._throttle.clock() + _BURST_S
         for work in self.queues.take_ready(is_due):
             self._room.release(work.client, work.size)

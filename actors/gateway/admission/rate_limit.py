@@ -36,7 +36,11 @@ class RateLimit:
         """For each client, how many calls it had left, and when."""
 
     def take(self, client: Hashable, calls: int = 1, *, whole: bool = False) -> int:
-        """How many of these calls may be made now.  whole: all or none, and the client may run into debt."""
+        """Take tokens for these calls, and return how many of the calls may be made now.
+
+        whole: allow all or none.  One token is then enough, and the bucket may go below 0, because a batch that is
+        larger than the bucket could otherwise never pass.
+        """
         now = self._now()
         left, then = self._buckets.pop(client, (self._per_s, now))
         left = min(self._per_s, left + (now - then) * self._per_s)
@@ -48,13 +52,19 @@ class RateLimit:
         return taken
 
     def share(self, client: Hashable, calls: Sequence[bytes], *, whole: bool) -> range:
-        """The positions of the commands or queries of one request that are carried out now."""
+        """The positions of the commands or queries of one request that are carried out now.
+
+        Renewals and revokes of leases are free, so that a busy client does not lose its locks.  If only a part of the
+        request may pass, that part has to be contiguous, because a session numbers its commands in sequence.  It is the
+        first run of free commands, with as many others around it as there are tokens.  For example, with one token,
+        `[put, put, renew, put]` gives the positions 1 and 2.
+        """
         free = [call.startswith(_EXEMPT_PREFIXES) for call in calls]
         counted = free.count(False)
         taken = self.take(client, counted, whole=whole)
+        # A request that cannot be split passes if it has a free command.
         if taken == counted or (whole and any(free)):
             return range(len(calls))
-        # The numbers in one envelope follow each other, so only one run of commands can go.
         first = free.index(True) if any(free) else 0
         run = len([*takewhile(bool, free[first:])])
         start = max(0, first - taken)

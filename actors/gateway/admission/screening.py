@@ -1,7 +1,11 @@
-"""Counts what is in a large request of the native port before anything decodes it.
+"""Counts what is in a large request at Quorate's own port, before anything decodes it.
 
-One byte of MessagePack can be a whole object, so a limit on bytes does not bound the work.  A command that reached the
-log would cost every server that work.
+One byte of MessagePack can be a whole object, so a limit on bytes does not bound the work: a megabyte may be a million
+empty lists.  A command that reached the log would cost every server that work.  So the *values* in it, which are its
+numbers, strings and lists, are counted without being built.
+
+The *parts* of a request are its commands or queries, each of which is encoded on its own.  Counting takes time too, so
+`why_too_large` first tries several cheap proofs that the parts are harmless.
 """
 
 from __future__ import annotations
@@ -18,12 +22,14 @@ from transport.protocol import RESTORE_STEP, SESSION_PROPOSE, Request
 from transport.util.decoding import UNDECODABLE, array_length, count_values, decoder, prefix_of, tag_bytes
 
 UNSCREENED_BYTES_MAX: Final = 2 << 10
+"""The gateway does not screen a request up to this size."""
 ARGUMENT_BYTES_MAX: Final = 128 << 10
 """For an operator's request."""
 VALUES_MAX: Final = 32_768
 """Numbers, strings and lists in one command or query.  The largest transaction has about 20,000."""
 REQUEST_VALUES_MAX: Final = 256 << 10
-"""A `Client` puts at most so many bytes into a batch."""
+"""The values in all parts of a request.  A `Client` puts at most so many bytes into a batch, so it stays within this.
+"""
 
 
 class _ReadPayload(Struct, array_like=True):
@@ -43,8 +49,9 @@ _AROUND_PARTS: Final = {
     "read": decoder(_ReadPayload),
     SESSION_PROPOSE: decoder(_SessionPayload),
 }
+"""For each operation that has parts, the decoder of the fields around them; None if the payload is only the parts."""
 _TXN, _LOAD = tag_bytes(Txn), tag_bytes(LoadRequest)
-"""The tag of etcd's transactions contains the first, too."""
+"""The encoded type names of transactions and loads.  The name of etcd's transactions contains the first one too."""
 _PUT_MANY: Final = prefix_of(PutMany)
 _ONE_KEY: Final = (prefix_of(Put, omitted=1), prefix_of(Put), prefix_of(Get))
 """How puts and gets without unknown fields begin."""
@@ -73,11 +80,13 @@ def why_too_large(request: Request, limits: GatewayLimits, *, is_store: bool) ->
         parts = [parts]
     if not parts or _is_plain(parts, len(payload)):
         return ""
-    # The store only skips the unknown fields of short commands.
+    # Short parts cannot nest too deeply.  Unless they are transactions or loads, whatever else they hold is in unknown
+    # fields, which the store skips without building them.
     if max(map(len, parts)) <= DEPTH_MAX and _TXN not in payload and _LOAD not in payload:
         return ""
+    # Each value has at least one byte, so a short payload has few.  But a list that is cut off may announce more.
     if len(payload) <= VALUES_MAX and all(map(_is_whole, parts)):
-        return ""  # each value has at least one byte
+        return ""
     return _why_too_many(parts)
 
 
@@ -112,7 +121,7 @@ def _why_too_many(parts: list[bytes]) -> str:
 
 
 def _values_in(part: bytes) -> int:
-    """Count the values in a command.  Puts, the most common, need no scan."""
+    """Count the values in a command.  Puts are the most common ones, and need no scan because nothing nests in them."""
     if not part.startswith(FLAT):
         return count_values(part, VALUES_MAX)
     if not part.startswith(_PUT_MANY):

@@ -38,10 +38,12 @@ class StoreFilter:
 
     def refuses(self, request: Request) -> bool:
         """Whether a request is for the store."""
+        # Only the store has watches.
         if request.op == "watch":
             return True
         if request.for_store is not None:
             return request.for_store
+        # Only the command line names a `user`.
         if not (request.user or self.is_declared):
             return False
         try:
@@ -59,11 +61,12 @@ def filter_for(machine: StateMachine) -> StoreFilter | None:
 
 
 def _has_store(machine: StateMachine) -> bool:
-    """Whether it is a store, holds one, or answers like one."""
+    """Whether the machine is a store, has one as an attribute, or answers a get as a store would."""
     if any(isinstance(candidate, KeyValueStore) for candidate in (machine, *getattr(machine, "__dict__", {}).values())):
         return True
     try:
         decode_result(machine.read(get("quorate")))
+    # A program's own `read` may do anything with a query that it does not know.
     except (Exception, SystemExit):
         return False
     return True

@@ -38,7 +38,7 @@ from transport.util.text import content_of, escaped, shortened, toml_of
 Role = Literal["read", "write"]
 
 TOKENS_MAX: Final = 1_000
-"""Each request's token is compared with all of them, so that the time it takes tells nothing."""
+"""There is a limit because each request's token is compared with all of them, so that the time reveals no match."""
 
 _SCHEME: Final = "bearer "
 
@@ -46,7 +46,7 @@ _ADVICE: Final = {
     MSGSPEC_AT_ROLE: ": the role must be read or write",
     MSGSPEC_AT_TOKEN: ": write [[token]] above each token",
 }
-"""What to try for an error at the end of a path."""
+"""What to try for a validation error, by the place in the file that the end of msgspec's message names."""
 
 log = logger("quorate.http")
 
@@ -81,7 +81,9 @@ class Tokens:
     def __init__(self, grants: Iterable[TokenGrant], path: Path | None = None) -> None:
         self._path = path
         self._read = self._seen = state_of(path)
+        """The file's inode, size and time of change when it was last read, and at the last `look`."""
         self.on_change: Callable[[], None] = lambda: None
+        """Called when the tokens were reloaded.  `Admission` sets it, to end the calls that have lost their rights."""
         self._take(grants)
         self.error = ""
         """Why the present content of the file is not used; "" if it is."""
@@ -92,11 +94,14 @@ class Tokens:
         return cls(read_grants(path), path)
 
     def reload(self) -> None:
-        """Make the next check read the file, changed or not."""
+        """Make the next `look` read the file, changed or not."""
         self._read, self._seen = None, state_of(self._path)
 
     async def look(self) -> None:
-        """Read the file again if it has changed, but not since the last look: it could be half written."""
+        """Read the file again if it has changed.  The actor of HTTP or of etcd's API calls this every second.
+
+        The file must have stayed the same since the previous look, because it could otherwise be half written.
+        """
         before, self._seen = self._seen, state_of(self._path)
         if self._path is None or self._seen == self._read or self._seen != before:
             return

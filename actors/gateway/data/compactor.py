@@ -1,6 +1,8 @@
-"""The actor of --compact-after, which works as etcd's periodic compaction.
+"""The actor of --compact-after, which drops old history as etcd's periodic compaction does.
 
-Every server notes its revision ten times in a period, so a new leader goes on where the old one stopped.
+Revisions have no time, so the actor notes the store's revision ten times in a period.  With a period of an hour, it
+keeps the last eleven notes, of which the oldest is an hour old, and compacts up to that one.  Only the leader compacts,
+but every server takes notes, so that a new leader goes on where the old one stopped.
 """
 
 import asyncio
@@ -40,6 +42,7 @@ class Compactor(Actor):
         while True:
             await asyncio.sleep(self._age_s / _STEPS)
             with suppress(ClientError):  # the next step makes up for it
+                # Any page of keys tells the store's revision.
                 page = decode_result((await ask(READ, [list_keys(limit=1), STALE], None))[0])
                 assert isinstance(page, Page), "the answer to a query for keys"
                 revisions.append(page.revision)

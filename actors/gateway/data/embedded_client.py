@@ -26,6 +26,7 @@ class EmbeddedClient:
         self._gateway = gateway
         self._sent = 0
         self._parents: Callable[[], tracing.Parents] = tuple
+        """Returns the trace contexts of the calling code, which are empty without tracing."""
         if tracing.is_on():
             from transport.telemetry.spans import present
 
@@ -36,6 +37,8 @@ class EmbeddedClient:
         gateway = self._gateway()
         self._sent += 1
         limit_s = REQUEST_TIMEOUT_S if timeout_s is None else timeout_s
+        # A caller marks a command or query for the key-value store by the type `ForStore`.  The request carries that as
+        # a flag, so that a server with a program's own state machine can refuse it.
         for_store = False
         if isinstance(payload, list) and type(payload[0]) is ForStore:
             for_store, payload = True, [bytes(payload[0]), *payload[1:]]
@@ -45,6 +48,7 @@ class EmbeddedClient:
         try:
             response: Response = await gateway.ask(request, timeout_s=limit_s + GATEWAY_GRACE_S)
         except (MailboxFull, ActorDied, Timeout) as error:
+            # A full mailbox has not taken the write.  After a crash or a timeout, it may have been applied.
             if op == "propose" and not isinstance(error, MailboxFull):
                 raise OutcomeUnknown(f"{error}{IN_DOUBT}") from error
             raise Overloaded(str(error)) from error

@@ -3,6 +3,9 @@
 The gateway knows only that a request has found no leader. Before it tells the client, `Leaderless` asks Raft and gossip
 what they know, and adds a reason such as "1 of 3 voters can be reached, but a quorum needs 2". Requests that fail
 together share one question to each of the two actors.
+
+It also decides when the gateway refuses watches (`why_no_watches`). A cluster that has been replaced, or that stays
+sealed, sees no more changes, so its watches would stay silent while the data changes in its successor.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ ASK_TIMEOUT_S: Final = 0.15
 
 SEAL_CHECK_S: Final = 1.0
 LONG_SEAL_S: Final = 10.0
-"""A seal ends the watches after so long.  That of a restart is lifted sooner."""
+"""A seal ends the watches once it has lasted this long.  The seal of an ordinary restart is lifted sooner."""
 
 SHOWN_MAX: Final = 3
 """At most so many servers are named."""
@@ -69,7 +72,10 @@ ASKS_TARGET: Final = (
 
 
 class Leaderless:
-    """Answers requests that found no leader, with the reason."""
+    """Answers requests that found no leader, with the reason.
+
+    auto_recovers: whether --auto-recover could act without an operator.  has_target: whether --backup-to is set.
+    """
 
     def __init__(
         self, context: Context, identity: Identity, auto_recovers: Callable[[], bool], *, has_target: bool = False
@@ -77,6 +83,8 @@ class Leaderless:
         self.has_target = has_target
         self._sealed_since = inf
         self.verdict = OwnershipVerdict()
+        """Whether the ownership lease lets this server serve, or names a successor.  The gateway keeps it up to date.
+        """
         self._context = context
         self._identity = identity
         self._auto_recovers = auto_recovers
@@ -125,6 +133,7 @@ class Leaderless:
             return f"{self._identity.name} cannot determine the reason ({error})"
         if replaced := self.verdict.why_replaced:
             return f"the cluster is sealed: {replaced}" if raft.sealed else replaced
+        # `serves` is false until a new cluster has restored its backup.
         if raft.quorum and not raft.serves and raft.voters:
             return f"{NOT_RESTORED}: run `health` to see the state of the restore"
         may_serve = not self.has_target or self.verdict.may_serve(self._context.boot_now())
@@ -143,6 +152,8 @@ def why_no_quorum(name: str, raft: RaftStatus, view: MembersView, *, auto_recove
         return _why_empty(name, raft, members, auto_recovers=auto_recovers)
     statuses = {member.id: str(member.status) for member in members}
     known = {peer.id for peer in raft.peers}
+    # A server that has lost its disk comes back with its old name or address, but with a new id.  It would be confusing
+    # to call the old one just "failed" while the new one is alive.
     newcomers = {place for member in alive if member.id not in known for place in (member.name, member.address)}
     for peer in raft.peers:
         if statuses.get(peer.id) != MemberStatus.ALIVE and newcomers & {peer.name, peer.address}:
@@ -176,7 +187,10 @@ def _some(texts: Sequence[str]) -> str:
 
 
 def why_unjoined(name: str, gossip: Mapping[str, Any]) -> str:
-    """The reason of a server that belongs to no cluster yet, from gossip's status."""
+    """The reason of a server that belongs to no cluster yet, from gossip's status.
+
+    `mustering` says what a founder still waits for, and `seeking` has the peers that the server asks to let it in.
+    """
     mustering = gossip.get("mustering") or []
     if mustering:
         return f"{name} has not started a cluster yet ({'; '.join(mustering[:SHOWN_MAX])})"
@@ -186,7 +200,10 @@ def why_unjoined(name: str, gossip: Mapping[str, Any]) -> str:
 
 
 def why_leaderless(name: str, raft: RaftStatus, statuses: Mapping[str, str], advice: str = _ADVICE) -> str:
-    """The reason of a member, from Raft's status and each server's status in gossip.  It knows its own disk alone."""
+    """Say how many voters can be reached, and which are missing.  statuses: each server's status in gossip, by id.
+
+    Only this server's own disk is mentioned, because it knows nothing about the others' disks.
+    """
     disk = f"; the disk of {name} does not accept writes ({raft.storage_error})" if raft.storage_error else ""
     voters = [peer for peer in raft.peers if peer.voter]
     missing = [peer for peer in voters if statuses.get(peer.id) != "alive"]

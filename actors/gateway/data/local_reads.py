@@ -2,6 +2,9 @@
 
 These reads are admitted, counted and traced like any other request (actors/gateway/admission/calls.py). But a read is
 tried only once and has no timer, because its client waits only briefly and then asks the leader.
+
+The local socket connects a server to the clients on its own host. Each read gets a *key*, a number under which Raft
+returns its answer as (key, code, result).
 """
 
 from __future__ import annotations
@@ -26,7 +29,8 @@ class SocketReads:
         self._context = context
         self._calls = calls
         self._next_key = SHORT_KEYS
-        """These keys count down. The gateway's keys are positive, and a founder's restore counts down from -1."""
+        """The keys count down from a very low number, by which Raft knows that the query is short.  They never meet the
+        gateway's keys, which are positive, or those of a founder's restore, which count down from -1."""
         self.open: dict[int, ClientCall] = {}
 
     def take(self, msg: Request | LimitedRequest, sender: Sender, *, is_leader: bool) -> Read | None:
@@ -39,6 +43,7 @@ class SocketReads:
         if not is_short_read(request):
             context.pass_on(GATEWAY, msg, sender)  # There it waits for its turn among the long reads of other clients.
             return None
+        # `admit` checks the rights, and `begin` the sizes and the rate.  Each returns a `Response` if it refuses.
         admitted = calls.admit(msg)
         if isinstance(admitted, Request):
             call = calls.begin(context.boot_now(), client, admitted, is_leader=is_leader)

@@ -1,7 +1,9 @@
 """Messages to a gateway: from its own server, from other gateways, and from itself.
 
-An answer that comes late or twice must never reach another request, so no number identifies two requests.  Keys count
-up within a gateway, and begin higher in each incarnation of the actor.  `epoch` is the boot count of the server.
+An answer that comes late or twice must never reach another request, so each command or query has a *key*, which is a
+number.  Keys count up within a gateway, and begin higher after each restart of the actor.  They begin anew when the
+whole server restarts, so a message between gateways also has an `epoch`, which is the boot count of the server that
+asks.
 """
 
 from msgspec import Struct
@@ -36,7 +38,8 @@ class Forward(Struct, frozen=True, array_like=True):
     traces: tuple[tuple[int, tuple[str, ...]], ...] = ()
     """The first key of each traced request, and its traceparents."""
     may_wait: bool = False
-    """The sender expects the results from its own Raft first."""
+    """Whether the leader may hold the results back until its next tick, because the sender expects to get them from its
+    own Raft first (rule 7 in requests.py)."""
 
 
 @message("gateway.forwarded", retry=False)

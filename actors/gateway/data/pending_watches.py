@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from actors.runtime.actor import Sender
 
 _MEASURED_CHANGES = 16
+"""`ChangesFor.size` adds up at most so many changes, and estimates the size of more."""
 
 _revision = attrgetter("revision")
 
@@ -38,17 +39,21 @@ class PendingWatch:
     request_id: int
     span: Span = ALL_KEYS
     after: int = 0
+    """It wants the changes after this revision.  watches.py raises it as it finds that the span had none."""
     is_etcd: bool = False
+    """Whether the answer is in the form of etcd's API."""
     prev_kv: bool = False
     """Whether each of etcd's events also has the key as it was before."""
     is_raw: bool = False
     """Whether the answer has the store's records as they are, for the feed of etcd's API (actors/etcd/feed.py)."""
     until: int = 0
+    """If not 0, it does not wait for new changes, but is answered once the history is searched up to this revision."""
     is_open: bool = True
     """Whether it has no answer yet."""
 
     def compacted(self, failed: Failed) -> Response:
         """The answer when its changes are no longer known."""
+        # The store names the last revision that it has dropped, and etcd the first at which a watch can start.
         answer = etcd.Refusal(*etcd.COMPACTED, failed.revision + 1) if self.is_etcd else failed
         return Response(self.request_id, Code.OK, encode_payload(encode(answer)))
 
@@ -63,7 +68,10 @@ class ChangesFor:
         """The last answer of each form, with the place of its first change."""
 
     def size(self, average: int) -> int:
-        """About how many bytes they have.  Many count as `average` each: thousands of spans may ask in one turn."""
+        """About how many bytes the changes have.
+
+        If there are many, each counts as `average` bytes, because thousands of spans may ask in one turn.
+        """
         if len(self._changes) > _MEASURED_CHANGES:
             return average * len(self._changes)
         return sum(len(change.before or b"") + len(change.after or b"") for change in self._changes)
@@ -149,7 +157,11 @@ class PendingWatches:
 
 
 class Spans:
-    """A set of spans, in which those of a key are found.  A span of several keys is found by the prefix they share."""
+    """A set of spans that quickly finds those which contain a key.
+
+    A range is filed under the prefix that all its keys share.  So a key is looked up once for each length that such a
+    prefix has, and is then compared only with the ranges that are filed there.
+    """
 
     def __init__(self) -> None:
         self._keys: dict[bytes, Span] = {}
@@ -197,7 +209,10 @@ class Spans:
 
 
 def _group_by_span(changes: list[KeyChange], spans: Iterable[Span]) -> Iterator[tuple[Span, list[KeyChange]]]:
-    """Group the changes, in order, by the spans that contain them."""
+    """Group the changes, in order, by the spans that contain them.
+
+    The keys are sorted once, so that each span takes two bisections.  `places` leads from a sorted key to its change.
+    """
     keys = [change.key for change in changes]
     places = sorted(range(len(keys)), key=keys.__getitem__)
     keys.sort()

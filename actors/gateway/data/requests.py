@@ -19,8 +19,14 @@ key of its own. When Raft has applied the put, the result goes back under the ke
 5. Few large writes are on their way at a time (write_window.py).  A write keeps its room when it is sent again.
 6. Each attempt has new keys for its commands.  So an answer to an earlier attempt finds no request, and is dropped.
 7. A forwarded command of a client's session is answered by the leader, or by this server's Raft if that applies it
-   first.  A follower that commits by itself does, one round trip sooner.  While it is first, the leader sends its
-   results only with the next tick, which saves both servers a message for each command.
+   first.  A follower may know that an entry is committed before the leader says so, and then answers one round trip
+   sooner.  While that happens, it sets `may_wait`, and the leader sends its own results only with the next tick.
+   This saves both servers a message for each command.
+
+A client's request is a `ClientCall` (actors/gateway/admission/calls.py), which collects the answers and makes the
+response. `request` puts it into `_ready`, and `flush` sends it off, which begins an *attempt*. When `results` has an
+answer for each of its commands, `_end_attempt` either answers the client or parks the call in `_waiting` for a retry. A
+*tick* is the gateway's timer, which fires every 50 ms while requests are open.
 """
 
 from __future__ import annotations
@@ -98,8 +104,10 @@ class PeerCall:
     """The commands or queries that another gateway forwarded in one frame.  They are tried once."""
 
     give_up_at: ClassVar[float | None] = None
+    """Always None.  It exists so that `tick` can treat both kinds of calls alike."""
     base = 0
     outstanding = 0
+    """How many of its commands or queries have no answer yet."""
 
     def __init__(self, sender: Sender, msg: Forward, now: float, limits: GatewayLimits) -> None:
         self.sender = sender
@@ -184,20 +192,25 @@ class GatewayCore:
         self._is_first = False
         """Whether this server's Raft has answered the latest forwarded request before the leader."""
         self._answered_here: set[int] = set()
-        """Keys for which the leader's answer is still to come, and will not be late."""
+        """The keys that this server's Raft has answered first.  The leader's answers to them are not counted as late.
+        """
         self._ready: list[ClientCall] = []
         """The requests that the next flush sends."""
         self._waiting: dict[ClientCall, None] = {}
         """The requests that wait for a leader or for `_retry_at`, in the order in which they came."""
         self._pending = Slots()
+        """Counts each client's open commands and queries.  `_pending_bytes` counts their bytes."""
         self._pending_bytes = Slots()
         self.leader = LeaderChanged(term=0, leader="", address="", is_me=False, ready=False)
         """What Raft last said about who leads."""
         self._pause_s = limits.retry_min_s
         self._retry_at = 0.0
         self.has_more = False
-        """Whether more requests are to be given up than one turn may: the next `tick` goes on with them."""
+        """Whether the last `tick` may have left overdue requests.  The actor then calls `tick` again in its next turn.
+        """
         self._proposals: list[tuple[int, bytes]] = []
+        """The keys and commands that the next flush sends to Raft.  `_queries` has the reads, with their consistency.
+        """
         self._forwarders: tuple[str, ...] = ()
         """The servers that have forwarded some of `_proposals`."""
         self._queries: list[tuple[int, bytes, str]] = []
@@ -206,7 +219,7 @@ class GatewayCore:
         self._peer_results: dict[tuple[str, int], list[_Result]] = {}
         """Results for other gateways, by address and epoch."""
         self._held_results: list[tuple[PeerCall, _Result]] = []
-        """Those that wait for the next tick (rule 7)."""
+        """The results for other gateways that wait for the next tick (rule 7)."""
         self._watermark = (0, 0)
         """The applied index, and the age in milliseconds, of the state that gave the latest results."""
         self._settling_s = 2 * limits.tick_s
@@ -233,6 +246,7 @@ class GatewayCore:
             self.stats.refused += 1
             call.abandon(Code.OVERLOADED)
             self._effects.append(AnswerClient(sender, self.calls.end(now, call, self._watermark, self._is_full)))
+        # While any write waits in the window, a small one has to be checked too, because it may be behind that one.
         elif not call.reads and (call.size > SMALL_WRITE_BYTES or self._window.queues):
             call.is_ordered = isinstance(request, LocalRequest) and request.is_ordered
             self._queue_write(call)
@@ -286,6 +300,7 @@ class GatewayCore:
                 if not call.outstanding:
                     self._close(call)
             else:
+                # This server's Raft has applied a forwarded command before the leader's answer came (rule 7).
                 if code == APPLIED_HERE:
                     self._note_answered_here(key)
                     code = OK
@@ -303,7 +318,7 @@ class GatewayCore:
         self._answered_here.add(key)
 
     def forwarded(self, now: float, msg: Forwarded) -> None:
-        """The gateway of the leader answers."""
+        """The gateway of the leader answers.  With another epoch, the answer is for an earlier run of this server."""
         if msg.epoch == self._epoch:
             self.results(now, RaftResults(msg.results, msg.applied, msg.age_ms))
         else:
@@ -322,6 +337,7 @@ class GatewayCore:
         for call in [*self._sent_calls()]:
             # Queries and the commands of sessions can safely go to the new leader too (rule 3).
             may_move = call.phase is Phase.FORWARDED and call.kind not in (RequestKind.RAW, RequestKind.RESTORE)
+            # If the leader that has the request is back, its answer is awaited until the deadline again.
             if call.leader == msg.leader:
                 call.give_up_at = None
             elif msg.leader and may_move and now < call.deadline:
@@ -514,6 +530,7 @@ class GatewayCore:
             self._wait(now, call)
 
     def _give_up_attempt(self, now: float, call: ClientCall) -> None:
+        """Stop waiting for the answers to an attempt, and try again if that is safe."""
         self._drop_keys(call)
         call.abandon(Code.OUTCOME_UNKNOWN)
         self._end_attempt(now, call)
@@ -522,6 +539,8 @@ class GatewayCore:
         """Answer a request whose deadline has come. Its outcome is unknown only if an attempt is under way."""
         if call.phase is Phase.WAITING:
             self._waiting.pop(call, None)
+            # A request that has waited in one of this gateway's queues was held up by load, and not for want of a
+            # leader.
             is_queued = self._long_reads.is_waiting(call) or (self.leader.leader and self._window.is_waiting(call))
             call.abandon(Code.OVERLOADED if is_queued else Code.NO_LEADER)
         else:
@@ -560,7 +579,8 @@ class GatewayCore:
 
 
 def _expected(call: ClientCall) -> tuple[int, bytes, int, int]:
-    """The first key, the session, the first sequence and the number of a request's commands."""
+    """What Raft needs to recognize a forwarded request in the log: its key, session, first sequence and count."""
+    # The first byte is the envelope, which marks the rest as a session's commands.
     numbers = numbers_of(memoryview(call.commands[0])[1:])
     return call.base, numbers.session, numbers.first, call.count
 

@@ -1,4 +1,9 @@
-"""Requests with spans, for a server that traces: one span for each parent of a request, until its answer."""
+"""Records spans of OpenTelemetry for reads and writes.  A server that traces uses these two subclasses.
+
+A request may hold the calls of several traces, and names a *parent* (a W3C traceparent) for each.  It gets one span for
+each parent, which lasts until its answer.  `TracedCalls` records these spans at the server that the client asks.
+`TracedCore` passes them on as parents when it forwards a request, and records the leader's spans at the other end.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +26,9 @@ if TYPE_CHECKING:
     from actors.runtime.actor import Sender
 
 FORWARDED_BYTES_MAX: Final = 1 << 20
+"""The most bytes of parents that are added to one frame for the leader."""
 FORWARDED_MAX: Final = 256
-"""Traced requests in one frame, which has to hold the bytes of their parents too."""
+"""The most requests in one such frame that take their parents along."""
 
 
 class TracedCalls(ClientCalls):
@@ -33,7 +39,10 @@ class TracedCalls(ClientCalls):
         self._server = server
 
     def begin(self, now: float, sender: Sender, request: Request, *, is_leader: bool) -> ClientCall | Response:
-        """A request of a client that does not trace begins a trace.  Those of this server's own actors do not."""
+        """Begin the spans of a request.
+
+        If it has no parent, a client's request starts a new trace, but one from this server's own actors does not.
+        """
         spans: Sequence[Span] = ()
         if request.op != SESSION_OPEN and (request.traces or sender.routing_id):
             name = "gateway read" if request.op == READ else "gateway write"
@@ -61,8 +70,10 @@ class TracedCore(GatewayCore):
         super().__init__(limits, **arguments)
         self._server = server
         self._spans: dict[Hashable, list[Span]] = {}
-        """By another gateway's address, epoch and key."""
+        """The open spans of forwarded requests, by the other gateway's address, its epoch and the request's first key.
+        """
         self._closed: list[PeerCall] = []
+        """The forwarded frames that have ended since the last flush."""
 
     def forward(self, now: float, sender: Sender, msg: Forward) -> None:
         """Go on with the traces of another gateway."""
@@ -83,6 +94,7 @@ class TracedCore(GatewayCore):
                 else:
                     for key, code, _ in effect.message.results:
                         _end(self._spans.pop((effect.address, effect.message.epoch, key), ()), code)
+        # The spans of answered requests have ended above.  Those that are left of a closed frame count as timed out.
         for call in self._closed:
             for key in call.keys:
                 _end(self._spans.pop((call.sender.address, call.epoch, key), ()), Code.TIMEOUT)
@@ -92,9 +104,10 @@ class TracedCore(GatewayCore):
     def _close(self, call: ClientCall | PeerCall) -> None:
         super()._close(call)
         if isinstance(call, PeerCall):
-            self._closed.append(call)  # at its deadline it ends without an answer
+            self._closed.append(call)
 
     def _with_parents(self, msg: Forward, leader: str) -> Forward:
+        """Add the parents of each request to a frame for the leader, under the key of the request's first command."""
         traces, room = [], FORWARDED_BYTES_MAX
         for key, _ in msg.batch:
             call = self._by_key[key]

@@ -20,6 +20,20 @@ store is told "compacted", but only if it has missed a change of its own keys.
 7. Small answers leave before large ones.  Few different large answers wait at a time: further watches are put off,
    and search again together.
 8. A server whose cluster may have a successor refuses all watches.  They would be silent while the data changes there.
+
+`Watches` is a pure core: the gateway actor passes events to it, and sends what `flush` returns.  A *span* is the key or
+the range of keys that a watch is about.  The *key of a query* is something else: a number by which the answer from
+Raft's actor finds its search.  The *feed* (actors/etcd/feed.py) is the one client that watches for all of etcd's API,
+and its watches are called *raw*.
+
+A watch moves through these collections:
+- `_new_keys` or `_new_ranges`, until its search begins;
+- a search in `_searches`, until that finds changes for it or reaches the reader's cursor;
+- `_waiting`, where the reader serves it.  A watch that is not behind the cursor starts here;
+- `_answered` or `_large`, until its answer is sent.
+
+A watch that ends early, as at its deadline, may stay in a search.  `is_open` is false then, so it is answered only
+once.
 """
 
 from __future__ import annotations
@@ -70,9 +84,10 @@ _ENDED_KEPT: Final = 1_000
 """The list of deadlines keeps answered watches until it has this many more than twice the open ones."""
 
 _LARGE_ANSWERS_MAX: Final = 16
+"""How many different large answers may wait in memory (rule 7)."""
 
 _OWN_RANGES_MAX: Final = 4
-"""Ranges whose own searches begin together: each looks through the whole history."""
+"""How many ranges begin their own searches (rule 6) at a time.  Each such search looks through the whole history."""
 
 _decode_changes: Decode[KeyChanges | Failed] = decoder(KeyChanges | Failed)
 
@@ -115,15 +130,17 @@ class Watches:
         self.count = 0
         """Watches whose answer has not been sent."""
         self.raw_count = 0
-        """How many of them stand for the watchers of etcd's API."""
+        """How many of them are the feed's."""
         self._why_refused = ""
+        """Why all watches are refused (rule 8), or empty."""
         self._slots = Slots()
         self._reader = _ChangeReader()
         self._waiting = PendingWatches()
         """Watches that the reader serves."""
         self._new_keys: dict[Span, list[PendingWatch]] = {}
-        """Watches about a key, and the feed's, whose search is to begin."""
+        """The watches on one key, and the feed's, whose search is to begin.  Each span gets a search."""
         self._new_ranges: list[PendingWatch] = []
+        """The other watches whose search is to begin.  They all share one."""
         self._own_keys: deque[_HistorySearch] = deque()
         """Searches of rule 6 for keys that are still to begin.  `_own_ranges` has those for ranges."""
         self._own_ranges: deque[_HistorySearch] = deque()
@@ -132,6 +149,7 @@ class Watches:
         self._refused_searches: list[_HistorySearch] = []
         """Raft's mailbox was full: they are sent again with the next tick."""
         self._deadlines: list[tuple[float, int, PendingWatch]] = []
+        """A heap of the watches by deadline.  The number in the middle keeps watches from being compared."""
         self._numbers = count()
         self._ticked = 0.0
         """The time of the last tick."""
@@ -140,13 +158,17 @@ class Watches:
         self._large: deque[tuple[deque[PendingWatch], ChangesFor]] = deque()
         """Watches whose large answer is still to be sent.  The answers are served round-robin."""
         self._until_next_large = 0
+        """How many answers of `_answered` leave before the next large one joins that queue."""
         self._put_off: list[PendingWatch] = []
+        """The watches whose large answer found no room.  They search again when `_large` is half empty."""
         self._queries: list[tuple[int, bytes, str]] = []
         self._follow: AwaitApplied | None = None
+        """The request to be told of applied entries, if the next flush has to send it."""
         self._last_key = WATCH_KEYS_FROM + first_key
         self._checked = 0.0
         """When late answers were last looked for."""
         self._last_key_then = 0
+        """`_last_key` at that time.  A query up to this key that still has no answer is late."""
 
     @property
     def has_more(self) -> bool:
@@ -158,8 +180,9 @@ class Watches:
     def request(self, now: float, sender: Sender, request: Request) -> None:
         """A client asks.  The payload is the bytes of a Watch, a RangeWatch or a RawWatch."""
         client = sender.client
+        # Every watch holds a slot until its answer is sent, so even one that is refused takes a slot beyond the limit.
         if is_full := not self._slots.take(client, self._limits.watches_max):
-            self._slots.take(client, maxsize)  # until its refusal is sent
+            self._slots.take(client, maxsize)
         self.count += 1
         try:
             query = decode_watch(decode_payload(request.payload))
@@ -195,6 +218,7 @@ class Watches:
             )
         else:
             self._note_deadline(pending, now + min(max(request.timeout_ms / 1000, 0.0), self._limits.timeout_max_s))
+            # The reader's cursor is only up to date while watches wait.  A watch with `until` asks about the past.
             if self._waiting and pending.after >= self._reader.cursor and not pending.until:
                 self._waiting.add(pending)
             else:
@@ -247,7 +271,7 @@ class Watches:
         self._read_on()
 
     def tick(self, now: float) -> None:
-        """End watches whose deadline has come, and look for lost messages."""
+        """Note the time, so that `flush` ends the watches that are due, and repeat refused or lost messages."""
         self._ticked = max(self._ticked, now)
         refused, self._refused_searches = self._refused_searches, []
         for search in refused:
@@ -279,6 +303,7 @@ class Watches:
                 self._answered.append((pending, response))
 
     def _answer_large(self, watches: Iterable[PendingWatch], changes: ChangesFor) -> None:
+        """Queue a large answer, or put its watches off if too many such answers wait (rule 7)."""
         unanswered = deque(pending for pending in watches if pending.is_open)
         if len(self._large) >= _LARGE_ANSWERS_MAX:
             self._put_off += unanswered
@@ -299,6 +324,7 @@ class Watches:
         answer = _decoded(result) if code == "ok" else None
         if isinstance(answer, KeyChanges):
             for answered, changes in watches.take(answer):
+                # The result holds the changes of many spans.  Only a span whose own part is large counts as large.
                 if len(result) > SMALL_BYTES and changes.size(len(result) // len(answer.changes)) > SMALL_BYTES:
                     self._answer_large(answered, changes)
                 else:
@@ -307,13 +333,19 @@ class Watches:
         if isinstance(answer, Failed) and answer.code == "compacted":
             self._on_compacted(search, answer)
             return answer.revision, False
+        # Raft has refused the query, or has answered with something that no store would send.
         why = "this server runs a custom state machine instead of the key-value store"
         refused_for = (Code.FAILED, why) if code == "ok" else (code, result.decode(errors="replace"))
         self._refuse(watches.take_before(inf), *refused_for)
         return 0, False
 
     def _on_compacted(self, search: _HistorySearch, failed: Failed) -> None:
-        """Refuse the watches that asked just what the store has refused.  The others search on their own."""
+        """Handle a search whose start the history has dropped (rule 6).
+
+        The store's refusal is only certain for the watches with exactly the search's span and revision.  The other
+        watches from before the dropped revision may have missed nothing, so each span and revision gets a search of its
+        own.
+        """
         groups: dict[tuple[Span, int], list[PendingWatch]] = {}
         for pending in search.watches.take_before(failed.revision):
             pending.after = max(pending.after, search.after)
@@ -324,7 +356,10 @@ class Watches:
             queue.append(_HistorySearch(PendingWatches(watches), span, after))
 
     def _take_answered(self) -> Iterator[tuple[PendingWatch, _MakeResponse]]:
-        """One large answer at a time joins the queue, so neither kind can starve the other."""
+        """Yield the watches whose answers are due.
+
+        One large answer at a time joins the queue of small ones, so that neither kind starves the other.
+        """
         while self._answered or self._large:
             if self._large and not self._until_next_large:
                 watches, changes = self._large.popleft()
@@ -376,7 +411,8 @@ class Watches:
     # --- searches -----------------------------------------------------------------------------------------------------
 
     def _search_soon(self, pending: PendingWatch) -> None:
-        # The feed is up to date.  It must not wait for a search from long ago, nor widen one to all keys.
+        # The feed's watch without `until` is nearly up to date, and is about all keys.  In the shared search it would
+        # have to wait for watches from long ago, and would widen their search to all keys.
         if is_one_key(pending.span) or (pending.is_raw and not pending.until):
             self._new_keys.setdefault(pending.span, []).append(pending)
         else:
@@ -393,6 +429,7 @@ class Watches:
             self._search(_HistorySearch(PendingWatches(watches), key, _oldest_revision(watches)))
         while self._own_keys and len(self._searches) < self._limits.watches_per_turn:
             self._search(self._own_keys.popleft())
+        # A search for ranges looks through the whole history, so new ones wait until those that run have ended.
         running = chain(self._searches.values(), self._refused_searches)
         if not (self._new_ranges or self._own_ranges) or not all(is_one_key(search.span) for search in running):
             return
@@ -404,6 +441,7 @@ class Watches:
             self._search(_HistorySearch(PendingWatches(watches), _around(watches), _oldest_revision(watches)))
 
     def _search(self, search: _HistorySearch) -> None:
+        """Send the next query of a search, unless all its watches have ended."""
         if any(pending.is_open for pending in search.watches):
             key = self._next_key()
             self._searches[key] = search
@@ -414,6 +452,7 @@ class Watches:
         search.after, is_end = self._answer_by(search, code, result)
         for pending in search.watches:
             pending.after = max(pending.after, search.after)
+            # The span had no change up to the revision that the watch asked about.
             if 0 < pending.until <= pending.after:
                 self._answer([pending], ChangesFor([], pending.after).response)
         left = [pending for pending in search.watches if pending.is_open]
@@ -421,8 +460,10 @@ class Watches:
         if not left:
             return
         if not is_end:
-            # The history may have hundreds of megabytes, which concerned only the watches that are answered now.
+            # The history has more changes.  Narrow the search to the watches that are left, because hundreds of
+            # megabytes may concern only those that have been answered.
             search.span, search.after = _around(left), _oldest_revision(left)
+            # Search on if the reader is ahead.  Otherwise the reader takes over, and reads the rest itself.
             if (self._waiting and search.after < reader.cursor) or any(pending.until for pending in left):
                 self._search(search)
                 return
@@ -437,6 +478,10 @@ class Watches:
     # --- the reader ---------------------------------------------------------------------------------------------------
 
     def _read_on(self) -> None:
+        """Ask for the changes after the cursor, if any watch waits.
+
+        The reader asks nothing while it waits for an answer, or for Raft to apply more entries.
+        """
         reader = self._reader
         if self._waiting and not reader.query_key and not reader.is_following:
             reader.query_key = self._next_key()
@@ -451,6 +496,7 @@ class Watches:
         if reader.cursor < reader.asked_after:
             self._read_on()  # the cursor was set back, and the answer lacks changes after it
             return
+        # The reader's answer is handled like that of a search of all keys for the waiting watches.
         seen, is_end = self._answer_by(_HistorySearch(self._waiting, ALL_KEYS, reader.asked_after), code, result)
         reader.cursor = max(reader.cursor, seen)
         if is_end:
@@ -487,6 +533,7 @@ class Watches:
 
 
 def _around(watches: list[PendingWatch]) -> Span:
+    """The smallest span that contains the spans of all these watches."""
     return min(watch.span[0] for watch in watches), max(watch.span[1] for watch in watches)
 
 

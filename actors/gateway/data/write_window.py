@@ -7,6 +7,10 @@ servers nearly as busy as twenty, and hold others up far less.  So the rest of a
 2. The queue with the fewest bytes on their way goes next.  So clients share the window by bytes, not by requests.
 3. A write gives up its room after `hold_s`, also without an answer.  A lost one would block the window until its
    deadline, and slow links or disks need more bytes on their way.
+
+A write is *on its way* from when `take` returns it until `end` is called for its answer.  It waits in its client's
+queue (`_queue_of`), while its order only matters within its connection (`_connection_of`).  These differ because all
+connections of one limited key file are one client.  A sender with a `routing_id` has come by Quorate's own port.
 """
 
 from __future__ import annotations
@@ -36,7 +40,9 @@ class WriteWindow:
         self._waiting_of: Counter[Hashable] = Counter()
         """How many writes wait, by connection."""
         self._sent_at: dict[ClientCall, float] = {}
+        """The large writes on their way, and when each was sent."""
         self._bytes = 0
+        """The size of those writes.  `_bytes_of` has it for each queue."""
         self._bytes_of: Counter[Hashable] = Counter()
 
     def is_behind(self, call: ClientCall) -> bool:
@@ -84,8 +90,9 @@ class WriteWindow:
 def _connection_of(call: ClientCall) -> bytes | str | None:
     """The connection whose order a write must keep.  None for HTTP, which keeps no order.
 
-    The program that embeds the server counts as one connection, and so does a session of etcd's API.
-    Later writes of a session could fill it with results that wait for an earlier one, which then finds no room.
+    The program that embeds the server counts as one connection, and so does a session of etcd's API.  A session keeps
+    only so many results, and frees them in order.  If later writes overtook an earlier one, their results could fill
+    the session, and the earlier write would find no room.
     """
     sender, command = call.sender, call.commands[0]
     if sender.routing_id:

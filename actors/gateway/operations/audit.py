@@ -22,7 +22,7 @@ _OUTCOMES: Final[dict[str, str]] = {
 
 
 def only_stages(step: bytes) -> bool:
-    """Whether a step of a restore leaves the state alone.  There may be thousands, and they get no line."""
+    """Whether a step of a restore only uploads data, and changes no key.  There may be thousands, which get no line."""
     try:
         return not isinstance(decode_step(step), CommitUpload)
     except ValueError:
@@ -30,7 +30,7 @@ def only_stages(step: bytes) -> bool:
 
 
 def details_of(payload: bytes) -> dict[str, object]:
-    """The arguments to log.  Tags are only counted: even their names may be private."""
+    """The arguments to log.  The tags that `tags` puts or removes are only counted: even their names may be private."""
     try:
         arguments = decode_payload(payload) if len(payload) < 64 << 10 else None
     except WireError:
@@ -42,6 +42,7 @@ def details_of(payload: bytes) -> dict[str, object]:
 
 
 def _flat(value: object) -> object:
+    """A value for one line of the log.  A list or a map becomes its texts or its keys, with commas between them."""
     if isinstance(value, dict | list):
         return ",".join(item for item in islice(value, VALUE_CHARS_MAX) if isinstance(item, str))
     return value
@@ -50,7 +51,8 @@ def _flat(value: object) -> object:
 def log_answer(change: AuditedChange | None, code: str) -> None:
     """Write the line of a change, if it is one, by the code of its answer."""
     if change is not None:
-        # A command that reports its own failure may have done a part.
+        # `quorate restore` and `quorate compact` report their own stages to the server.  If one reports that it has
+        # failed, it may still have done a part of its work.
         has_failed = code == Code.OK and change.details.get("stage") == "failed"
         change.log(
             UNKNOWN if has_failed else _OUTCOMES.get(code, REFUSED), "" if code in (Code.OK, Code.REFUSED) else code

@@ -1,4 +1,9 @@
-"""The verdict on a server's health, which the command `health` and the status page both show."""
+"""The verdict on a server's health, which the command `health` and the status page both show.
+
+operations.py adds it as the last step to the report that reports.py has made. In that report, `healthy` and `ready`
+decide the *probes* /health and /ready, by which a platform restarts a server or sends clients to it. The verdict is for
+people, so it is stricter than the probes.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +12,11 @@ from typing import Any
 
 
 def with_verdict(health: Mapping[str, Any]) -> dict[str, Any]:
-    """The answer to `health` with its `verdict` and `faults`.
+    """The answer to `health` with its `faults` and its `verdict`, which is "healthy", "not ready" or "unhealthy".
 
-    faults: failed checks that make the verdict "unhealthy" but fail no probe, because a restart would not end them.
+    A fault makes the verdict "unhealthy" but fails no probe, because a restart would not end it. There are three kinds:
+    the servers' copies of the data differ, this server has met another cluster, or writes wait and the leader commits
+    nothing.
     """
     found = [
         *(("replicas", line) for line in health.get("differences", ())),

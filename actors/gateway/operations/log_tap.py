@@ -1,7 +1,10 @@
-"""The latest log lines of a server, for clients that follow them.
+"""The latest log lines of a server, for clients that follow them with `quorate monitor`, and the JSON of a line.
 
-A client may ask for a finer level than the server logs.  The logger then has that level while clients ask, and the
-program's own handlers get the same lines as before.
+`LogTap` is a logging handler that keeps a feed of lines for each level, which clients read by long polls.
+
+A client may ask for "debug" while the server logs at "info".  `LevelOverride` then lowers the logger's level for as
+long as clients keep asking.  The program's own handlers must not get the extra lines.  So the override turns the
+logger's propagation off, and itself passes on to the parent logger what would have reached it anyway.
 """
 
 from __future__ import annotations
@@ -64,8 +67,11 @@ class LevelOverride(logging.Handler):
         super().__init__()
         self._logger = logger
         self._wanted: dict[object, int] = {}
+        """The level that each asker wants."""
         self._before: tuple[int, bool] | None = None
+        """The logger's `level` and `propagate` from before the override; None while the level is not overridden."""
         self._own_level = logging.NOTSET
+        """The level that would be in effect without the override."""
 
     def add(self, who: object, level: int) -> None:
         """Make records of this level and above, for `who`."""
@@ -96,6 +102,7 @@ class LevelOverride(logging.Handler):
                 last_resort(record)
 
     def _set(self) -> None:
+        """Begin, change or end the override, so that the logger has the lowest level that anybody wants."""
         if self._before is None:
             self._own_level = self._logger.getEffectiveLevel()
         lowest = min(self._wanted.values(), default=self._own_level)
@@ -126,6 +133,7 @@ class LogTap(logging.Handler):
         self._name = name
         self._feeds = {level: EventFeed(run) for level in NUMBERS}
         self._leases: dict[str, asyncio.TimerHandle] = {}
+        """For each level that a client has asked for lately, the timer that withdraws the request."""
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def open(self) -> None:
@@ -175,6 +183,7 @@ class LogTap(logging.Handler):
                 feed.add(entry)
 
     def _lease(self, level: str, for_s: float) -> None:
+        """Keep the logger at this level, or below it, for so long from now."""
         loop = asyncio.get_running_loop()
         lease = self._leases.pop(level, None)
         if lease is not None:

@@ -1,7 +1,11 @@
-"""The metrics of a server: their definitions, and their values from what its actors report.
+"""The metrics of a server: their definitions, their values from what its actors report, and their reference page.
 
-Every label has a bound, which its definition names, so a scrape has a largest size.  Counters begin at 0 with each
-incarnation of the actor that counts, which Prometheus' `rate` allows for.
+Each function `*_samples` turns one actor's report into samples, by the name of the metric.  For example, `{"raft_role":
+[(["leader"], 1), (["follower"], 0)]}` has two samples with one label each.  actors/http/metrics.py writes them as
+Prometheus' text.
+
+Every label has a limited set of values, which its definition names, so a scrape cannot grow without bound.  Counters
+begin at 0 whenever the actor that counts restarts, which Prometheus' `rate` allows for.
 """
 
 from __future__ import annotations
@@ -40,13 +44,14 @@ TABLE_SERIES_MAX: Final = 20
 
 Json = Mapping[str, Any]
 Sample = tuple[list[str], Any]
-"""The values of the labels in their order, and the number; of a histogram {"buckets", "count", "sum_s"}."""
+"""The values of the labels in their order, and the number.  A histogram has a dict of buckets, count and sum_s instead.
+"""
 
 Samples = dict[str, list[Sample]]
 
 
 class Metric(Struct, frozen=True):
-    """One metric.  labels: name to what bounds its values."""
+    """One metric.  labels: for the name of each label, a description of its values."""
 
     name: str
     kind: Literal["gauge", "counter", "histogram"]
@@ -248,6 +253,7 @@ DEFINITIONS: Final = (
 def table_samples(sizes: Json) -> Samples:
     """The samples from the answer to `sizes`. Long names are cut, so two tables may have the same labels."""
     sums = Counter[tuple[str, str, str]]()
+    # A table whose name may be a secret gets no label.  It counts with the rest of the store, under empty labels.
     for line in [line for line in sizes["tables"] if not may_be_secret(line)][:TABLE_SERIES_MAX]:
         sums[escaped(line["class"]), escaped(line["name"]), line["kind"]] += line["bytes"]
     sums["", "", ""] = sizes["total_bytes"] - sums.total()

@@ -61,11 +61,17 @@ class SurvivorInterface(Protocol):
     """A server's part in a recovery; `actors.server.survivor.Survivor` has it."""
 
     is_recovering: bool
+    """Whether an operator's `recover` is under way."""
     error: str
+    """Why the latest recovery has failed after it had begun."""
     copy: str
+    """The folder in which the latest recovery has kept the old data."""
     auto_fault: str | None
+    """Why this server could not found a successor at present.  Empty if it could, and None without --auto-recover."""
     is_auto_blocked: bool
+    """Whether `auto_fault` may need an operator."""
     countdown: ProgressTracker
+    """Shows how long --auto-recover still waits."""
 
     @property
     def warnings(self) -> list[str]:

@@ -1,4 +1,10 @@
-"""The actor that serves etcd's API.  It listens, limits its connections and stops as that of HTTP does."""
+"""The actor that serves etcd's API, which a server starts if it has the option --etcd.
+
+It inherits from the HTTP actor how it listens, limits its connections and stops.  The one port speaks both JSON
+(json_api.py) and gRPC (grpc_api.py), and the first bytes of a connection decide which code serves it.  The actor also
+subscribes to Raft's news of the leader, because every response names the term, and some calls must fail without a
+leader.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +28,8 @@ if TYPE_CHECKING:
     from actors.gateway.operations.server_interface import ServerInterface
 
 _missing: ImportError | None = None
+"""Why gRPC is not available, if the optional packages of the extra `grpc` are not installed.  JSON works without
+them."""
 try:
     from actors.etcd.grpc_api import GrpcApi
 except ImportError as error:
@@ -36,9 +44,11 @@ class EtcdActor(HttpActor):
 
     def __init__(self, context: Context, server: ServerInterface, admission: Admission) -> None:
         config = server.config
+        # Clients may also use the host and port of the URL that this server advertises.
         names = (*config.http_hosts, config.etcd_advertised.partition("://")[2])
         super().__init__(context, config.etcd, admission, names, server.tls)
         if config.http_address is not None:
+            # The HTTP actor already checks the files of the tokens and certificates for changes.
             self._watched = []
         self._services = Services(Backend(context, server.identity), admission)
         self._json = JsonApi(self._services, self._connections, self._address, names)
@@ -50,7 +60,8 @@ class EtcdActor(HttpActor):
         return ProtocolSniffer(super()._make_protocol, self._grpc.connection if self._grpc else NoGrpc)
 
     def _make_runner(self, shutdown_timeout: float, **options: Any) -> web.BaseRunner:
-        # A watch, or a wait for a lock, is cancelled when its client has gone.
+        # aiohttp's low-level server is enough, because `JsonApi` does its own routing.  With `handler_cancellation`, a
+        # watch or a wait for a lock is cancelled when its client has gone.
         server = web.Server(self._json.answer_http1, handler_cancellation=True, **options)
         return web.ServerRunner(server, shutdown_timeout=shutdown_timeout)
 
@@ -78,5 +89,6 @@ class EtcdActor(HttpActor):
 
     @handles(Died)
     def _on_raft_died(self, msg: Died, sender: Sender) -> None:
+        """Subscribe again, because a restarted Raft actor has forgotten its subscribers."""
         self._services.backend.lose_leader()
         self.context.ref("raft").tell(WhoLeads(subscribe=True))

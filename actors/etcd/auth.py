@@ -1,7 +1,13 @@
-"""etcd's users are the tokens of HTTP: the user is a token's name, and the password is the token.
+"""etcd's service Auth, and `EtcdCaller`, which checks the rights of one call.
 
-Authenticate answers with the password itself.  So the answer is valid on every server, also after a restart, and ends
-when its entry leaves the file.
+Quorate has no users of etcd's kind.  It uses the tokens of its HTTP API (--http-tokens) in their place: the user is a
+token's name, and the password is the token.  A token's *grant* is its role, "read" or "write", and the prefixes of the
+keys that it may use.
+
+etcd's clients log in with Authenticate, and send what it returns with every call.  Here it returns the password itself.
+So a login is valid on every server, also after a restart, and ends when its entry leaves the file of tokens.
+
+The docstrings of the methods of `Auth` are copied into docs/reference/etcd.md.
 """
 
 from __future__ import annotations
@@ -37,6 +43,8 @@ _ERRORS: Final = {
 
 def end_of(prefix: bytes) -> bytes:
     """The `range_end` of the keys with this prefix."""
+    # The end is the prefix with its last byte raised, and 0xff cannot be raised.  If nothing is left, b"\0" is etcd's
+    # way to say that the range has no end.
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\0"
 
@@ -47,7 +55,8 @@ class EtcdCaller(Caller):
     is_json = False
     """Set for a stream in JSON, whose events take more memory."""
     last_grant_at = inf
-    """By the event loop's clock.  Later, its client would give up before it heard that it has a lock."""
+    """The last time, by the event loop's clock, at which the call may win a lock (deadlines.py).  After that, its
+    client would give up before it heard that it has the lock."""
     give_back: Callable[[], object] | None = None
     """Set when the call has won a lock or an election.  Call it if the answer cannot be sent."""
 
@@ -66,13 +75,16 @@ class EtcdCaller(Caller):
         return EtcdError(*_ERRORS[reason])
 
     def admit(self, needs: Needs) -> None:
-        """Check what a method needs whatever its request is.  Handlers `check` the keys."""
+        """Check what a method needs before its request is read.  The handler calls `check` for the request's keys."""
         if (self.admission.tokens is not None or self.admission.is_for_own_user) and needs is not Needs.NOTHING:
             role: Role = "write" if needs in (Needs.WRITE, Needs.WRITE_ALL) else "read"
             self.require(role, [EVERY_KEY] if needs in (Needs.READ_ALL, Needs.WRITE_ALL) else [])
 
     def require_if_closed(self) -> None:
-        """Raise EtcdError where a closed server wants a token for what others tell everybody."""
+        """Require a token, or the server's own user, if this server is closed to strangers.  Raises EtcdError.
+
+        This is for a method that anybody may call on a server that is not closed.
+        """
         if self.admission.is_closed or self.admission.is_for_own_user:
             self.require("read")
 
@@ -99,6 +111,7 @@ class Auth:
         grant = self._tokens.grant(f"Bearer {request.password}")
         if grant is None or grant.name != request.name:
             raise EtcdError(*errors.AUTH_FAILED)
+        # The token is quoted because it comes back in a header.  `EtcdCaller` unquotes it.
         return m.AuthenticateResponse(token=quote(request.password, safe=""))
 
     async def status(self, _request: m.Empty, _caller: EtcdCaller) -> m.AuthStatusResponse:
@@ -128,6 +141,7 @@ class Auth:
         return {grant.name: grant for grant in self._tokens.grants} if self._tokens else {}
 
     def _named(self, name: str, caller: EtcdCaller, missing: tuple[int, str]) -> TokenGrant:
+        """The grant with this name, if the caller may see it.  missing: the error if there is none."""
         grant = caller.grant()
         if grant is None or grant.name != name:
             caller.admit(Needs.WRITE_ALL)

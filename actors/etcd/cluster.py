@@ -2,6 +2,8 @@
 
 Most methods ask the gateway for one of Quorate's own operations, such as `members` or `status`, and put the answer
 into etcd's message.
+
+The docstrings of the handlers are copied into docs/reference/etcd.md.
 """
 
 from __future__ import annotations
@@ -43,8 +45,10 @@ class ClusterService:
         """List the servers.  Without a token you get only ids and client URLs, which Patroni asks for first."""
         caller.require_if_closed()
         if request.linearizable:
+            # The result is not needed.  This read goes through the leader, so it fails without a quorum.
             await self._store.call(RevisionsRequest())
         members = sorted(map(_member, await self._servers()), key=attrgetter("ID"))
+        # `grant` raises if the server wants a token and the caller has no valid one.
         try:
             caller.grant()
         except EtcdError:
@@ -54,6 +58,7 @@ class ClusterService:
     async def status(self, _request: m.Empty, _caller: EtcdCaller) -> m.StatusResponse:
         """Show this server's state, even if there is no leader.  The reported size is the size of its files."""
         header = ResponseHeader()
+        # The status has to work without a leader or a readable store, so the revision may stay 0.
         with suppress(EtcdError, TimeoutError):
             async with asyncio.timeout(2 * CATCH_UP_S):
                 header.revision = (await self._backend.revisions()).revision
@@ -80,6 +85,7 @@ class ClusterService:
             caller.admit(Needs.WRITE_ALL)
         status = ServerStatus.from_json(await self._backend.ask("status", {}))
         raised = {kind for kind, _ in _alarms(status.raft) if request.alarm in (m.AlarmType.NONE, kind)}
+        # Clearing an alarm that is not raised succeeds, since there is nothing to do.
         if request.action is m.AlarmAction.ACTIVATE or (request.action is m.AlarmAction.DEACTIVATE and raised):
             raise EtcdError(
                 errors.UNIMPLEMENTED,
@@ -108,7 +114,9 @@ class ClusterService:
             page = await self._store.call(query)
             checksum = crc32(encode_payload(page.kvs), checksum)
             if not page.more:
+                # etcd reports -1 for a store that was never compacted.
                 return m.HashKVResponse(ResponseHeader(revision=now.revision), checksum, now.compact_revision or -1)
+            # This is the first possible key after the page.
             query.key = page.kvs[-1].key + b"\0"
 
     async def move_leader(self, request: m.MoveLeaderRequest, _caller: EtcdCaller) -> m.Reply:
@@ -121,10 +129,12 @@ class ClusterService:
         return m.Reply()
 
     async def _servers(self) -> list[dict[str, Any]]:
+        """The members that are in Raft's configuration, and this server even if it is not there yet."""
         return [row for row in await self._backend.ask("members", {}) if row["role"] != "none" or row["local"]]
 
 
 def _member(row: dict[str, Any]) -> m.Member:
+    """A row of `members` as etcd's message.  Each server announces its URL for etcd's clients in a tag of gossip."""
     urls = [row["tags"][ETCD_TAG]] if ETCD_TAG in row["tags"] else []
     return m.Member(number_of(row["id"]), row["name"], [f"tcp://{row['address']}"], urls, row["role"] == "standby")
 

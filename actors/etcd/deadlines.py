@@ -1,4 +1,8 @@
-"""A call's deadline, from its header `grpc-timeout`.  grpc/connection.py keeps those of gRPC's calls."""
+"""The deadline of a call, which its client sets with the header `grpc-timeout`, such as `500m` for 500 ms.
+
+`json_limit` ends a call in JSON at its deadline, for json_api.py.  grpc/connection.py does that for gRPC.  Both kinds
+of calls use `last_grant_at`, so that a client that is about to give up does not win a lock without ever hearing of it.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ def last_grant_at(deadline: float, timeout_s: float) -> float:
 
 
 def json_limit(timeout: str | None, caller: EtcdCaller) -> AbstractContextManager[None]:
-    """Ends its block with an EtcdError after a request's `Grpc-Timeout`.  As in etcd's gateway, 0 is no limit."""
+    """Ends its block with an EtcdError after a request's `Grpc-Timeout`.  As in etcd, 0 means no limit."""
     if not timeout:
         return _NO_LIMIT
     found = _JSON_TIMEOUT.fullmatch(timeout)
@@ -41,7 +45,7 @@ def json_limit(timeout: str | None, caller: EtcdCaller) -> AbstractContextManage
 
 @contextmanager
 def _limit(timeout_s: float, caller: EtcdCaller) -> Iterator[None]:
-    """`asyncio.timeout` for a plain `with`, which costs the calls without a deadline less."""
+    """Like `asyncio.timeout`, but for a plain `with`, which is cheaper for the many calls without a deadline."""
     task, is_over = asyncio.current_task(), False
     assert task is not None, "a request has a task"
 
@@ -54,6 +58,7 @@ def _limit(timeout_s: float, caller: EtcdCaller) -> Iterator[None]:
     try:
         yield
     except asyncio.CancelledError:
+        # If the task was also cancelled for another reason, that cancellation has to go on.
         if is_over and task.uncancel() == 0:
             raise EtcdError(*errors.PAST_DEADLINE) from None
         raise

@@ -3,6 +3,10 @@
 Responses to a thousand watchers of `/jobs/` differ only in the field `watch_id`.  So feed.py gives them all one
 `EventBatch`, which keeps its encoded form without that field.  watch.py gathers the batches of one stream in a
 `Fanout`, which adds each watcher's id to the shared bytes.
+
+A `KeyChange` is the store's form of an event.  It has the key's *records* before and after the change, each of which is
+a value with its revisions and lease, or None.  A watcher with the option `prev_kv` wants the record before too.  *News*
+are the events that a watcher has yet to get.
 """
 
 from __future__ import annotations
@@ -23,6 +27,7 @@ from storage.kv.messages.etcd_protocol import ResponseHeader
 from storage.kv.state.history import LEFT_OUT, KeyChange
 
 FRAGMENT_BYTES: Final = 1 << 20
+"""A watcher with the option `fragment` gets larger news in several responses."""
 
 _CHANGE_BYTES: Final = 200
 """About what a change takes beside its key and records."""
@@ -33,7 +38,12 @@ _Encode = Callable[[WatchResponse], bytes]
 
 
 class EventBatch:
-    """The events of one response.  revision: no change up to it is missing.  is_fragment: more of it follows."""
+    """The events of one response.
+
+    revision: no change up to this revision is missing.  is_fragment: the next response continues this one.  `first` and
+    `last` are the revisions of the first and the last event, and `size` is about their bytes.  All three are 0 without
+    events.
+    """
 
     __slots__ = ("_changes", "_encoded", "_is_fragment", "_prev_kv", "first", "last", "revision", "size")
 
@@ -42,7 +52,8 @@ class EventBatch:
         self._prev_kv = prev_kv
         self._is_fragment = is_fragment
         self._encoded: dict[_Encode, tuple[int, bytes]] = {}
-        """By encoder, with the term in its header: Patroni takes a falling term for a stale server."""
+        """For each encoder, Raft's term and the response that was encoded with it.  The response is encoded again in a
+        new term, because Patroni takes a falling term for a stale server."""
         self.revision = revision
         self.first = changes[0].revision if changes else 0
         self.last = changes[-1].revision if changes else 0
@@ -54,6 +65,7 @@ class EventBatch:
         if FilterType.NOPUT in filters or FilterType.NODELETE in filters:
             changes = _filtered(changes, filters)
         if not prev_kv:
+            # The records before the changes are dropped, so that they take no memory while the batch is kept.
             changes = [KeyChange(change.revision, change.key, None, change.after) for change in changes]
         return cls(changes, revision, prev_kv=prev_kv)
 
@@ -96,7 +108,10 @@ class Fanout(Struct):
     deliveries: list[tuple[int, EventBatch]]
 
     def as_grpc(self, encode: _Encode) -> bytes:
-        """All messages, each behind its length.  Protobuf takes fields in any order."""
+        """All messages, each behind gRPC's prefix of a zero byte and its length.
+
+        Protobuf takes fields in any order, so the id can simply go in front of the shared bytes.
+        """
         parts: list[bytes] = []
         for watch_id, news in self.deliveries:
             own, shared = _id_field(watch_id), news.encoded(encode, self.header)
@@ -106,14 +121,16 @@ class Fanout(Struct):
     def as_json(self) -> Iterator[bytes]:
         """A line for each response."""
         for watch_id, news in self.deliveries:
+            # etcd's JSON leaves out a field that is 0.
             own = b',"watch_id":"%d"' % watch_id if watch_id else b""
             yield b'{"result":{%b%b}}\n' % (news.encoded(_json_fields, self.header), own)
 
 
 def room_for(size: int, *, is_json: bool) -> int:
-    """The memory of news of this size while they are sent: they, their encoded form, and a watcher's copy of that.
+    """The memory to reserve while news of this size are sent.
 
-    JSON is a third larger, and its connection keeps one more copy.
+    They exist three times: as changes, in their encoded form, and as a watcher's copy of that.  JSON is a third larger,
+    and its connection keeps one more copy.
     """
     return size * (5 if is_json else 3)
 
@@ -131,7 +148,11 @@ def _filtered(changes: list[KeyChange], filters: Collection[FilterType]) -> list
 
 
 def _with_first_records(changes: list[KeyChange]) -> list[KeyChange]:
-    """If a revision changes a key twice, give both the record before the revision, so that they can be parted."""
+    """Give all changes of a key within one revision the record from before that revision.
+
+    That is the `prev_kv` of each of them in etcd.  It would be lost if a filter or a fragment parted a later change
+    from the first.
+    """
     records: dict[tuple[int, bytes], bytes | None] = {}
     return [
         replace(change, before=records.setdefault((change.revision, change.key), change.before)) for change in changes
@@ -146,6 +167,7 @@ def _json_fields(response: WatchResponse) -> bytes:
 @lru_cache(maxsize=1 << 14)
 def _id_field(watch_id: int) -> bytes:
     """The field `watch_id` in protobuf: its tag, and then seven bits to a byte, the lowest first."""
+    # Protobuf writes a negative number as its 64-bit two's complement.
     field, rest = bytearray([_WATCH_ID_TAG]), watch_id % (1 << 64)
     while rest >> 7:
         field.append(rest & 0x7F | 0x80)

@@ -1,4 +1,8 @@
-"""gRPC's status codes, and the errors that do not come from the store."""
+"""gRPC's status codes, and those errors of etcd's API that do not come from the store.
+
+An error is a pair of a code and a text, which you raise as `EtcdError(*errors.NO_LEADER)`. etcd's clients recognize
+errors by their exact text, so the texts are kept in transport/frozen_texts.py and must never be reworded.
+"""
 
 from typing import Final
 
@@ -37,6 +41,8 @@ DENIED: Final = PERMISSION_DENIED, frozen_texts.ETCD_DENIED
 NO_SUCH_USER: Final = FAILED_PRECONDITION, frozen_texts.ETCD_NO_SUCH_USER
 NO_SUCH_ROLE: Final = FAILED_PRECONDITION, frozen_texts.ETCD_NO_SUCH_ROLE
 
+# These belong to locks and elections. "Session" is etcd's word for a contender's lease, and "leader" is the winner of
+# an election, not Raft's leader.
 SESSION_EXPIRED: Final = UNKNOWN, frozen_texts.ETCD_SESSION_EXPIRED
 NOT_ELECTED: Final = UNKNOWN, frozen_texts.ETCD_NOT_ELECTED
 NOBODY_ELECTED: Final = UNKNOWN, frozen_texts.ETCD_NOBODY_ELECTED

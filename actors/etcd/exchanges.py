@@ -1,6 +1,8 @@
-"""A request of JSON and its response, by HTTP/1 or by HTTP/2.
+"""Lets json_api.py serve a request in JSON without knowing whether it came by HTTP/1 or by HTTP/2.
 
-Over TLS the port picks HTTP/2 where a client offers it, as proxies of gRPC need.  curl and Go's clients offer it too.
+An *exchange* is one request and its response.  `HttpExchange` is the interface, and `Http1Exchange` implements it on
+aiohttp.  JSON also has to work over HTTP/2, because over TLS the port picks HTTP/2 whenever a client offers it.
+Proxies of gRPC need that, but curl and Go's clients offer it too.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ STREAM_HEADERS: Final = {**HEADERS, "X-Accel-Buffering": "no"}
 
 
 class SmallResponse(NamedTuple):
-    """A response that is small enough to be sent without a reservation."""
+    """A response that is small enough to be sent without a reservation in the server's memory budget."""
 
     body: bytes
     status: int = 200
@@ -60,6 +62,7 @@ class HttpExchange(Protocol):
     """
 
     reply_bytes_max: int
+    """The largest body that a handler may return as a `SmallResponse`."""
     has_begun: bool
     """Whether a part of the response is sent."""
 
@@ -93,9 +96,11 @@ class Http1Exchange:
     """An `HttpExchange` on aiohttp.  That of HTTP/2 is in json_http2.py, since it needs the extra `grpc`."""
 
     reply_bytes_max = PART_BYTES
-    """A connection has one response at a time, and connections are limited."""
+    """This much is safe without a reservation, because a connection has one response at a time, and the number of
+    connections is limited."""
     has_begun = False
     response: web.StreamResponse | None = None
+    """The response that `respond` or `write` has made, which the handler has to return to aiohttp."""
 
     def __init__(self, request: web.BaseRequest) -> None:
         self.request = request
@@ -122,9 +127,8 @@ class Http1Exchange:
     async def write(self, caller: Caller, line: bytes) -> None:
         if self.response is None:
             self.response, self.has_begun = web.StreamResponse(headers=STREAM_HEADERS), True
-        await ResponseWriter(self.request, caller, self.response).write_chunk(
-            line
-        )  # etcd3gw decodes each chunk by itself
+        # A line must be exactly one chunk, because the client library etcd3gw decodes each chunk by itself.
+        await ResponseWriter(self.request, caller, self.response).write_chunk(line)
 
     def drop_unread(self) -> None:
         drop_unread(self.request)

@@ -1,5 +1,13 @@
 """The feed reads the store's changes once, for all watchers of etcd's API on a server.
 
+A *watcher* is one watch that a client has created on its stream.  watch.py adds the watchers to the feed, and sends
+them their events.  The feed has one task, which asks the server again and again for the changes of all keys after its
+*cursor*, the revision up to which it has read.  It sorts them by the watched ranges, or *spans*, into *news*: batches
+of events that are ready to be sent.
+
+A watcher is *idle* if it has been sent everything up to the cursor.  Otherwise it is *busy*, and its stream has to
+serve it.  The store's *history* is its record of past changes, and a *record* is a key's value with its revisions.
+
 1. Watchers with the same range and options are a group, and get the same `EventBatch`.
 2. A group keeps its news until all its watchers have taken them.  A watcher has only a revision, and no queue.
 3. All groups together keep at most HELD_BYTES_MAX.  Beyond that, the group that has kept news longest loses its oldest.
@@ -40,11 +48,14 @@ if TYPE_CHECKING:
     from actors.etcd.messages import FilterType
 
 HELD_BYTES_MAX: Final = 16 << 20
+"""The most news that the feed keeps (rule 3)."""
 RECORDS_BYTES_MAX: Final = 64 << 20
-"""The records before one revision that a watcher gets of its own range.  They leave in one message."""
+"""The most bytes of previous records that a watcher gets for one revision (rule 6).  They leave in one message."""
 
 _POLL_S: Final = 2.0
+"""How long one query waits for changes."""
 _RETRY_S: Final = 0.1
+"""The pause after the server has refused a query because it is overloaded."""
 _WAKES_PER_YIELD: Final = 64
 
 _decode: Decode[KeyChanges | Refusal] = decoder(KeyChanges | Refusal)
@@ -56,7 +67,7 @@ class FeedStream(Protocol):
     """What the feed needs of a client's stream."""
 
     due: dict[EtcdWatcher, None]
-    """The feed adds watchers that were idle, and now have news or are behind."""
+    """An ordered set.  The feed adds the watchers that were idle, and now have news or are behind."""
 
     def wake(self) -> None:
         """Look at `due`, and at the feed's cursor."""
@@ -66,7 +77,7 @@ class FeedStream(Protocol):
 
 
 class WatchOptions(NamedTuple):
-    """What a watch wants to know of a change."""
+    """What a watch wants to know: whether it gets the previous values, and which kinds of events it leaves out."""
 
     prev_kv: bool
     filters: frozenset[FilterType]
@@ -80,14 +91,15 @@ class EtcdWatcher:
     stream: FeedStream
     after: int
     seen: int
-    """The revision that its client knows it has."""
+    """The last revision that its client was told, in an event or a notice of progress.  `after` may be further on,
+    because it also passes revisions without events."""
     wants_fragments: bool = False
     is_idle: bool = False
     group: _WatcherGroup = field(init=False)
 
     @property
     def is_behind(self) -> bool:
-        """Whether its next changes have to come from the store's history.  Not for an idle one."""
+        """Whether its next changes have to come from the store's history.  This means nothing for an idle watcher."""
         return self.after < self.group.floor
 
     def next_news(self) -> EventBatch:
@@ -98,14 +110,16 @@ class EtcdWatcher:
 
 @define(eq=False)
 class _WatcherGroup:
-    """news: all changes after `floor`, up to the feed's cursor.  busy: how many of its watchers are not idle."""
+    """The watchers with the same span and options (rule 1)."""
 
     span: Span
     options: WatchOptions
     floor: int
+    """`news` has all changes of the span after this revision, up to the feed's cursor."""
     watchers: dict[EtcdWatcher, None] = field(factory=dict)
     news: deque[EventBatch] = field(factory=deque)
     busy: int = 0
+    """How many of its watchers are not idle.  When none is, the news are dropped."""
 
 
 class WatchFeed:
@@ -118,6 +132,7 @@ class WatchFeed:
         self.waiting: set[FeedStream] = set()
         """Streams that are woken when the cursor has moved, also without news."""
         self._spans = Spans()
+        """The keys of `_groups`, in a form that quickly finds the spans that contain a key."""
         self._groups: dict[Span, dict[WatchOptions, _WatcherGroup]] = {}
         self._holders: dict[_WatcherGroup, None] = {}
         """The groups that keep news, in the order in which they began to."""
@@ -126,7 +141,10 @@ class WatchFeed:
     # --- watchers -----------------------------------------------------------------------------------------------------
 
     def add(self, watcher: EtcdWatcher, span: Span, options: WatchOptions, revision: int) -> None:
-        """Add a watcher, which is due unless it is idle then.  revision: the cluster's present one."""
+        """Add a watcher.  If it is not idle afterwards, the caller has to put it into its stream's `due`.
+
+        revision: the cluster's present one, at which the feed starts if it is not running.
+        """
         if self._task is None:
             self._skip_to(revision)
             self._task = asyncio.create_task(self._run())
@@ -136,6 +154,7 @@ class WatchFeed:
         groups = self._groups[span]
         group = watcher.group = groups[options] = groups.get(options) or _WatcherGroup(span, options, self.cursor)
         group.watchers[watcher] = None
+        # A new watcher starts busy, and `advance` makes it idle if nothing waits for it.
         group.busy += 1
         self.advance(watcher, watcher.after)
 
@@ -152,22 +171,23 @@ class WatchFeed:
                 self._spans.remove(group.span)
 
     def advance(self, watcher: EtcdWatcher, revision: int) -> None:
-        """A watcher has been sent all up to this revision.  It is idle if there is no more."""
+        """Record that a watcher has been sent everything up to this revision.  It becomes idle if there is no more."""
         group = watcher.group
         watcher.after = revision
+        # The watcher is still behind.
         if revision < group.floor:
             return
         news = group.news
         if not news or news[-1].last <= revision:
             self._rest(watcher)
         else:
-            # Should it fall behind, it needs no history before its next change.
+            # Skip to just before its next change.  If it falls behind later, it then needs less of the history.
             watcher.after = max(revision, news[bisect_right(news, revision, key=_last)].first - 1)
 
     async def read(self, watcher: EtcdWatcher, records_bytes: int = 0) -> EventBatch:
-        """The next step of a watcher that is not idle.  Raises EtcdError if the history has dropped its changes.
+        """The next events for a watcher that is not idle.  Raises EtcdError if the history has dropped its changes.
 
-        records_bytes: read on up to this size if one answer of the store has not all records for `prev_kv`.
+        records_bytes: if one answer of the store lacks records for `prev_kv`, ask for more of them up to this size.
         """
         if not watcher.is_behind:
             return watcher.next_news()
@@ -176,7 +196,9 @@ class WatchFeed:
         news = EventBatch.of(found.changes, max(found.revision, watcher.after), *group.options)
         if not news.lacks_records:
             return news
-        revision = found.changes[-1].revision  # an answer ends with such a revision
+        # Rule 6.  A revision with missing records is always the last of its answer.  The revisions before it are
+        # complete, so they are sent first, and it is read by itself in the next step.
+        revision = found.changes[-1].revision
         earlier = [change for change in found.changes if change.revision < revision]
         del found, news
         if earlier:
@@ -184,7 +206,11 @@ class WatchFeed:
         return EventBatch.of(await self._with_records(group.span, revision, records_bytes), revision, *group.options)
 
     async def _with_records(self, span: Span, revision: int, bytes_max: int) -> list[KeyChange]:
-        """The changes of a span at one revision.  The gateway's answers may be shared with wider watches."""
+        """The changes of a span at one revision, with their previous records up to about `bytes_max`.
+
+        This asks the store directly.  The gateway may share an answer among several watches, and so spend its room on
+        the records of other ranges.
+        """
         changes: list[KeyChange] = []
         size = 0
         while True:
@@ -194,6 +220,7 @@ class WatchFeed:
             if found.revision < revision:  # the server applies its log anew
                 raise EtcdError(*errors.TIMED_OUT)
             rest = [change for change in found.changes if change.revision == revision]
+            # The next query skips the changes that have come with their records.
             whole = [*takewhile(lambda one: one.before != LEFT_OUT, rest)]
             size += sum(len(change.before or b"") for change in whole)
             if len(whole) == len(rest) or size >= bytes_max:
@@ -201,6 +228,7 @@ class WatchFeed:
             changes += whole
 
     def _rest(self, watcher: EtcdWatcher) -> None:
+        """Make a busy watcher idle."""
         group = watcher.group
         watcher.is_idle = True
         group.busy -= 1
@@ -226,12 +254,14 @@ class WatchFeed:
             self._task = None
 
     async def _read_on(self) -> None:
+        """Wait for the next changes, and give them to the groups."""
         try:
             try:
                 self._spread(await self._changes(RawWatch(ALL_KEYS, self.cursor)))
             except EtcdError as error:
                 if not error.compact_revision:
                     raise
+                # The history has dropped the changes after the cursor (rule 5).
                 self._skip_to((await self._backend.store.call(RevisionsRequest(serializable=True))).revision)
         except EtcdError as error:
             if error.code != errors.RESOURCE_EXHAUSTED:
@@ -245,6 +275,7 @@ class WatchFeed:
         return answer
 
     def _spread(self, found: KeyChanges) -> None:
+        """Turn changes into news for each group whose span they touch, and move the cursor."""
         made: dict[tuple[object, ...], EventBatch] = {}
         added, is_cut = 0, any(change.before == LEFT_OUT for change in found.changes)
         for span, changes in self._spans.by_span(found.changes).items():
@@ -252,8 +283,10 @@ class WatchFeed:
                 if added > HELD_BYTES_MAX:  # thousands of ranges may overlap, and this must not block the event loop
                     self._leave_behind(group, changes[0].revision, changes[-1].revision)
                     continue
+                # Groups with different spans share one batch if they get the very same changes.
                 same = options, *map(id, changes)
                 news = made[same] = made.get(same) or EventBatch.of(changes, found.revision, *options)
+                # Changes that a filter has removed have still taken time.
                 added += news.size or CHANGE_BYTES * len(changes)
                 if is_cut and news.lacks_records:
                     self._leave_behind(group, changes[0].revision, changes[-1].revision)
@@ -264,6 +297,7 @@ class WatchFeed:
             self._drop_oldest(next(iter(self._holders)))
 
     def _offer(self, group: _WatcherGroup, news: EventBatch) -> None:
+        """Keep news for a group, and make its idle watchers due."""
         self._make_due(group, news.first, news.last)
         group.news.append(news)
         self._holders[group] = None
@@ -272,20 +306,22 @@ class WatchFeed:
             self._drop_all(group)
 
     def _skip_to(self, revision: int) -> None:
+        """Move the cursor without reading the changes on the way.  The watchers have to get those from the history."""
         if revision > self.cursor:
             for group in self._all_groups():
                 self._leave_behind(group, self.cursor + 1, revision)
             self.cursor = revision
 
     def _leave_behind(self, group: _WatcherGroup, first: int, last: int) -> None:
-        """The group gets no news of these revisions."""
+        """Give a group no news of the revisions `first` to `last`, so that its watchers read them by themselves."""
         self._drop_all(group)
         group.floor = last
         self._make_due(group, first, last)
 
     def _make_due(self, group: _WatcherGroup, first: int, last: int) -> None:
-        """The group's range has changed, or may have, in these revisions."""
+        """Make a group's idle watchers busy, because its span has changed, or may have, from `first` to `last`."""
         for watcher in group.watchers:
+            # A watcher that starts at a later revision stays idle.
             if watcher.is_idle and watcher.after < last:
                 watcher.is_idle = False
                 watcher.after = max(watcher.after, first - 1)

@@ -64,15 +64,20 @@ class GrpcApi:
         self._methods = {
             method.route.encode(): method for method in METHODS if method in self._codecs or method.instead
         }
+        """The methods by their path.  Those that are always refused need no codec, and are listed for their advice."""
         self._calls = Slots()
+        """Counts each client's open calls."""
         self._direct = DirectCalls(services, self._calls, self._repeat)
         self._direct_methods: dict[bytes | None, Rpc] = {
             path: method for path, method in self._methods.items() if method.name in METHOD_NAMES and not services.trace
         }
+        """The methods that may be answered without a task.  A server that traces has none, as they would get no
+        span."""
         self._health = grpc_health.Health()
         self._health_calls = Slots()
-        """They need no token, so they must not take the slots of other calls."""
+        """Health checks need no token, so they must not take the slots of other calls."""
         self._frames = DecodeThrottle(monotonic)
+        """Slows down a host whose frames of HTTP/2 take too much time to parse.  All connections share it."""
 
     def connection(self) -> GrpcConnection:
         """The protocol of a new connection."""
@@ -90,6 +95,7 @@ class GrpcApi:
         """Send the answers that are ready, and end the other calls."""
         if not any(connection.h2.streams or connection.calls for connection in self._connections):
             return
+        # Open calls get up to 0.1 s to finish.
         for _ in range(10):
             if any(connection.h2.streams for connection in self._connections):
                 await asyncio.sleep(0.01)
@@ -100,7 +106,9 @@ class GrpcApi:
             await asyncio.wait(tasks, timeout=1.0)
 
     def _begin(self, call: GrpcCall) -> None:
+        """Decide who serves a call whose headers have arrived, or end it at once."""
         connection, path = call.connection, call.headers.get(b":path")
+        # A connection beyond the port's limit serves only health checks, and is then told to go away.
         connection.is_refused |= self._port.heard(connection.transport)
         if not call.is_grpc:
             call.start(self._serve_json)
@@ -135,11 +143,13 @@ class GrpcApi:
         await self._unary(call, self._methods[call.headers[b":path"]], caller, is_counted=True)
 
     def _admit(self, call: GrpcCall, method: Rpc) -> EtcdCaller:
+        """Check the call's token.  etcd's clients send it as `token`, and ask for a leader with `hasleader`."""
         get = call.headers.get
         token = (get(b"token") or get(b"authorization", b"")).decode("latin-1")
         return self._services.admit(method, token, get(b"hasleader") == b"true", call.connection.transport)
 
     async def _serve_json(self, call: GrpcCall) -> None:
+        """Serve a request that has come over HTTP/2, but is not gRPC."""
         exchange = Http2Exchange(call)
         request = exchange.request
         caller = EtcdCaller(self._services.admission, *metadata(request), request.transport)
@@ -182,14 +192,17 @@ class GrpcApi:
                 else:
                     await self._stream(call, method, caller)
         except (asyncio.CancelledError, EtcdError):
-            if caller.give_back:  # the client had no room for the answer
+            # The call has won a lock, but its answer could not be sent.  Its client would never release the lock.
+            if caller.give_back:
                 caller.give_back()
             raise
         finally:
             self._calls.release(client)
 
     async def _unary(self, call: GrpcCall, method: Rpc, caller: EtcdCaller, is_counted: bool = False) -> None:
+        """Read one request and send its response.  is_counted: the rate limit has seen the call already."""
         codec = self._codecs[method]
+        # A caller without a token must not make the server hold a large request.
         bytes_max = SHORT_BYTES_MAX if method.needs is Needs.NOTHING else limits.MESSAGE_BYTES_MAX
         request = await caller.decode(codec.decode, await _only_message(call, caller, bytes_max))
         answering: Awaitable[Any] = self._services.answer(method, request, caller, is_counted)
@@ -216,6 +229,7 @@ class GrpcApi:
         requests, encode = self._requests(call, method, caller), self._codecs[method].encode
         async with aclosing(self._services.stream(method, requests, caller)) as responses:
             async for response in responses:
+                # A `Fanout` is several watch responses, which come with their prefixes.
                 if type(response) is Fanout:
                     await caller.send(call, call.send_more(response.as_grpc(encode)))
                 else:
@@ -262,6 +276,7 @@ def _window(caller: EtcdCaller) -> MemoryReservation:
 
 
 async def _in_time(reading: Awaitable[bytes]) -> bytes:
+    """Wait for a part of a request.  Raises LateBodyError if the client takes too long to send it."""
     try:
         async with asyncio.timeout(BODY_TIMEOUT_S):
             return await reading
@@ -302,4 +317,5 @@ async def _encode(codec: Codec, response: Any) -> bytes:
     for start in range(0, len(response.kvs), PAIRS_PER_YIELD):
         parts.append(codec.encode(replace(response, kvs=response.kvs[start : start + PAIRS_PER_YIELD])))
         await asyncio.sleep(0)
+    # Protobuf reads concatenated messages as one, which has the keys of all of them.
     return b"".join(parts)

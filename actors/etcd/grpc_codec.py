@@ -34,6 +34,7 @@ class Codec:
         self._readers: dict[type, _Reader] = {}
         self._read = self._reader(method.request, self._request.DESCRIPTOR)
         self._items = 0
+        """The list items of the request that is being decoded.  `decode` never waits, so calls can share the count."""
 
     def decode(self, data: bytes) -> Any:
         """A request.  Raises EtcdError."""
@@ -53,6 +54,7 @@ class Codec:
         """A function that converts a message of this kind.  A transaction contains its own kind."""
         if kind in self._readers:
             return self._readers[kind]
+        # For each field of protobuf, this has the Struct's name for it and its converter, or None if it needs none.
         steps: dict[object, tuple[str, _Reader | None]] = {}
 
         def read(message: Any) -> Any:
@@ -82,6 +84,7 @@ class Codec:
 
 
 def _as_dict(struct: Struct) -> dict[str, Any]:
+    """A Struct as nested dicts, which protobuf's constructors take for nested messages."""
     values = asdict(struct)
     for name, _, is_list in _nested(type(struct), Struct):
         if value := values[name]:

@@ -1,10 +1,13 @@
 """The short way for the most frequent calls of gRPC: a get, a put, and an update as Kubernetes makes it.
 
-Each is one query or command of the store.  It stands in a batch (backend.py) where a future would, and is answered from
-there: a task and its coroutines would cost as much as all the rest.
+On the *usual way* (grpc_api.py), each call gets a task, which awaits a future for the store's result.  That task and
+its coroutines cost as much as all the rest of a get.  So here a `DirectCall` takes the future's place in a batch of
+commands or queries (backend.py), and the batch answers the client by calling `set_result`.
 
-The same `EtcdCaller` admits it.  A call that would have to wait for anything else, or is refused, is left untouched for
-the usual way (grpc_api.py).  So is one that has changed nothing, and whose result needs that way after all.
+The rights and limits are the same on both ways.  A call that is refused, or would have to wait for anything but the
+store, is left for the usual way.  Its request stays in the stream's buffer for that.  So a call can even be *repeated*
+on the usual way after its result has come, as long as it has changed nothing.  For example, a get is repeated if its
+value finds no room in the server's memory budget.
 """
 
 from __future__ import annotations
@@ -32,10 +35,15 @@ if TYPE_CHECKING:
 
 METHOD_NAMES: Final = frozenset({"KV/Range", "KV/Put", "KV/Txn"})
 _FAILURE_BYTES_MAX: Final = result_bytes_max(TxnRequest(failure=[RequestOp(RangeRequest(b"any"))]))
+"""The largest result of an update whose comparison fails, and which then reads one key."""
 
 
 class DirectCalls:
-    """Begins calls on the short way.  slots: those of all calls.  repeat: serves a counted call on the usual way."""
+    """Begins calls on the short way.
+
+    slots: the count of open calls, which both ways share.  repeat: serves a call on the usual way, without counting it
+    against the rate limit again.
+    """
 
     def __init__(
         self, services: Services, slots: Slots, repeat: Callable[[GrpcCall, EtcdCaller], Awaitable[None]]
@@ -46,12 +54,18 @@ class DirectCalls:
         self.repeat = repeat
 
     def begin(self, call: GrpcCall, caller: EtcdCaller, codec: Codec) -> bool:
-        """Take an admitted call whose request has come.  Returns False, or raises EtcdError, to leave it."""
+        """Take an admitted call whose whole request has come.
+
+        Returns False, or raises EtcdError, to leave the call for the usual way.
+        """
         data, client = call.stream.unread, caller.client
         size = len(data) - PREFIX_BYTES
+        # The prefix is a flag for compression and a length.  Read as one number, it equals `size` only if the data is
+        # exactly one uncompressed message.
         if int.from_bytes(data[:PREFIX_BYTES]) != size or (size > FREE_BYTES and not caller.body.take(size)):
             return False
         message = bytes(data[PREFIX_BYTES:])
+        # A large request may only be decoded here if its client has not used up its share of the time for that.
         if size <= UNPACED_BYTES_MAX:
             request = codec.decode(message)
         elif self.admission.throttle.is_due(client, size):
@@ -69,10 +83,12 @@ class DirectCalls:
 
 
 class DirectCall:
-    """One call on the short way.  It keeps its place until the store has answered, also if its client gives up."""
+    """One call on the short way.  It keeps its slot until the store has answered, even if its client gives up."""
 
     _is_done = _is_read = _lacks_failure = False
+    """`_lacks_failure` says that the transaction was sent without its branch for a failed comparison."""
     _revision_min = 0
+    """A read from this server's own copy is repeated if it is older than this, the server's latest response."""
 
     def __init__(self, calls: DirectCalls, call: GrpcCall, caller: EtcdCaller, client: str, codec: Codec) -> None:
         self._calls = calls
@@ -82,7 +98,7 @@ class DirectCall:
         self._codec = codec
 
     def begin(self, request: RangeRequest | PutRequest | TxnRequest) -> None:
-        """Add it to a batch.  Raises EtcdError."""
+        """Check the rights, and add the request to a batch.  Raises EtcdError."""
         admission, backend, caller = self._calls.admission, self._calls.backend, self._caller
         if type(request) is RangeRequest:
             caller.check("read", request)
@@ -91,7 +107,8 @@ class DirectCall:
         else:
             caller.check("write", request)
             if type(request) is TxnRequest and request.failure and not caller.result.take(_FAILURE_BYTES_MAX):
-                # Most comparisons hold.  If this one fails, nothing is changed, and the whole is tried again.
+                # There is no room for what the failure branch would read, so it is left out.  Most comparisons hold.
+                # If this one fails, nothing is changed, and the whole call is repeated.
                 request, self._lacks_failure = TxnRequest(request.compare, request.success), True
             rights = caller.lease_rights()
             item = encoded(limited(request, rights) if rights else request)
@@ -104,6 +121,7 @@ class DirectCall:
             return
         caller.is_under_way = True
         if admission.tokens is not None:
+            # If the token loses its rights, the admission cancels this object as it would a task.
             admission.open_calls[caller] = self
 
     # --- what the batch calls -----------------------------------------------------------------------------------------
@@ -119,10 +137,12 @@ class DirectCall:
             if call.stream.is_open:
                 self._answer(etcd_result(result))
         except Exception as error:
+            # A store that is still at revision 0 refuses reads.  The usual way raises it to etcd's first revision.
             if isinstance(error, EtcdError) and (error.code, error.message) == NOT_BEGUN:
                 self._repeat()
             else:
                 call.fail(error)
+        # If the call has got a task after all, the end of that task releases it.
         if call.task is None:
             self._release()
 
@@ -146,6 +166,7 @@ class DirectCall:
     # ------------------------------------------------------------------------------------------------------------------
 
     def _answer(self, response: Any) -> None:
+        """Send the response, or repeat the call if this response will not do."""
         if response.header.revision < self._revision_min or (self._lacks_failure and not response.succeeded):
             self._repeat()
             return
@@ -155,6 +176,7 @@ class DirectCall:
         self._calls.backend.sign(response.header)
         message = self._codec.encode(response)
         if not self._call.answer(message):
+            # The response does not fit into one frame, or the client has no room for it now.  A task has to send it.
             self._call.stream.unread.clear()
             self._call.start(partial(self._send, message)).add_done_callback(self._release)
 
@@ -180,6 +202,8 @@ class DirectCall:
 
 
 def _is_simple(request: RangeRequest | PutRequest | TxnRequest) -> bool:
+    """Whether one command or query answers a request, with at most one key in its result."""
     if isinstance(request, RangeRequest):
+        # This server's own copy may not have reached a given revision yet, which keys.py deals with.
         return not (request.range_end or (request.serializable and request.revision))
     return not request.prev_kv if isinstance(request, PutRequest) else put_of_update(request) is not None

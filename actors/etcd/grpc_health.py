@@ -1,7 +1,9 @@
-"""The service grpc.health.v1.  It needs no token.
+"""gRPC's standard health service, grpc.health.v1, which Kubernetes' probes and load balancers call.  It needs no token.
 
-As in etcd it says whether this server takes calls, not whether it has a leader: a probe that fails without a quorum
-would restart the very servers that could form one.  `/health` asks the cluster.
+grpc_api.py passes its two methods here.  Check answers once, and Watch stays open and reports when the server stops.
+
+As in etcd, the answer says whether this server takes calls, and not whether it has a leader.  A probe that failed
+without a quorum would restart the very servers that could form one.  The path `/health` does ask the cluster.
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ class Health:
 
     async def serve(self, call: GrpcCall, message: bytes) -> None:
         """Answer a call of CHECK or WATCH."""
+        # Only the empty name is known, which stands for the whole server.
         is_known = not _service_in(message)
         if call.headers[b":path"] == CHECK and not is_known:
             raise EtcdError(errors.NOT_FOUND, "unknown service")

@@ -1,7 +1,12 @@
-"""etcd's methods as JSON, and /version, /health and /metrics.
+"""Serves etcd's methods as JSON, as etcd's own JSON gateway does, and also /version, /health and /metrics.
 
-A call is a POST of its request.  The body of a stream may have several requests, one after the other, and its responses
-are lines {"result": …}.  Every request passes the checks of HTTP first (actors/http/checks.py).
+A call is a POST of its request to a path such as /v3/kv/put.  A *unary* call has one request and one response.  The
+body of a *stream* may have several requests, one after the other, and its responses are lines {"result": …}.
+
+The actor passes requests over HTTP/1 to `answer_http1`, and grpc_api.py passes those over HTTP/2 to `answer`.  An
+`HttpExchange` (exchanges.py) hides the difference.  Every request first passes the checks of HTTP
+(actors/http/checks.py).  Then services.py checks its token and makes the response.  Large bodies and responses wait for
+room in the server's memory budget, which `caller.body` and `caller.answer` reserve.
 """
 
 from __future__ import annotations
@@ -50,6 +55,7 @@ BODY_BYTES_MAX: Final = COMMAND_BYTES_MAX * 3 // 2
 SHORT_BYTES_MAX: Final = 16 << 10
 """The size limit of a request in a stream, and of one that needs no token."""
 PAIRS_PER_YIELD: Final = 1_000
+"""How many keys of a range are encoded before other tasks may run."""
 
 _STATUS: Final = {
     errors.INVALID_ARGUMENT: 400,
@@ -63,6 +69,7 @@ _STATUS: Final = {
     errors.UNAVAILABLE: 503,
     errors.UNAUTHENTICATED: 401,
 }
+"""HTTP's status for each of gRPC's codes.  Any other code is a 500."""
 _DECODERS: Final = {method.request: partial(decode, method.request) for method in METHODS}
 _BRACES: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"?|[{}]', re.DOTALL)
 """Finds braces, and strings, in which braces do not count."""
@@ -123,6 +130,7 @@ class JsonApi:
         return reply
 
     def _no_route(self, path: str) -> SmallResponse:
+        """The error for a request without a handler: 405 if its path takes another method, and otherwise 404."""
         for verb in ("POST", "GET"):
             if (verb, path) in self._routes:
                 return _error(405, errors.UNIMPLEMENTED, f"quorate: {path} takes a {verb}", {"Allow": verb})
@@ -145,6 +153,7 @@ class JsonApi:
                 answering = trace(method, request.raw_headers, answering)
             del body  # a slow reader must not keep it in memory
             answer = await answering
+            # Only the beginning of such a range is in memory, and the rest is read as the client takes it.
             if type(answer) is LongRange:
                 await exchange.respond(caller, _parts(answer))
                 return None
@@ -160,7 +169,8 @@ class JsonApi:
         caller = self._services.admit(method, *metadata(exchange.request), exchange.request.transport)
         caller.is_json = True
         client = caller.client
-        # Watches must leave connections for other calls, and must not end leases.
+        # Streams are limited so that they leave connections for other calls.  Renewals are exempt, because a refusal
+        # would end their leases.
         streams_max = maxsize if method.request is LeaseKeepAliveRequest else STREAMS_MAX
         if not self._counts.streams.take(client, streams_max):
             raise EtcdError(*errors.TOO_MANY_REQUESTS)
@@ -175,7 +185,8 @@ class JsonApi:
         except EtcdError as error:
             if not exchange.has_begun:
                 raise
-            # The status 200 has been sent, so the error becomes the stream's last line.
+            # The status 200 has been sent, so the error becomes the stream's last line.  But a call that has lost its
+            # rights or its time must not stay open for a client that is slow to read.
             if error.code in (errors.UNAUTHENTICATED, errors.PERMISSION_DENIED, errors.DEADLINE_EXCEEDED):
                 exchange.drop_unread()
             status = HTTPStatus(_status_of(error))
@@ -247,6 +258,7 @@ async def _encode(response: Any) -> bytes:
         return dumps(plain(response))
     parts = []
     for start in range(0, len(response.kvs), PAIRS_PER_YIELD):
+        # Each part is a list without its brackets, so that the parts together become one list below.
         parts.append(Raw(dumps([*map(plain, response.kvs[start : start + PAIRS_PER_YIELD])])[1:-1]))
         await asyncio.sleep(0)
     return dumps(plain(replace(response, kvs=[])) | {"kvs": parts})
@@ -262,6 +274,7 @@ async def _write_lines(exchange: HttpExchange, caller: EtcdCaller, message: Any)
 
 async def _parts(found: LongRange) -> AsyncIterator[bytes]:
     """A long range as JSON, made as it is taken."""
+    # The closing brace is cut off, so that the keys can follow.
     yield dumps(plain(replace(found.head, kvs=[])))[:-1] + b',"kvs":['
     comma, has_more = b"", False
     async for part in found.parts():
@@ -308,6 +321,7 @@ async def _requests(method: Rpc, exchange: HttpExchange, caller: EtcdCaller) -> 
             raise LateBodyError from None
         if not more:
             break
+        # `rest` is the beginning of a request that is not complete yet.
         *whole, rest = await caller.decode(lambda text: [*_split(text)], rest + more)
         for body in whole:
             deadline = None
@@ -325,7 +339,7 @@ async def _requests(method: Rpc, exchange: HttpExchange, caller: EtcdCaller) -> 
 
 
 def _split(text: bytes) -> Iterator[bytes]:
-    """The JSON objects at the beginning of a text, and then the rest."""
+    """Yield the complete JSON objects at the beginning of a text.  The last item is always the rest, even if empty."""
     start = depth = 0
     for found in _BRACES.finditer(text):
         if found[0] == b"{":

@@ -28,6 +28,7 @@ from storage.kv.messages.etcd_protocol import NESTED_OPS_MAX, TOO_LARGE, TOO_MAN
 _Convert = Callable[[Any], Any]
 
 _URL_SAFE: Final = str.maketrans("-_", "+/", "\r\n=")
+"""Turns the URL-safe alphabet of base64 into the standard one, and removes line breaks and padding."""
 _SIGNED: Final = range(-1 << 63, 1 << 63)
 _UNSIGNED: Final = range(1 << 64)
 _NESTING: Final = frozenset(
@@ -41,11 +42,13 @@ _loads: Final = msgspec.json.Decoder().decode
 
 def decode(kind: type[Struct], body: bytes) -> Any:
     """The request in a body; an empty body is an empty request.  Raises EtcdError."""
-    # A comma or a bracket comes before each value, and base64 has none.
+    # Refuse a body with too many values before they are built.  A comma or a bracket comes before each value, and
+    # base64 has none of those.
     if len(body) > VALUES_MAX and sum(map(body.count, (b",", b"[", b"{"))) > VALUES_MAX:
         raise EtcdError(*(TOO_MANY_OPS if kind is TxnRequest else TOO_LARGE))
     try:
         given = _loads(body or b"{}")
+        # A shorter body cannot hold too many items.
         if len(body) > NESTED_OPS_MAX:
             _check_lists(given)
         return _read_message(kind, given)
@@ -72,6 +75,7 @@ def _writer(kind: Any) -> _Convert | None:
     if get_origin(kind) is list:
         write = _writer(get_args(kind)[0])
         return (lambda items: [*map(write, items)]) if write else None
+    # The only unions in messages are optional messages, such as `KeyValue | None`.
     if isinstance(kind, UnionType) or issubclass(kind, Struct):
         return plain
     if issubclass(kind, IntEnum):
@@ -114,6 +118,7 @@ def _readers(kind: type) -> dict[str, tuple[str, _Convert]]:
     """Each field's name and reader, by both its spellings, such as `range_end` and `rangeEnd`."""
     readers: dict[str, tuple[str, _Convert]] = {}
     for field in fields(kind):
+        # A member's id uses all 64 bits.
         read = partial(_read_number, _UNSIGNED) if field.name == "targetID" else _reader(field.type)
         camel_case = re.sub("_(.)", lambda found: found[1].upper(), field.name)
         readers[field.name] = readers[camel_case] = field.name, read

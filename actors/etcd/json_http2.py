@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from actors.gateway.admission.admission import Caller
 
 SKIP_S: Final = 2.0
+"""How long `skip_body` waits for the rest of a refused request."""
 
 
 class Http2Request:
@@ -48,8 +49,11 @@ class Http2Exchange:
     """An `HttpExchange` on one call."""
 
     reply_bytes_max = FREE_BYTES
+    """This is lower than for HTTP/1, because one connection may have a thousand responses at a time."""
     has_begun = False
     _is_writing = False
+    """Whether a line is being sent.  It stays true if that is interrupted, which tells `drop_unread` that the client is
+    behind."""
 
     def __init__(self, call: GrpcCall) -> None:
         self.request = Http2Request(call)
@@ -69,6 +73,7 @@ class Http2Exchange:
             self._call.inform(_block(100))
 
     async def read(self, size: int) -> bytes:
+        # `read_up_to` waits for the whole size.  So this asks for what has come, or for one byte if nothing has.
         return await self._call.read_up_to(min(size, len(self._call.stream.unread)) or 1)
 
     async def respond(self, caller: Caller, body: bytes | AsyncIterable[bytes]) -> None:
@@ -119,4 +124,5 @@ class Http2Exchange:
 
 @lru_cache(maxsize=64)
 def _block(status: int, *headers: tuple[str, str]) -> bytes:
+    """The encoded headers of a response."""
     return header_block({":status": str(status)} | {name.lower(): value for name, value in headers})

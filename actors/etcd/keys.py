@@ -1,7 +1,12 @@
-"""The services KV and Lease: they check the caller's rights, and the store does the rest.
+"""etcd's services KV and Lease.  They check the caller's rights and reserve memory, and the store does the rest.
 
-The store judges the rights to a lease (storage/kv/lease_rights.py).  A program's own store is not told the rights, so
-the id also tells the owner: a token for some prefixes gets ids that begin with a hash of them.
+services.py calls the handlers, whose docstrings are copied into docs/reference/etcd.md.  They reach the store through
+store_client.py.  A *serializable* read is etcd's name for one from this server's own copy, which may be stale.
+
+A token may be limited to some prefixes, and must then not touch the leases of others.  Normally its rights go along
+with the request (`caller.lease_rights()`), and the store judges them (storage/kv/lease_rights.py).  But a program's own
+state machine is not told the rights.  So the id of a lease also tells its owner: a limited token gets ids whose upper
+bits are a hash of its prefixes.
 """
 
 from __future__ import annotations
@@ -31,12 +36,13 @@ if TYPE_CHECKING:
     from actors.gateway.admission.tokens import Role
 
 RENEWALS_MAX: Final = 8_192
-"""Renewals in progress, beside the first of each stream."""
+"""The most renewals in progress on all streams together, not counting the first of each stream."""
 
 _FLAT_PARTS_MAX: Final = 3 * TXN_OPS_MAX
 """The most comparisons and operations of a transaction without nested ones."""
 _PART_S: Final = 30e-6
-"""What each further one is charged to its client.  Decoding, which is measured, is only a tenth of the work for it."""
+"""The time that a client is charged for each further comparison or operation (actors/gateway/admission/pacing.py).
+Only decoding is measured, and that is a tenth of the work."""
 
 
 class KvService:
@@ -52,6 +58,7 @@ class KvService:
         read = self._read_own_copy if request.serializable else self._store.range
         if request.range_end:
             return await read(request, reserving_for(caller))
+        # One key is read first and gets its memory afterwards, because most values are too small to need any.
         while True:
             found = await read(request)
             size = answer_bytes(found.kvs)
@@ -84,12 +91,15 @@ class KvService:
         """Run a transaction.  If any branch has a put or a delete, the token also needs `write`."""
         if caller.grant() is not None:
             caller.check("read" if kv.is_read_only(request) else "write", request)
+        # Only nested transactions can have more than _FLAT_PARTS_MAX parts.  This counts the parts beyond that.
         if nested := sum(1 for _ in islice(kv.parts_of(request), _FLAT_PARTS_MAX, kv.NESTED_OPS_MAX)):
             caller.admission.throttle.charge(caller.client, nested * _PART_S)
         answered = self._backend.revision
         response = await self._store.call(request, caller.lease_rights())
         if response.header.revision >= answered or not kv.is_read_only(request):
             return response
+        # This server's own copy has answered, and is behind an earlier response.  The transaction only reads, so it can
+        # run again once the copy has caught up.
         del response
         await self._backend.catch_up(answered)
         return await self._store.call(request, caller.lease_rights())
@@ -101,6 +111,7 @@ class KvService:
         for its own copy.
         """
         answered = self._backend.revision
+        # A read at a given revision goes to the leader first, because the own copy may not have reached it.
         if not request.revision:
             own = await self._store.range(request, reserving)
             if own.header.revision >= answered:
@@ -116,7 +127,12 @@ class KvService:
 
 
 def reserving_for(caller: EtcdCaller) -> Reserving:
-    """A range's first page counts as a result, since most are small.  A repeated one has its room among the answers."""
+    """Make the function with which a range reserves the caller's memory.
+
+    The size of a range is only known from its first page.  While that page is read, the largest possible page is
+    reserved as a `result`.  Then the memory for the whole range is reserved as the `answer`.  If there is no room for
+    it, the page is dropped and read again after the wait, and by then the `answer` covers it.
+    """
     is_first = True
 
     async def read_page(read: Callable[[], Awaitable[Any]]) -> Any:
@@ -145,6 +161,7 @@ class LeaseService:
             return await self._store.call(request, caller.lease_rights())
         if request.ID:
             raise EtcdError(*errors.DENIED)
+        # If the random id is taken, try another.
         while True:
             try:
                 return await self._store.call(
@@ -156,6 +173,8 @@ class LeaseService:
 
     async def revoke(self, request: kv.LeaseRevokeRequest, caller: EtcdCaller) -> Any:
         """Revoke a lease.  A token that is limited to prefixes can only revoke its own leases."""
+        # If the rights go along, the store judges the request.  Otherwise the id has to show that the lease is the
+        # caller's.
         if not (caller.lease_rights() or _owns(caller, request.ID)):
             raise EtcdError(*errors.DENIED)
         return await self._store.call(request, caller.lease_rights())
@@ -173,6 +192,7 @@ class LeaseService:
         """Get a lease's remaining time, and list its keys."""
         await self._check(caller, "read", request.ID)
         lease = await self._store.call(request, caller.lease_rights())
+        # The answer may name keys, which the caller must be allowed to read.
         caller.check("read", *map(kv.RangeRequest, lease.keys))
         return lease
 
@@ -181,7 +201,10 @@ class LeaseService:
         return await self._store.call(request)
 
     async def _check(self, caller: EtcdCaller, role: Role, lease_id: int) -> None:
-        """Require access to the keys of another client's lease, such as one that was moved here from etcd."""
+        """Require this role for all keys of a lease that is not the caller's, unless the store judges that itself.
+
+        Such a lease may have been moved here from etcd, so that its id names no owner.
+        """
         if not (caller.lease_rights() or _owns(caller, lease_id)):
             caller.check(role, *map(kv.RangeRequest, await self._store.lease_keys(lease_id)))
 

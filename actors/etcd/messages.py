@@ -1,4 +1,11 @@
-"""The messages of etcd's API that the store does not know, with etcd's field names."""
+"""The messages of etcd's API that the store never sees.
+
+Those about keys and leases are in storage/kv/messages/etcd_protocol.py.  methods.py says which method takes and returns
+which message.
+
+The messages follow etcd's definitions in protobuf, but leave out the fields that Quorate does not use.  The codecs for
+JSON and for gRPC match fields by name, so the names must stay as etcd spells them, such as `peerURLs`.
+"""
 # ruff: noqa: N815
 
 from enum import IntEnum
@@ -48,7 +55,7 @@ class WatchCancelRequest(Struct):
 
 
 class WatchRequest(Struct):
-    """One field is set."""
+    """One request on a stream of watches.  Only one of its fields is set."""
 
     create_request: WatchCreateRequest | None = None
     cancel_request: WatchCancelRequest | None = None
@@ -56,7 +63,7 @@ class WatchRequest(Struct):
 
 
 class WatchResponse(Reply):
-    """News of one watch, or with watch_id -1 of all.  fragment: the next response has more events of this one."""
+    """News of one watch, or of the whole stream if `watch_id` is -1.  fragment: the next response continues it."""
 
     watch_id: int = 0
     created: bool = False
@@ -178,7 +185,7 @@ class MoveLeaderRequest(Struct):
 
 
 class AuthenticateRequest(Struct):
-    """The name of a token, and the token."""
+    """Log in.  The name is that of a token, and the password is the token itself."""
 
     name: str = ""
     password: str = ""
@@ -197,7 +204,7 @@ class AuthStatusResponse(Reply):
 
 
 class AuthUserGetRequest(Struct):
-    """The name of a token."""
+    """Ask for the roles of a user, which is the name of a token."""
 
     name: str = ""
 
@@ -209,13 +216,13 @@ class AuthUserListResponse(Reply):
 
 
 class AuthRolesResponse(Reply):
-    """Each token has one role, of its own name."""
+    """A list of roles.  Each token has one role, which has the token's name."""
 
     roles: list[str] = []
 
 
 class AuthRoleGetRequest(Struct):
-    """The name of a token."""
+    """Ask what a role allows.  The role is the name of a token."""
 
     role: str = ""
 
@@ -253,13 +260,13 @@ class LockRequest(Struct):
 
 
 class LockResponse(Reply):
-    """The key exists as long as the lock is held."""
+    """The lock is won.  The key exists as long as the lock is held."""
 
     key: bytes = b""
 
 
 class UnlockRequest(Struct):
-    """The key of a `LockResponse`."""
+    """Release a lock, by the key from its `LockResponse`."""
 
     key: bytes = b""
 
@@ -295,7 +302,7 @@ class ProclaimRequest(Struct):
 
 
 class LeaderRequest(Struct):
-    """The name of an election."""
+    """Ask who leads the election with this name."""
 
     name: bytes = b""
 

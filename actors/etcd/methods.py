@@ -1,4 +1,9 @@
-"""The methods of etcd's API: one table for JSON, for gRPC and for docs/reference/etcd.md."""
+"""The table of the methods of etcd's API.
+
+json_api.py and grpc_api.py take their routes from it, services.py finds each method's handler and the rights that it
+needs, and docs/reference/etcd.md is generated from it.  A method that Quorate does not support is listed too, so that
+its error can say what to do instead.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,10 @@ class MethodKind(Enum):
 
 
 class Needs(Enum):
-    """What a caller needs where the server asks for tokens."""
+    """What a caller needs if the server asks for tokens.  The values are the texts for the reference.
+
+    The role is checked before the request is read.  "The keys" are those in the request, which its handler checks.
+    """
 
     NOTHING = "no token"
     TOKEN = "any token"
@@ -33,14 +41,18 @@ class Needs(Enum):
 
 
 _PACKAGES: Final = {"Lock": "v3lockpb", "Election": "v3electionpb"}
+"""The services that are not in protobuf's package `etcdserverpb`."""
 _OLD_PATHS: Final = ("lease/revoke", "lease/timetolive", "lease/leases")
+"""Older clients put `kv/` in front of these paths."""
 
 
 @frozen(eq=False)
 class Rpc:
     """One method.
 
-    name: SERVICE/METHOD.  path: for JSON, behind /v3/.  handler: an attribute of `Services`.
+    name: SERVICE/METHOD, as in gRPC.
+    path: its path for JSON, after /v3/.
+    handler: its function, as a dotted path from `Services`, such as "keys.range".
     instead: for a method without a handler, why it is refused and what to use.
     """
 
@@ -155,9 +167,11 @@ METHODS: Final = (
 # fmt: on
 
 _ONLY_READ: Final = ("Auth/UserList", "Auth/RoleList")
+"""These need `write` for all keys, but change nothing."""
 CHANGES: Final = frozenset(
     method
     for method in METHODS
     if (method.instead or method.needs is Needs.WRITE_ALL) and method.name not in _ONLY_READ
 )
-"""Operators' changes, which are audited.  So are those calls of Alarm that do more than list."""
+"""The methods that get a line in the audit log: operators' changes, and attempts at those that Quorate refuses.
+services.py adds the calls of Alarm that do more than list."""

@@ -1,6 +1,10 @@
-"""The requests of a stream are carried out together, and answered in order.
+"""Carries out the requests of a stream concurrently, and answers them in order.
 
-One at a time, each would wait for a round trip to a majority, and a stream would manage a few hundred a second.
+The streams that renew leases (keys.py) and create watches (watch.py) use this.  One at a time, each of their requests
+would wait for a round trip to a majority, and a stream would manage only a few hundred a second.
+
+A stream can always have one request in progress.  Each further one needs a *slot*, which all streams share, and the
+stream is not read while it cannot get one.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ Result = TypeVar("Result")
 _ITEMS_PER_YIELD: Final = 256
 """Requests that one stream begins, and results that it yields, before it lets other tasks run."""
 _STREAMS: Final = 4
-"""It takes this many streams to fill all slots.  One whose client reads nothing leaves room for its others."""
+"""It takes this many streams to fill all slots, so a stream whose client reads nothing leaves room for the others."""
 
 
 class Pipeline:
@@ -32,6 +36,8 @@ class Pipeline:
         self, client: str, requests: AsyncIterator[Request], handle: Callable[[Request], Coroutine[Any, Any, Result]]
     ) -> AsyncGenerator[Result]:
         """The result of each request.  An error is raised in its place, after the results before it."""
+        # `read` starts a task for each request, and the loop below yields their results.  `begun` has the tasks whose
+        # result is not taken yet, and all but the first hold a slot.  Each side wakes the other with an event.
         begun: deque[asyncio.Task[Result]] = deque()
         has_begun, has_ended = asyncio.Event(), asyncio.Event()
 
@@ -58,10 +64,12 @@ class Pipeline:
                 yield await begun[0]
                 begun.popleft()
                 if begun:
+                    # The next task has become the first, which needs no slot.
                     self._slots.release(client)
                 has_ended.set()
                 if (number := number + 1) % _ITEMS_PER_YIELD == 0:
                     await asyncio.sleep(0)
+            # This raises if the requests could not be read.
             reading.result()
         finally:
             self._slots.release(client, max(0, len(begun) - 1))
@@ -70,4 +78,5 @@ class Pipeline:
                     task.exception()  # or asyncio logs an error that no client waits for
 
     def _take_place(self, client: str, own: int) -> bool:
+        """Take a slot for a stream that has `own` requests in progress.  Returns False if it has to wait."""
         return own <= self._ahead_max // _STREAMS and self._slots.take(client, self._ahead_max)

@@ -44,9 +44,10 @@ _COUNTED: Final = (
     "Election/Proclaim",
     "Election/Leader",
 )
-"""The methods that a rate limit counts."""
+"""The methods that --rate-limit counts, by the start of their names.  Those that keep or release a lease or a lock are
+free."""
 WAITING: Final = frozenset({"Watch/Watch", "Lock/Lock", "Election/Campaign", "Election/Observe"})
-"""The methods that wait for other clients."""
+"""The methods that wait for other clients, and so may stay open for any length of time."""
 
 
 class Services:
@@ -64,6 +65,7 @@ class Services:
         self.auth = Auth(admission.tokens)
         self._handlers = {method: attrgetter(method.handler)(self) for method in METHODS if method.handler}
         self.trace: Callable[[Rpc, Headers, Awaitable[Any]], Awaitable[Any]] | None = None
+        """If the server traces, the transports wrap each unary call in this function."""
         if tracing.is_on():
             from actors.etcd.traced import trace
 
@@ -78,10 +80,14 @@ class Services:
                 if method in CHANGES:
                     _change(method, caller, request).log(DENIED, error.message)
                 raise
+        # A write cannot be taken back, so there must be room for its largest possible result before it is sent.
         if size := result_bytes_max(request):
             await caller.result.wait(size)
+        # If the token is removed from now on, a write is told that its outcome is unknown.  A call that waits for a
+        # lock gives up its key then, so it is simply refused.
         caller.is_under_way = method.name not in WAITING
         answering = self._handlers[method](request, caller)
+        # The action 0 only lists the alarms.
         if method in CHANGES or (type(request) is AlarmRequest and request.action.value):
             answering = _audited(_change(method, caller, request), answering)
         response = await answering
@@ -99,7 +105,11 @@ class Services:
     def admit(
         self, method: Rpc, token: str, needs_leader: bool = False, transport: BaseTransport | None = None
     ) -> EtcdCaller:
-        """The checks that need no request.  A transport reads and answers the call inside `with` of the result."""
+        """Make the checks that need no request, and return the caller.  Raises EtcdError.
+
+        The transport then reads and answers the call inside `with caller:`, which ends it if the token loses its
+        rights.
+        """
         caller = EtcdCaller(self.admission, token, needs_leader, transport)
         try:
             caller.admit(method.needs)
@@ -128,6 +138,7 @@ def _change(method: Rpc, caller: EtcdCaller, request: Any = None) -> AuditedChan
 
 
 async def _audited(change: AuditedChange, answering: Awaitable[Any]) -> Any:
+    """Await a response, and write the call's line in the audit log.  A cancelled call has an unknown outcome."""
     outcome, why = UNKNOWN, ""
     try:
         response = await answering

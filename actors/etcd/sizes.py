@@ -15,6 +15,7 @@ from storage.kv.messages.protocol import TXN_ANSWER_BYTES_MAX
 from transport.limits import COMMAND_BYTES_MAX
 
 _PAIR_BYTES_MAX: Final = COMMAND_BYTES_MAX
+"""A key with its value cannot be larger than the command that has written it."""
 
 
 def result_bytes_max(request: Any) -> int:
@@ -40,6 +41,7 @@ def _of_transaction(txn: kv.TxnRequest) -> int:
         if isinstance(part, kv.PutRequest | kv.DeleteRangeRequest):
             present += result_bytes_max(part)
         elif isinstance(part, kv.RangeRequest) and not part.count_only:
+            # A limit of 0 means that the range has no limit.
             pairs = part.limit if part.range_end else 1
             size = pairs * _PAIR_BYTES_MAX if pairs > 0 else RANGE_BYTES_MAX
             if part.revision > 0:

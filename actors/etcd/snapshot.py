@@ -1,7 +1,11 @@
-"""Maintenance/Snapshot: a backup (storage/backup/file_format.py) as a stream, for `etcdctl snapshot save`.
+"""etcd's method Maintenance/Snapshot, which streams a backup to `etcdctl snapshot save`.
 
-The keys come page by page from a frozen view (actors/raft/apply/backups.py), as for the command `backup`.  The next
-page is read when the client has taken the one before.  The view is read twice, since the first message tells the size.
+The file is in Quorate's own format (storage/backup/file_format.py), and ends with a SHA-256 digest, as etcd's do.  The
+keys come page by page from a *view*, a frozen copy of the store that the server keeps under a random number
+(actors/raft/apply/backups.py).  The next page is read only when the client has taken the one before.
+
+The first message has to tell the file's size.  So the view is read twice: once to count the bytes, and once to send
+them.
 """
 
 from __future__ import annotations
@@ -30,7 +34,8 @@ if TYPE_CHECKING:
     from actors.etcd.auth import EtcdCaller
 
 PIECE_BYTES: Final = 32 << 10
-"""As in etcd.  etcdctl knows a whole file by its size, 32 over a multiple of 512: only the last piece makes it so."""
+"""The size of a message, as in etcd.  etcdctl takes a file for complete if its size is 32 over a multiple of 512, which
+must only become true with the last piece, the digest."""
 
 _LOWEST_KEY: Final = "\0"
 """Where the second reading starts: "" would begin another view."""
@@ -52,6 +57,7 @@ class SnapshotService:
         """Stream a backup for `quorate restore`.  This needs a leader, because it includes every acknowledged write."""
         await anext(requests)
         await self._catch_up()
+        # The first reading only counts.  `keep` lets the view outlast its last page.
         view = secrets.randbits(63)
         page = await self._page(caller, view, "", keep=True)
         status = ServerStatus.from_json(await self._backend.ask("status", {}))
@@ -67,6 +73,7 @@ class SnapshotService:
             page = await self._page(caller, view, start, keep=True)
         writer.end()
 
+        # The second reading sends.
         file, start, remaining = _Unsent(), _LOWEST_KEY, count.size
         writer = BackupWriter(file, head, with_digest=True)
         while start:
@@ -76,6 +83,7 @@ class SnapshotService:
             del page  # a slow reader must not keep it twice
             if not start:
                 writer.end()
+            # Send only full pieces while more pages follow, and always hold back the digest.
             while len(file) > _DIGEST_BYTES + (PIECE_BYTES if start else 0):
                 piece = file.take(min(PIECE_BYTES, len(file) - _DIGEST_BYTES))
                 remaining -= len(piece)
@@ -89,11 +97,13 @@ class SnapshotService:
         await self._backend.catch_up((await self._backend.store.call(RevisionsRequest())).revision)
 
     async def _page(self, caller: EtcdCaller, view: int, start: str, *, keep: bool = False) -> BackupPage:
+        """Read a page of the view, once there is room for it in the server's memory budget."""
         caller.answer.release()  # so that the client's other calls can go on
         await caller.answer.wait(PAGE_BYTES_MAX + PIECE_BYTES)
         try:
             return convert(await self._backend.ask("backup", {"view": view, "start": start, "keep": keep}), BackupPage)
         except EtcdError as error:
+            # A lost view has no code of its own in etcd's API, so it arrives as UNKNOWN.
             if error.code == errors.UNKNOWN:
                 raise EtcdError(errors.UNAVAILABLE, _VIEW_LOST) from None
             raise

@@ -1,4 +1,7 @@
-"""A span for each unary call, by JSON or gRPC.  Imported only where requests are traced."""
+"""Records a span of OpenTelemetry for each call of etcd's API that has one request and one response.
+
+services.py imports this module only if the server traces, because OpenTelemetry is optional.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from transport.telemetry.spans import begin_in, within
 
 
 async def trace(method: Rpc, headers: Headers, answering: Awaitable[Any]) -> Any:
-    """The response.  The span has the name that etcd gives it."""
+    """Await a call's response inside a span, which has the name that etcd gives it."""
     name = method.route.removeprefix("/")
     with within(begin_in(context_of(headers), name, {"rpc.method": name})) as span:
         try:

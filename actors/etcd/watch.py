@@ -1,4 +1,12 @@
-"""The service Watch.  Watchers get their changes from the server's feed (feed.py).
+"""etcd's service Watch, which sends clients the changes of ranges of keys.
+
+A client opens a *stream*, and creates any number of *watchers* on it.  `_WatchStream.responses` yields all that the
+stream sends, and the transport takes the next response only when the client has room for it.
+
+The watchers get their changes from the server's *feed* (feed.py), which has read the store up to its *cursor*.  *News*
+are the events that the feed keeps for a watcher.  A watcher is *idle* if it has been sent everything, and *behind* if
+the feed does not have its next changes, which then come from the store's history.  A client may also ask for
+*progress*, which is a revision up to which it has all events.
 
 1. A stream sends in rounds.  A round brings all watchers that have news to one revision, the feed's cursor at its
    beginning.  So progress can be named between two rounds, however busy the watchers are.
@@ -35,20 +43,23 @@ if TYPE_CHECKING:
     from actors.etcd.backend import Backend
 
 WATCHERS_MAX: Final = 10_000
+"""The watchers of all streams of a server."""
 LEADERLESS_S: Final = 3
 """After this long without a leader a stream ends, if its client has asked for that."""
 NOTIFY_S: Final = 30.0
 """How often a quiet watch with `progress_notify` hears its revision."""
 
 _NO_ID: Final = -1
+"""The `watch_id` of a refusal to create a watch, and of progress that holds for the whole stream."""
 _REQUESTS_MAX: Final = 1_024
-"""Requests in progress, beside the first of each stream."""
+"""The most requests in progress on all streams together, not counting the first of each stream."""
 _UNSENT_MAX: Final = 64
 """A stream takes no requests while this many responses wait for its client."""
 _PROGRESS_REQUESTS_MAX: Final = 1_024
-"""A stream forgets the oldest ones when more cannot be answered yet."""
+"""If more requests for progress than this cannot be answered yet, a stream forgets the oldest ones."""
 _RECORDS_BYTES: Final = RECORDS_BYTES_MAX // 4, RECORDS_BYTES_MAX // 2, RECORDS_BYTES_MAX
-"""The sizes that a step tries for a large revision's `prev_kv`.  Room for the largest is rarely free."""
+"""The sizes that a step tries in turn for the previous values (`prev_kv`) of a very large revision.  It begins small,
+because room for the largest is rarely free."""
 _FANOUT_BYTES: Final = 48 << 10
 _FANOUT_MAX: Final = 256
 """A stream sends this many responses, or this many bytes of small ones, before it lets other tasks run."""
@@ -86,30 +97,34 @@ class _WatchStream:
         self._ids = count()
         self._tasks: set[asyncio.Task[None]] = set()
         self._outbox: asyncio.Queue[WatchResponse | Fanout | BaseException] = asyncio.Queue()
-        """All but the news of rounds.  It goes first."""
+        """All responses but the news of rounds, and any error that ends the stream.  They are sent before the news.
+        `join` waits until the transport has sent them all."""
         self._woken = asyncio.Event()
 
         self.due: dict[EtcdWatcher, None] = {}
         """The watchers of the next round."""
         self._round: deque[EtcdWatcher] = deque()
+        """The watchers that the present round has yet to bring to `_round_revision`."""
         self._round_revision = 0
         self._room = MemoryReservation(caller.admission.memory.budget.answers, self._client)
-        """For the news of a round.  Steps use the caller's."""
+        """The reservation in the server's memory budget for the news of a round.  Steps use `caller.answer`."""
         self._room_for = partial(room_for, is_json=caller.is_json)
 
         self._steps: dict[EtcdWatcher, asyncio.Task[None]] = {}
+        """The watchers that are taking a step (rule 2), with their tasks."""
         self._send_lock = asyncio.Lock()
         """Held by the step whose large news are being sent."""
         self._queued = 0
-        """Steps that hold the lock, or wait for it."""
+        """How many steps hold the lock, or wait for it."""
 
         self._progress_requests: deque[int] = deque(maxlen=_PROGRESS_REQUESTS_MAX)
-        """For each one that is not answered, the cluster's revision when it came."""
+        """For each unanswered request for progress, the cluster's revision when it came."""
         self._notified: dict[EtcdWatcher, int] = {}
-        """The watchers with `progress_notify`, and what each had seen when they were last looked at."""
+        """The watchers with `progress_notify`, and the `seen` of each when `_notify` last looked."""
         self._notifying: asyncio.Task[None] | None = None
 
     async def responses(self, requests: AsyncIterator[WatchRequest]) -> AsyncGenerator[WatchResponse | Fanout]:
+        """Yield all responses of the stream: first the outbox, then the present round, and then the next round."""
         self._start(self._read(requests))
         if self._caller.needs_leader:
             self._start(self._mind_leader())
@@ -140,6 +155,7 @@ class _WatchStream:
         self._woken.set()
 
     def fail(self, error: BaseException) -> None:
+        # The feed gives the same error to all streams, so each raises a copy with its own traceback.
         self._post(EtcdError(error.code, error.message) if isinstance(error, EtcdError) else error)
 
     def _close(self) -> None:
@@ -154,6 +170,7 @@ class _WatchStream:
             self._outbox.get_nowait()
 
     def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Start a task that ends with the stream.  If it raises, the stream ends with its error."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._ended)
@@ -172,6 +189,7 @@ class _WatchStream:
         self._post(WatchResponse(ResponseHeader(revision=revision), watch_id, **fields))
 
     async def _mind_leader(self) -> None:
+        """End the stream when the server has had no leader at LEADERLESS_S checks in a row, one each second."""
         missed = 0
         while missed < LEADERLESS_S:
             await asyncio.sleep(1)
@@ -181,6 +199,7 @@ class _WatchStream:
     # --- requests -----------------------------------------------------------------------------------------------------
 
     async def _read(self, requests: AsyncIterator[WatchRequest]) -> None:
+        """Carry out the client's requests in order.  The pipeline fetches the revisions for several at a time."""
         async with aclosing(self._service.pipeline.results(self._client, requests, self._dated)) as dated:
             async for request, now in dated:
                 if request.create_request is not None:
@@ -202,6 +221,7 @@ class _WatchStream:
         return request, await self._backend.revisions()
 
     def _create(self, request: WatchCreateRequest, now: Revisions) -> None:
+        """Add a watcher and confirm it, or tell the client why not.  A refused watch does not end the stream."""
         start = request.start_revision or now.revision + 1
         query = RangeWatch(request.key or b"\0", request.range_end, start - 1)
         reason = self._why_not(request.watch_id, query)
@@ -212,6 +232,7 @@ class _WatchStream:
             return
         watch_id = request.watch_id or next(watch_id for watch_id in self._ids if watch_id not in self._watchers)
         self._send(now.revision, watch_id, created=True)
+        # As in etcd, such a watch is first confirmed and then cancelled.  -1 says that nothing was ever compacted.
         if start < max(now.compact_revision, 0):
             self._send(0, watch_id, canceled=True, compact_revision=now.compact_revision or -1)
             self._service.slots.release(self._client)
@@ -226,6 +247,7 @@ class _WatchStream:
             self._notifying = self._notifying or self._start(self._notify())
 
     def _why_not(self, watch_id: int, query: RangeWatch) -> str:
+        """Why a watch is refused, in etcd's own words where it has some; "" if it is not."""
         try:
             self._caller.check("read", query)
         except EtcdError as error:
@@ -241,6 +263,7 @@ class _WatchStream:
         return ""
 
     def _cancel(self, watch_id: int, revision: int, compact_revision: int = 0) -> None:
+        """End a watcher, if it exists, and tell the client.  It may stay in `_round`, where it counts as idle."""
         if watcher := self._watchers.pop(watch_id, None):
             self._feed.remove(watcher)
             self.due.pop(watcher, None)
@@ -253,8 +276,10 @@ class _WatchStream:
     # --- rounds -------------------------------------------------------------------------------------------------------
 
     async def _begin_round(self) -> None:
+        """Answer the requests for progress, and then begin a round, or wait until there is something to do."""
         if self._progress_requests:
             self._tell_progress()
+        # Even a round without watchers is useful, because it raises the revision that progress can name.
         if self.due or self._round_revision < self._feed.cursor:
             self._round_revision = self._feed.cursor
             self._round += self.due
@@ -266,8 +291,10 @@ class _WatchStream:
             await self._woken.wait()
 
     def _next_deliveries(self) -> list[tuple[int, EventBatch]]:
-        """Take the next news of the round, and reserve their memory."""
+        """Take the next news of the round, each with its watcher's id, and reserve their memory."""
         deliveries: list[tuple[int, EventBatch]] = []
+        # `size` is the bytes of the news taken so far, and `reserved` is how many may be taken.  The first FREE_BYTES
+        # need no reservation.
         size, reserved = 0, FREE_BYTES
         for _ in range(_FANOUT_MAX):
             if not self._round:
@@ -280,9 +307,12 @@ class _WatchStream:
                 continue
             news = watcher.next_news()
             if news.revision > self._round_revision:
+                # These news have come after the round began, so they belong to the next one.
                 self.due[watcher] = None
                 continue
             if size + news.size > reserved:
+                # Memory is reserved only once for these deliveries.  News that do not fit wait for the next deliveries
+                # or, if they are the first, take a step, which can wait for room.
                 wanted = max(news.size, _FANOUT_BYTES)
                 if reserved > FREE_BYTES or size + news.size > wanted or not self._room.take(self._room_for(wanted)):
                     if deliveries:
@@ -298,17 +328,19 @@ class _WatchStream:
             if not watcher.is_idle:
                 self._round.append(watcher)
         if reserved > FREE_BYTES:
+            # This shrinks the reservation to what was used.
             self._room.take(self._room_for(size))
         return deliveries
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
     async def _step(self, watcher: EtcdWatcher) -> None:
+        """Send one watcher its next events (rule 2), and then return it to the rounds."""
         try:
             revision = await self._pass_on(watcher)
         except EtcdError as error:
             if error.code == errors.RESOURCE_EXHAUSTED:
-                # With this code clients resume their watches; with the other they give them up.
+                # After UNAVAILABLE clients resume their watches, but after RESOURCE_EXHAUSTED they give them up.
                 raise EtcdError(errors.UNAVAILABLE, error.message) from None
             if not error.compact_revision:
                 raise
@@ -330,6 +362,7 @@ class _WatchStream:
         if news.size <= FREE_BYTES and not news.lacks_records:
             return await self._deliver(watcher, news)
         size = self._room_for(news.size)
+        # This step has to wait for another, so it drops its news (rule 3).  So does each `news = None` below.
         if self._queued:
             news = None
         self._queued += 1
@@ -340,6 +373,8 @@ class _WatchStream:
                         news = None
                         await room.wait(size)
                         news = await room.read(read, lambda again: self._room_for(again.size))
+                    # If previous values are missing, read the revision again with more room.  After the last attempt,
+                    # it is sent with those that have fitted.
                     for most in _RECORDS_BYTES:
                         if news.lacks_records:
                             news = None
@@ -351,6 +386,7 @@ class _WatchStream:
             self._queued -= 1
 
     async def _deliver(self, watcher: EtcdWatcher, news: EventBatch) -> int:
+        """Send news through the outbox, and wait until they have left.  Returns the revision that they reach."""
         if news.size:
             watcher.seen = news.last
             self._post(Fanout(ResponseHeader(revision=news.revision), _deliveries(watcher, news)))
@@ -374,10 +410,12 @@ class _WatchStream:
                 self._send(revision, _NO_ID)
 
     async def _notify(self) -> None:
+        """Tell each quiet watcher with `progress_notify` the feed's cursor, every NOTIFY_S."""
         while True:
             await asyncio.sleep(NOTIFY_S)
             cursor = self._feed.cursor
             for watcher, seen in self._notified.items():
+                # The watcher has been sent nothing since the last look, and does not start beyond the cursor.
                 if watcher.is_idle and watcher.seen == seen <= cursor:
                     watcher.seen = cursor
                     self._send(cursor, watcher.id)
@@ -386,6 +424,7 @@ class _WatchStream:
 
 
 def _deliveries(watcher: EtcdWatcher, news: EventBatch) -> list[tuple[int, EventBatch]]:
+    """The news as one response, or as several if they are large and the watcher has asked for fragments."""
     if watcher.wants_fragments and news.size > FRAGMENT_BYTES:
         return [(watcher.id, part) for part in news.fragments()]
     return [(watcher.id, news)]

@@ -1,4 +1,7 @@
-"""The HTTP API and the status page.  They ask the gateway as any client does.
+"""The HTTP API and the status page.
+
+Their handlers ask the gateway actor (actors/gateway/), as any client does.  To follow a request, read app.py and then
+api.py.
 
 - actor.py, app.py, api.py: the actor, the routes, and their handlers
 - limits.py: limits on connections, bodies and streams

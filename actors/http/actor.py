@@ -1,9 +1,12 @@
-"""The HTTP actor: it listens, serves the API (app.py), and limits the number of connections.
+"""The actor that listens at the HTTP port, serves the API (app.py), and limits the number of connections.
 
-1. A client can open connections at no cost.  So beyond the limit, a new connection replaces the oldest one that has not
-   sent a whole request yet.
-2. If there is none, a few more connections are accepted, for requests about the server's health alone.  Other requests
-   there get a 503.
+The server starts it unless HTTP is turned off.  The actor of etcd's API (actors/etcd/actor.py) is a subclass, with a
+port and a limit of its own.  `Connections` enforces the limit:
+
+1. A client can open connections at no cost.  So beyond the limit, a new connection replaces the oldest *silent* one,
+   which has not sent a request yet.
+2. If none is silent, a few more connections are accepted, so that a full server still passes its health checks.  Each
+   of them serves one request about the server's health, and answers any other request with a 503.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ if TYPE_CHECKING:
 BACKLOG: Final = 1_024
 """The system's queue of new connections.  Pools open hundreds at once, and a client that finds it full waits 1 s."""
 SPARE: Final = 16
-"""How many connections there may be beyond the limit, for these paths alone."""
+"""How many connections there may be beyond the limit.  They serve only the paths in ABOUT_THE_SERVER."""
 ABOUT_THE_SERVER: Final = frozenset({"/health", "/ready", "/metrics"})
 
 _FULL: Final = (
@@ -49,26 +52,31 @@ _FULL: Final = (
 )
 
 RECOUNT_S: Final = 0.1
-"""How often a full port looks for closed connections.  A look for each newcomer of a flood would hold puts up."""
+"""How often a full port looks for closed connections.  In a flood, a look for each new one would hold requests up."""
 _FEW: Final = 128
+"""With at most this many connections a look is cheap, so RECOUNT_S does not apply."""
 
 
 log = logger("quorate.http")
 
 
 class Connections:
-    """Counts the connections of one port, whatever they speak.  protocol: makes that of an accepted connection."""
+    """Counts the connections of one port, whatever they speak.  An instance is a protocol factory for asyncio.
+
+    api: the port's name in the log.  protocol: makes the protocol that serves a connection once it is let in.
+    """
 
     def __init__(self, api: str, protocol: Callable[[], asyncio.BaseProtocol], connections_max: int) -> None:
         self._api = api
         self._protocol = protocol
         self._max = connections_max
         self._is_full = False
+        """Whether the latest connection was beyond the limit.  The warning is logged only when this becomes true."""
         self._recount_at = 0.0
         self._open: dict[asyncio.Transport, socket] = {}
         """The counted connections.  Closed ones are removed only at the limit."""
         self._silent: dict[asyncio.Transport, bool] = {}
-        """Connections without a request so far, the oldest first, and whether they are beyond the limit."""
+        """The connections without a request so far, the oldest first, and for each whether it is beyond the limit."""
 
     def __call__(self) -> asyncio.BaseProtocol:
         """The first protocol of a new connection."""
@@ -102,9 +110,10 @@ class Connections:
 
     @web.middleware
     async def answer(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Limit connections beyond the limit to health checks."""
+        """A middleware that lets a connection beyond the limit make one health check, and then closes it."""
         is_over = self.heard(request.transport)
         if is_over and request.path not in ABOUT_THE_SERVER:
+            # A browser's EventSource would give up for good after a 503 (watch.py).
             response: web.StreamResponse = (
                 ended_stream("too many connections")
                 if is_event_source(request)
@@ -126,6 +135,7 @@ class Connections:
         return True
 
     def _forget_closed(self) -> None:
+        """Stop counting closed connections.  Only their own protocols hear of the end, so this asks the sockets."""
         for transport in [transport for transport, held in self._open.items() if held.fileno() < 0]:
             del self._open[transport]
             self._silent.pop(transport, None)
@@ -139,7 +149,8 @@ class _NewConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Hand the connection to the API's protocol, or answer 503 and close it."""
-        # Not when asyncio makes the protocol: it makes several before it counts their connections.
+        # The decision is made here and not in the factory, because asyncio makes several protocols before it connects
+        # the first of them, and they would all see the same count.
         writer = cast("asyncio.Transport", transport)
         protocol = self._connections.let_in(writer)
         if protocol is not None:
@@ -153,8 +164,9 @@ class _NewConnection(asyncio.Protocol):
 
 
 def connections_max() -> int:
-    """The limit for this process."""
-    # A quarter of the files that it may open: links and the disk need some, too.
+    """The most connections that one port of this process may have."""
+    # A port gets a quarter of the files that the process may open, because the links to other servers and the disk need
+    # some too.
     files, _ = open_file_limits()
     return int(min(CONNECTIONS_MAX, files / 4))
 
@@ -164,7 +176,11 @@ class CheckCredentials(Struct, frozen=True):
 
 
 class HttpActor(Actor):
-    """Serves HTTP at `address` (HOST:PORT).  admission: None admits every request.  names: those of --http-host."""
+    """Serves HTTP at `address`, which is HOST:PORT.
+
+    admission: the rules on who may call, where None admits every request.  names: the further host names that the
+    server answers to (--http-host).  tls: None for plain HTTP.
+    """
 
     api = "HTTP"
     prefers_http2 = False
@@ -184,11 +200,14 @@ class HttpActor(Actor):
         self._address = parse_address(address)
         self._runner: BaseRunner | None = None
         self._listener: asyncio.Server | None = None
+        """None before the start, and again once the server has begun to stop."""
         self._connections = Connections(self.api, self._make_protocol, connections_max())
         self._tls = tls
         self._handshakes = ThreadPoolExecutor(1, "tls")
+        """The thread for TLS handshakes, which would otherwise block the event loop for milliseconds each."""
         self._watched = [files for files in (self._admission.tokens, tls) if files is not None]
-        """Of two actors with the same files, one watches them."""
+        """The tokens and certificates, whose files this actor checks for changes every second.  The actor of etcd's API
+        shares them, and checks them only if HTTP is off."""
 
     def _make_runner(self, shutdown_timeout: float, **options: Any) -> BaseRunner:
         app = make_app(self.context.ref("gateway"), self._address, self._admission, self._names)
@@ -228,7 +247,7 @@ class HttpActor(Actor):
         if self._admission.is_closed and self._address.is_wildcard and self._address.is_ipv6:
             hosts.append("0.0.0.0")  # A platform whose peers speak IPv6 may probe by IPv4.
         try:
-            # backlog: asyncio accepts as many at a time, before any of them can be refused.
+            # asyncio accepts `backlog` connections in one go, before any of them can be refused, so it is small here.
             self._listener = await asyncio.get_running_loop().create_server(
                 self._acceptor(), hosts, self._address.port, reuse_address=True, backlog=32
             )
@@ -236,6 +255,8 @@ class HttpActor(Actor):
             raise why_not_served(self._address, error, self.api) from None
         for listening in self._listener.sockets:
             label_socket(listening)
+            # asyncio has also made that number the length of the system's queue, which has to be longer.  Its wrapper
+            # of the socket has no `listen`, but a duplicate has.
             with listening.dup() as same:
                 same.listen(BACKLOG)
         log.info("%s: %s://%s", self.api, "https" if self._tls else "http", self._address)
@@ -260,6 +281,7 @@ class HttpActor(Actor):
         return Json(None)
 
     async def _close_if_stopping(self, _request: Request, response: StreamResponse) -> None:
+        """Tell the client of a stopping server not to use this connection again."""
         if self._listener is None:
             response.headers["Connection"] = "close"
             response.force_close()

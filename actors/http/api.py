@@ -1,7 +1,15 @@
-"""The handlers of the HTTP API, one for each path (app.py).
+"""The handlers of the HTTP API, one for each path.  app.py routes requests to them, after it has checked the token.
 
-A handler asks the gateway actor, as a client over ZeroMQ would.  The JSON is that of `--format json`.  An error is
-{"error": CODE, "message": TEXT}; openapi.py says what each status means.
+A handler builds a command or a query for the key-value store, or names an operation such as `status`.  It sends that to
+the *gateway*, the actor that takes the requests of all clients and finds the leader for them.  The JSON of the answer
+is the same as that of the command line's `--format json`.
+
+A handler refuses a request by raising `ApiError`, which becomes {"error": CODE, "message": TEXT}.  openapi.py says what
+each status means.
+
+`request[CALLER]` is the request's `Caller` (actors/gateway/admission/admission.py).  It knows the token's *grant*,
+which is a role and the prefixes of the keys that it may use.  It also holds the request's reservations in the server's
+memory budget: `body`, `result` for what the store may return, and `answer` for what waits to be sent.
 """
 
 from __future__ import annotations
@@ -69,6 +77,7 @@ from transport.telemetry import tracing
 from transport.util.text import shortened
 
 TIMEOUT_S: Final = 5.0
+"""How long a request waits for the gateway, unless it has the parameter `timeout`."""
 _SCRAPER_PREFIX: Final = "metrics-only/"
 """A token with this prefix sees all names in the metrics. A shorter prefix, such as a tenant's `m`, does not count."""
 
@@ -84,12 +93,16 @@ _STATUS: Final = {
     Code.TIMEOUT: 504,
     Code.OUTCOME_UNKNOWN: 504,
 }
+"""The status for each of the gateway's errors.  `_KV_STATUS` has those for the store's errors."""
 _KV_STATUS: Final = {"bad_request": 400, "not_found": 404, "conflict": 409, "compacted": 410, "too_large": 413}
 _TRANSIENT: Final = (503, 504)
 """Errors after which a read may work if it is sent again."""
 _CONSISTENCIES: Final = (LINEARIZABLE, STALE)
+"""The first is the default."""
 _HAS_KEYS: Final = "store_keys"
+"""The metric that is above 0 if the server runs the key-value store, and that store is not empty."""
 _REFUSES_READS: Final = ("raft_diverged", "replica_quarantined")
+"""The metrics that are above 0 while the server does not trust its copy of the data."""
 _to_json = json.JSONEncoder(ensure_ascii=False).encode
 
 
@@ -122,7 +135,7 @@ class HttpApi:
         conditions = Preconditions.of(request)
         found, age = await self._query(request, store.get(_key(request), _number(request, "revision", 0)))
         assert isinstance(found, store.Found), "the answer to a query for a key that is there"
-        # The age differs each time, and so does the body: the ETag is weak.
+        # The body of a stale read includes its age, which differs each time.  So its ETag is a weak one.
         headers = {"ETag": f"W/{tag_of(found.revision)}" if age else tag_of(found.revision)}
         if conditions is not None and not conditions.is_matched(found.revision):
             raise _precondition_failed(found.key, found.revision)
@@ -160,19 +173,22 @@ class HttpApi:
             raise ApiError(413, Code.TOO_LARGE, str(error)) from None
         except TransactionError as error:
             raise ApiError(400, Code.BAD_REQUEST, f"no transaction: {error}") from None
+        # Only the body names the keys, so callers.py could not check them.
         if request[CALLER].grant() is not None:
             request[CALLER].require("write", keys_of(command))
         reason = command_error(command)
         if reason is not None:
             raise _failure(reason)
         caller = request[CALLER]
+        # A write cannot be taken back, so there must be room for the largest possible result before it is sent.
         await reserve(caller.result, min(reads_of(command) * store.VALUE_BYTES_MAX, store.TXN_ANSWER_BYTES_MAX))
         answer = await self._ask(request, "propose", [command])
 
         async def report() -> web.Response:
             return json_response(answer_report(_checked(answer[0])))
 
-        # JSON may be six times as large, so the result waits for room as it is.
+        # The JSON may be six times as large as the result.  If it finds no room, it is dropped and made again after the
+        # wait, so that only the result stays in memory meanwhile.
         response = await caller.answer.read(report, lambda made: made.content_length or 0)
         caller.keep_only_answer()
         return response
@@ -191,6 +207,7 @@ class HttpApi:
             raise
 
     async def _watch(self, request: web.Request, watched: str, *, is_prefix: bool) -> web.StreamResponse:
+        """Run a watch, which holds one of the server's slots for streams until it ends."""
         client = request[CALLER].client
         if not self._counts.streams.take(client, STREAMS_MAX):
             raise ApiError(
@@ -211,6 +228,7 @@ class HttpApi:
             since = _integer("Last-Event-ID", last) if last else _number(request, "since", 0)
             await self._check_reached(request, since)
             return since
+        # The watch begins now.  Any page of keys tells the store's present revision.
         page, _ = await self._query(request, store.list_keys(limit=1))
         return int(page.revision)
 
@@ -227,15 +245,20 @@ class HttpApi:
         except ApiError:
             return
         result = _decoded(then)
+        # A compacted revision has been reached.  The watch itself reports whether it has missed anything.
         if isinstance(result, store.Failed) and result.code != "compacted":
             _checked(then)
 
     async def _watched(self, request: web.Request, query: bytes, wait_s: float) -> store.KvResult:
+        """Ask the gateway for changes, and wait up to `wait_s` for the first."""
         answer = await self._ask(request, WATCH, query, timeout_s=wait_s)
         return _decoded(answer)
 
     async def _query(self, request: web.Request, query: bytes) -> tuple[Any, dict[str, Any]]:
-        """The store's result, and `age_s` of a stale one, which belongs into the body."""
+        """Read with the request's `consistency`.  Raises ApiError if the store refuses.
+
+        Returns the store's result, and the fields to add to the body: `age_s` for a stale read, and otherwise none.
+        """
         consistency = request.query.get("consistency", _CONSISTENCIES[0])
         if consistency not in _CONSISTENCIES:
             raise ApiError(
@@ -248,12 +271,16 @@ class HttpApi:
     async def _change(
         self, request: web.Request, write: store.Put | store.Delete, conditions: Preconditions | None
     ) -> web.Response:
-        """Change a key if the headers' conditions hold, and that of `?revision=` too."""
+        """Put or delete a key, if the conditions in the headers and in `?revision=` hold.
+
+        A condition that fails is a 409 if the request has only `?revision=`, and a 412 if it has such a header.
+        """
         revision = _number(request, "revision", 0) if "revision" in request.query else None
         if conditions is None:
             answer = _checked((await self._ask(request, "propose", [command_of(write, revision)]))[0])
             if revision is not None and isinstance(answer, store.Answered) and not answer.succeeded:
-                # With a lease and a revision it was a transaction.
+                # A put with both a lease and a revision is sent as a transaction, which reads the key if the revision
+                # differs.  The client gets the same conflict as for a plain put.
                 there = answer.results[0]
                 has = there.revision if isinstance(there, store.Found) else ABSENT
                 raise _failure(store.conflict(write.key, has, revision))
@@ -272,7 +299,10 @@ class HttpApi:
         raise _precondition_failed(write.key, revision)
 
     async def browse(self, query: Browse, request: web.Request | None = None) -> Catalog:
-        """Look at the replicated classes in this server's own copy (replicated.py)."""
+        """Look at the replicated classes in this server's own copy, for replicated.py and backlog.py.
+
+        The caller's rights are not checked here, so `query.within` must hold only prefixes that it may read.
+        """
         timeout_s = TIMEOUT_S if request is None else _timeout_s(request)
         message = Request(
             0, "read", encode_payload([store.encode(query), STALE]), round(timeout_s * 1000), for_store=True
@@ -351,6 +381,7 @@ class HttpApi:
         return web.Response(text=text, status=200 if report["ready"] else 503)
 
     async def _health(self, request: web.Request) -> dict[str, Any]:
+        """The gateway's health report.  A caller who may use nothing but the probes learns only which checks pass."""
         report: dict[str, Any] = await self._ask(request, "health", _readable(request))
         caller = request[CALLER]
         if not (caller.is_shut_out or caller.admission.closes_http):
@@ -366,7 +397,8 @@ class HttpApi:
         grant = caller.grant()
         sees_all = grant is None or _SCRAPER_PREFIX in grant.prefixes
         readable = {} if sees_all else _readable(request)
-        # A read that is sure to be refused would count as a failed request.
+        # The queues are counted only if the store has keys and answers reads.  A read that is sure to be refused would
+        # show in the metrics as a failed request.
         is_set = {name for name in (_HAS_KEYS, *_REFUSES_READS) if any(value for _, value in samples.get(name, ()))}
         if is_set == {_HAS_KEYS}:
             samples |= await self.backlog.samples(lambda prefix: sees_all or caller.may("read", [prefix]))
@@ -378,6 +410,7 @@ class HttpApi:
                 samples |= table_samples(await self._ask(request, "sizes", readable, timeout_s=2 * WAIT_S))
         samples |= self._counts.samples()
         if SCRAPER_HEADER in request.headers:
+            # Scrapers are told apart by their address and their token, since each token may see other series.
             scraper = request.remote, grant and (grant.name, *grant.prefixes)
             samples = self._first_samples.from_zero(scraper, samples)
         return web.Response(body=exposition(samples), headers={"Content-Type": CONTENT_TYPE})
@@ -406,18 +439,27 @@ class HttpApi:
     # --- the gateway ------------------------------------------------------------------------------------------------
 
     async def _ask(self, request: web.Request, op: str, payload: Any, *, timeout_s: float | None = None) -> Any:
+        """Send an operation to the gateway, and return its decoded answer.  Raises ApiError.
+
+        "propose" takes a list of commands, and answers with a list of their results.  "read" takes [query,
+        consistency], and answers with [result, applied index, age in milliseconds].  Those results are still encoded:
+        see `_checked` and `_decoded`.
+        """
         timeout_s = _timeout_s(request) if timeout_s is None else timeout_s
         for_store = op in ("propose", "read")
         message = Request(0, op, encode_payload(payload), round(timeout_s * 1000), tracing.parents.get(), "", for_store)
+        # The store needs the caller's rights only to judge leases, so a request for one key without a lease skips this.
         if "key" not in request.match_info or "lease" in request.query:
             message = _with_rights(request, message)
         if op == "propose":
+            # If the token is removed from now on, the client is told that the write may have been applied.
             request[CALLER].is_under_way = True
         return await self._send(message, timeout_s)
 
     async def _send(self, message: Request, timeout_s: float) -> Any:
         try:
-            # A little longer: the gateway answers at the deadline, and says how the request ended.
+            # This waits a little longer than the gateway, which answers at the deadline and knows how the request
+            # ended.
             answer: Response = await self._gateway.ask(message, timeout_s=timeout_s + 0.5)
         except MailboxFull as error:
             raise ApiError(503, Code.OVERLOADED, f"{error}; nothing was changed") from None
@@ -440,6 +482,7 @@ def _readable(request: web.Request) -> dict[str, Any]:
 
 
 def _with_rights(request: web.Request, message: Request) -> Request:
+    """Add the token's rights to those commands and queries that are about leases, for the store to judge."""
     caller = request[CALLER]
     if message.op not in ("propose", "read") or (rights := caller.rights()) is None:
         return message
@@ -464,6 +507,7 @@ def _checked(result: bytes, **more: Any) -> Any:
 
 
 def _failure(failed: store.Failed, **more: Any) -> ApiError:
+    """The error for a request that the store has refused."""
     if failed.is_denied:
         return ApiError(403, "forbidden", failed.message)
     if failed.is_over_quota:
@@ -473,6 +517,7 @@ def _failure(failed: store.Failed, **more: Any) -> ApiError:
 
 
 def _decoded(result: bytes) -> store.KvResult:
+    """The store's result, which may be a `Failed`.  Raises ApiError if the bytes are not from the key-value store."""
     try:
         return store.decode_result(result)
     except ValueError:
@@ -482,6 +527,7 @@ def _decoded(result: bytes) -> store.KvResult:
 
 
 async def _body(request: web.Request) -> bytes:
+    """Read the request's body, after reserving memory for it.  Raises ApiError if it is encoded, too large or late."""
     encoding = request.headers.get("Content-Encoding", "identity")
     if encoding != "identity":
         why = (
@@ -489,6 +535,7 @@ async def _body(request: web.Request) -> bytes:
             "them: send the body unencoded"
         )
         raise ApiError(415, "unsupported_media_type", why)
+    # A chunked body does not announce its size, so it counts as the largest allowed until it has arrived.
     size = request.content_length or (store.VALUE_BYTES_MAX if request.body_exists else 0)
     if size > store.VALUE_BYTES_MAX:
         raise _too_large()
@@ -507,6 +554,7 @@ async def _body(request: web.Request) -> bytes:
     if len(body) > store.VALUE_BYTES_MAX:
         raise _too_large()
     if size > len(body):
+        # This shrinks the reservation.
         request[CALLER].body.take(len(body))
     return bytes(body)
 
@@ -571,6 +619,7 @@ def _integer(name: str, text: str, most: int = INTEGER_MAX) -> int:
 
 
 def _lease(request: web.Request) -> int:
+    """The lease's id from the path or from `?lease=`; 0 if the request names none."""
     return _integer("lease", request.match_info.get("lease") or request.query.get("lease", "0"), store.NUMBER_MAX)
 
 
@@ -579,6 +628,7 @@ def _ttl_ms(request: web.Request) -> int:
     try:
         ttl_ms = round(float(text) * 1000)
     except (ValueError, OverflowError):
+        # The check of the range below refuses this, with the same message.
         ttl_ms = 0
     if not TTL_MIN_MS <= ttl_ms <= TTL_MAX_MS:
         why = (
@@ -605,6 +655,7 @@ def _timeout_s(request: web.Request) -> float:
     try:
         timeout_s = float(text)
     except ValueError:
+        # The check of the range below refuses this, with the same message.
         timeout_s = 0.0
     if not 0 < timeout_s <= TIMEOUT_MAX_S:
         raise ApiError(

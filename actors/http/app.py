@@ -1,7 +1,13 @@
-"""The HTTP application: its routes, and what every request passes on its way to a handler (api.py).
+"""The aiohttp application: its routes, and the middlewares that every request passes on its way to a handler (api.py).
 
-A request is counted, checked (checks.py, callers.py) and searched for parameters and headers its path does not take.
-The parameters of each path stand in the OpenAPI document.  Every error is answered as JSON.
+`make_app` is called by the HTTP actor (actor.py), and by `quorate page` (relay.py).  The middlewares run in this order:
+
+1. `HttpCounts.count` counts the answer for the metrics.
+2. `_errors_as_json` checks where the request comes from (checks.py) and its token (callers.py).  It also turns every
+   error into JSON.
+3. `send_within_budget` reserves memory for a large answer, and sends it (sending.py).
+4. `_check_parameters_and_headers` refuses what the path does not take.  The parameters of each path come from the
+   OpenAPI document, so a new parameter has to be added to openapi.py.
 """
 
 from __future__ import annotations
@@ -35,10 +41,13 @@ _HEADERS: Final = {
     429: {"Retry-After": "1"},
     503: {"Retry-After": "1"},
 }
+"""The further headers of an error, by its status.  After a 408 or a 413, a part of the body may still be unread."""
 
 _BEGUN: Final = web.RequestKey("begun", web.StreamResponse)
+"""The key under which a request keeps its streamed response, once the status has been sent."""
 
 _KEY: Final = "/v1/kv/{key}"
+"""The route of a key as the OpenAPI document spells it, and as aiohttp reports it."""
 _KEY_ROUTE: Final = "/v1/kv/{key:(?s:.+)}"
 """The key is the whole rest of the path, with slashes and line ends; aiohttp has decoded it."""
 
@@ -47,6 +56,7 @@ _PARAMETERS: Final = {
     (method.upper(), path): [parameter["name"] for parameter in operation["parameters"] if parameter["in"] == "query"]
     for path, operations in PATHS.items()
     for method, operation in operations.items()
+    # Beside its methods, a path may list the parameters that they share.
     if method != "parameters"
 }
 """The query parameters that each operation takes, by its method and path."""
@@ -60,7 +70,8 @@ _REFUSED_HEADERS: Final = {
     | _NO_PART
     | dict.fromkeys((MATCH, NONE_MATCH), "put the conditions of a transaction in `when`"),
 }
-"""Headers that are refused, with the reason: a client that sends one relies on it."""
+"""The headers that each operation refuses, with the reason.  Ignoring one would make a write that the client did not
+mean."""
 
 
 def make_app(
@@ -68,7 +79,8 @@ def make_app(
 ) -> web.Application:
     """The application that serves the API at `bound` by asking `gateway`.
 
-    admission: None admits every request.  names: further ones that requests may be meant for (checks.py).
+    admission: the rules on who may call, where None admits every request.  names: the further host names that the
+    server answers to (checks.py).
     """
     admission = admission or Admission()
     counts = HttpCounts()
@@ -150,6 +162,7 @@ async def _check_parameters_and_headers(request: web.Request, handler: Handler) 
     if taken is not None:
         for name in request.query:
             if name not in taken:
+                # The last parameter is always `timeout`, which the message names first.
                 known = ", ".join(taken[-1:] + taken[:-1])
                 why = f"unknown parameter {shortened(name)}: {request.method} here takes {known}"
                 raise ApiError(400, Code.BAD_REQUEST, why)
@@ -165,7 +178,8 @@ async def _begin_response(request: web.Request, response: web.StreamResponse) ->
     files of the status page have that header, as their ETags are checksums.
     """
     response.headers.setdefault("Cache-Control", "no-store")
-    if type(response) is web.StreamResponse:  # all others are sent after their call has ended
+    # Only a stream begins while its handler runs.  A `web.Response`, which is a subclass, is sent afterwards.
+    if type(response) is web.StreamResponse:
         request[_BEGUN] = response
 
 
@@ -176,12 +190,14 @@ def _errors_as_json(bound: Address, names: Collection[str], admission: Admission
     async def answer(request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
             check_request(request, bound, names)
+            # No route has matched, and the path looks like one of etcd's.
             if request.match_info.http_exception and request.path.startswith(("/v3", "/version")):
                 raise ApiError(
                     404,
                     "not_found",
                     "etcd's API is served on a separate port: open that port with `start --etcd HOST:PORT`",
                 )
+            # If the token loses its rights while the handler runs, this block cancels it and raises Denied.
             with Caller(admission, request.headers.get("Authorization", ""), request.transport) as caller:
                 request[CALLER] = caller
                 admit(request, caller)

@@ -1,7 +1,14 @@
-"""Counts the items of all queues, for the metrics and the status page.
+"""Counts the items of all job queues, for the metrics (api.py) and the status page (replicated.py).
 
-A count walks over every instance, a step of the store's at a time (storage/kv/tables/catalog.py). It runs in the
-background and only when it is asked for, so a request waits briefly and then gets the last result.
+A queue is a field of an instance of a replicated class. Its ready items are keys under
+`replicated/CLASS/INSTANCE/QUEUE/`, and that prefix names the queue here. An item may also be delayed, claimed or
+failed. The store reports one *group* for each state of each queue, with the number of its items
+(storage/kv/tables/catalog.py).
+
+A count has to walk over every instance, so it asks the store for one page of groups at a time, which is a *step*. It
+runs in the background, and only when somebody asks for it. A request waits briefly for the count, and then takes the
+latest result, which is a `Census`. Callers with different prefixes or rights see different queues, so each such *scope*
+has a count of its own.
 """
 
 from __future__ import annotations
@@ -24,16 +31,21 @@ from storage.kv.messages.catalog_protocol import Browse, Catalog, CatalogGroup, 
 from storage.kv.messages.layout import ROOT
 
 FULLEST: Final = 50
+"""How many queues a census lists one by one."""
 WAIT_S: Final = 0.5
+"""How long a request waits for a count that is running."""
 _REST: Final = 50
-"""A result serves this many times as long as its steps took."""
+"""A result is reused for this many times as long as its steps took, which bounds the cost of frequent requests."""
 _PAUSE: Final = 2
 """After a step, counting pauses for this many times as long."""
 _SCOPES_MAX: Final = 32
 _SIGHTINGS_MAX: Final = 2_048
 _RECENT_SIGHTINGS: Final = 120
+"""A *sighting* is a revision, and the time at which this server saw the store at that revision."""
 _NAME_CHARS_MAX: Final = 100
+"""A longer name is cut in the labels of the metrics."""
 _UNNAMED: Final = "", ""
+"""The class and the field under which queues are summed up if there are too many, or their names are hidden."""
 
 
 @define
@@ -54,18 +66,28 @@ class QueueCounts:
 
 @define
 class Census:
-    """The result of a count. sums: over all instances, by the prefix of the class and the name of the field."""
+    """The result of a count, which `add` builds up step by step."""
 
     total: int = 0
+    """How many queues have items."""
     retried: int = 0
+    """At least this many items have failed before."""
     fullest: list[QueueCounts] = field(factory=list)
+    """The queues with the most failed items, and after that with the most items."""
     sums: dict[tuple[str, str], QueueCounts] = field(factory=lambda: {_UNNAMED: QueueCounts("")})
+    """The sums over all instances, by the names of the class and the field as the keys spell them."""
     begun_at: float = field(factory=monotonic)
     _open: dict[str, QueueCounts] = field(factory=dict)
+    """The queues of the instance that is being counted, by prefix. More of their groups may follow."""
 
     def add(self, groups: Iterable[CatalogGroup]) -> None:
-        """Take the next groups. Those of one queue are apart, but those of one instance follow each other."""
+        """Count the next groups.
+
+        The groups of one queue are not next to each other, but those of one instance are. So a queue is complete when a
+        group of another instance comes.
+        """
         for group in groups:
+            # A queue's prefix without its last segment is the prefix of its instance.
             if self._open and not next(iter(self._open)).startswith(group.prefix[:-1].rpartition("/")[0] + "/"):
                 self.close_instance()
             if group.prefix not in self._open:
@@ -77,6 +99,7 @@ class Census:
     def close_instance(self) -> None:
         """Add the queues of the last instance to the result."""
         for queue in self._open.values():
+            # `kind` is the class, and `name` is the field.
             _, kind, _, name, _ = queue.prefix.split("/")
             if len(self.sums) <= QUEUE_SERIES_MAX and (kind, name) not in self.sums:
                 self.sums[kind, name] = QueueCounts(f"{ROOT}{kind}/")
@@ -98,30 +121,41 @@ class Census:
 
 @define
 class _Scope:
+    """The latest result or error of one scope's count, and the task that makes the next."""
+
     census: Census | None = None
     error: ApiError | None = None
     counting: asyncio.Task[None] | None = None
     due_at: float = -inf
+    """No new count begins before this time, by the monotonic clock."""
 
 
 class Ages:
-    """When this server has first seen revisions. Items have no time, so this tells how long one has waited at least."""
+    """Estimates how long an item has waited.
+
+    An item has a revision but no time. So this class remembers when the store was seen at which revision. If it was at
+    revision 50 a minute ago, then an item of revision 40 has waited at least a minute.
+    """
 
     def __init__(self) -> None:
         self._seen: list[tuple[int, float]] = []
+        """The first sighting of each revision, in ascending order. They give the lower bounds."""
         self._recent: deque[tuple[int, float]] = deque(maxlen=_RECENT_SIGHTINGS)
-        """At most one sighting a second, also of a revision that was seen before."""
+        """The latest sightings, at most one a second, also of a revision that was seen before. They give the upper
+        bounds."""
 
     def note(self, revision: int, now: float) -> None:
-        """The store is at this revision."""
+        """Record that the store is at this revision now."""
         if not self._recent or now - self._recent[-1][1] >= 1:
             self._recent.append((revision, now))
-        # Answers may overtake each other, which must not reset the ages of older items.
+        # Answers may overtake each other. A lower revision drops only the sightings above it, so that older items keep
+        # their ages.
         while self._seen and revision < self._seen[-1][0]:
             self._seen.pop()
         if not self._seen or revision > self._seen[-1][0]:
             self._seen.append((revision, now))
         if len(self._seen) > _SIGHTINGS_MAX:
+            # Thin the list out, so that neighbours are apart by at least 2 % of their age.
             kept = self._seen[:1]
             for sample in self._seen[1:]:
                 if sample[1] - kept[-1][1] >= (now - sample[1]) / 50:
@@ -130,6 +164,7 @@ class Ages:
 
     def of(self, row: CatalogRow | None, now: float) -> float:
         """The seconds for which a row has been there at least; 0 for none."""
+        # The row existed at the first sighting of its revision or of a later one.
         at = bisect_left(self._seen, (row.waits_since,)) if row else len(self._seen)
         return round(max(0.0, now - self._seen[at][1]), 3) if at < len(self._seen) else 0.0
 
@@ -142,17 +177,23 @@ class Ages:
 
 
 class JobBacklog:
-    """The counts of one server. `browse` asks its store, and raises ApiError."""
+    """Runs the counts of one server, and keeps their results. `browse` asks its store, and raises ApiError."""
 
     def __init__(self, browse: Callable[[Browse], Awaitable[Catalog]]) -> None:
         self.ages = Ages()
         self._browse = browse
         self._scopes: dict[tuple[str, ...], _Scope] = {}
+        """By the prefix and the caller's readable prefixes. The scope that was asked for longest ago comes first."""
         self._stepping = asyncio.Lock()
+        """Held during a step and its pause, so that many scopes together take no more of the server's time than one."""
 
     async def census(self, prefix: str, within: list[str]) -> Census | None:
-        """The latest count under a prefix; None while the first one runs. Raises the error of a count that failed."""
+        """The latest count under a prefix; None while the first one runs. Raises the error of a count that failed.
+
+        within: the prefixes that the caller may read. The count leaves all other keys out.
+        """
         key = (prefix, *within)
+        # `pop` moves the scope to the end, so that the one that is dropped below is the least recently used.
         scope = self._scopes[key] = self._scopes.pop(key, _Scope())
         if len(self._scopes) > _SCOPES_MAX and (dropped := self._scopes.pop(next(iter(self._scopes))).counting):
             dropped.cancel()
@@ -161,6 +202,7 @@ class JobBacklog:
         if scope.counting:
             await asyncio.wait([scope.counting], timeout=WAIT_S)
         if scope.error:
+            # The same error is raised for many requests, and its traceback would grow each time.
             raise scope.error.with_traceback(None)
         return scope.census
 
@@ -196,6 +238,7 @@ class JobBacklog:
         await asyncio.gather(*counting, return_exceptions=True)
 
     async def _count(self, scope: _Scope, prefix: str, within: list[str]) -> None:
+        """Count all queues of a scope, and leave the result or the error in `scope`."""
         census, start, worked_s = Census(), "", 0.0
         try:
             while True:
@@ -206,7 +249,7 @@ class JobBacklog:
                     census.add(page.groups)
                     if not (start := page.next):
                         break
-                    # A step may also be slow because the process was paused.
+                    # The time is capped, because a step may also be slow if the whole process was paused.
                     step_s = min(monotonic() - began, 0.05)
                     worked_s += step_s
                     await asyncio.sleep(_PAUSE * step_s)
@@ -214,6 +257,7 @@ class JobBacklog:
             scope.census, scope.error = None, error
         else:
             census.close_instance()
+            # Adding nothing cuts `fullest` to its limit, now that it has the last instance's queues.
             census.add(())
             scope.census, scope.error = census, None
         scope.due_at = monotonic() + _REST * worked_s

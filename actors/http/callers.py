@@ -1,4 +1,15 @@
-"""The gateway's admission in HTTP's terms: what each route needs, and the status of each refusal."""
+"""Says which rights each route of the HTTP API needs, and which status each refusal gets.
+
+app.py makes a `Caller` (actors/gateway/admission/admission.py) for every request, and calls `admit` before the handler.
+A token has a role, "read" or "write", and the prefixes of the keys that it may use.  The server's `Admission` says who
+is let in:
+
+- Without `tokens`, anybody may call, or only the server's own system user.
+- With `tokens`, all routes but the OPEN ones and the page's files need a token.
+- `is_closed` also hides the OPEN routes, except for the *probes* /health and /ready, and the page that asks for a
+  token.
+- `closes_http` refuses everything but the probes.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +25,7 @@ if TYPE_CHECKING:
     from actors.gateway.admission.tokens import Role
 
 CALLER: Final = web.RequestKey("caller", Caller)
+"""Handlers find the caller of their request as `request[CALLER]`."""
 
 PROBES: Final = frozenset({"/health", "/ready"})
 OPEN: Final = PROBES | {"/v1/openapi.json", "/"}
@@ -39,6 +51,7 @@ def admit(request: web.Request, caller: Caller) -> None:
     """Check the rights and the rate of a request, before its body is read.  Raises Denied."""
     admission = caller.admission
     if admission.tokens is None and not admission.closes_http:
+        # No token is needed, but this raises if the port is for the server's own user and another user calls.
         if request.path not in PROBES:
             caller.grant()
         if admission.rate is None:
@@ -49,6 +62,8 @@ def admit(request: web.Request, caller: Caller) -> None:
         raise Denied(DenialReason.NO_TOKEN, _BESIDE_APPLICATION)
     if not _is_open(route, admission):
         caller.require(*_needs(request, route))
+    # The rate limit counts only requests about data.  Renewing or revoking a lease is free, so that a busy client does
+    # not lose its locks.
     renews_or_revokes = request.method in ("PUT", "DELETE")
     if route.startswith(("/v1/kv", "/v1/txn", "/v1/replicated")) or (
         route.startswith("/v1/leases") and not renews_or_revokes
@@ -57,6 +72,7 @@ def admit(request: web.Request, caller: Caller) -> None:
 
 
 def _is_open(route: str, admission: Admission) -> bool:
+    """Whether a route needs no token."""
     if not admission.is_closed:
         return route in OPEN or route.startswith(PAGE)
     # The page's files ask a person for a token, so they are served if there is one to give.
@@ -88,4 +104,5 @@ def _needs(request: web.Request, route: str) -> tuple[Role, list[str]]:
         return role, [request.query.get("key", request.query.get("prefix", ""))]
     if role == "read" or route.startswith(("/v1/txn", "/v1/leases")):
         return role, []
+    # Any other write needs the empty prefix, which stands for all keys.
     return role, [""]

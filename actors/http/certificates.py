@@ -1,7 +1,13 @@
-"""The files of --tls-cert, --tls-key and --tls-client-ca, as a context for new connections.
+"""Loads the files of --tls-cert, --tls-key and --tls-client-ca into the `SSLContext` for new connections.
 
-They are read again when they change.  If they cannot be used then, those from before stay in force.  An expired
-certificate does not end a start: the cluster would lose a voter over it.
+A server has one `Certificates`, which its ports for HTTP and for etcd's API share.  An actor calls `look` every second,
+which reads the files again if they have changed.  If they cannot be used then, those from before stay in force.  An
+expired certificate does not keep a server from starting, because the cluster would lose a voter over it.
+
+OpenSSL verifies a client's certificate only in a full handshake.  That leaves two gaps, which this file closes for
+tls.py.  `admit` checks a client that resumes a TLS session, and `client_error` checks a connection that stays open
+while its certificate expires or is revoked.  A *CRL* is a list of revoked certificates, and an *anchor* is the public
+key of the trusted CA at which a client's chain ends.
 """
 
 from __future__ import annotations
@@ -49,7 +55,11 @@ class Validity(NamedTuple):
 
 
 class Admitted(NamedTuple):
-    """A client's certificate, with the earliest end of its chain, and the keys of the CAs that it may rest on."""
+    """A client that has passed its handshake.
+
+    certificate: its `expires` is the earliest expiry in the whole chain.  anchors: the anchor of its chain or, for a
+    resumed session, all anchors that its issuer has led to.
+    """
 
     certificate: Certificate
     anchors: frozenset[bytes]
@@ -64,13 +74,17 @@ class Certificates:
     def __init__(self, cert: Path, key: Path, client_ca: Path | None, *, names_tokens: bool = False) -> None:
         self.names_tokens = names_tokens
         self.checks: set[Callable[[], None]] = set()
-        """Called at each look: one for each open connection that has a client certificate."""
+        """Each open connection with a client certificate adds a function here, which every `look` calls."""
         self._files = cert, key, client_ca
         self._read = self._seen = [*map(state_of, self._files)]
+        """The state of each file when it was last read, and at the last `look`.  An empty `_read` forces a new read."""
         self.context, self.http2_context, self._validities, self._crls, self._ca_keys = _load_both(*self._files)
         self._issuer_expires: dict[str, datetime] = {}
+        """By the name of a client's issuer, until when the best chain that was seen above that client is valid."""
         self._anchors: WeakKeyDictionary[ssl.SSLContext, dict[str, set[bytes]]] = WeakKeyDictionary()
+        """The anchors that full handshakes have led to, by context and by the name of the client's issuer."""
         self._refusal = self._logged = ""
+        """Why the present files are not used, and the error that was logged last.  Both are empty if all is well."""
 
     @property
     def earliest(self) -> Validity:
@@ -88,7 +102,10 @@ class Certificates:
         return self._refusal or next((validity.error for validity in self._validities if validity.error), "")
 
     def admit(self, tls: ssl.SSLObject) -> Admitted | None:
-        """What a handshake has shown of the client.  Raises ValueError."""
+        """Check the client of a finished handshake; None if it has shown no certificate.
+
+        Raises ValueError, with the reason, if its certificate is no longer valid.
+        """
         if (der := tls.getpeercert(binary_form=True)) is None:
             return None
         client = certificate_of(der)
@@ -114,8 +131,9 @@ class Certificates:
         raise ValueError(error)
 
     def client_error(self, admitted: Admitted, verified_by: ssl.SSLContext) -> str:
-        """Why an admitted certificate is no longer valid; "" if it is."""
+        """Why an admitted certificate is no longer valid; "" if it is.  verified_by: the context of its handshake."""
         client = admitted.certificate
+        # With the present context, OpenSSL has already checked the client against these CRLs and CAs.
         if not self._is_present(verified_by):
             if (crl := self._crls.get(client.issuer)) and client.serial in crl.serials:
                 return "certificate revoked"
@@ -124,19 +142,24 @@ class Certificates:
         return "certificate has expired" if datetime.now(UTC) > client.expires else ""
 
     def _is_present(self, context: ssl.SSLContext) -> bool:
+        """Whether a context comes from the latest load of the files."""
         return context is self.context or context is self.http2_context
 
     def reload(self) -> None:
-        """Make the next check read the files, changed or not."""
+        """Make the next `look` read the files, changed or not."""
         self._read, self._seen, self._logged = [], [*map(state_of, self._files)], ""
 
     async def look(self) -> None:
-        """Reload changed files once they are stable for two checks: a new key may still follow its certificate."""
+        """Reload the files if they have changed, log a new error, and check the open connections.
+
+        The files must have stayed the same since the previous look, because a new key may still follow its certificate.
+        """
         before, self._seen = self._seen, [*map(state_of, self._files)]
         if before == self._seen != self._read:
             self._read = self._seen
             refusal = await self._renew()
-            if self._read or not self._refusal:  # a certificate that waits for its time is read at each look
+            # A certificate that is not valid yet is read at every look, but only its first refusal is audited.
+            if self._read or not self._refusal:
                 AuditedChange("tls.reload", ANONYMOUS, "file").log(REFUSED if refusal else OK)
             self._refusal = refusal and f"{refusal}; the previous certificates remain in use"
         logged, self._logged = self._logged, self.error
@@ -152,6 +175,7 @@ class Certificates:
         except ConfigError as error:
             return str(error)
         own = validities[0]
+        # A valid certificate is never replaced by one that has expired or is not valid yet.
         if (reason := own.error) and not self._validities[0].error:
             if own.expires > datetime.now(UTC):
                 self._read = []  # each look tries again, until it is valid
@@ -173,7 +197,10 @@ def reason_of(error: BaseException) -> str:
 def _load_both(
     cert: Path, key: Path, client_ca: Path | None
 ) -> tuple[ssl.SSLContext, ssl.SSLContext, list[Validity], dict[str, Crl], set[bytes]]:
-    """A context that prefers HTTP/1.1, and one that prefers HTTP/2.  Python cannot choose for each connection."""
+    """A context that prefers HTTP/1.1, one that prefers HTTP/2, and the other results of `_load`.
+
+    There are two because Python cannot choose the preference for each connection.
+    """
     context, validities, crls, ca_keys = _load(cert, key, client_ca)
     http2_context, *_ = _load(cert, key, client_ca)
     context.set_alpn_protocols(["http/1.1", "h2"])  # a server without the extra `grpc` says so by HTTP/2
@@ -213,6 +240,7 @@ def _load(
         with _reading("--tls-client-ca", client_ca, _CERTIFICATE) as pem:
             context.load_verify_locations(client_ca)
             validities += _ca_validities(cas := certificates_in(pem), f"--tls-client-ca {client_ca}")
+            # If an issuer has several CRLs, the preferred one sorts last, and so wins.
             crls = {crl.issuer: crl for crl in sorted(crls_in(pem), key=_preference)}
         validities += [
             Validity(f"the CRL of {shortened(issuer)} in --tls-client-ca {client_ca}", crl.begins, crl.expires)
@@ -242,6 +270,7 @@ def _can_shake_hands(context: ssl.SSLContext) -> bool:
     hello = ssl.MemoryBIO()
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), hello)
     try:
+        # The client writes its hello, and the server reads it.  Each then stops, because it waits for more.
         for side in (client, context.wrap_bio(hello, ssl.MemoryBIO(), server_side=True)):
             with suppress(ssl.SSLWantReadError):
                 side.do_handshake()
@@ -251,6 +280,7 @@ def _can_shake_hands(context: ssl.SSLContext) -> bool:
 
 
 def _verified_chain(tls: ssl.SSLObject) -> list[Certificate]:
+    """The client's chain, from its own certificate to the trusted CA.  The call is public only from Python 3.13 on."""
     if sys.version_info >= (3, 13):
         return [*map(certificate_of, tls.get_verified_chain())]
     chain = vars(tls)["_sslobj"].get_verified_chain()
@@ -268,6 +298,7 @@ def _reading(option: str, path: Path, kind: str) -> Iterator[bytes]:
         block = re.search(rf"-----BEGIN [A-Z ]*{kind}-----(.+?)-----END".encode(), data, re.DOTALL)
         if block is None:
             tool = "pkey" if kind == _KEY else "x509"
+            # A file in DER begins with the tag of a sequence, 0x30.
             advice = f"; `openssl {tool} -inform der` converts DER" if data.startswith(b"\x30") else ""
             raise ValueError(f"it does not contain a complete {kind} in PEM format{advice}")
         yield data

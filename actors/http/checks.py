@@ -1,5 +1,8 @@
 """Checks that every request passes first: it is meant for this server, comes from no other site, and is valid text.
 
+app.py calls `check_request` before it looks at the token, and etcd's API and the console call it too.  This file also
+has the API's exception, and the log for malformed requests.
+
 Without tokens, the server's own user may use the API.  A web page could do so through that user's browser, in two ways:
 1. By a name whose address changes to 127.0.0.1 once the page is loaded (DNS rebinding).  The browser still sends that
    name as the Host, so a server on a loopback address answers to loopback names alone, and to those of --http-host.
@@ -28,7 +31,7 @@ _is_loopback = cache(is_loopback)
 
 
 class ApiError(Exception):
-    """A request that is answered with an error."""
+    """Raise this to answer a request with an error.  `more` has further fields for the JSON body."""
 
     def __init__(self, status: int, code: str, message: str, **more: Any) -> None:
         super().__init__(message)
@@ -37,7 +40,7 @@ class ApiError(Exception):
 
 
 class RequestHead(Protocol):
-    """What is checked of a request."""
+    """The parts of a request that the checks need.  Both aiohttp's requests and those over HTTP/2 have them."""
 
     @property
     def method(self) -> str:
@@ -55,9 +58,11 @@ class RequestHead(Protocol):
 def check_request(request: RequestHead, bound: Address, names: Collection[str] | None = None) -> None:
     """Raise ApiError for a request for another server, of another site's page, or with a target that is no UTF-8.
 
-    names: those of --http-host, in lowercase; None where that option is not meant.
+    bound: the address at which the server listens.  names: those of --http-host, in lowercase.  With None, the error
+    does not suggest that option.
     """
     host = _host(request.headers.get("Host", ""))
+    # This refuses DNS rebinding.  The usual Host is the bound one, so that cheap comparison comes first.
     if (
         host
         and host != bound.host
@@ -84,6 +89,7 @@ def check_request(request: RequestHead, bound: Address, names: Collection[str] |
         return
     try:
         unquote_to_bytes(target).decode()
+        # `unquote_to_bytes` lets a "%" without two hex digits pass.
         is_text = re.search("%(?![0-9A-Fa-f]{2})", target) is None
     except UnicodeError:
         is_text = False
@@ -92,11 +98,12 @@ def check_request(request: RequestHead, bound: Address, names: Collection[str] |
 
 
 def _is_of_another_site(request: RequestHead, names: Collection[str]) -> bool:
+    """Whether a browser has sent the request for a page of another site.  Following a link from there is allowed."""
     site = request.headers.get("Sec-Fetch-Site")  # "none": the user has typed the address
     if site is not None:
         is_link = request.method == "GET" and request.headers.get("Sec-Fetch-Mode") == "navigate"
         return site not in ("same-origin", "none") and not is_link
-    # Browsers say no more than this to addresses that have neither TLS nor a loopback name.
+    # Browsers send Sec-Fetch-Site only over TLS and to loopback names.  Elsewhere, Origin is the only sign.
     origin = request.headers.get("Origin")
     if origin is None:
         return False

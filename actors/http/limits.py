@@ -5,12 +5,13 @@ from __future__ import annotations
 from typing import Final
 
 CONNECTIONS_MAX: Final = 2_048
+"""The connections of one port.  The limit is lower if the process may open few files (actor.py)."""
 
 STREAMS_MAX: Final = 1_536
-"""Watches over HTTP at a time."""
+"""The open watches of one port.  Each occupies a connection, so this leaves connections for other requests."""
 
 READ_BYTES: Final = 64 << 10
-"""What is read from a connection at a time.  So much of a body arrives before it has its reservation."""
+"""How much is read from a connection at a time.  This much of a body may arrive before memory is reserved for it."""
 
 IDLE_S: Final = 75.0
 """How long a connection may be idle.  Proxies end theirs after a minute, and should be the first to."""

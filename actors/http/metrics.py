@@ -1,4 +1,9 @@
-"""Metrics over HTTP: the samples as Prometheus' text, and the counts of answered requests."""
+"""Writes a server's metrics as Prometheus' text, and counts the requests that a port has answered.
+
+The handlers of /metrics, at the HTTP port and at that of etcd's API, get most of their `Samples` from the gateway
+actor.  They add those of their own `HttpCounts`, and pass all to `exposition`.  actors/gateway/operations/metrics.py
+defines the metrics, and shows what samples look like.
+"""
 
 from __future__ import annotations
 
@@ -33,11 +38,13 @@ class HttpCounts:
 
     def __init__(self) -> None:
         self.streams = Slots()
+        """The open watches by client.  Their handlers take and release these slots, and so enforce the limit."""
         self._answered: Counter[tuple[str, str]] = Counter()
 
     @web.middleware
     async def count(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Count every answer."""
+        # If the handler raises, the request counts as a server error.
         status = 500
         try:
             response = await handler(request)
@@ -66,6 +73,8 @@ def exposition(samples: Samples) -> bytes:
 
 
 class _Scrape(Collector):
+    """Hands finished samples to prometheus_client, which otherwise keeps the counts itself."""
+
     def __init__(self, samples: Samples) -> None:
         self._samples = samples
 

@@ -1,8 +1,13 @@
 """The HTTP API as an OpenAPI 3.1 document, which is served at /v1/openapi.json.
 
-The application takes the query parameters that stand here (app.py).  Tests compare its routes and answers with the
-document.  Operators' reports, such as status and members, get new keys in later releases: their schemas have the keys
-that are promised, and allow others.
+`SCHEMAS` describes the bodies, `PATHS` the operations, and `DOCUMENT` puts them together.  The small functions only
+build pieces of that JSON.
+
+This is more than documentation.  app.py refuses every query parameter that is not listed here, docs/reference/http.md
+is generated from the document, and tests compare the routes and their answers with it.
+
+Operators' reports, such as status and members, get new keys in later releases.  So their schemas are *open*: they list
+the keys that are promised, and allow others.
 """
 
 from __future__ import annotations
@@ -26,8 +31,9 @@ from transport.version import __version__
 Json = dict[str, Any]
 
 INTEGER_MAX: Final = 10**18 - 1
+"""The largest revision or count in a request.  Any number of 18 digits fits into 64 bits."""
 TTL_S: Final = 10
-"""The default TTL of a lease."""
+"""The default time to live of a lease."""
 
 _STRING: Final[Json] = {"type": "string"}
 _BOOLEAN: Final[Json] = {"type": "boolean"}
@@ -38,12 +44,13 @@ _SECONDS: Final[Json] = {"type": ["number", "null"]}
 
 
 def _object(required: Json, optional: Json | None = None, *, is_open: bool = False) -> Json:
+    """The schema of an object with these properties.  is_open: it may have others too."""
     shape = {"type": "object", "required": list(required), "properties": required | (optional or {})}
     return shape if is_open else shape | {"additionalProperties": False}
 
 
 def _all(schema: Json, *names: str) -> Json:
-    """Properties of one kind."""
+    """Properties with these names, which all have the same schema."""
     return dict.fromkeys(names, schema)
 
 
@@ -56,6 +63,7 @@ def _list(of: Json) -> Json:
 
 
 def _operands(name: str, text: str) -> Json:
+    """One of the three lists of a transaction, whose items have the schema `name`."""
     return _list(_ref(name)) | {"maxItems": TXN_OPS_MAX, "description": text}
 
 
@@ -70,9 +78,11 @@ _ITEMS: Final = _object(
         "count": {"type": ["integer", "null"], "description": "Null if the caller may not read `prefix`."},
     }
 )
+"""The items of a queue in one state."""
 
 
 def _page(of: Json, **more: Json) -> Json:
+    """A page of a list under /v1/replicated, with the starts of the pages before and after it."""
     around = _all(_STRING_OR_NULL, "previous", "next")
     return _object({"items": _list(of), **around, "revision": _REVISION, **more}, is_open=True)
 
@@ -380,6 +390,10 @@ _TEXT: Final[Json] = {"text/plain": {"schema": _STRING}}
 def _operation(
     name: str, summary: str, content: Json, *parameters: Json, errors: tuple[int, ...] = (), **more: Any
 ) -> Json:
+    """One method of a path.  It also gets the parameter `timeout`, and the errors that any request may have.
+
+    content: that of its 200.  errors: its further statuses.  more: further fields of OpenAPI, such as `requestBody`.
+    """
     failures: Json = {
         str(code): {"description": _ERRORS[code], "content": _json(_ref("Error"))}
         for code in sorted({400, 401, 403, 421, 500, 503, 504, *errors})
@@ -405,6 +419,7 @@ def _tagged(operation: Json) -> Json:
 
 
 def _report(name: str, summary: str, schema: Json, *parameters: Json, errors: tuple[int, ...] = ()) -> Json:
+    """A path that has only a GET, which answers with JSON."""
     return {"get": _operation(name, summary, _json(schema), *parameters, errors=errors)}
 
 
@@ -415,6 +430,7 @@ def _either(operation: Json, content: Json) -> Json:
 
 
 def _browsing(name: str, summary: str, schema: str, prefix: str, *parameters: Json) -> Json:
+    """A path under /v1/replicated.  schema: the name of its answer's.  prefix: the description of that parameter."""
     where = _parameter("prefix", _STRING | {"maxLength": KEY_BYTES_MAX}, prefix)
     summary += " The result comes from this server's own copy, and includes only what the caller may read."
     return _report(name, summary, _ref(schema), where, *parameters, errors=(404, 413, 429))
@@ -445,6 +461,7 @@ _TXN_EXAMPLE: Final[Json] = {
     "otherwise": [{"op": "get", "key": "lock"}],
 }
 _BODY: Final = (408, 413, 415, 417)
+"""The errors of any request that has a body."""
 _RAW_BODY: Final[Json] = {
     "required": False,
     "description": (

@@ -43,13 +43,17 @@ def add_page(app: web.Application) -> None:
 
 
 def closed_page(status: int, why: str, headers: Mapping[str, str]) -> web.Response:
-    """What a browser gets in place of the page, if the server would refuse all of the page's requests."""
+    """What a browser gets in place of the page, if the server would refuse all of the page's requests.
+
+    why: the message of the refusal, in which backquotes mark code.
+    """
     sentence = re.sub("`(.*?)`", r"<code>\1</code>", escape(why[:1].upper() + why[1:]))
     text = f'<!doctype html><html lang="en"><title>Quorate</title><h1>This port is closed</h1><p>{sentence}.</p></html>'
     return web.Response(status=status, text=text, content_type="text/html", headers={**HEADERS, **headers})
 
 
 def _serving(body: bytes, content_type: str) -> Handler:
+    """A handler for one file.  The ETag is the file's checksum, so a browser that has the file gets a 304."""
     etag = sha256(body).hexdigest()[:32]
 
     async def answer(request: web.Request) -> web.StreamResponse:

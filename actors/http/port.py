@@ -1,6 +1,8 @@
-"""The ports for HTTP and etcd's API, which each server checks before it does anything else.
+"""Checks that the ports for HTTP and etcd's API are free, and words the error if one is not.
 
-This module imports nothing of aiohttp: a server joins its cluster first, and one without HTTP never needs it.
+A server calls `check_http` at the beginning of its start, so that it fails before another server has heard of it.  The
+ports are opened later, by actor.py.  This module does not import aiohttp, because a server joins its cluster before it
+loads that library, and one without HTTP never needs it.
 """
 
 from __future__ import annotations
@@ -29,7 +31,8 @@ def check_http(address: str, api: str = "HTTP") -> None:
 
 
 def why_not_served(address: Address, error: OSError, api: str = "HTTP") -> HttpError:
-    """The error for the person who starts the server."""
+    """The error for the person who starts the server.  api: "HTTP" or "etcd", which also names the option."""
+    # Multiplying by a bool adds the second half only for HTTP, which is the one API that is on by default.
     advice = f"choose another address with --{api.lower()} HOST:PORT" + ", or turn HTTP off with --http off" * (
         api == "HTTP"
     )

@@ -1,8 +1,13 @@
-"""If-Match and If-None-Match (RFC 9110, section 13): a key's entity tag is its revision, in quotes.
+"""Turns the headers If-Match and If-None-Match (RFC 9110, section 13) into conditional commands of the store.
 
-The store compares when it applies the command, so nothing can change the key between comparison and write.  All
-comparisons of a transaction have to hold.  "One of these tags" is therefore sent as its opposite: if the key has none
-of them do nothing, else write.
+A key's entity tag is the revision of its last change, in quotes.  api.py parses the headers with `Preconditions.of`.
+For a read, it compares them with the revision that it has found.  For a write, it sends the command that
+`Preconditions.write` builds.  The store compares when it applies that command, so nothing can change the key between
+the comparison and the write.
+
+A transaction needs all of its comparisons to hold, so it cannot say "one of these tags".  That condition is sent as its
+opposite.  For example, `If-Match: "3", "5"` becomes: if the revision is not 3 and not 5, read the key, and otherwise
+write it.
 """
 
 from __future__ import annotations
@@ -36,8 +41,10 @@ class EntityTags:
     """The revisions that one of the headers lists.  Other tags match no key, and are left out."""
 
     is_any: bool
+    """Whether the header is `*`, which matches any key that exists."""
     strong: frozenset[int]
     weak: frozenset[int]
+    """The tags with `W/` in front, which stale reads return."""
 
 
 @frozen
@@ -64,6 +71,8 @@ class Preconditions:
 
     def write(self, write: store.Put | store.Delete, revision: int | None) -> ConditionalWrite:
         """The command that changes the key if the conditions hold.  revision: one that it must have as well."""
+        # The conditions are reduced to two sets.  The key's revision must be in `wanted`, where None allows any, and
+        # must not be in `unwanted`.  `*` is a condition on the revision ABSENT.
         wanted = None if revision is None else frozenset({revision})
         unwanted: frozenset[int] = frozenset()
         if self.match is not None and self.match.is_any:
@@ -74,12 +83,14 @@ class Preconditions:
             wanted = frozenset({ABSENT}) if wanted is None else wanted & {ABSENT}
         elif self.none_match is not None:
             unwanted |= self.none_match.strong | self.none_match.weak
+        # The branch that does not write reads the key, so that the error can name its revision.
         key, look = write.key, store.Get(write.key)
         if wanted is None:
             return ConditionalWrite(store.txn(_none_of(key, unwanted), [write], [look]), is_then=True)
         wanted -= unwanted
         if len(wanted) == 1:
-            # The usual case.  A transaction would have no room for the longest key with the largest value.
+            # This is the usual case, and it gets a plain conditional command.  A transaction repeats the key, and so
+            # would have no room for the longest key with the largest value.
             (only,) = wanted
             return ConditionalWrite(command_of(write, only), is_then=True)
         return ConditionalWrite(store.txn(_none_of(key, wanted), [look], [write]), is_then=False)
@@ -87,19 +98,23 @@ class Preconditions:
 
 @frozen
 class ConditionalWrite:
-    """A command.  is_then: whether a transaction writes if its comparisons hold, or if one does not."""
+    """A conditional command, and how to read its result.
+
+    is_then: if the command is a transaction, whether the write is in the branch for comparisons that hold.
+    """
 
     command: bytes
     is_then: bool
 
     def outcome(self, result: store.Changed | store.Answered | store.Failed) -> tuple[bool, int]:
         """Whether it has written, and the revision of the change; if it has not, the key's present revision."""
+        # Only a transaction is `Answered`.  A plain command has either changed the key or met a conflict.
         if not isinstance(result, store.Answered):
             return isinstance(result, store.Changed), result.revision
         (done,) = result.results
         if result.succeeded is not self.is_then:
             return False, done.revision if isinstance(done, store.Found) else ABSENT
-        # False is the answer to a delete without a key.
+        # A delete returns False if the key did not exist.
         return (False, ABSENT) if done is False else (True, result.revision)
 
 
@@ -108,6 +123,7 @@ def command_of(write: store.Put | store.Delete, revision: int | None) -> bytes:
     if isinstance(write, store.Put) and write.lease:
         if revision is None:
             return store.put(write.key, write.value, write.lease)
+        # The store's conditional put takes no lease.
         return store.txn([store.Compare(write.key, "revision", "==", revision)], [write], [store.Get(write.key)])
     if isinstance(write, store.Put):
         return store.put(write.key, write.value) if revision is None else store.put_if(write.key, write.value, revision)
@@ -119,6 +135,7 @@ def _none_of(key: str, revisions: frozenset[int]) -> list[store.Compare]:
 
 
 def _tags(request: web.Request, name: str) -> EntityTags | None:
+    """Parse one of the two headers; None if the request does not have it."""
     lines = request.headers.getall(name, None)
     if lines is None:
         return None
@@ -127,10 +144,12 @@ def _tags(request: web.Request, name: str) -> EntityTags | None:
     if text.strip(" \t") == "*":
         return EntityTags(is_any=True, strong=frozenset(), weak=frozenset())
     tags = _TAG.findall(text)
-    # What is between two commas is one tag or nothing; no header has a NUL.
+    # Between two commas there must be one tag or nothing.  A tag may itself contain a comma, so each is first replaced
+    # by a NUL, which no header has.
     if not tags or any(part.strip(" \t") not in ("", "\0") for part in _TAG.sub("\0", text).split(",")):
         why = f'{name} must be * or an ETag from a response, as in {name}: "7", not {shortened(text)}'
         raise ApiError(400, Code.BAD_REQUEST, why)
+    # Only a tag that `tag_of` could have made can match a key.
     revisions = [(weak, int(tag)) for weak, tag in tags if re.fullmatch("[1-9][0-9]{0,17}", tag)]
     strong = frozenset(revision for weak, revision in revisions if not weak)
     return EntityTags(is_any=False, strong=strong, weak=frozenset(revision for weak, revision in revisions if weak))

@@ -1,4 +1,8 @@
-"""The trace that a request's headers name, in the formats of OTEL_PROPAGATORS.  Imported only by servers that trace."""
+"""Finds the trace that a request's headers name, so that the server's span becomes a part of the client's trace.
+
+The variable OTEL_PROPAGATORS chooses the formats, such as W3C's `traceparent`.  Only the tracing of HTTP (traced.py)
+and of etcd's API imports this module, because OpenTelemetry is optional.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +17,7 @@ from transport.telemetry.logs import logger
 Headers = Collection[tuple[bytes, bytes]]
 
 try:
+    # The import itself loads the propagators that the variable names.
     from opentelemetry.propagate import get_global_textmap
 except ValueError:
     logger("quorate.http").warning(
@@ -25,6 +30,8 @@ except ValueError:
 
 
 class _Getter(Getter[Headers]):
+    """Lets a propagator look up headers among raw pairs of bytes, whatever their case."""
+
     def get(self, carrier: Headers, key: str) -> list[str] | None:
         wanted = key.lower().encode()
         return [value.decode("latin-1") for name, value in carrier if name.lower() == wanted] or None

@@ -1,7 +1,16 @@
-"""The handlers under /v1/replicated: classes, instances, fields and rows, as people read them.
+"""The handlers under /v1/replicated, with which the status page browses replicated classes.
 
-They show this server's own copy, and only the keys that the caller may read.  No class is known here, so the type of a
-table's keys is guessed from their spelling (storage/kv/messages/row_keys.py).
+A replicated class keeps its data in keys such as `replicated/CLASS/INSTANCE/FIELD/ROW` (storage/kv/messages/layout.py).
+A request names a prefix, whose *depth* is its number of slashes: 1 lists the classes, 2 the instances of a class, 3 the
+fields of an instance, and 4 the rows of a table or the ready items of a queue.  A queue's other items are at depth 6,
+under `replicated/CLASS/INSTANCE/~queue/FIELD/STATE/`.
+
+The handlers send a `Browse` query to this server's own copy of the store.  Its `within` has the prefixes that the
+caller may read, and the store hides all other keys.
+
+A server does not have the classes' code, so the type of a table's keys is guessed from their spelling
+(storage/kv/messages/row_keys.py).  For example, the stored key `00000000000000000042#a%20b` is shown as `(42, "a b")`.
+`readable_keys` converts in that direction, and `stored_key` converts what a person has typed into the search.
 """
 
 from __future__ import annotations
@@ -40,14 +49,17 @@ from transport.util.text import shortened
 Json = dict[str, Any]
 
 KEY_FILE_PREFIXES: Final = web.AppKey("key_file_prefixes", list[str])
-"""Those of `quorate page`.  The server enforces them, and so refuses a query that asks for more."""
+"""The prefixes of the key file that `quorate page` uses (relay.py).  The server refuses a query that asks for more."""
 
 _INT: Final = re.compile(f"-?[0-9]{{{DIGITS}}}")
+"""An int as it is stored, which is padded to a fixed length.  `_TYPED_INT` is one as a person types it."""
 _TYPED_INT: Final = re.compile(f"-?[0-9]{{1,{DIGITS}}}")
 _UNQUOTED: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9]{4}-[0-9]{2}-[0-9]{2}(T[0-9:.]{15}Z)?")
-"""A UUID, a date or a time."""
+"""A UUID, a date or a time, which are shown without quotes."""
 _PART: Final = re.compile(r"(?:[^\0-%]|%[01][0-9A-F]|%2[0-5])*")
+"""A stored part of a tuple, in which exactly the characters up to "%" are escaped."""
 _TYPED_PART: Final = re.compile(r' *+(?:"((?:[^"\\]|\\.)*+)" *+|([^,]*+))(?:,|\Z)')
+"""A typed part of a tuple, with its comma.  Group 1 has a part in quotes, and group 2 one without."""
 
 
 class ReplicatedApi:
@@ -69,7 +81,10 @@ class ReplicatedApi:
         return json_response({"items": items, **_around(page)})
 
     async def _place_of(self, request: web.Request, prefix: str, within: list[str]) -> str:
-        """Where the name in `find` is, or else the names that begin with it. `acme-2/` sorts before `acme/`."""
+        """Where the page for `find` starts: at exactly that name if it exists, or else at the names that begin with it.
+
+        The exact name needs a look of its own, because `acme-2/` sorts before `acme/`.
+        """
         start = prefix + stored_name(request.query["find"])
         page = await self._browse(Browse("names", prefix, within, f"{start}/"), request)
         return f"{start}/" if page.groups and page.groups[0].prefix == f"{start}/" else start
@@ -83,11 +98,13 @@ class ReplicatedApi:
         items: list[Json] = []
         queues: dict[str, QueueCounts] = {}
         for group in page.groups:
+            # A queue has a group for each state of its items, and any other field has one group.
             if group.kind in QUEUE_STATES:
                 queues.setdefault(group.prefix, QueueCounts(group.prefix)).add([(group.kind, group.count)], group.first)
             elif group.first:
                 name = group.prefix[len(prefix) :].removesuffix("/")
                 first = _rows(group.prefix, [group.first])[0]
+                # The store takes a topic for a table.  Only the spelling of its keys tells them apart.
                 kind = "topic" if ids_in(group.first.key[len(group.prefix) :]) else group.kind
                 items.append({"name": name, "prefix": group.prefix, "kind": kind, "rows": group.count, "first": first})
         for queue in queues.values():
@@ -100,6 +117,7 @@ class ReplicatedApi:
         prefix, within = _scope(request, depths=(4, 6))
         start = _start(request)
         if "find" in request.query:
+            # The first page shows how this table spells its keys.
             first = await self._browse(Browse("rows", prefix, within), request)
             start = prefix + stored_key(request.query["find"], [row.key[len(prefix) :] for row in first.rows])
         page = await self._browse(Browse("rows", prefix, within, start, flag(request, "reverse")), request)
@@ -118,6 +136,7 @@ class ReplicatedApi:
         return json_response({"items": items, "total": census.total, "age_s": age_s, "overall": overall})
 
     def _overall(self, census: Census) -> Json:
+        """The sum of all queues, with bounds on how long the oldest item has waited, and the names of its queue."""
         overall = census.overall()
         return {
             **overall.counts,
@@ -129,14 +148,18 @@ class ReplicatedApi:
 
 
 def _scope(request: web.Request, depths: tuple[int, ...]) -> tuple[str, list[str]]:
-    """The prefix that is asked for, and those of the caller's rights that matter to it.  Raises if there are none."""
+    """The prefix that the request asks for, and the parts of it that the caller may read.
+
+    Raises if the prefix has none of these depths, or if the caller may read nothing under it.
+    """
     prefix = prefix_of(request) or ROOT
     if not (prefix.startswith(ROOT) and prefix.endswith("/") and prefix.count("/") in depths):
         forms = {1: ROOT, 2: f"{ROOT}CLASS/", 3: f"{ROOT}CLASS/INSTANCE/", 4: f"{ROOT}CLASS/INSTANCE/FIELD/"}
         known = " or ".join(forms.get(depth, "the prefix of a queue's items in one state") for depth in depths)
         raise ApiError(400, Code.BAD_REQUEST, f"the prefix for this request must be {known}")
-    # The errors of failed items lie beside them.
+    # The errors of failed items are shown with them, but are stored under a prefix of their own.
     wanted = [prefix, prefix.removesuffix("failed/") + "errors/"] if _state(prefix) == "failed" else [prefix]
+    # If one prefix begins with the other, the longer one covers the keys that are under both.
     within = {
         max(one, allowed, key=len)
         for one in wanted
@@ -155,7 +178,7 @@ def _readable_prefixes(request: web.Request) -> list[str]:
 
 
 def _state(prefix: str) -> str:
-    """The state of the items under a queue's side prefix; else ""."""
+    """The state, such as "failed", in a prefix of a queue's items that are not ready; "" for any other prefix."""
     parts = prefix.split("/")
     return parts[5] if len(parts) == 7 and f"{parts[3]}/" == QUEUES else ""
 
@@ -165,6 +188,7 @@ def _start(request: web.Request) -> str:
 
 
 def _around(page: Catalog) -> Json:
+    """The fields that every page has: where the pages before and after it start, and the store's revision."""
     return {"previous": page.previous or None, "next": page.next or None, "revision": page.revision}
 
 
@@ -175,16 +199,19 @@ def _names(key: str) -> Json:
 
 
 def _queue(request: web.Request, queue: QueueCounts, oldest_s: float) -> Json:
+    """A queue as JSON, with the prefix and the number of its items in each state."""
     report = _names(queue.prefix) | {"prefix": queue.prefix}
     states: Json = {}
     for state in QUEUE_STATES:
         prefix = queue.prefix if state == "ready" else state_prefix(queue.prefix, state)
+        # Hidden items count as none, so a 0 is only certain if the caller may read the whole prefix.
         is_known = queue.counts[state] or prefix.startswith(tuple(_readable_prefixes(request)))
         states[state] = {"prefix": prefix, "count": queue.counts[state] if is_known else None}
     return {**report, "kind": "queue", **states, "oldest_s": oldest_s}
 
 
 def _rows(prefix: str, rows: list[CatalogRow]) -> list[Json]:
+    """Rows or items as JSON.  The store sends only the beginning of a long value, which then gets an ellipsis."""
     now_ms = time.time() * 1000
     items = []
     for row, key in zip(rows, readable_keys([row.key[len(prefix) :] for row in rows]), strict=True):
@@ -203,6 +230,7 @@ def _rows(prefix: str, rows: list[CatalogRow]) -> list[Json]:
 
 
 def _failures(key: str) -> int:
+    """How often an item has failed, as its key records it.  A claim that ran out counts as one more failure."""
     name = ItemName.of(key)
     return name.failures + name.is_lost
 
@@ -213,16 +241,19 @@ def readable_keys(texts: list[str]) -> list[str]:
         return [str(parse_int(text)) for text in texts]
     if not _are_tuples(texts):
         return [*map(parse_str, texts)]
+    # The type is guessed for each position of the tuples, so the keys are turned into columns and back.
     columns = map(_readable_parts, zip(*(text.split(SEPARATOR) for text in texts), strict=True))
     return [f"({', '.join(parts)})" for parts in zip(*columns, strict=True)]
 
 
 def _are_tuples(texts: list[str]) -> bool:
+    """Whether all keys have the same number of parts, at least two, and are escaped as the parts of tuples are."""
     counts = {text.count(SEPARATOR) for text in texts}
     return len(counts) == 1 and 0 not in counts and all(_PART.fullmatch(text.replace(SEPARATOR, "")) for text in texts)
 
 
 def _readable_parts(parts: tuple[str, ...]) -> list[str]:
+    """One position of all tuples, as ints, as UUIDs or times, or else as quoted strings."""
     if all(map(_INT.fullmatch, parts)):
         return [str(parse_int(part)) for part in parts]
     if all(map(_UNQUOTED.fullmatch, parts)):
@@ -237,11 +268,13 @@ def stored_key(typed: str, texts: list[str]) -> str:
     if not _are_tuples(texts):
         return str_text(typed)
     inner = typed.strip().removeprefix("(").removesuffix(")")
+    # Split at the commas, and remove the quotes and the backslashes that escape within them.
     given = [
         re.sub(r'\\(["\\])', r"\1", found[1] or (found[2] or "").strip())
         for found in _TYPED_PART.finditer(inner)
         if found[0]
     ]
+    # Each part is spelled like the one at the same position in the table's first key.
     parts = [
         _stored_int(part) if _INT.fullmatch(like) else str_text(part)
         for part, like in zip(given, texts[0].split(SEPARATOR), strict=False)

@@ -3,6 +3,10 @@
 A large response is written in parts, as the client takes them, so that the connection holds no second copy of it.  The
 middleware `send_within_budget` does this for the handlers of /v1/.  If the budget has no room for the answer to a GET,
 it drops the answer, waits for room, and runs the handler again.
+
+The *budget* limits the memory that all clients together may occupy.  A response holds a reservation in it,
+`caller.answer`, until the client has read the response.  A client that stops reading is therefore dropped.  Watches
+(watch.py) and etcd's API use `ResponseWriter` and `respond` directly.
 """
 
 from __future__ import annotations
@@ -28,10 +32,15 @@ if TYPE_CHECKING:
 
 PART_BYTES: Final = 64 << 10
 _PARTS_PER_YIELD: Final = 16
+"""A write to a fast client never waits, so the writer lets other tasks run after this many parts."""
 
 
 class ResponseWriter:
-    """A response on its way to a client, which is dropped if it reads nothing."""
+    """Writes a response, and lets the server drop its client if that reads nothing.
+
+    `Caller.send` does the watching.  It calls `taken` now and then, and `drop` if the value stays the same for too
+    long.
+    """
 
     def __init__(self, request: web.BaseRequest, caller: Caller, response: web.StreamResponse) -> None:
         self._request = request
@@ -44,7 +53,7 @@ class ResponseWriter:
         await self._caller.send(self, self._write(data))
 
     async def write_chunk(self, data: bytes) -> None:
-        """The same in one chunk of HTTP.  The connection keeps a copy of what it cannot send yet."""
+        """Like `write`, but as one chunk of HTTP.  The connection keeps a copy of what it cannot send yet."""
         await self._response.prepare(self._request)
         await self._caller.send(self, self._response.write(data))
 
@@ -62,7 +71,7 @@ class ResponseWriter:
         return acknowledged or (self._parts, transport.get_write_buffer_size())
 
     def drop(self) -> str:
-        """Close the connection."""
+        """Close the connection, and return the client's host for the log."""
         if self._request.transport:
             self._request.transport.abort()
         return self._request.remote or ""
@@ -98,7 +107,10 @@ async def respond(
 
 
 async def reserve(reservation: MemoryReservation, size: int) -> None:
-    """Reserve memory before anything is changed.  The wait is bounded, since a handler outlives its client."""
+    """Reserve memory before anything is changed.  Raises ApiError if there is no room in time.
+
+    The wait needs a limit, because aiohttp does not cancel a handler whose client has gone.
+    """
     if reservation.take(size):
         return
     try:
@@ -114,7 +126,7 @@ async def reserve(reservation: MemoryReservation, size: int) -> None:
 
 @web.middleware
 async def send_within_budget(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """A read whose answer finds no room is made again later.  Health checks and metrics never wait."""
+    """Send a large answer once it has room in the budget.  Health checks and metrics never wait."""
     while True:
         response = await handler(request)
         body = response.body if isinstance(response, web.Response) else None
@@ -126,6 +138,7 @@ async def send_within_budget(request: web.Request, handler: Handler) -> web.Stre
         # A transaction has reserved its answer itself.
         if request.method != "GET" or caller.answer.take(size):
             return response if size <= PART_BYTES else await respond(request, caller, response.headers, body)
+        # The answer must not stay in memory during the wait.  A GET changes nothing, so it can run again.
         del response, body
         await reserve(caller.answer, size)
         if request.transport is None:

@@ -1,6 +1,10 @@
-"""TLS between a socket's transport and an API's protocol.  OpenSSL does the work; this carries its bytes.
+"""TLS between a socket's transport and an API's protocol.  OpenSSL does the work, and this file carries its bytes.
 
-asyncio has such a layer, which does not fit a Raft server.  It shakes hands in the event loop, before a connection can
+With TLS, the actor (actor.py) makes a `TlsConnection` for every socket that it accepts.  Encrypted bytes go from the
+socket into the buffer `_incoming`, and from `_outgoing` to the socket.  `_tls` converts between those buffers and the
+plain bytes of the API.
+
+asyncio has such a layer, but it does not fit a Raft server.  It shakes hands in the event loop, before a connection can
 be counted.  It takes 256 KiB for each connection, hides unsent bytes from the limit for slow readers, and tells no
 client why it is refused.
 
@@ -20,13 +24,18 @@ from actors.http.certificates import Admitted, Certificates, reason_of
 from actors.http.checks import request_log
 
 _RECORD_BYTES: Final = 16 << 10
+"""The most plain bytes in one record of TLS."""
 _REPLY_BYTES_MAX: Final = 2 << 10
-"""How much of OpenSSL's own replies may wait for a client: those to 75 KeyUpdates."""
+"""How many bytes of OpenSSL's own replies may wait for a client that does not read.  That is enough for 75 KeyUpdates,
+the messages with which a client asks for new keys."""
 _NOT_TLS: Final = b"HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain\r\n\r\nthis port speaks TLS: use https://\n"
 
 
 class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
-    """The socket's protocol, and the transport of `protocol`.  handshakes: runs their steps, of milliseconds each."""
+    """One connection.  To the socket it is the protocol, and to the API's `protocol` it is the transport.
+
+    handshakes: the thread that runs each step of a handshake, because a step takes milliseconds.
+    """
 
     def __init__(
         self,
@@ -43,9 +52,12 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
         self._context = certificates.http2_context if prefers_http2 else certificates.context
         self._tls = self._context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._client: Admitted | None = None
+        """The client's certificate, if the handshake is done and it has shown one."""
         self._extra: dict[str, object] = {"sslcontext": self._context}
         self._reply_bytes = 0
+        """The bytes of OpenSSL's own replies since the socket last had nothing waiting."""
         self._step: asyncio.Future[None] | None = None
+        """The latest step of the handshake; None before the client's first bytes."""
         self._is_established = self._is_refused = False
 
     # --- what the socket's transport calls ----------------------------------------------------------------------------
@@ -64,6 +76,7 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
         if self._is_established:
             self._decrypt()
         elif self._step is None and bytes(self._buffer[:1]).isalpha():
+            # TLS never begins with a letter, but the method of a plain HTTP request does.
             self._socket.write(_NOT_TLS)
             self._refuse("the client does not use TLS, and needs https:// in its URL")
         else:
@@ -83,7 +96,8 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
             self._step.cancel()
         self._certificates.checks.discard(self._check)
         self._protocol.connection_lost(exc)
-        # At once: the garbage collector does not know how large they are, and Admission keeps closed connections.
+        # Free these at once.  The garbage collector does not know how large they are, and `Admission` may keep a closed
+        # connection.
         del self._tls, self._incoming, self._outgoing, self._buffer, self._protocol, self._step
 
     # --- what the API calls -------------------------------------------------------------------------------------------
@@ -114,6 +128,7 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
         self._socket.pause_reading()
 
     def resume_reading(self) -> None:
+        # During the handshake the thread may be at work, so only `_stepped` may resume reading.
         if self._is_established:
             self._socket.resume_reading()
 
@@ -131,8 +146,10 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
     # ------------------------------------------------------------------------------------------------------------------
 
     def _stepped(self, step: asyncio.Future[None]) -> None:
+        """Go on after a step of the handshake, which is now complete, needs more bytes, or has failed."""
         if step.cancelled():
             return
+        # This comes before the next return, or asyncio would log an error that nobody has retrieved.
         error = step.exception()
         if self._socket.is_closing():
             return
@@ -145,6 +162,7 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
             self._refuse(reason_of(error))
 
     def _establish(self) -> None:
+        """Check the client's certificate after a complete handshake, and begin to pass on its data."""
         try:
             self._client = self._certificates.admit(self._tls)
         except ValueError as error:
@@ -153,10 +171,12 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
         if self._client is not None:
             self._certificates.checks.add(self._check)
             if self._certificates.names_tokens:
+                # With --tls-client-names, `Caller` takes the common name for the name of a token.
                 subject = cast("dict[str, Any]", self._tls.getpeercert())["subject"]
                 self._extra["token_name"] = dict(pair for part in subject for pair in part).get("commonName")
         self._socket.write(self._outgoing.read())
         self._is_established = True
+        # The first request may have come together with the end of the handshake.
         self._decrypt()
 
     def _check(self) -> None:
@@ -170,14 +190,17 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
         return str(host)
 
     def _refuse(self, reason: str) -> None:
+        """Log a failed handshake, and ignore whatever else the client sends."""
         self._is_refused = True
         request_log.warning("the TLS handshake with %s has failed: %s", self._host(), reason)
-        # Closing a socket with unread bytes would make the client's system drop the reason.
+        # Only the sending side is closed.  Closing a socket with unread bytes would make the client's system drop the
+        # reason.
         with suppress(OSError):
             self._socket.write_eof()
 
     def _decrypt(self) -> None:
         """Hand on all whole records, so that none waits here while the socket is silent."""
+        # The connection ends unless OpenSSL asks for more bytes.  An empty read means that the client has closed it.
         records, has_ended = [], True
         try:
             while record := self._tls.read(_RECORD_BYTES):
@@ -197,4 +220,5 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
             self._reply_bytes = 0
         self._reply_bytes += self._outgoing.pending
         self._socket.write(self._outgoing.read())
+        # In TLS 1.2 the only such reply is that refusal, after which the connection ends.
         return self._tls.version() != "TLSv1.2" and self._reply_bytes <= _REPLY_BYTES_MAX

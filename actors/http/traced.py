@@ -1,4 +1,7 @@
-"""A span for each request about data.  Imported only where requests are traced."""
+"""Records a span of OpenTelemetry for each HTTP request about keys, transactions or leases.
+
+app.py imports this middleware only if the server traces, because OpenTelemetry is optional.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """Watches over HTTP, as server-sent events (HTML standard, section 9.2).
 
+The handler of /v1/watch (api.py) makes a `WatchStream` for each client.  The stream asks its server again and again for
+the changes after the last revision that it has sent, and each such query waits until there are some.
+
 The id of each event is its revision, so a browser that connects again goes on where it was, at any server:
 
     event: update       {"revision": N, "changes": [{"key", "value" or "value_base64"} or {"key", "deleted": true}]}
@@ -62,6 +65,7 @@ class WatchStream:
         self._key = key
         self._is_prefix = is_prefix
         self._after = after
+        """The client has been sent all changes up to this revision."""
 
     async def run(self, request: web.Request, ask: Ask) -> web.StreamResponse:
         """Write events until the client disconnects, or its revision is compacted."""
@@ -74,6 +78,8 @@ class WatchStream:
         if request.method == "HEAD":
             return response
         output, room = ResponseWriter(request, request[CALLER], response), request[CALLER].answer
+        # `room` is the stream's reservation in the server's memory budget.  `size` is what the next events need of it,
+        # and keeps its value if they have to be read again.
         size = 0
         # If this server fails to answer, the stream ends, and the client connects again, perhaps to another server.
         with suppress(ApiError, ConnectionError):
@@ -94,7 +100,7 @@ class WatchStream:
                 self._after, size = revision, 0
                 del events
                 room.release()
-                # Not for longer: proxies end connections that are quiet for a minute.
+                # The query waits no longer than this, because proxies end connections that are quiet for a minute.
                 answer = await ask(self._query(), 15.0)
             if isinstance(answer, Failed):
                 await response.write(_event("compacted", {"revision": answer.revision, "message": answer.message}))
@@ -105,6 +111,7 @@ class WatchStream:
 
 
 def _events(answer: Changes) -> bytes:
+    """An `update` for each revision that has changes, or a `bookmark` if there are none."""
     updates = [
         _event("update", update_report(revision, changes))
         for revision, changes in groupby(answer.changes, key=attrgetter("revision"))

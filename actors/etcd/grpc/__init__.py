@@ -1,4 +1,6 @@
-"""gRPC below the services of etcd.  All but port.py, frames.py, limits.py and status.py needs the extra `grpc`.
+"""A small gRPC server on asyncio, on which actors/etcd/grpc_api.py serves etcd's methods.
+
+All files but port.py, frames.py, limits.py and status.py need the optional packages of the extra `grpc`.
 
 - port.py: tells HTTP/2 from HTTP/1 on their common port, and answers where the extra is missing
 - connection.py: a connection and its calls; status.py: the codes with which it ends them

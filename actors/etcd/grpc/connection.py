@@ -1,6 +1,15 @@
-"""A client's connection of HTTP/2, and the calls on it: http2.py between a socket and asyncio's tasks.
+"""A client's connection of HTTP/2, and the calls of gRPC on it.
 
-A call ends at its deadline.  A connection has one timer for all of them, since a timer costs a good part of a get.
+http2.py knows the protocol, but has no socket and no clock.  `GrpcConnection` is the asyncio protocol that feeds it the
+client's bytes and writes its output.  For each new stream of HTTP/2, the connection makes a `GrpcCall` and passes it to
+actors/etcd/grpc_api.py.  That usually starts a task, which reads the request and sends the response through the call.
+
+A response is a *block* of headers, then messages, and then a last block with gRPC's status.  It can be held up in two
+ways.  The client's *windows* say how many bytes it will take, for each stream and for the whole connection.  And the
+connection is *paused* while the socket's buffer is full.
+
+A call ends at its deadline.  A connection has one timer for all its calls, because a timer for each would cost a good
+part of a get.
 """
 
 from __future__ import annotations
@@ -31,21 +40,26 @@ PREFIX_BYTES: Final = 5
 """Before each message of gRPC: whether it is compressed, and its length."""
 BYTES_PER_READ: Final = 16 << 10
 _WRITE_BYTES: Final = 64 << 10
+"""Output of this size is written at once.  Less waits for the next iteration of the event loop, to share a write."""
 _UNREAD_BYTES_MAX: Final = 256 << 10
 """Reading pauses while a client leaves more than this unread: pings and refusals bypass flow control."""
 _PING_BYTES: Final = HEAD_BYTES + 8
 _PING_DELAY_S: Final = 0.02
+"""How long the reply to a ping may wait for an answer that it can join."""
 _EXPIRY_S: Final = 0.01
 """The calls of a connection are searched for passed deadlines at most this often."""
 _READ_S: Final = 0.002
 _CALL_S: Final = 0.001
-"""What the frames of one read may cost, and each call that they begin.  Ordinary clients stay far below."""
+"""Parsing one read may take _READ_S, and _CALL_S more for each call that it begins, before its host is charged for the
+time.  Ordinary clients stay far below that."""
 _CONTROL_FRAME_S: Final = SHARE_PERCENT / 100 / CONTROL_FRAMES_PER_S
+"""What a host is charged for each control frame beyond its credit, so that it gets CONTROL_FRAMES_PER_S."""
 
 _GRPC: Final = {":status": "200", "content-type": "application/grpc"}
 _BEGIN: Final = header_block(_GRPC)
 _OK: Final = header_block({"grpc-status": "0"})
 _PRINTABLE: Final = bytes(range(32, 127)).replace(b"%", b"")
+"""The bytes that `grpc-message` may hold without percent-encoding."""
 _MESSAGE_CHARACTERS_MAX: Final = 1_024
 """A longer text would not fit a frame, or a client's limit on headers."""
 _TOO_FAR_AHEAD: Final = (
@@ -59,6 +73,7 @@ log = logger("quorate.grpc")
 
 @lru_cache(maxsize=64)
 def _status_block(code: int, message: str, has_begun: bool) -> bytes:
+    """The last header block of a call.  If the response has not begun, it also has the headers of the first."""
     status = {"grpc-status": str(code), "grpc-message": quote(message, _PRINTABLE, errors="replace")}
     if code == UNIMPLEMENTED:  # the code that refuses an encoding
         status["grpc-accept-encoding"] = "identity"
@@ -70,11 +85,15 @@ class GrpcCall:
 
     task: asyncio.Task[None] | None = None
     _has_begun = False
+    """Whether the headers of the response are sent."""
     _sent = 0
     _arrival: asyncio.Future[None] | None = None
+    """What the task waits for while it needs more bytes of the request."""
     _room: MemoryReservation | None = None
+    """The reservation in the server's memory budget for the unread bytes of the request, if they are counted."""
     _stalled_at = -1, 0, 0
-    """The bytes of this call, of all calls and of the socket, when the call was last seen to move."""
+    """Three counts of bytes from when `taken` last saw this call move: what the call had sent, what all calls had sent,
+    and what the client will have acknowledged once all of that has arrived."""
 
     def __init__(self, connection: GrpcConnection, stream: Stream) -> None:
         self.connection = connection
@@ -83,23 +102,27 @@ class GrpcCall:
 
     @property
     def is_grpc(self) -> bool:
-        """False for a request of plain HTTP.  Other sites' pages cannot send this type without asking first."""
+        """Whether the content type is gRPC's.  A browser does not let another site's page send that without asking."""
         return self.headers.get(b"content-type", b"").startswith(GRPC_TYPE)
 
     # --- the request --------------------------------------------------------------------------------------------------
 
     async def read(self, size: int, *, may_end: bool = False) -> bytes:
-        """The next bytes.  may_end: return none, instead of raising EtcdError, if the client has sent all."""
+        """The next `size` bytes of the request.  Raises EtcdError if it ends before that.
+
+        may_end: return b"" if the request has ended just here, between two messages.
+        """
         data = await self.read_up_to(size)
         if len(data) == size or (may_end and not data):
             return data
         raise EtcdError(INVALID_ARGUMENT, "quorate: the call ended before a complete request had arrived")
 
     async def read_up_to(self, size: int) -> bytes:
-        """The next bytes, or all that are left of the request."""
+        """Wait for the next `size` bytes.  Returns fewer only at the end of the request."""
         while True:
             self._check_open()
             data = self.connection.h2.read(self.stream, size)
+            # Reading may have widened the stream's window, which the client has to hear.
             self.connection.flush_soon()
             if data is not None:
                 self._reserve_unread()
@@ -114,7 +137,7 @@ class GrpcCall:
         return data or b""
 
     def count_unread(self, room: MemoryReservation) -> None:
-        """From now on, keep what the client sends ahead within this room.  Raises EtcdError if it is beyond it."""
+        """From now on, reserve what the client sends ahead in `room`.  Raises EtcdError if that does not fit."""
         self._room = room
         if not self._reserve_unread():
             raise EtcdError(*_TOO_FAR_AHEAD)
@@ -129,7 +152,10 @@ class GrpcCall:
             self._arrival.set_result(None)
 
     def _check_open(self) -> None:
-        """A task misses its cancellation if its own time-out comes at the same time.  It must not wait for ever."""
+        """Cancel the task if its stream has closed.
+
+        A task misses its cancellation if its own time-out comes at the same time, and would then wait for ever.
+        """
         if not self.stream.is_open:
             raise asyncio.CancelledError
 
@@ -140,6 +166,7 @@ class GrpcCall:
 
     def answer(self, message: bytes) -> bool:
         """Send the only response and the status at once.  Returns False if that would need a wait."""
+        # The first of the prefix's five bytes comes out as 0, which says that the message is not compressed.
         connection, data = self.connection, len(message).to_bytes(PREFIX_BYTES) + message
         if connection.is_paused or not connection.h2.respond(self.stream, _BEGIN, data, _OK):
             return False
@@ -213,7 +240,12 @@ class GrpcCall:
             self.connection.flush_answer()
 
     def taken(self) -> object:
-        """A value that changes while the client reads.  A call queued behind others follows its connection."""
+        """A value that changes while the client reads.
+
+        The server's watch for slow readers (actors/gateway/admission/memory.py) calls this now and then, and calls
+        `drop` if the value stays the same for too long.  A call that only waits behind others must not be dropped, so
+        it then takes the progress of its connection for its own.
+        """
         connection, transport, sent = self.connection, self.connection.transport, self._sent
         if transport.is_closing():
             return sent
@@ -227,10 +259,11 @@ class GrpcCall:
             return acknowledged or connection.sent - transport.get_write_buffer_size()
         # On a slow link the client cannot open the window before the bytes on their way have arrived.
         arrived = min(acknowledged, self._stalled_at[2])
+        # If the connection's window is open, only the call's own window can be holding it up.
         return arrived, sent if connection.h2.send_window > 0 else connection.sent
 
     def drop(self) -> str:
-        """End this call, and the connection too unless its other calls are being read."""
+        """End this call, and the connection too unless its other calls are being read.  Returns the client's host."""
         if self.connection.sent == self._stalled_at[1]:
             self.connection.transport.abort()
         else:
@@ -283,11 +316,16 @@ class GrpcCall:
         del self.connection.calls[self.stream.id]
         if self._room:
             self._room.release()
-        self.reset()  # if it was cancelled, and not by its client, which would wait for ever
+        # If the server has cancelled the task, the stream is still open, and its client would wait for ever.
+        self.reset()
 
 
 class GrpcConnection(asyncio.BufferedProtocol):
-    """The protocol of a connection.  begin: takes each new call, and has to end it or `start` it."""
+    """The protocol of a connection.
+
+    begin: takes each new call, and has to see that it is answered or ended.  throttle: keeps account of the time that
+    each host's frames take to parse.
+    """
 
     def __init__(self, begin: Callable[[GrpcCall], object], throttle: DecodeThrottle) -> None:
         self.h2 = Http2(CALLS_PER_CONNECTION_MAX)
@@ -306,8 +344,10 @@ class GrpcConnection(asyncio.BufferedProtocol):
         self._blocked: dict[GrpcCall, tuple[memoryview, asyncio.Future[None]]] = {}
         """The calls that wait for room, with their unsent bytes.  The next to send comes first."""
         self._rests = self._is_flush_due = self._is_late_flush_due = self._is_closing = False
+        """`_rests` says that reading is paused because the host has used up its share of the time."""
         self._pinged_at = 0.0
         self.heard_at = self.loop.time()
+        """When the client last sent bytes, or made room in a full socket."""
         self.expires_at = inf
         """When it next looks for calls past their deadline."""
         self._expiry: asyncio.TimerHandle | None = None
@@ -320,6 +360,7 @@ class GrpcConnection(asyncio.BufferedProtocol):
         self._expiry = self.loop.call_at(when, self._expire) if when < inf else None
 
     def _expire(self) -> None:
+        """End the calls whose deadline has passed, and set the timer for the next one."""
         now = self.loop.time()
         for stream in [stream for stream in self.h2.streams.values() if stream.deadline <= now]:
             call = self.calls.get(stream.id) or GrpcCall(self, stream)  # one without a task has sent nothing
@@ -377,6 +418,7 @@ class GrpcConnection(asyncio.BufferedProtocol):
                 self._begin(GrpcCall(self, stream))
         if self._blocked and self.h2.has_new_room:
             self._send_blocked()
+        # The only output has the size of the reply to a ping, and an answer is likely to follow soon.
         if news and len(self.h2.output) == _PING_BYTES:
             self._flush_late()
         else:
@@ -401,7 +443,11 @@ class GrpcConnection(asyncio.BufferedProtocol):
     # --- reading ------------------------------------------------------------------------------------------------------
 
     def _receive(self, data: bytes) -> list[Stream]:
-        """Read frames within the host's share of CPU time: a flood of them needs no token."""
+        """Parse frames, and return the streams that have news.
+
+        Anybody can send a flood of frames without a token.  So a host is charged for reads that take unusually long and
+        for control frames beyond its credit, and the connection rests if the host is over its share of the time.
+        """
         h2, took_s = self.h2, 0.0
         if len(data) <= UNPACED_BYTES_MAX:
             news = h2.receive(data)
@@ -433,6 +479,7 @@ class GrpcConnection(asyncio.BufferedProtocol):
         if not self.h2.streams:
             self.go_away()
         elif self._pinged_at > self.heard_at:
+            # The last ping has got no answer.
             self.close()
         else:
             self._pinged_at = self.loop.time()
@@ -453,6 +500,7 @@ class GrpcConnection(asyncio.BufferedProtocol):
 
     def _send_blocked(self) -> None:
         """Send the calls' frames round-robin, so that a long answer does not hold up the renewal of a lease."""
+        # The loop also visits the calls that it appends, so a call with more to send gets further turns.
         queue = [*self._blocked]
         for call in queue:
             if self.is_paused or self.h2.send_window <= 0:
@@ -476,7 +524,7 @@ class GrpcConnection(asyncio.BufferedProtocol):
             self.loop.call_soon(self._flush_due)
 
     def flush_answer(self) -> None:
-        """Write the end of a call, at once if no other could join it."""
+        """Write the end of a call, at once if no other could join it.  A leaving connection closes after its last."""
         if self.h2.streams:
             self.flush_soon()
             return

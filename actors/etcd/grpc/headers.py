@@ -30,8 +30,10 @@ Headers: TypeAlias = Mapping[bytes, bytes]
 
 GRPC_TYPE: Final = b"application/grpc"
 BAD_TIMEOUT: Final = -1.0
+"""Stands for the seconds of a `grpc-timeout` that is malformed."""
 
 _CACHED_BYTES_MAX: Final = 1 << 10
+"""A larger block is not cached, which bounds the memory of the caches."""
 _FIELD_BYTES: Final = 32
 """What HPACK counts for a field besides its name and value."""
 _TIMEOUT: Final = b"grpc-timeout"
@@ -44,8 +46,10 @@ _TABLE_SIZES: Final = range(0x20, 0x40)
 
 _TIMEOUT_VALUE: Final = re.compile(rb"([0-9]{1,8})([HMSmun])")
 _NAME: Final = re.compile(rb":?[!-9;-@\[-~]+")
+"""Visible ASCII without capitals.  Only a pseudo-header, such as `:path`, has a colon, at its start."""
 _NOT_IN_VALUE: Final = re.compile(rb"[\0\r\n]")
 _OF_HTTP1: Final = frozenset({b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"})
+"""The headers that HTTP/2 forbids."""
 _REQUIRED: Final = frozenset({b":method", b":scheme", b":path"})
 
 _WITHOUT_TABLE: Final = Decoder()
@@ -72,6 +76,7 @@ class HeaderDecoder:
     def __init__(self) -> None:
         self._decoder = Decoder(HEADER_BYTES_MAX)
         self._has_table = True
+        """Whether the client may still use its dynamic table.  It does until a block sets the table's size to 0."""
 
     def decode(self, block: bytes) -> tuple[HeaderBlock, float]:
         """The block, and the seconds of its `grpc-timeout`: `inf` for none, or BAD_TIMEOUT.  Raises ProtocolError.
@@ -107,16 +112,22 @@ def header_block(headers: Mapping[str, str]) -> bytes:
 @lru_cache(maxsize=256)
 def _around_timeout(before: bytes, after: bytes) -> HeaderBlock | None:
     """The block of a call of gRPC around its `grpc-timeout`.  None also if that name is inside another field."""
+    # If the name really begins a field, `before` ends with just that field's first byte.
     *fields, begun = _fields(before) if before else [b""]
     if begun not in _WITH_NEW_NAME:
         return None
+    # Put the field back with an empty value, so that the block is the same for every timeout.
     block, _ = _without_table(b"".join(fields) + b"\0" + _TIMEOUT_NAME + b"\0" + after)
     return block if block.headers.get(b"content-type", b"").startswith(GRPC_TYPE) else None
 
 
 @lru_cache(maxsize=1 << 14)
 def _encoded_timeout(value: bytes) -> float:
-    """A client sends its time-out less the microseconds that it has taken itself, so the values repeat."""
+    """The seconds of a timeout as HPACK encodes it, where the top bit of the first byte marks Huffman's code.
+
+    The cache pays because a client sends its time-out less the microseconds that it has taken itself, so the values
+    repeat.
+    """
     return _seconds(decode_huffman(value[1:]) if value[0] & 0x80 else value[1:])
 
 
@@ -127,7 +138,7 @@ def _seconds(timeout: bytes) -> float:
 
 @lru_cache(maxsize=256)
 def _without_table(block: bytes) -> tuple[HeaderBlock, float]:
-    """Field by field, since most fields are known also where one changes, such as `traceparent`."""
+    """Decode a block field by field, because most fields are cached even if one, such as `traceparent`, changes."""
     fields = [*map(_field, _fields(block))]
     if sum(_FIELD_BYTES + len(name) + len(value) for name, value in fields) > HEADER_BYTES_MAX:
         raise OversizedHeaderListError
@@ -149,7 +160,7 @@ def _checked(fields: list[tuple[bytes, bytes]]) -> tuple[HeaderBlock, float]:
 
 @lru_cache(maxsize=128)
 def _is_allowed(field: tuple[bytes, bytes]) -> bool:
-    """Spaces around a value are let through: clients of gRPC send a pasted token as it is."""
+    """Whether HTTP/2 allows a field.  Spaces around a value pass, because clients send a pasted token as it is."""
     name, value = field
     if name == b"te":
         return value.lower() == b"trailers"

@@ -1,14 +1,18 @@
-"""The server's side of an HTTP/2 connection (RFC 9113), as a pure core: bytes go in, streams and bytes come out.
+"""The server's side of an HTTP/2 connection (RFC 9113).  It is a *pure core*, which has no socket and no clock.
 
-It knows streams and flow control, and has no push and no priorities.
+connection.py passes the client's bytes to `receive`, which returns the streams that have news, and writes what
+`take_output` returns to the socket.  A *stream* is one request with its response.  A *window* is how many bytes of data
+a receiver still allows, for one stream or for the whole connection, which has the id 0.  Push and priorities are not
+supported.
 
 1. Every breach of the protocol ends the connection, which the RFC allows for errors of one stream too.  Only a
-   malformed request (section 8) ends just its stream: a proxy may have passed it on among those of other clients.
+   malformed request (section 8) ends just its stream, because a proxy may have passed it on among those of other
+   clients.
 2. A stream holds at most its window of unread bytes, unless its reader asks for more.  The connection's window is given
    back as bytes arrive, so a stream that is not read never stops the others.
-3. Nothing waits here to be sent: `send_data` takes what the client's windows allow.
-4. Pings, settings, resets and other frames without a part of a request spend credit, which answers earn.  The caller
-   slows down a client that has none left.
+3. Nothing waits here to be sent: `send_data` takes only what the client's windows allow.
+4. Pings, settings, resets and other frames without a part of a request each spend one *credit*, and the client earns
+   credit with each frame of an answer.  connection.py slows down a client that has none left.
 """
 
 from __future__ import annotations
@@ -52,6 +56,7 @@ CONNECTION_WINDOW: Final = 4 << 20
 _EARNED: Final = 3
 """The credit for a frame of an answer: a client may follow it with a ping and two updates of windows."""
 _SIZES: Final = {PRIORITY: 5, RST_STREAM: 4, PING: 8, WINDOW_UPDATE: 4}
+"""The size of the payload, for the types of frames that have a fixed one."""
 _SETTING_VALUES: Final = {frames.ENABLE_PUSH: range(2), frames.MAX_FRAME_SIZE: range(PAYLOAD_BYTES_MAX, 1 << 24)}
 
 
@@ -77,8 +82,9 @@ class Stream:
         self.owed = block.body_bytes
         """How much of its `content-length` has yet to come, if it has one."""
         self.timeout_s = timeout_s
+        """The seconds of its `grpc-timeout`, or `inf` if it has none."""
         self.deadline = inf
-        """For the caller, which has a clock."""
+        """connection.py sets and checks this, because it has the clock."""
         self.unread = bytearray()
         self.is_whole = False
         self.is_open = True
@@ -98,16 +104,22 @@ class Http2:
         self.unearned = 0
         """How many frames of the last `receive` found no credit."""
         self.is_leaving = False
+        """Whether GOAWAY has been sent, after which new streams are refused."""
         self._streams_max = streams_max
         self._decode = HeaderDecoder().decode
         self._input = b""
+        """The beginning of a frame that is not whole yet."""
         self._has_preface = False
         self._news: dict[int, Stream] = {}
+        """The streams that the present `receive` will return."""
         self._last_seen = self._last_taken = 0
+        """The id of the latest stream that the client has begun, and of the latest that was not refused."""
         self._continued: tuple[int, int, list[bytes]] | None = None
         """Flags, stream and parts of a header block that is not whole yet."""
         self._received = 0
+        """The bytes of data for which the connection's window has not been given back yet."""
         self._first_send_window = FIRST_WINDOW
+        """The window that the client's settings give to a new stream."""
         self._credit = CONTROL_FRAMES_MAX
         settings = {
             frames.HEADER_TABLE_SIZE: 0,
@@ -146,6 +158,7 @@ class Http2:
         if stream.is_whole:
             self._close(stream)
         else:
+            # This tells the client to stop sending a request that has been answered already.
             self.reset(stream, Http2ErrorCode.NO_ERROR)
 
     def respond(self, stream: Stream, headers: bytes, data: bytes, trailers: bytes) -> bool:
@@ -188,17 +201,23 @@ class Http2:
         del self.streams[stream.id]
 
     def _widen(self, number: int, size: int) -> None:
+        """Allow the client `size` more bytes on a stream, or on the connection if `number` is 0."""
         self.output += frame(WINDOW_UPDATE, 0, number, size.to_bytes(4))
 
     # --- receiving ----------------------------------------------------------------------------------------------------
 
     def read(self, stream: Stream, size: int) -> bytes | None:
-        """The next `size` bytes of a request, fewer at its end.  None: the client has yet to send them, and may."""
+        """Take the next `size` bytes of a request, or fewer at its end.
+
+        Returns None if they have not all come.  The stream's window is then wide enough for the client to send them.
+        """
         data = None
         if len(stream.unread) >= size or stream.is_whole:
             data = bytes(memoryview(stream.unread)[:size])
             del stream.unread[:size]
         if stream.is_open and not stream.is_whole:
+            # Keep FIRST_WINDOW open for the client, and more if the reader waits for a large message (rule 2).  Small
+            # updates are put off, because each costs a frame.
             wanted = size if data is None and size > FIRST_WINDOW // 2 else 0
             more = wanted + FIRST_WINDOW - len(stream.unread) - stream.receive_window
             if more >= FIRST_WINDOW // 4:
@@ -212,6 +231,7 @@ class Http2:
         data = self._input + data
         at, size = 0 if self._has_preface else self._skip_preface(data), len(data)
         while self._has_preface and size - at >= HEAD_BYTES:
+            # `first` is the length of the payload, followed by 8 bits for the type.
             first, flags, number = HEAD.unpack_from(data, at)
             if first >> 8 > PAYLOAD_BYTES_MAX:
                 raise ProtocolError("a frame is too large", Http2ErrorCode.FRAME_SIZE_ERROR)
@@ -232,6 +252,7 @@ class Http2:
         if self._received >= CONNECTION_WINDOW // 4:
             self._widen(0, self._received)
             self._received = 0
+        # A debt is reported once and then forgiven, because the caller makes the client wait for it.
         self.unearned, self._credit = max(0, -self._credit), max(0, self._credit)
         news, self._news = self._news, {}
         return [*news.values()]
@@ -248,7 +269,9 @@ class Http2:
         if not flags & END_HEADERS:
             self._continued = flags & END_STREAM, number, [block]
             return
+        # Even the block of a refused stream is decoded, because it may change the decoder's table.
         head, timeout_s = self._decode(block)
+        # A client's new stream has an odd id above all earlier ones.  Any other block can only be trailers.
         if number <= self._last_seen or not number & 1:
             self._on_trailers(flags, number, head)
             return
@@ -266,6 +289,7 @@ class Http2:
                 stream.is_whole = True
 
     def _on_trailers(self, flags: int, number: int, trailers: HeaderBlock) -> None:
+        """Handle a header block that begins no stream.  It may only end a request, and its fields are ignored."""
         stream = self.streams.get(number)
         if stream and not stream.is_whole and not (trailers.is_trailers and flags & END_STREAM):
             self._refuse(number, Http2ErrorCode.PROTOCOL_ERROR)
@@ -275,6 +299,7 @@ class Http2:
             raise ProtocolError("headers neither begin a stream nor end one")
 
     def _refuse(self, number: int, reason: Http2ErrorCode) -> None:
+        """Reset a stream for the client's fault or for lack of room, whether it has been taken or not."""
         self._credit -= 1
         self.output += frame(RST_STREAM, 0, number, reason.to_bytes(4))
         if stream := self.streams.get(number):
@@ -299,6 +324,7 @@ class Http2:
         data = content_of(payload, PADDED) if flags & PADDED else payload
         stream = self.streams.get(number)
         if stream is None:
+            # The stream has ended here, and the client did not know that yet.
             self._check_begun(number)
             self._credit -= 1
             return
@@ -324,6 +350,7 @@ class Http2:
         self._credit -= 1
         if len(payload) != _SIZES.get(kind, len(payload)) or (kind == GOAWAY and len(payload) < 8):
             raise ProtocolError("a frame has the wrong size", Http2ErrorCode.FRAME_SIZE_ERROR)
+        # SETTINGS, PING and GOAWAY belong to the connection, and PRIORITY belongs to a stream.
         if kind in (PUSH_PROMISE, CONTINUATION) or kind in ((SETTINGS, PING, GOAWAY) if number else (PRIORITY,)):
             raise ProtocolError("a frame is out of place")
         if kind == PING and not flags & ACK:
@@ -355,6 +382,7 @@ class Http2:
         if change := window - self._first_send_window:
             for stream in self.streams.values():
                 stream.send_window = _checked(stream.send_window + change)
+            # This frame has cost work for every open stream, so it spends more credit.
             self._credit -= len(self.streams) // 8
             self._first_send_window, self.has_new_room = window, True
         self.output += frame(SETTINGS, ACK)

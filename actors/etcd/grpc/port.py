@@ -1,4 +1,9 @@
-"""HTTP/2 and HTTP/1 on one port.  The first bytes tell them apart, with or without TLS around the listener."""
+"""Serves HTTP/2 and HTTP/1 on the one port of etcd's API.
+
+The actor (actors/etcd/actor.py) gives each new connection a `ProtocolSniffer`, which reads the first bytes, after TLS
+if there is any, and hands the connection to the right protocol.  If the optional packages for gRPC are not installed,
+`NoGrpc` takes the connections of HTTP/2.
+"""
 
 from __future__ import annotations
 
@@ -48,9 +53,10 @@ class ProtocolSniffer(asyncio.BufferedProtocol):
 
 
 class NoGrpc(asyncio.Protocol):
-    """Says what to install, as the status of each call.  After any other answer, clients try again and show nothing.
+    """Ends each call with a gRPC status that says what to install.
 
-    There is no library for headers here, so this skips from frame to frame, and reads none.
+    After any other answer, clients would try again and show nothing.  The library for headers is missing, so this class
+    skips from frame to frame, and answers each HEADERS frame without decoding it.
     """
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -59,14 +65,17 @@ class NoGrpc(asyncio.Protocol):
         self._at = len(PREFACE)
         """Where in the data the next frame begins."""
         self._end = asyncio.get_running_loop().call_later(IDLE_S, self._transport.abort)
-        self._transport.write(frame(SETTINGS) + frame(SETTINGS, ACK))  # the client's come with the preface
+        # Send this side's settings, and acknowledge the client's, which always come with the preface.
+        self._transport.write(frame(SETTINGS) + frame(SETTINGS, ACK))
 
     def data_received(self, data: bytes) -> None:
         self._data += data
+        # The data is never trimmed, so a client that keeps sending is cut off.
         if len(self._data) > 128 << 10:
             self._transport.abort()
         while not self._transport.is_closing() and len(self._data) >= self._at + HEAD_BYTES:
-            length_and_type, _, stream = HEAD.unpack_from(self._data, self._at)  # Three bytes and one.
+            # The first number has three bytes of length, and one for the type.
+            length_and_type, _, stream = HEAD.unpack_from(self._data, self._at)
             self._at += HEAD_BYTES + (length_and_type >> 8)
             if length_and_type & 0xFF == HEADERS:
                 self._transport.write(frame(HEADERS, END_HEADERS | END_STREAM, stream, _REFUSAL))

@@ -1,7 +1,8 @@
-"""The services and messages of proto/, which `python -m scripts.protos` has compiled.
+"""Gives the codecs the protobuf classes of etcd's messages.
 
-They have a pool of their own.  A client of etcd in the same process puts the same names into protobuf's default pool,
-which takes each name once.
+The definitions are in proto/, and `python -m scripts.protos` compiles them into the one file that is loaded here.  They
+get a descriptor pool of their own.  A client of etcd in the same process puts the same names into protobuf's default
+pool, which takes each name only once.
 """
 
 from __future__ import annotations

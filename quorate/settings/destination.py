@@ -18,7 +18,7 @@ from transport.key_text import variable_of
 
 if TYPE_CHECKING:
     from actors.config import NodeConfig
-    from transport.client.expected_cluster import ExpectedCluster
+    from transport.client.meant_cluster import MeantCluster
 
 ADDRESS: Final = "QUORATE_ADDRESS"
 CLIENT_ONLY: Final = "QUORATE_CLIENT_ONLY"
@@ -33,7 +33,7 @@ class Destination(NamedTuple):
 
     addresses: tuple[str, ...]
     key_file: Path | None
-    expected_cluster: ExpectedCluster | None = None
+    expected_cluster: MeantCluster | None = None
 
 
 def is_client_only() -> bool:
@@ -72,11 +72,11 @@ def of_client_only(config: NodeConfig) -> Destination:
     return Destination(addresses, _anchored(config.key_file), _cluster_named(config.cluster_name))
 
 
-def _cluster_named(name: str) -> ExpectedCluster:
-    from transport.client.expected_cluster import ExpectedCluster
+def _cluster_named(name: str) -> MeantCluster:
+    from transport.client.meant_cluster import MeantCluster
 
     # While a cluster is renamed, its name is OLD:NEW, and either of the two will do.
-    return ExpectedCluster(frozenset(filter(None, name.split(":"))))
+    return MeantCluster(frozenset(filter(None, name.split(":"))))
 
 
 def _anchored(key_file: Path | None) -> Path | None:

@@ -7,7 +7,7 @@
 - local_route.py: a thread's own connection to that server
 - method_reports.py: sends the statistics of methods to a server
 - rotating_key.py: the key, and its successor after a rotation
-- expected_cluster.py: which cluster a process without a server takes
+- meant_cluster.py: which cluster a process without a server takes
 - blocking.py, entered_loop.py: the same for threads
 - one_server.py: for the command line, asking one server once
 - connection.py, dealer.py, frames.py, errors.py: what they are made of

@@ -45,9 +45,9 @@ from transport.client.errors import (
     TurnedAway,
     Unreachable,
 )
-from transport.client.expected_cluster import ExpectedCluster
 from transport.client.frames import of_cluster
 from transport.client.local_route import LocalRoute
+from transport.client.meant_cluster import MeantCluster
 from transport.client.method_reports import MethodReports
 from transport.client.own_reads import OWN, OwnReads
 from transport.client.own_server import choose_own_server
@@ -100,7 +100,7 @@ class Client:
     It belongs to the cluster that answers first, unless it is told which one is meant.
     """
 
-    _expected_cluster: ExpectedCluster | None = None
+    _meant: MeantCluster | None = None
     """The cluster to look for. A process that has no server sets this before the client connects."""
 
     def __init__(
@@ -199,7 +199,7 @@ class Client:
         self._up = asyncio.Event()
         """Set while at least one connection works."""
         self.is_open = True
-        self._servers.open(loop, self._expected_cluster)
+        self._servers.open(loop, self._meant)
         self._discovery = loop.create_task(self._discover(), name="quorate client")
 
     async def close(self) -> None:

@@ -9,7 +9,7 @@ name the same connection, so you can compare them. Calls for the leader or a quo
 
 Once a client knows the id of its cluster, it names that id in every request, and servers of other clusters refuse those
 requests. Until then, the `origin` of its calls is `CLIENT`. Most clients belong to the first cluster that answers. A
-process without a server of its own instead searches its seeds for the cluster that it expects (expected_cluster.py).
+process without a server of its own instead searches its seeds for the cluster that it expects (meant_cluster.py).
 
 So `update` has two modes. Without `_expected`, it only refreshes the members (`_refresh`). With `_expected`, it also
 searches the seeds whenever no server knows a leader (`_keep_to`). A server is *stalled* if it has owed an answer for
@@ -33,8 +33,8 @@ from transport.client.errors import (
     NoLeader,
     Unreachable,
 )
-from transport.client.expected_cluster import ExpectedCluster, Status
 from transport.client.frames import of_cluster
+from transport.client.meant_cluster import MeantCluster, Status
 from transport.client.requests import (
     STALL_S,
     Call,
@@ -80,7 +80,7 @@ class KnownServers:
         self._calls, self._seeds, self._timeout_s = calls, seeds, timeout_s
         self._new_link, self._on_members = new_link, on_members
         self._pump_soon, self._tick_soon = pump_soon, tick_soon
-        self._expected: ExpectedCluster | None = None
+        self._expected: MeantCluster | None = None
         self.look_around = asyncio.Event()
         """Set this to have the members refreshed early."""
         self.links: dict[str, ClientLink] = {}
@@ -96,7 +96,7 @@ class KnownServers:
         self._question: tuple[str, Call] | None = None
         """The latest question for one server of this cluster, with its address. `refused` can end the wait for it."""
 
-    def open(self, loop: asyncio.AbstractEventLoop, expected: ExpectedCluster | None) -> None:
+    def open(self, loop: asyncio.AbstractEventLoop, expected: MeantCluster | None) -> None:
         """Connect to the seeds. Without `expected`, the client belongs to the cluster that answers first."""
         self._loop, self._expected, self.look_around = loop, expected, asyncio.Event()
         if self._expected is not None and self._expected.cluster_id and self._calls.origin is CLIENT:
@@ -209,7 +209,7 @@ class KnownServers:
                 )
             self._calls.end(ClusterReplaced(f"{why}: {advice}"))
 
-    def _is_place_taken(self, expected: ExpectedCluster) -> bool:
+    def _is_place_taken(self, expected: MeantCluster) -> bool:
         """Whether the seeds lead to a cluster that may have replaced this client's, but has no name to prove it.
 
         The client cannot move to such a cluster, so its calls have to fail. In other cases it keeps searching.
@@ -251,7 +251,7 @@ class KnownServers:
                 return link.address
         return ""
 
-    async def _keep_to(self, expected: ExpectedCluster) -> str:
+    async def _keep_to(self, expected: MeantCluster) -> str:
         """Record whether the cluster serves, and search the seeds if it has no leader. Return its successor, or ""."""
         if self._calls.origin is not CLIENT and (address := await self._refresh()):
             leader = self.links.get(self.route_to(self.leader))
@@ -276,7 +276,7 @@ class KnownServers:
                 return successor
         return ""
 
-    async def _search(self, expected: ExpectedCluster, own: str) -> str:
+    async def _search(self, expected: MeantCluster, own: str) -> str:
         """Ask each address of the seeds for its cluster. Return the id of the cluster to use, or "" if none fits.
 
         own: the id of the client's cluster, or "" if it has not chosen one yet.

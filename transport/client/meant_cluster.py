@@ -22,8 +22,11 @@ READY_S: Final = 5.0
 
 
 @define
-class ExpectedCluster:
-    """What a process knows of its cluster.  Its clients share it, and forks and pickles inherit it.
+class MeantCluster:
+    """What a process knows of the cluster that it is meant to use.  Its clients share it, and forks inherit it.
+
+    A pickled `SyncClient` names this module, this class and its own attribute `_meant`.  Such a pickle may wait in a
+    task queue during a deploy, so do not rename them.
 
     names: those that the cluster may have; two while it is renamed, and none if that is not known.
     """

@@ -31,5 +31,5 @@ def test_a_client_and_the_public_types_load(tmp_path):
 
     with client:
         assert Path(origin).is_relative_to(source)
-        assert {quorate.Conflict, quorate.Event} <= set(types)
+        assert {quorate.Conflict, quorate.Found} <= set(types)
         assert client._new_client()._meant.names == {"shop"}

@@ -45,7 +45,8 @@ class NestedQuery:
             if now == before:
                 continue
             # A serializer that encrypts gives other bytes each time, so only their meaning counts.
-            if not (now and before and is_dump_of(value, parse(before), parse(now))):
+            means_the_same = now and before and is_dump_of(value, parse(before), parse(now))
+            if not means_the_same:
                 changed.add(object_id)
         # The query may change an argument that belongs to no row.
         label = self._field_with(changed) if changed else None

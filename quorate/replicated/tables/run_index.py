@@ -79,8 +79,8 @@ class _ChangeFinder:
         if rows.reassigned is None:
             rows.reassigned = []
         self._reassigned = rows.reassigned
-        """The list to which `Rows` adds each key whose object is replaced or deleted. It does so only once the list
-        exists."""
+        """The list to which `Rows` adds each key whose object is replaced or deleted, and each that joins or leaves
+        `still_held`. It does so only once the list exists."""
         self._rows_seen = self._reassigned_seen = 0
         """How far it has followed the run's rows, and the list of those that were reassigned."""
         self._is_selective = False
@@ -95,7 +95,8 @@ class _ChangeFinder:
         keys = [key for key in keys + self._reassigned[self._reassigned_seen :] if key.startswith(self._table)]
         self._reassigned_seen = len(self._reassigned)
         try:
-            # A whole column is compared at once, by built-in functions. Usually nothing has changed.
+            # A whole column is compared at once, by built-in functions. Usually nothing has changed. With
+            # `needs_identity`, as for a datetime, `!=` can overlook a change, so we always compare the objects.
             for position, (getter, column) in enumerate(self._columns):
                 now = [*map(getter, self._records.values())]
                 if self._layout.needs_identity or now != [*column.values()]:
@@ -104,6 +105,7 @@ class _ChangeFinder:
         except AttributeError:  # The method may yet complete a record.
             keys += self._records
         for key in keys:
+            # A row that the method has let go is dropped from the columns until it reads the row again.
             may_change = held is None or key in held
             self._remember(key, self._rows.value(key) if may_change else ABSENT)
         return keys
@@ -214,13 +216,14 @@ class RunIndex:
         rows.note_scan(self.stored.table, self.keys, self.codec)
         if rows.is_command:
             self._follow_changes()
-        ranks, held, run = self._ranks, len(self._ranks), rows.reader()
+        ranks, own_at_start, run = self._ranks, len(self._ranks), rows.reader()
         own = [(sort_key, key, b"") for sort_key, key in self.own.between(*span, reverse=reverse)]
         stored = run.reads_of(self.stored).rows(run, span, reverse=reverse, wanted=wanted)
-        if not held:
+        if not own_at_start:
             return own, stored
-        # A row that becomes an own one during the loop has a later rank, and so still comes from the store.
-        return own, (row for row in stored if ranks.get(row[1], held) >= held)
+        # Leave out the rows that are own ones now, which are those with a rank below `own_at_start`. A row that becomes
+        # an own one during the loop gets a later rank, and so still comes from the store.
+        return own, (row for row in stored if ranks.get(row[1], own_at_start) >= own_at_start)
 
     def _with_sort_keys(
         self, span: Range, *, reverse: bool, wanted: int, value: Any
@@ -228,7 +231,8 @@ class RunIndex:
         """Yield each row of a span as its sort key and its (key, value) pair. value: that of a `find`, or ABSENT."""
         own, others = self._begin_loop(span, reverse=reverse, wanted=wanted)
         rows, run = self.rows, self.rows.reader()
-        is_computed, skip = self.layout.is_computed and value is not ABSENT, len(self.stored.table)
+        is_computed_find = self.layout.is_computed and value is not ABSENT
+        skip = len(self.stored.table)
         for sort_key, key, raw in merge(others, own, reverse=reverse) if own else others:
             if self.layout.has_list:  # The row must still have this very item.
                 span = sort_key, sort_key + "\0"
@@ -236,13 +240,18 @@ class RunIndex:
             if is_own and not self._is_in(span, key, rows.value(key)):  # The loop has moved it out of the range.
                 continue
             item = self.keys.decode(key, skip), rows.found(key, self.codec, raw)
-            if not (is_computed or rows.has_missed_rows) or self._is_in(span, key, item[1], value):
+            needs_check = is_computed_find or rows.has_missed_rows
+            if not needs_check or self._is_in(span, key, item[1], value):
                 yield sort_key, item
                 if not rows.is_open:
                     rows.reader()
 
     def _is_in(self, span: Range, key: str, record: Any, sought: Any = ABSENT) -> bool:
-        """Whether a record's value puts it into a range, whatever is stored for it."""
+        """Whether a record's value puts it into a range, whatever is stored for it.
+
+        sought: the value of a `find`. A record with an equal value needs no further look, unless the layout
+            `needs_identity`, which means that `==` cannot be trusted for its type.
+        """
         value = self.value_of(record)
         if sought is not ABSENT and not self.layout.needs_identity and value == sought:
             return True
@@ -278,8 +287,10 @@ class RunIndex:
         if self.rows.is_command:
             self._follow_changes()
         count = reads.count(run, span)
-        # A command holds the missed rows that it has met, and counts them by their values below.
-        if self.rows.has_missed_rows and not self.rows.is_command and (count is None or 0 < count <= FULL_PAGE_ROWS):
+        # The store counts a missed row under its stored value. A command corrects that below, because the missed rows
+        # that it has met are own rows. A query has to read the rows, which is worth it only for up to a page of them.
+        query_has_missed_rows = self.rows.has_missed_rows and not self.rows.is_command
+        if query_has_missed_rows and (count is None or 0 < count <= FULL_PAGE_ROWS):
             count = sum(1 for _ in islice(self.items(span, reverse=False, wanted=limit or 0), limit))
         elif count is None:  # The servers cannot count, so the rows have to be read.
             others = (1 for row in reads.rows(run, span, wanted=limit or 0) if row[1] not in self.values)
@@ -308,14 +319,14 @@ class RunIndex:
         """
         run = self.rows.reader()
         before = self._before = self._before or IndexOverlay(self.stored)
-        keys = self._held_after(len(before.sort_keys))
+        keys = self._own_keys_after(len(before.sort_keys))  # Earlier counts have added the others.
         lacking = [key for key in keys if not run.knows_before(key)]
         if lacking:
             self.rows.prefetch().before_count(lacking, self.origin, caller)
         before.add_writes(run.all_before(keys))
         return before
 
-    def _held_after(self, first: int) -> list[str]:
+    def _own_keys_after(self, first: int) -> list[str]:
         """Return the keys of the own rows after the first `first`, latest first, without walking through the others."""
         return [*islice(reversed(self.values), len(self.values) - first)]
 
@@ -332,8 +343,8 @@ class RunIndex:
         if rows.is_command:
             return None
         run = rows.reader()
-        # A run with a `speculation` reads from a working set, which keeps each page. With another source, a long answer
-        # would be fetched here and again by `items`, so we try only if the index is unique.
+        # A run with a `speculation` reads from the client's cache, which keeps each page. In any other run, a long
+        # answer would be fetched here and again by `items`, so we try only if the index is unique.
         if not (run.speculation or self.layout.is_unique):
             return None
         found = run.lookup_few(self.stored, span)
@@ -348,7 +359,8 @@ class RunIndex:
             if not rows.is_open:
                 rows.reader()
             item = self.keys.decode(key, skip), rows.found(key, self.codec, raw)
-            if not (is_computed or rows.has_missed_rows) or self._is_in(span, key, item[1], value):
+            needs_check = is_computed or rows.has_missed_rows
+            if not needs_check or self._is_in(span, key, item[1], value):
                 yield item
 
     def missing(self) -> Iterator[Any]:
@@ -357,8 +369,8 @@ class RunIndex:
         for key, raw in run.scan(table, prefix_end(table)):
             entries = self.layout.definition.entries(raw)
             if key not in run.writes and (entries is None or entries != self.layout.entries_as_read(self.codec, raw)):
-                # The loop's body may assign rows, so `flushed` tells the transaction of those before the scan goes on.
                 yield self.keys.decode(key, len(table))
+                # The loop's body may have assigned rows, of which the transaction must hear before the scan goes on.
                 self.rows.flushed()
 
     # --- following the own rows ---------------------------------------------------------------------------------------
@@ -375,8 +387,9 @@ class RunIndex:
         keys = [key for key in restored if key in self.values]
         for key in filterfalse(self.rows.holds, keys):
             self.forget(key)
-        # A loop that is under way keeps the ranks with which it began.
-        self._ranks, self._before, self._changes = {}, None, None
+        self._ranks = {}  # It is a new dict, so that a loop which is under way keeps the ranks with which it began.
+        # These two know the rows by their positions, which have changed. They are made anew when they are needed.
+        self._before = self._changes = None
         self._rows_seen = min(self._rows_seen, kept)
         self.follow_rows(filter(self.rows.holds, keys))
 
@@ -397,8 +410,8 @@ class RunIndex:
         else:
             self._changes = self._changes or _ChangeFinder(self.rows, self.stored.table, self.layout)
             self.follow_rows([key for key in self._changes.take() if key in self.values])
-        if len(self._ranks) < len(self.values):
-            self._ranks.update(dict.fromkeys(self._held_after(len(self._ranks)), len(self._ranks)))
+        if len(self._ranks) < len(self.values):  # All rows that are new since the last lookup get the same rank.
+            self._ranks.update(dict.fromkeys(self._own_keys_after(len(self._ranks)), len(self._ranks)))
 
     def follow_rows(self, suspects: Iterable[str]) -> None:
         """Move those of these own rows that have changed, and place the rows that the run has newly read."""

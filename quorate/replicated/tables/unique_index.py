@@ -46,14 +46,14 @@ _HOW_TO_SWAP = ". To swap the values of two rows, assign both rows in one call o
 class UniqueRunIndex(RunIndex):
     """A unique index during one run of a command."""
 
-    __slots__ = ("_reuses", "_settled")
+    __slots__ = ("_has_found_holder", "_settled")
 
     def __init__(self, rows: Rows, table: str, keys: KeyCodec, codec: ValueCodec, layout: IndexLayout) -> None:
         super().__init__(rows, table, keys, codec, layout)
         self._settled: set[str] = set()
         """The rows whose entries no other row had when they were assigned, and that have not changed since. `finish`
         skips them, because any later row with the same entry is checked itself."""
-        self._reuses = False
+        self._has_found_holder = False
         """Whether a lookup has ever found a row with the entry that it checked. Until then, `_check_takers` is not
         needed."""
 
@@ -76,9 +76,10 @@ class UniqueRunIndex(RunIndex):
         checked: list[_CheckedRow] = []
         firsts: dict[str, str] = {}  # the first of these rows that has each entry
         for key, record in records.items():
-            whole = self.value_of(record)
-            entries = self.entries_of(key, whole)
-            is_alone, kept = bool(entries), None
+            indexed = self.value_of(record)  # With a list, that is the whole list, and each `value` is an item.
+            entries = self.entries_of(key, indexed)
+            is_alone = bool(entries)
+            old_entries = None  # Those from before the run, which are worked out when they are first needed.
             for entry, value in entries.items():
                 if not self.layout.counts_as_unique(value):
                     continue
@@ -86,12 +87,15 @@ class UniqueRunIndex(RunIndex):
                 # Rows that came as duplicates stay free to change in all else.
                 if first != key and not (self._has_had(first, entry) and self._has_had(key, entry)):
                     raise self._duplicate(first, value)
-                if kept is None:  # An entry that the row keeps needs no lookup now, because `finish` checks it.
-                    kept = {*stored.entries(run.before(key))} if run.knows_before(key) else set()
-                is_alone &= entry not in kept and self._check_others(key, value, entry, records)
-                if self._reuses:
+                if old_entries is None:
+                    old_entries = {*stored.entries(run.before(key))} if run.knows_before(key) else set()
+                if entry in old_entries:  # It needs no lookup now. The row stays unsettled, so `finish` looks at it.
+                    is_alone = False
+                else:
+                    is_alone &= self._check_others(key, value, entry, records)
+                if self._has_found_holder:
                     self._check_takers(value, entry, records)
-            checked.append((key, whole, entries, is_alone))
+            checked.append((key, indexed, entries, is_alone))
         return checked
 
     def _check_others(self, key: str, value: Any, entry: str, ignored: dict[str, Any]) -> bool:
@@ -106,15 +110,17 @@ class UniqueRunIndex(RunIndex):
             # Such a run must not guess that a value is free, so it fetches the likely ones together.
             rows.expect_unique_values(self.origin, self.layout, value, span)
         is_alone = True
-        moved = self.own.between(*span) if self.own.sort_keys else ()
-        own = [(sort_key, other, b"") for sort_key, other in moved] if moved else ()
+        placed = self.own.between(*span) if self.own.sort_keys else ()
+        own = [(sort_key, other, b"") for sort_key, other in placed] if placed else ()  # They need no stored JSON.
         # `holders` gives the store's rows with this entry. It may guess that there are none, which is checked before
         # the call ends.
         for _, other, raw in chain(own, run.reads_of(self.stored).holders(run, span)):
-            is_alone, self._reuses = False, True
+            is_alone = False
+            self._has_found_holder = True
             is_own = rows.holds(other) or other in run.writes
-            if not is_own and self._has_left(raw, entry):
-                rows.found(other, self.codec, raw)  # Reading the row reports it, and saves it as it is read.
+            if not is_own and self._is_missed(raw, entry):
+                # Reading the row logs a warning, and has the commit save it under its new entry if it may.
+                rows.found(other, self.codec, raw)
                 continue
             if other in ignored or (is_own and not self._has(other, entry)):  # That row has given the entry up.
                 continue
@@ -125,8 +131,11 @@ class UniqueRunIndex(RunIndex):
             raise self._duplicate(other, value, _HOW_TO_SWAP if may_be_swap else "")
         return is_alone
 
-    def _has_left(self, raw: bytes, entry: str) -> bool:
-        """Whether a row that is stored with an entry is read with another. An unreadable row keeps its entry."""
+    def _is_missed(self, raw: bytes, entry: str) -> bool:
+        """Whether a row that is stored with an entry is read with another, for example because of a new validator.
+
+        An unreadable row keeps its entry.
+        """
         try:
             return self.layout.may_miss and entry not in self.stored.entries(self.codec.rewritten(raw))
         except TypeError:
@@ -175,7 +184,8 @@ class UniqueRunIndex(RunIndex):
             # A row without an entry would escape the check. It passes only if it was already stored like that.
             if not self.own.sort_keys[key] and self.values[key] is not ABSENT:
                 before = run.before(key)
-                if not isinstance(before, bytes) or self.layout.definition.entries(before) is not None:
+                was_stored_so = isinstance(before, bytes) and self.layout.definition.entries(before) is None
+                if not was_stored_so:
                     self.layout.entries(self.values[key])  # It raises why no lookup would find the row.
         if written:
             self.check({key: self.rows.value(key) for key in written})
@@ -186,21 +196,21 @@ class UniqueRunIndex(RunIndex):
         """Raise Duplicate for rows that are stored alike, where that form does not follow from the value alone."""
         run, stored = self.rows.reader(), self.stored
         firsts: dict[str, str] = {}
-        missed: dict[str, Any] = {}
+        missed: dict[str, Any] = {}  # the new values of the rows for which the servers will have no entry
         for key, value in self.values.items():
             if key not in run.writes or value is ABSENT or not self.layout.counts_as_unique(value):
                 continue
-            own, entries = self.entries_of(key, value), stored.entries(run.writes[key])
-            if not entries:
-                missed |= {entry: item for entry, item in own.items() if not self._has_had(key, entry)}
-            for entry in entries:
-                item = own.get(entry, value)
+            value_entries, json_entries = self.entries_of(key, value), stored.entries(run.writes[key])
+            if not json_entries:
+                missed |= {entry: item for entry, item in value_entries.items() if not self._has_had(key, entry)}
+            for entry in json_entries:
+                item = value_entries.get(entry, value)
                 if not self.layout.counts_as_unique(item):
                     continue
                 first = firsts.setdefault(entry, key)
                 if first != key and not (self._has_had(first, entry) and self._has_had(key, entry)):
                     raise self._duplicate(first, item)
-                if entry not in own:
+                if entry not in value_entries:  # `check` looks up only the entries of the value.
                     self._check_stored_form(key, item, entry)
         if missed:
             self._check_by_scan(missed)

@@ -103,7 +103,9 @@ class Columns:
         scanned: Mapping[str, tuple[KeyCodec | None, ValueCodec]],
     ) -> None:
         assert run.prefetch_hints, "only a run that fetches lacks rows"
-        self._run, self._hints = run, run.prefetch_hints
+        self._run = run
+        self._hints = run.prefetch_hints
+        """It has the call's earlier predictions in `prefetched`, and their fetched rows in `working_set`."""
         self._arguments, self._rows, self._scanned = arguments, rows, scanned
         self.by_name: dict[Hashable, list[Any]] = {}
         """The columns, each under a name that says where its values come from."""
@@ -120,10 +122,13 @@ class Columns:
         self._rows_added = min(self._rows_added, kept)
 
     def find(self, value: Any) -> list[tuple[Hashable, int]]:
-        """The name of each column that has a value, with its index there. Rows count only if no argument has it."""
+        """Return the name of each column that has a value, with its index there.
+
+        The newer rows are added to the columns only if the value is not found without them.
+        """
         if self._arguments:
             self._add(self._arguments, "arguments", depth=0)
-            self._arguments = ()
+            self._arguments = ()  # They are added only once.
         found = self._search(value)
         if not found and self._add_rows():
             return self._search(value)
@@ -176,7 +181,7 @@ class Columns:
         groups: _Groups = defaultdict(list)
         self._group_paged_rows(groups)
         for key in _keys_since(self._rows, self._rows_added):
-            if key not in self._paged:
+            if key not in self._paged:  # Otherwise it has come with its page.
                 row = self._rows[key]
                 groups[row.codec].append(row.value)
         self._rows_added = len(self._rows)
@@ -193,6 +198,7 @@ class Columns:
             for prefix, (keys, codec) in self._scanned.items():
                 if key.startswith(prefix):
                     with ignore_errors:  # The method may never get to a row that cannot be read.
+                        # A queue has no codec for its keys, and the None that it adds goes into no column.
                         groups[prefix, "key"].append(keys and keys.decode(key, len(prefix)))
                         groups[prefix, "value"].append(codec.decode(self._paged[key], key))
         self._paged_added = len(self._paged)

@@ -54,7 +54,7 @@ def encode_commit(runs: Sequence[Transaction], source: RowSource, revision: int,
     commit, pending = Commit(revision, ticket=ticket), runs[0].pending
     scanned, present, absent = set[str](), set[str](), set[str]()
     spans: list[Range] = []
-    counters: dict[Range, Transaction] = {}
+    counted_by: dict[Range, Transaction] = {}
     lookups: set[CountedRange] = set()
     index_counts: list[CountedRange] = []
     for run in runs:
@@ -66,7 +66,7 @@ def encode_commit(runs: Sequence[Transaction], source: RowSource, revision: int,
         if run.read_spans or run.counted or run.indexes:
             scanned |= run.scanned
             spans += run.read_spans
-            counters.update(dict.fromkeys(run.counted, run))
+            counted_by.update(dict.fromkeys(run.counted, run))
             for reads in run.indexes.values():
                 reads.check_scan()
                 lookups.update(reads.validated())
@@ -80,7 +80,7 @@ def encode_commit(runs: Sequence[Transaction], source: RowSource, revision: int,
         for start, end in joined(spans):
             commit.scans.append((start, end, bisect_left(ordered, end) - bisect_left(ordered, start)))
     # `skipped` has the counts that followed from an `offset`, for which the source was never asked.
-    for (start, end), run in counters.items():
+    for (start, end), run in counted_by.items():
         commit.counts.append((start, end, run.skipped.get((start, end)) or source.count(start, end)))
     # `held` is the key of the claim under which a job's handler runs. We validate it as a count of one key, which holds
     # as long as the key exists, so renewing the claim causes no conflict.
@@ -175,12 +175,12 @@ def _with_jobs(commit: Commit, pending: PendingWrites) -> KeyedCommit:
     positions = {key: position for position, key in enumerate(kept_items)}
     for locator in sorted(pending.locators):
         write = keyed.writes.pop(locator, None)
-        if not isinstance(write, bytes):
+        if not isinstance(write, bytes):  # No job was added with this key, or that was undone.
             continue
         job = write.decode()
         if pending.writes.get(job) is None:  # The job was deleted again.
             keyed.jobs[locator] = None
-        else:
+        else:  # A delayed job is not among the appends, and has its real key already.
             keyed.jobs[locator] = positions.get(job, job)
     return keyed
 

@@ -66,8 +66,11 @@ class Confidence:
 
 @lru_cache(maxsize=1_024)
 def _confidence_of(_index_key: str) -> Confidence:
-    """What the writes of this process have shown about the values that they give a unique index."""
-    return Confidence(0)
+    """What the writes of this process have shown about the values that they give a unique index.
+
+    The cache keeps one object for each index. New values are usually free, so no proof is needed at first.
+    """
+    return Confidence(proofs_needed=0)
 
 
 class Speculation:
@@ -113,6 +116,7 @@ class Speculation:
     def retraces(self, run: Transaction) -> bool:
         """Whether the run has read just what the call's last run had read when that was stopped."""
         earlier = self._earlier_past
+        # The number of values is compared first, because that is much cheaper than `past_of`.
         return earlier is not None and len(earlier[0]) == len(run.read) and earlier == self.past_of(run)
 
     def past_of(self, run: Transaction) -> _Past | None:
@@ -127,8 +131,8 @@ class Speculation:
     def is_confident(self, run: Transaction, confidence: Confidence, keys: Sequence[str]) -> bool:
         """Whether to guess about these keys, which the run lacks at the place that has this confidence."""
         working_set = self.working_set
-        # The last run was stopped at this place, and its keys were fetched. This run has read the same up to here, and
-        # yet asks for other keys. So they are generated, and the fetched ones show whether such keys are absent.
+        # Suppose that the last run was stopped at this place, and that its keys were fetched. If this run has read the
+        # same up to here and yet lacks its keys, they are generated. The fetched ones show whether such keys exist.
         if confidence.proofs_needed and self._earlier_declined and self._earlier_declined[0] is confidence:
             fetched = self._earlier_declined[1]
             if all(map(working_set.knows, fetched)) and self.retraces(run):
@@ -163,7 +167,7 @@ class Speculation:
                 confidence.proofs_needed -= 1
             return False
         # Even without confidence we guess for now, so that `check_free` can fetch all such values in one request.
-        working_set.indexes[index.key] = index
+        working_set.indexes[index.key] = index  # The fetch or the commit that checks the guess will need the index.
         working_set.guessed.add(lookup)
         self.shown[lookup] = confidence
         self._doubts_free |= bool(confidence.proofs_needed) or not self._is_allowed
@@ -221,9 +225,11 @@ class RunHistory(Struct):
 
         The batch calls this after a fetch. None means that the method has to run again.
         """
-        held, last, self._held = self._held, self._last, None
+        held, self._held = self._held, None
+        last = self._last
         if last is None or not last.shown:
             return None
+        # `is_refuted` comes first, because it must take the confidence from a wrong guess even if no run is held.
         if last.is_refuted() or held is None or last.working_set is not working_set:
             return None
         run = held[0]
@@ -266,5 +272,5 @@ class RunHistory(Struct):
             working_set.missed += doubtful
             self._held, self.made_no_progress = (run, value, error), False
             return False
-        working_set.used.update(speculation.shown)
+        working_set.used.update(speculation.shown)  # The guesses have proved right, and now count as ordinary reads.
         return True

@@ -108,7 +108,7 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
                 await self._advance(blocks=blocks)
         finally:
             self._is_waiting = False
-        current_guard()
+        current_guard()  # This raises LeaseLost in a singleton or a job that has lost its lock or claim meanwhile.
         doubt_bookmarks()  # The loop's queries must see the command that has published the message.
         message = self._taken.popleft()
         try:
@@ -124,6 +124,7 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
         head = feed.head
         # The first page always comes from the store, because the feed may still have messages that are gone there.
         if self._revision is not None and head.revision > self._revision and not self._fetching:
+            # If the feed lacks the next message, this page is empty and does not reach the end, so we fetch below.
             self._take(MessagePage(feed.messages_after(self._position, head), head.last_id, self._revision))
         if self._taken:
             return
@@ -162,7 +163,8 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
         # A listener without `after` learns its start here.
         self._position = self._position or page.last_id
         self._take(page)
-        if not (page.messages or self._is_at_end):
+        is_gap = not page.messages and not self._is_at_end
+        if is_gap:
             raise Compacted(
                 f"{self._topic.codec.label} cannot continue after {self._position}. The next message has expired or "
                 "was deleted, or the id is from before a restore or from another topic. Read the state again together "

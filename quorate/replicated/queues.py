@@ -1,17 +1,21 @@
 """`Queue`, as a method sees it, and as a handle names it for `consume`.
 
-Each ready item is a key under the queue's prefix, and the store chooses that key at the commit. So `append` reads
-nothing, and appends never conflict. Delayed, claimed and failed items are under other prefixes, which
+Two kinds of keys occur here. An item's *stored key* is where the store has it. A *job key* is the text that a program
+gives, as in `append(mail, key="ann")`. The public methods call it `key`, and a variable `job` has a job's stored key.
+
+The stored keys of the ready items are under the queue's prefix, and the store chooses them at the commit. So `append`
+reads nothing, and appends never conflict. Delayed, claimed and failed items are under other prefixes, which
 storage/kv/state/claims.py draws.
 
-Most of the complexity here is for jobs with a key, as in `append(mail, key="ann")`. The store keeps a *locator* for
-each such key, which says where its waiting job is (storage/kv/messages/job_keys.py). At the commit, a new job takes the
-place of the waiting one. Until then the transaction has both, so a method that reads the queue after such an append
-must be shown only the new job, in the old one's place (`_shown_at`).
+Most of the complexity here is for jobs with a job key. The store keeps a *locator* for each job key, which says where
+its waiting job is (storage/kv/messages/job_keys.py). At the commit, a new job takes the place of the waiting one. Until
+then the transaction has both, so a method that reads the queue after such an append must be shown only the new job, in
+the old one's place (`_shown_at`).
 
-A job's *tag* is a digest of its key, with which the keys of the job and of its locator end. Within a transaction, the
-locator is written with the key of the new job, and `transaction.added_job(locator)` returns that key.
-`transaction.pending.locators` has all such locators, so the extra work is skipped if it is empty.
+A *tag* is a digest of a job key, with which the stored keys of the job and of its locator end. Within a transaction,
+the locator is written with the stored key of the new job, which `transaction.added_job(locator)` returns. Each such
+locator must be passed to `transaction.note_locator`, or else the commit would store that write as it is. They are then
+in `transaction.pending.locators`, so the extra work is skipped if that is empty.
 
 A view has the queue's prefix in `_key`, and the decoded rows of the run in `_rows` (tables/rows.py). `reader`,
 `writer`, `before_write` and `flushed` all return the run's transaction. The two for writes refuse a query, and
@@ -51,7 +55,7 @@ _numbers: Final = count()
 
 
 class _JobKeys(KeyCodec):
-    """Turns a job's key into the last part of its locator, so that locators can be prefetched like a table's rows."""
+    """Turns a job key into the last part of its locator, so that locators can be prefetched like a table's rows."""
 
     def encode(self, key: Any) -> str:
         """The digest with which the key's locator ends."""
@@ -127,36 +131,37 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
             self._rows.append(self._key, self._codec, item)
 
     def _new_delayed_key(self) -> str:
-        """A unique key for a delayed item. The item gets an expiry, at which the store moves it into the queue."""
-        # Items that are due together join the queue in the order of their keys.
+        """A unique stored key for a delayed item. The item gets an expiry, at which the store moves it to the queue."""
+        # Items that are due together join the queue in the order of their stored keys.
         return f"{state_prefix(self._key, 'delayed')}{next(_numbers):016x}{secrets.token_hex(8)}/"
 
     def _append_keyed(self, item: V, delay_ms: int, tag: str) -> None:
-        """Append a job with a key, in place of any job with that key that this commit has already added.
+        """Append a job with a job key, in place of any job with that job key that this commit has already added.
 
         A job that is already stored needs no read here, because the store itself replaces it at the commit.
         """
         rows, locator = self._rows, locator_key(self._key, tag)
         transaction = rows.before_write(self._codec.label)
         job = transaction.added_job(locator)
-        # The earlier job's key can serve again if both jobs are ready, or both are delayed.
-        is_reusable = job and rows.has(job) and job.startswith(self._key) == (delay_ms == 0)
+        was_delayed, is_delayed = not job.startswith(self._key), delay_ms > 0
+        # Ready and delayed jobs have different prefixes, so the earlier stored key fits only a job of the same kind.
+        is_reusable = job and rows.has(job) and was_delayed == is_delayed
         if not is_reusable:
             if job:
                 rows.delete(job, self._codec)
             # The appended value is only a placeholder, which `put_new` replaces.
-            job = self._new_delayed_key() + tag if delay_ms else transaction.append(self._key, b"null", tag)
+            job = self._new_delayed_key() + tag if is_delayed else transaction.append(self._key, b"null", tag)
         transaction.note_locator(locator)
         transaction.put(locator, job.encode())
         rows.put_new(job, self._codec, item)
-        if delay_ms:
+        if is_delayed:
             transaction.expire(job, delay_ms)
 
     def cancel(self, key: str) -> bool:
         """Remove the waiting job with this key, and return whether there was one.
 
-        A job that a consumer has already claimed is no longer waiting, so its attempt goes on. If the result is True,
-        that job is not retried, because the waiting job had replaced it. If the result is False, its retries stay.
+        A job that a consumer has claimed is no longer waiting, so its attempt goes on. If the result is True, the
+        claimed job is not retried, because the waiting job had replaced it. If the result is False, its retries stay.
         """
         self._rows.before_write(self._codec.label)
         tag = checked_tag(key, f"the key of {self._codec.label}.cancel")
@@ -166,10 +171,10 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
             self._rows.delete(job, self._codec)
         return bool(job)
 
-    def _fetch_ahead(self, key: str, locator: str) -> None:
+    def _fetch_ahead(self, job_key: str, locator: str) -> None:
         """Read a locator, and have the same fetches bring what a loop over `cancel` will probably need next.
 
-        Such a loop then needs two fetches for many keys: one for their locators, and one for the jobs that are ready.
+        Such a loop then needs two fetches for many job keys: one for their locators, and one for the ready jobs.
         """
         rows = self._rows
         transaction = rows.reader()
@@ -177,7 +182,7 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         if transaction.speculation is None or transaction.added_job(locator):
             return
         if rows.lacks(locator):
-            rows.prefetch().expect_beside(key, RowOrigin(locator_key(self._key, ""), _JOB_KEYS, self._codec))
+            rows.prefetch().expect_beside(job_key, RowOrigin(locator_key(self._key, ""), _JOB_KEYS, self._codec))
         transaction.get(locator)
         rows.prefetch().expect_jobs(locator)
 
@@ -194,8 +199,8 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
 
     def popleft(self) -> V:
         """Remove and return the oldest item.  Raises IndexError if the queue is empty."""
-        for key, item in self._items():
-            self._remove(key)
+        for stored, item in self._items():
+            self._remove(stored)
             return item
         raise IndexError(f"{self._codec.label} is empty")
 
@@ -212,14 +217,14 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         # The items and their reasons are in two ranges with the same order of ids, so the scans advance together.
         transaction, reasons = rows.flushed(), rows.flushed().scan(errors, prefix_end(errors))
         reason_key, reason = "", b""
-        for key, raw in transaction.scan(prefix, prefix_end(prefix)):
-            item_id = key[len(prefix) :]
+        for stored, raw in transaction.scan(prefix, prefix_end(prefix)):
+            item_id = stored[len(prefix) :]
             while reason_key < errors + item_id:
                 reason_key, reason = next(reasons, (prefix_end(errors), b""))
             failure = DeadLetterReason.of(reason if reason_key == errors + item_id else None)
             item = None
             with suppress(TypeError):
-                item = self._codec.decode(raw, key)
+                item = self._codec.decode(raw, stored)
             rows.note_decoded(item, self._codec.from_stored(raw))
             yield FailedItem(item_id, item, failure.error, failure.attempts)
             rows.reader()  # This raises if the loop goes on after its method has returned.
@@ -240,7 +245,7 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         locator = locator_key(self._key, tag)
         if not self._waiting_job(locator):
             job = transaction.append(self._key, raw, tag)
-            transaction.put(locator, job.encode())
+            transaction.put(locator, job.encode())  # `_take_failed` has called `note_locator` for it.
 
     def drop(self, item_id: str) -> None:
         """Delete a failed item.
@@ -255,25 +260,28 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
             raise TypeError(
                 f"a failed item of {self._codec.label} must be identified by its id, not by {item_id!r:.80}"
             )
-        key = state_prefix(self._key, "failed") + item_id
-        if (raw := self._rows.before_write(self._codec.label).get(key)) is None:
+        stored = state_prefix(self._key, "failed") + item_id
+        if (raw := self._rows.before_write(self._codec.label).get(stored)) is None:
             raise KeyError(item_id)
         transaction = self._rows.writer(self._codec.label)
-        transaction.delete(key)
+        transaction.delete(stored)
         transaction.delete(state_prefix(self._key, "errors") + item_id)
-        if locator := locator_key_of(key):
-            transaction.note_locator(locator)  # Otherwise the store could take this for a resend that loses the key.
+        if locator := locator_key_of(stored):
+            # `resend` needs this before it writes the locator, but so does `drop`, because it makes the commit a
+            # `KeyedCommit`. Earlier releases resent a job without its job key. To stop them, the store refuses any
+            # other commit that deletes such a failed job and appends to its queue, as `drop` and `append` would.
+            transaction.note_locator(locator)
         return raw
 
     def __delitem__(self, index: int) -> None:
         """Remove an item without decoding it, so also one that does not fit the type.  The oldest has the index 0."""
         if not isinstance(index, int):
             raise TypeError(f"an index into {self._codec.label} must be an int, not {index!r:.80}")
-        place = index + len(self) if index < 0 else index
-        keys = self._places() if place >= 0 else ()
-        for position, key in enumerate(keys):
-            if position == place:
-                self._remove(key)
+        wanted = index + len(self) if index < 0 else index
+        places = self._places() if wanted >= 0 else ()
+        for position, stored in enumerate(places):
+            if position == wanted:
+                self._remove(stored)
                 return
         raise IndexError(f"{self._codec.label} has no item {index}")
 
@@ -294,24 +302,25 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
 
     def __bool__(self) -> bool:
         # Unlike `len`, this does not conflict with an append to a queue that has items.
-        for key in self._places():
-            self._note_head(key)
+        for stored in self._places():
+            self._note_head(stored)
             return True
         return False
 
     def _items(self) -> Iterator[tuple[str, V]]:
-        """The ready items with their keys, as they will be after the commit."""
-        passed, pending, shown = self._key, self._rows.reader().pending, set[str]()
+        """The ready items as they will be after the commit, each with the stored key of its place."""
+        pending, shown = self._rows.reader().pending, set[str]()
+        passed = self._key  # All items before this stored key have been decoded.
         self._rows.note_scan(self._key, None, self._codec)
         try:
-            for key, item in self._rows.items(self._key, prefix_end(self._key), self._codec):
-                self._note_head(key)
-                passed = key + "\0"
-                job = self._shown_at(key, shown) if pending.locators else key
-                if job == key:
-                    yield key, item
+            for stored, item in self._rows.items(self._key, prefix_end(self._key), self._codec):
+                self._note_head(stored)
+                passed = stored + "\0"
+                job = self._shown_at(stored, shown) if pending.locators else stored
+                if job == stored:
+                    yield stored, item
                 elif job:
-                    yield key, self._rows.get(job, self._codec)
+                    yield stored, self._rows.get(job, self._codec)
         except TypeError as error:
             # An item could not be decoded, so find its index for the advice. If the error had another cause, such as
             # the use of a view after its call, this line raises that error again.
@@ -326,40 +335,40 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
             ) from None
 
     def _places(self) -> Iterator[str]:
-        """The keys that `_items` would yield, without decoding the items."""
-        keys, shown = self._rows.keys(self._key, prefix_end(self._key)), set[str]()
+        """The stored keys that `_items` would yield, without decoding the items."""
+        places, shown = self._rows.keys(self._key, prefix_end(self._key)), set[str]()
         if not self._rows.reader().pending.locators:
-            return keys
-        return (key for key in keys if self._shown_at(key, shown))
+            return places
+        return (stored for stored in places if self._shown_at(stored, shown))
 
-    def _shown_at(self, key: str, shown: set[str]) -> str:
-        """The key of the item that will be at this place after the commit, which replaces keyed jobs; "" for none.
+    def _shown_at(self, stored: str, shown: set[str]) -> str:
+        """Return the stored key of the item that the commit will leave at this place, or "" if it will leave none.
 
         shown: the new jobs that the loop has already shown, in the places of the jobs that they replace.
         """
-        job = self._rows.reader().added_job(locator_key_of(key))
+        job = self._rows.reader().added_job(locator_key_of(stored))
         if not job:
-            return key
+            return stored
         # The place is empty if the new job has already been shown, is delayed, or has been removed again.
         if job in shown or not (job.startswith(self._key) and self._rows.has(job)):
             return ""
         shown.add(job)
         return job
 
-    def _remove(self, key: str) -> None:
+    def _remove(self, stored: str) -> None:
         """Delete the item at a place that `_items` or `_places` has yielded."""
-        self._rows.delete(key, self._codec)
+        self._rows.delete(stored, self._codec)
         transaction = self._rows.reader()
         if not transaction.pending.locators:
             return
         # If this transaction has added a job that takes the item's place, that is the one which the method has seen.
-        job = transaction.added_job(locator_key_of(key))
+        job = transaction.added_job(locator_key_of(stored))
         if job:
             self._rows.delete(job, self._codec)
 
-    def _note_head(self, key: str) -> None:
-        """Keep the first key that the run sees, by which a watch tells equal items apart."""
-        self._rows.reader().heads.setdefault(self._key, key)
+    def _note_head(self, stored: str) -> None:
+        """Keep the first stored key that the run sees, by which a watch tells equal items apart."""
+        self._rows.reader().heads.setdefault(self._key, stored)
 
 
 class QueueReference(Queue[Any]):
@@ -390,7 +399,7 @@ class QueueReference(Queue[Any]):
 
 
 def checked_tag(key: object, what: str) -> str:
-    """The tag for a job's key.  what: the key's name in an error."""
+    """The tag for a job key.  what: its name in an error."""
     if not isinstance(key, str):
         raise TypeError(f"{what} must be a str, not {type(key).__name__}. Convert it with str()")
     if not 0 < len(key) <= KEY_CHARS_MAX:

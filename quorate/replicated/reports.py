@@ -106,22 +106,32 @@ class _Report(Generic[S, R]):
         # A key that is limited to some instances may have no right to the default one.
         self._first = cls.on(client, self._names[0]) if self._names else cls.on(client)
         self.backend = backend_of(self._first, "query_instances")
-        # Its captured objects are checked once for all instances, because each check pickles them.
-        check = partial(run_checked, self._method.label, function, [shared_function(function)], [])
+        self._shared = [shared_function(function)]
+        self._changed: list[str] = []
+        """The captured objects that the function has changed, for `run_checked`."""
         self.query: Invocation[dict[str, R]] = Invocation(
-            lambda transaction: check(partial(self._run, transaction)),
+            self._run_checked,
             self._method.label,
             is_query=True,
             is_built_in=True,
             counted_under=class_prefix(self.backend.prefix),
         )
 
+    def _run_checked(self, transaction: Transaction) -> dict[str, R]:
+        """Make one run of the report, and raise TypeError if the function changes an object that it captures.
+
+        We check once for all instances, because each check pickles those objects.
+        """
+        run = partial(self._run, transaction)
+        return run_checked(self._method.label, self._function, self._shared, self._changed, run)
+
     def _run(self, transaction: Transaction) -> dict[str, R]:
         """The report as one run of a query. It takes the instances in groups, each of which fits into one fetch."""
         working_set = transaction.speculation.working_set if transaction.speculation else None
-        # `on_miss` is set if a run can wait for its rows. A direct call has that too, and differs by `is_near`. A fast
-        # path has no working set, like a store in memory, and differs by `keeps_pages`.
+        # `on_miss` is set if a run can wait for its rows. Apart from a long call, that is also so for an ordinary call
+        # to a server on this host, which sets `is_near`.
         is_long_call = working_set is not None and working_set.on_miss is not None and not working_set.is_near
+        # Apart from a store in memory, the fast path for a query with one fetch has no working set. It `keeps_pages`.
         is_in_memory = working_set is None and not transaction.keeps_pages
         if not (is_long_call or is_in_memory):
             raise NeedsThread
@@ -136,7 +146,7 @@ class _Report(Generic[S, R]):
         for first in range(0, len(names), RANGES_MAX):
             results |= self._run_side_by_side(names[first : first + RANGES_MAX], working_set)
             working_set.drop_answers()  # A report over all instances may read more than fits into memory.
-        self.backend.confirm_schema_check(transaction, None)
+        self.backend.confirm_schema_check(transaction, joined=None)
         return {name: results[name] for name in names}
 
     def _run_side_by_side(self, names: list[str], working_set: WorkingSet) -> dict[str, R]:

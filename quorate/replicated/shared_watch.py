@@ -123,7 +123,7 @@ class _SharedQuery:
         The second result is True if there was no such run, so that the caller has to make it.
         """
         with self._lock:
-            # In this order, since a run publishes its answer before it is over.
+            # We look at the run first. It publishes its answer before it is over, so we cannot miss both.
             running = self._run if self._run and not self._run.over.done() else None
             latest = self.latest
             if latest and latest.began > not_before and not latest.changed().done():
@@ -180,7 +180,7 @@ class QueryWatcher(ABC):
             try:
                 answer = await self._try_once()
             except ClientError as error:
-                # Not before the first answer, since the address may be wrong.
+                # We do not wait for the cluster before the first answer, because the address may be wrong.
                 if self._answer is None or not self._backend.is_open or not is_transient(error):
                     raise
                 await self._sleep(RETRY_S)
@@ -226,7 +226,7 @@ class QueryWatcher(ABC):
         """Make the run that other watchers wait for, and leave them its answer if that can be shared."""
         try:
             answer = await self._run_alone()
-            # The program may have changed an argument meanwhile.
+            # If the program has changed an argument meanwhile, the answer may be to another query than the others'.
             if self._identity() == shared.identity and _can_be_copied(answer.outcome.value):
                 shared.publish(answer)
                 run.answer = answer
@@ -255,6 +255,7 @@ class QueryWatcher(ABC):
         return self._shared
 
     def _identity(self) -> Hashable:
+        """What watchers must have in common in order to share runs, or None if this one shares with no other."""
         query = self._identify() if self._backend.is_open else None
         return None if query is None else (query, os.getpid(), self._home())
 
@@ -394,7 +395,7 @@ def _fingerprint(value: Any, other: Callable[[object], Hashable]) -> Hashable:
     elif kind is dict:
         parts = value.items()
     elif isinstance(value, (*_IMMUTABLE, dict, list, tuple)) or field_names(kind) is not None:
-        # What `copy` makes it from, which includes the state outside of its fields.
+        # `__reduce_ex__` gives all that `copy` would rebuild the value from, even state outside of its fields.
         parts = [[*part] if isinstance(part, Iterator) else part for part in value.__reduce_ex__(4)[1:]]
     else:
         return other(value)

@@ -102,9 +102,10 @@ def _new_block(handle: Replicated, backend: Backend, opener: FrameType) -> Itera
     # rows.
     place = id(backend.client), backend.prefix, opener.f_code
     batch = InteractiveBatch(backend.link_for(call), backend.prefix, call, place)
+    call.transaction.runs_once = True  # Nothing may ask for a second run, because we cannot repeat the block.
     # `Table.add` takes its keys through `run_aside`, outside the transaction, so that two blocks do not conflict over
     # the table's counter.
-    call.transaction.runs_once, call.transaction.run_aside = True, partial(_run_aside, backend, batch)
+    call.transaction.run_aside = partial(_run_aside, backend, batch)
     rows = _BlockRows(call.transaction, backend.prefix, label, profile, opener)
     # Two objects have the rows, because they end differently. The program gets `state`, which loses the rows at the end
     # and becomes a handle. `running` goes into RUNNING, and keeps them. A task that the block has started may find it
@@ -112,8 +113,9 @@ def _new_block(handle: Replicated, backend: Backend, opener: FrameType) -> Itera
     state, running = object.__new__(type(handle)), object.__new__(type(handle))
     for copy in state, running:
         vars(copy).update(vars(handle), _quorate_rows=rows)
-    outer, outer_block, failure = RUNNING.get(), OPEN_BLOCK.get(), None
-    start_meter(call)
+    outer, outer_block = RUNNING.get(), OPEN_BLOCK.get()
+    failure = None
+    start_meter(call)  # The block is traced and counted like a call.
     try:
         with block_at_bookmark(backend, call):
             RUNNING.set(running)
@@ -162,7 +164,8 @@ class _BlockRows(Rows):
         # The None says that these are not the rows of a query, so they may be changed.
         super().__init__(run, scope, None, profile, tuple(filter(_may_hold_keys, opener.f_locals.values())))
         self.avoid_second_run()
-        self.opened_in, self._label = opener.f_code, label
+        self.opened_in = opener.f_code  # By this, methods.py tells a block's rows from a method's.
+        self._label = label
         self._thread: tuple[int, int] | None = _this_thread()
         """The process and the thread that have opened the block, or None once it is closed."""
         self._generator = opener if opener.f_code.co_flags & inspect.CO_GENERATOR else None

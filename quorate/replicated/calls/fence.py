@@ -153,6 +153,9 @@ class ClaimFence(Fence):
     It has no `name` and no `lock`, so it does not call the base's `__init__`.
     """
 
+    is_erased = False
+    """Whether the handler has deleted the instance that had this claim, so that no other handler can get the item."""
+
     def __init__(self, client: object, key: str) -> None:
         self.client = client
         self.guard = Guard(key, None)

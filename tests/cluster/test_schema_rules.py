@@ -428,6 +428,26 @@ def test_a_default_of_any_type_is_compared(site, kind, line, old, new):
     assert {*releases[2].ids} <= {*site.reported(*releases)}
 
 
+@pytest.mark.parametrize("old", ["'user'", "pydantic.Field(default_factory=lambda: 'user')"])
+def test_a_default_that_becomes_a_factory_of_the_other_fields_has_changed(site, old):
+    kind = "pydantic"
+    new = "role: str = pydantic.Field(default_factory=lambda data: data['name'])"
+    first, second = with_ann(site, kind=kind), site.deploy(f"role: str = {old}", kind=kind)
+    third = site.deploy(new, kind=kind)
+    assert third.refusal, f"Ann's role is now {third.ask('app.rows[1].role')}"
+    assert "change_rows(..., name=None)" in third.refusal
+    assert third.ids == site.reported(first, second, third)
+    second.change_rows()
+    assert site.deploy(new, kind=kind).ask("app.rows[1].role") == "user"
+
+
+def test_an_unchanged_factory_of_the_other_fields_is_no_change(site):
+    line = "role: str = pydantic.Field(default_factory=lambda data: data['name'])"
+    releases = [with_ann(site, kind="pydantic"), *(site.deploy(line, kind="pydantic", head=f"# {n}") for n in range(2))]
+    assert releases[2].ask("app.rows[1].role") == "Ann"
+    assert not site.reported(*releases)
+
+
 def test_another_spelling_of_a_default_is_no_change(site):
     with_ann(site)
     for default in "'user'", "Role.user.value", "field(default_factory=role)", "field(default_factory=lambda: 'user')":

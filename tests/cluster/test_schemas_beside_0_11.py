@@ -9,7 +9,7 @@ import pytest
 from quorate.testing import Servers
 from tests.support.command import ROOT, environment
 from tests.support.releases import export
-from tests.unit.quorate.replicated.releases import IMPORTS
+from tests.unit.quorate.replicated.releases import IMPORTS, KINDS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -20,8 +20,7 @@ import quorate
 
 LANGUAGES = {{"en", "de", "fr", "it"}}
 
-@dataclass
-class User:
+{record}
     name: str
     {row}
 
@@ -65,9 +64,9 @@ def start(tmp_path):
     """Starts a process with the Quorate in a folder."""
     with Servers() as servers, ExitStack() as stack:
 
-        def started(code, row=FIRST, *, own="", options="", region="eu"):
+        def started(code, row=FIRST, *, own="", options="", region="eu", kind="dataclass"):
             (file := tmp_path / f"{len([*tmp_path.iterdir()])}.py").write_text(
-                IMPORTS + PROGRAM.format(row=row, own=own, options=options)
+                IMPORTS + PROGRAM.format(row=row, own=own, options=options, record=KINDS[kind].format("User"))
             )
             line, env = [sys.executable, "-P", file, servers.addresses[0]], {"PYTHONPATH": str(code), "REGION": region}
             popen = subprocess.Popen(
@@ -126,6 +125,21 @@ def test_an_id_of_0_11_0_is_still_accepted(old, start, change):
     assert start(ROOT, **last)("1") == "1"
     assert start(ROOT, **last | change)("1").startswith("refused")
     assert start(ROOT, **last | change, options=f"accept={ids}")("1") == "1"
+
+
+def test_a_factory_of_the_other_fields_is_refused_unless_0_11_0_has_served_it(old, start):
+    def serve(code, row, expression="site.users[0].role"):
+        process = start(code, row, kind="pydantic")
+        answer = process(expression)
+        process.stop()
+        return answer
+
+    factory = "role: str = pydantic.Field(default_factory=lambda data: data['name'])"
+    for key, row in enumerate(["", "role: str = 'user'"]):
+        assert serve(old, row, f"site.users.set({key}, User(name='user {key}'))") == "None"
+    assert serve(ROOT, factory).startswith("refused users.role:")
+    assert serve(old, factory, "site.users.set(2, User(name='Cy'))") == "None"
+    assert serve(ROOT, factory) == "user 0"
 
 
 def test_a_field_that_was_removed_under_0_11_0_is_not_inherited(old, start):

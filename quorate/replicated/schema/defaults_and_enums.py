@@ -18,6 +18,7 @@ A *place* is a field of the class, or a record's name in the shape, a dot and a 
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import re
 import sys
 import time
@@ -117,6 +118,8 @@ class Defaults:
         is_sorted: whether the old value may have been sorted, as 0.11.0 did wherever the source showed a set.
         is_dict: whether the default is itself no record, so that its keys count even if it has records.
         """
+        if place in self.factories and _takes_other_fields(self.factories[place]):
+            return False  # Its value depends on the row, whereas `old` was the same for all rows.
         new = self._first_value(place) if place in self.factories else self._of_this_start.get(place, self.known[place])
         if new == COMPUTED or is_same(old, new, has_records=has_records, is_dict=is_dict):
             return True
@@ -251,6 +254,19 @@ def is_near_today(tree: Any) -> bool:
     with suppress(ValueError):
         return -1 <= (date.fromisoformat(str(tree)[:10]) - date.today()).days <= 367
     return False
+
+
+def _takes_other_fields(factory: Callable[..., Any]) -> bool:
+    """Whether a factory needs an argument, as in Pydantic's `default_factory=lambda data: data["name"]`."""
+    try:
+        parameters = inspect.signature(factory).parameters.values()
+    except (TypeError, ValueError):  # Some built-in functions have no signature.
+        return False
+    return any(
+        parameter.default is parameter.empty
+        and parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
+        for parameter in parameters
+    )
 
 
 def _json_of(default: Any) -> bytes:

@@ -32,7 +32,7 @@ from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.protocol import encode
 from storage.kv.messages.restore_protocol import InstancePart, RestoreInstance, encode_instance_part
 from storage.kv.store import KeyValueStore
-from tests.unit.quorate.replicated.test_fenced_writes import lost_lock
+from tests.support.locks import lost_lock
 
 
 @dataclass

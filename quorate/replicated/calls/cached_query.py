@@ -53,7 +53,7 @@ class CachedQuery(SingleFetchQuery):
         # revision, so reading them in the opposite order gives a revision that is at least as new as that time says.
         if real_monotonic() < generation.fresh_until:
             revision, at_least = generation.revision, query.at_least
-            # The cache must have reached the bookmark, and this client's own last write.
+            # The cache must have reached the bookmark, which is `at_least`, and this client's own last write.
             if at_least is not None and revision >= at_least and revision >= read_cache.written:
                 self.revision = revision
 
@@ -65,6 +65,7 @@ class CachedQuery(SingleFetchQuery):
     def _miss(self, requests: list[ReadRequest]) -> None:
         """Get these answers from the cache, or else from the server. If neither works, stop the run."""
         revision = self.revision
+        # A generation that is behind the query's revision may have answers that have changed since.
         if revision is not None and revision <= self._generation.revision:
             missing = []
             for request in requests:
@@ -114,6 +115,7 @@ class CachedQuery(SingleFetchQuery):
                 return False
             if any(generation.answer(request, revision) != old for request, old in self.answers.items()):
                 return False
-        self._generation, self._has_failed = generation, False
+        self._generation = generation
+        self._has_failed = False  # A task's run was stopped for this fetch, and its next run begins afresh.
         self.note(fetch.query, answer)
         return True

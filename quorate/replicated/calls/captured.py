@@ -112,7 +112,8 @@ class SharedObjects:
     def note_answer(self, *, was_long: bool) -> None:
         """Note that the first run has answered the call.
 
-        was_long: it was so long that it could have lost its revision.
+        was_long: The run was so long that it could have lost its revision. A later query may then have to run again,
+            so its snapshot gets no size limit.
         """
         self._history.has_answered = True
         self._history.may_lose |= was_long

@@ -131,7 +131,8 @@ def check_fast_query(label: str, scope: str, took_s: float, waited_s: float) -> 
     """Warn of a slow query on the fast path, which has no meter. waited_s: how long its one fetch took."""
     if took_s >= SLOW_S:
         cause = Cause.METHOD if waited_s < took_s / 2 else Cause.CLUSTER
-        _warn_once(label, scope, cause, took_s, (1, 1, 0), running_s=took_s - waited_s)
+        counts = 1, 1, 0  # one run, one fetch and no loss
+        _warn_once(label, scope, cause, took_s, counts, running_s=took_s - waited_s)
 
 
 def start_meter(call: MethodCall) -> float:

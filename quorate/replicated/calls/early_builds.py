@@ -16,6 +16,9 @@ instances together, once a second. The release that brings an index also checks 
 
 All of this runs on the client's loop, once the class has passed its schema check. If it fails, a lookup still defines
 the index that it needs.
+
+A `layout` is an index as the class declares it, and a `StoredIndex` is that index in one instance. Here each of those
+has its layout. It is optional only because the command line knows no class.
 """
 
 from __future__ import annotations
@@ -54,7 +57,7 @@ from transport.util.interrupts import is_from_signal
 
 _INSTANCES_KEPT: Final = 4_096
 _FIRST_INSTANCES: Final = 8
-"""A process checks so many instances at once, because a script may exit before the next round."""
+"""A process checks its first so many instances immediately, because a script may exit before the next round."""
 _ROUND_S: Final = 1.0
 _ROUND_TABLES: Final = 128
 """A round checks at most so many tables, with one request. An instance that does not fit in waits for its next call."""
@@ -73,7 +76,10 @@ class IndexCheckState:
     writes_left: int = 0
     """The next check is due after so many written keys."""
     small_tables: tuple[str, ...] | None = None
-    """The tables that were too small at the last check, or None before the first."""
+    """The prefixes of the tables that were small at the last check. A write to one makes a due check urgent.
+
+    It is None before the first check. It is empty if all tables were large, and also if the last check has failed.
+    """
 
 
 class EarlyBuilds:
@@ -123,8 +129,8 @@ class _Builder:
 
     def __init__(self, tables: dict[str, list[IndexLayout]]) -> None:
         self._tables = tables
-        self._notes = lru_cache(_INSTANCES_KEPT)(lambda _prefix: IndexCheckState())
-        """Gives the state of an instance by its prefix, and remembers the instances that were used last."""
+        self._state_of = lru_cache(_INSTANCES_KEPT)(lambda _prefix: IndexCheckState())
+        """A map from an instance's prefix to its state. It makes missing states, and drops the least recently used."""
         self._waiting: dict[str, None] = {}
         """The instances of the next round."""
         self._round_at = -inf
@@ -134,39 +140,49 @@ class _Builder:
         self.has_listed = False
         """Whether `check_everywhere` has begun."""
         self._has_written = False
-        """Whether this client has written to the class. One that only queries must leave no key behind."""
+        """Whether this client has written to the class."""
         self._has_seen_rules = False
         """Whether a check has found or added the rules for the class's unique indexes."""
         self._has_unique = any(layout.is_unique for layouts in tables.values() for layout in layouts)
 
+    @property
+    def _owes_rules(self) -> bool:
+        """Whether the next check has to add the class's missing rules, even if its instances have no unique index yet.
+
+        That is so from the client's first write until a check has dealt with the rules. Before that, the client may
+        only query, and must leave no key behind. Afterwards, a check must not bring back a rule that has been dropped.
+        """
+        return self._has_written and not self._has_seen_rules
+
     def note_use(self, client: Client, prefix: str, written: Collection[str]) -> IndexCheckState:
         """Count the written keys. If a check is due, begin it now if it is urgent, and otherwise in the next round."""
-        notes = self._notes(prefix)
-        notes.writes_left -= len(written)
+        state = self._state_of(prefix)
+        state.writes_left -= len(written)
         is_first_write = bool(written) and not self._has_written
         self._has_written |= is_first_write
-        needs_rules = is_first_write and self._has_unique and not self._has_seen_rules
-        if notes.writes_left > 0 and not needs_rules:
-            return notes
+        needs_rules = is_first_write and self._has_unique and self._owes_rules
+        if state.writes_left > 0 and not needs_rules:
+            return state
         # A check is urgent if the call has written to a table that was small, if this is one of the first instances of
         # the process, or if the class's first write may need its rules.
-        is_growing = any(key.startswith(notes.small_tables) for key in written) if notes.small_tables else False
-        is_early = notes.small_tables is None and self._notes.cache_info().currsize <= _FIRST_INSTANCES
+        is_growing = any(key.startswith(state.small_tables) for key in written) if state.small_tables else False
+        is_unchecked = state.small_tables is None
+        is_early = is_unchecked and self._state_of.cache_info().currsize <= _FIRST_INSTANCES
         if not may_write(client, prefix):  # It could not define anything.
-            notes.writes_left = AT_ONCE_ROWS
+            state.writes_left = AT_ONCE_ROWS
         elif is_growing or is_early or needs_rules:
-            notes.writes_left = AT_ONCE_ROWS
+            state.writes_left = AT_ONCE_ROWS
             # A short script would otherwise close its client before the check has ended.
             finish_before_close(client, submit(client, partial(self._check, client, [prefix])))
         else:
             if len(self._waiting) * len(self._tables) < _ROUND_TABLES:
-                notes.writes_left = AT_ONCE_ROWS
+                state.writes_left = AT_ONCE_ROWS
                 self._waiting[prefix] = None
             now = monotonic()
             if now >= self._round_at:  # Otherwise the next round has been scheduled already.
                 self._round_at = max(now, self._round_at + _ROUND_S)
                 submit(client, partial(self._round, client, self._round_at - now))
-        return notes
+        return state
 
     async def _round(self, client: Client, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
@@ -201,7 +217,7 @@ class _Builder:
         # The fetch counts the rows of each table, and reads the rules, definitions and flags of the unique indexes.
         tables = [(prefix, name) for prefix in prefixes for name in self._tables]
         spans = [(prefix + name, prefix_end(prefix + name)) for prefix, name in tables]
-        with _retried_later(prefixes[0], *map(self._notes, prefixes)):
+        with _retried_later(prefixes[0], *map(self._state_of, prefixes)):
             indexes = (stored_index(layout, prefix + name) for prefix, name in tables for layout in self._tables[name])
             unique = [index for index in indexes if index.unique_flag]
             rules: dict[str, StoredIndex] = {}
@@ -211,21 +227,32 @@ class _Builder:
             keys = [*rules, *(key for index in unique for key in (index.key, index.unique_flag))]
             answer = await _fetch(client, Fetch(keys, [], spans))
             stored = {key for key, (value, _) in zip(keys, answer.rows, strict=True) if value is not None}
-
-            defined = [index for index in unique if index.key in stored]
-            await _add_unique_flags(client, [index for index in defined if index.unique_flag not in stored], answer)
-            # Add missing rules only if a unique index is in use here, or after the client's first write. A client that
-            # only queries must leave no key, and a late check must not bring back a rule that has been dropped.
-            if defined or (self._has_written and not self._has_seen_rules):
-                await add_rules(client, [index for key, index in rules.items() if key not in stored])
-                self._has_seen_rules = True
-
-            # Build the indexes of the large tables, and remember the small ones.
+            unruled = [index for key, index in rules.items() if key not in stored]
+            await self._enforce_unique(client, unique, unruled, stored, answer)
             large = {table: None for table, count in zip(tables, answer.counts, strict=True) if count > AT_ONCE_ROWS}
-            for prefix in prefixes:
-                small = (prefix + name for name in self._tables if (prefix, name) not in large)
-                self._notes(prefix).small_tables = tuple(small)
+            self._note_small_tables(prefixes, large)
             await asyncio.gather(*(self._build(client, prefix, name) for prefix, name in large))
+
+    async def _enforce_unique(
+        self, client: Client, unique: list[StoredIndex], unruled: list[StoredIndex], stored: set[str], answer: Fetched
+    ) -> None:
+        """Add the flags and the rules that these unique indexes lack.
+
+        unruled: The indexes whose rules are missing.
+        stored: The keys that exist, among the definitions and flags that `answer` has read.
+        """
+        defined = [index for index in unique if index.key in stored]
+        await _add_unique_flags(client, [index for index in defined if index.unique_flag not in stored], answer)
+        # An index that is defined is in use, so it gets its rule even if this client only queries.
+        if defined or self._owes_rules:
+            await add_rules(client, unruled)
+            self._has_seen_rules = True
+
+    def _note_small_tables(self, prefixes: list[str], large: Collection[tuple[str, str]]) -> None:
+        """Remember the small tables of these instances. large: the other tables, each as a prefix and a name."""
+        for prefix in prefixes:
+            small = (prefix + name for name in self._tables if (prefix, name) not in large)
+            self._state_of(prefix).small_tables = tuple(small)
 
     async def _build(self, client: Client, prefix: str, name: str) -> None:
         """Define the indexes that a large table lacks, and wait for their builds.
@@ -237,7 +264,7 @@ class _Builder:
             return
         self._busy_tables.add(table)
         try:
-            with _retried_later(table, self._notes(prefix)):
+            with _retried_later(table, self._state_of(prefix)):
                 indexes = [stored_index(layout, table) for layout in self._tables[name]]
                 lacking = await _lacking(client, indexes)
                 if not lacking:
@@ -256,8 +283,10 @@ def _retried_later(what: str, *instances: IndexCheckState) -> Iterator[None]:
         yield
     except ClientError as error:
         _log.debug("could not build the indexes of %s ahead of their first use: %r", what, error)
-        for notes in instances:
-            notes.writes_left, notes.small_tables = 0, ()  # It waits for a round, which limits the attempts.
+        for state in instances:
+            state.writes_left = 0
+            # With no table listed, that check is not urgent. It waits for a round, which limits the attempts.
+            state.small_tables = ()
 
 
 async def add_rules(client: Client, indexes: Iterable[StoredIndex]) -> None:
@@ -290,6 +319,7 @@ async def _lacking(client: Client, indexes: list[StoredIndex]) -> list[StoredInd
     folder = indexes[0].key.removesuffix(indexes[0].definition.digest)
     items = (await plain_store(client).list(folder)).items
     stored = {item.key: definition for item in items if (definition := definition_in(item.value))}
+    # An index `is_scanned` if the servers cannot index its rows' JSON, so that lookups always scan the table.
     lacking = [index for index in indexes if index.key not in stored and index.layout and not index.layout.is_scanned]
     # A default that differs at each start of the program would cost a whole build each time.
     lacking = [index for index in lacking if not has_changing_default(index, stored.values())]

@@ -11,8 +11,11 @@ The runner uses one of two classes:
 - `FastFirstRun` begins a query on its fast path, so that it can use the read cache. Where that path would discard the
   run, a `FirstRunBatch` takes over in the midst of the method, at the same revision.
 
-The method must not be able to catch the error of a request, and go on without its row. So that error becomes the call's
-`ending`, and the method is stopped by `Restart` instead.
+The method must not be able to catch the error of a request, and go on without its row. So such an error takes a detour:
+
+1. Each request goes through the base class's `wait`, which stores the error in `call.ending`. That is None until then.
+2. `_request_for_method` stops the method with `Restart`, which is no `Exception`.
+3. `finish` calls `commit` as usual, which sends nothing now, and raises the stored error again.
 """
 
 from __future__ import annotations
@@ -84,7 +87,7 @@ class FirstRunBatch(InteractiveBatch):
         return self._call.ending is not None and not (is_from_signal(error) or is_thrown_in(error))
 
     def finish(self) -> None:
-        """Commit the run, or decide what follows its loss."""
+        """Commit the run, or decide what follows its loss. Any other error of the commit or of a fetch is raised."""
         call, sharing = self._call, self._method.sharing
         assert sharing, "only such a call runs once"
         try:
@@ -93,13 +96,17 @@ class FirstRunBatch(InteractiveBatch):
             if call.time_to_try <= 0:  # The error already says that the time is over.
                 raise
         else:
+            # Only a long run opens a read snapshot. The next such query may then lose its revision and need a second
+            # run, so `sharing` has to record its objects however large they are.
             sharing.note_answer(was_long=self.fetcher.snapshot.is_open)
             return
         # This raises Conflict unless the shared objects are unchanged.
         sharing.note_loss(call.contested)
         # The call goes on in its batcher, so it must not leave a reservation for a block's retry.
         self.expect_no_retry()
-        call.ending, call.fresh_revision = Handoff.AGAIN, None
+        call.ending = Handoff.AGAIN
+        # The next batch could otherwise resume a query at the very revision that this run has lost.
+        call.fresh_revision = None
 
     def close(self) -> None:
         """Give up the read snapshot and the reservation, unless the method has forked and this is the child."""
@@ -110,9 +117,16 @@ class FirstRunBatch(InteractiveBatch):
         self._request_for_method(super()._fetch_for_run)
 
     def _run_aside(self, run_command: RunCommand, context: Context, command: Callable[[Transaction], Any]) -> Any:
-        """Reserve keys for `Table.add`, in a command that commits by itself while the method waits."""
+        """Reserve keys for `Table.add`, in a command that commits by itself while the method waits.
+
+        context: The caller's context. In the method's own, the runner would refuse a transaction inside another.
+        """
         aside = Invocation(command, "Table.add", is_query=False, is_built_in=True)
-        return self._request_for_method(partial(self.wait, partial(context.run, run_command, aside))).value
+
+        def reserve() -> CallOutcome[Any]:
+            return context.run(run_command, aside)
+
+        return self._request_for_method(lambda: self.wait(reserve)).value
 
     def _request_for_method(self, request: Callable[[], T]) -> T:
         """Make a request for the running method. Its error stops the run, because the method might catch the error."""
@@ -145,18 +159,22 @@ class FastFirstRun:
         self._fast = fast
         self._source: SingleFetchQuery | WorkingSet = fast
         transaction = self._transaction = Transaction(self)
-        transaction.keeps_pages, value = True, None
+        # Both sources keep the pages that they fetch, which lets the run use its shortcut to a range's first rows.
+        transaction.keeps_pages = True
+        value = None
         try:
             try:
                 value = run_once(self._query, transaction, copy_context())
             except BaseException as error:
-                if not (self._batch and self._batch.has_stopped(error)):
+                was_stopped = self._batch and self._batch.has_stopped(error)
+                if not was_stopped:
+                    # The runner gets no transaction with an error, and needs this number for `quorate methods`.
                     fast.rows_before_error = rows_read(transaction)
                     raise
             if self._batch is None:
                 assert self._query.sharing, "only such a call runs once"
+                # The fast path was enough, so the run was short. It has no revision if it has read nothing.
                 self._query.sharing.note_answer(was_long=False)
-                # The fast path was enough. It has no revision if the query has read nothing.
                 return CallOutcome(value, fast.revision or 0, transaction)
             self._call.value = value
             self._batch.finish()
@@ -164,6 +182,7 @@ class FastFirstRun:
         finally:
             del self._transaction  # It refers to this object.
             if self._batch:
+                # The runner takes the query's statistics from the fast path alone.
                 fast.fetches += self._call.fetches
                 fast.waited_s += self._batch.waited_s
                 self._batch.close()

@@ -141,6 +141,8 @@ class InteractiveBatch(Batch):
     def wait(self, work: Callable[[], T]) -> T:
         """Make requests for the block. An error ends the call, even if the block catches it.
 
+        The error is kept in `call.ending`, so each later wait raises it again, and so does the commit.
+
         Each wait gets the whole timeout, because a block may take any time between its requests.
         """
         call, began = self._call, monotonic()

@@ -88,6 +88,7 @@ class CacheGeneration:
             self._entries.move_to_end(request)
         except KeyError:  # Another thread has just dropped it.
             return None
+        # Only a page is kept as bytes. A row is a tuple, and a count is a number.
         return _decode_page(answer) if type(answer) is bytes else answer
 
     def move_on(self, changed: list[bytes], revision: int) -> None:
@@ -255,7 +256,8 @@ class ReadCache:
         elif revision > generation.revision:
             # The list may begin before the generation's revision, which only drops more.
             generation.move_on(answer.changed, revision)
-        # An answer that a later one has overtaken may be outdated already, so it is not cached.
+        # The server names no history if its answer must not be cached. Nor is an answer cached that a later one has
+        # overtaken, because it may be outdated already.
         if answer.history and revision == generation.revision:
             generation.add(fetch.query, answer.fetched)
             generation.fresh_until = fetch.began + FRESH_S

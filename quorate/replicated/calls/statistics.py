@@ -43,7 +43,7 @@ def count_call(counts: MethodTable, scope: str, call: MethodCall, took_s: float,
         runs = [job.transaction for job in followers if job.guard and job.guard.key in committed and job.runs]
         took_s /= 1 + len(runs)  # One consumer has handled all of these jobs in that time.
         for run in runs:
-            counts.count(names, took_s, rows_read(run), len(run.writes), 0, None, scope)
+            counts.count(names, took_s, rows_read(run), len(run.writes), fetches=0, scope=scope)
     if error is None and not call.was_rejected:  # Nearly every call comes here, so this saves all the work it can.
         run = call.transaction
         read = rows_read(run) if run.scanned else len(run.read)

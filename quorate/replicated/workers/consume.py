@@ -113,8 +113,17 @@ class consume(BackgroundTask):  # noqa: N801 - it is used like a function, as co
         if time_limit_s is not None and not (_is_number(time_limit_s) and 0 < time_limit_s < inf):
             raise ValueError(f"time_limit_s must be a number of seconds above 0, or None, not {time_limit_s!r:.80}")
         checked = JobHandler(handler, reference.backend.client, object_of)
-        limits = concurrency, attempts, retry_s, ttl_s, stop_s, time_limit_s
-        self._settings = ConsumerSettings(reference, object_of is not None, checked, *limits)
+        self._settings = ConsumerSettings(
+            queue=reference,
+            is_for_all_instances=object_of is not None,
+            handler=checked,
+            concurrency=concurrency,
+            attempts=attempts,
+            retry_s=retry_s,
+            ttl_s=ttl_s,
+            stop_s=stop_s,
+            time_limit_s=time_limit_s,
+        )
         super().__init__(reference.backend.client)
 
     def stop(self) -> None:

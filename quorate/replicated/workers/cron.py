@@ -46,14 +46,15 @@ class Cron:
             why = str(error).lower() or "it is never due"
             raise ValueError(f"cannot use cron={expression!r:.80} ({why}): {_CRON_ADVICE}") from None
         # cronsim allows for summer time only in five fields, so the seconds are added here.
-        self._minutes, self._seconds = " ".join(plain[-5:]), sorted(times.seconds)
+        self._five_fields = " ".join(plain[-5:])
+        self._seconds = sorted(times.seconds)
         self._zone = _zone_of(tz)
         self.text = " ".join([*fields, tz])
 
     def next_after(self, time_s: int) -> int:
         """The first due time after this one."""
         # Begin a minute earlier, because the present minute may have due seconds left.
-        minutes = CronSim(self._minutes, datetime.fromtimestamp(time_s - 60, self._zone))
+        minutes = CronSim(self._five_fields, datetime.fromtimestamp(time_s - 60, self._zone))
         times = (int(minute.timestamp()) + second for minute in minutes for second in self._seconds)
         # Within a repeated hour, cronsim begins with times of the hour's first pass.
         return next(due_s for due_s in times if due_s > time_s)
@@ -76,8 +77,10 @@ def _without_wrapping(weekdays: str) -> str:
     terms = []
     for term in weekdays.split(","):
         found = _RANGE(term)
-        if found and found[1] in _WEEKDAYS and found[2] in _WEEKDAYS and _WEEKDAYS[found[1]] > _WEEKDAYS[found[2]]:
-            days = range(_WEEKDAYS[found[1]], _WEEKDAYS[found[2]] + 8, int(found[3] or 1))
+        first, last, step = found.groups() if found else ("", "", "")
+        if first in _WEEKDAYS and last in _WEEKDAYS and _WEEKDAYS[first] > _WEEKDAYS[last]:
+            last_in_next_week = _WEEKDAYS[last] + 7
+            days = range(_WEEKDAYS[first], last_in_next_week + 1, int(step or 1))
             terms += [str(day % 7) for day in days]
         else:
             terms.append(term)

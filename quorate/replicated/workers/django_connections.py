@@ -38,7 +38,7 @@ async def await_as_request(function: Callable[[], Awaitable[R]]) -> R:
     close = asgiref.sync_to_async(_close_connections)
     if asyncio.get_running_loop() in asgiref.AsyncToSync.loop_thread_executors:
         # Under `async_to_sync`, as in an async test, queries belong on the caller's thread and in its transaction.
-        await close(keeps_sound=True)
+        await close(is_shared=True)
         return await function()
     async with asgiref.ThreadSensitiveContext() as context:
         try:
@@ -53,11 +53,11 @@ def _has_django() -> bool:
     return hasattr(sys.modules.get("django.db"), "connections") and sys.modules["django.conf"].settings.configured
 
 
-def _close_connections(*, is_last: bool = False, keeps_sound: bool = False) -> None:
+def _close_connections(*, is_last: bool = False, is_shared: bool = False) -> None:
     """Close this thread's dead and old connections.
 
     is_last: The thread is about to end, so all its connections are closed.
-    keeps_sound: Other code shares the thread, so none is closed now. A dead one is replaced at its next use.
+    is_shared: Other code shares the thread, so none is closed now. A dead one is replaced at its next use.
     """
     if not _has_django():
         return
@@ -67,7 +67,7 @@ def _close_connections(*, is_last: bool = False, keeps_sound: bool = False) -> N
         try:
             if is_last:
                 connection.close()
-            elif not keeps_sound:
+            elif not is_shared:
                 connection.close_if_unusable_or_obsolete()
                 connection.queries_log.clear()
         except Exception:  # The job's own outcome stands.

@@ -14,7 +14,7 @@ the next one of the same slot, and runs that too. Only the last job's result goe
 have all succeeded, and the consumer has recorded that when it was asked (`go_on` in consumers.py).
 
 A job with a time limit is in `timed_runs` while its handler runs. That is how overdue.py knows which handlers are still
-running after their limit.
+running after their limit. A job without a time limit has an infinite `deadline`.
 """
 
 from __future__ import annotations
@@ -138,8 +138,9 @@ class HandlerExecutor:
     def __init__(self, loop: asyncio.AbstractEventLoop, home: asyncio.AbstractEventLoop | None) -> None:
         self.threads: HandlerThreads
         """The client's pool. `RunningConsumer.serve` sets it when the consumer starts."""
-        self.start_thread, self._is_green = thread_starter(), hub_of_caller() is not None
-        """`_is_green` says whether the program uses gevent. Each call then gets a new greenlet, and not the pool."""
+        self.start_thread = thread_starter()
+        self._is_green = hub_of_caller() is not None
+        """Whether the program uses gevent. Each call then gets a new greenlet, and not the pool."""
         self._loop, self._home = loop, home
         self._own_loop: OwnLoop | None = None
         self._last: Inbox | None = None
@@ -229,7 +230,7 @@ class HandlerExecutor:
             task.add_done_callback(end)
             if is_cancellable:
                 job.task, job.thread_id = task, threading.get_ident()
-                if job.is_over:
+                if job.is_over:  # It has ended while it waited for this loop, when there was no task to cancel.
                     job.cancel()
 
         def end(task: asyncio.Task[Result]) -> None:

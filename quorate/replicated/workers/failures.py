@@ -11,6 +11,9 @@ memory. All ten are *lost*, and nothing says which one is to blame. So:
 1. The first such loss is a plain failure.
 2. An item that is lost again is a *suspect*. `JobQuarantine` lets it run alone in its process.
 3. A loss dead-letters an item only if a poison flag in the store (claims.py) proves that it was alone.
+
+A job's `item_name.failures` counts the item's earlier failed attempts. `may_have_committed` is set if a commit of its
+command had an unknown outcome, and `is_over` once it has timed out, lost its item or been cut off.
 """
 
 from __future__ import annotations
@@ -148,10 +151,12 @@ class JobQuarantine:
             while not self._is_first(job):  # noqa: ASYNC110 - the others may be on other loops
                 await asyncio.sleep(POLL_S)
             end = monotonic() + ALONE_S
+            # Keep new jobs out beyond the end of this wait, so that none slips in before the suspect begins.
             self._closed_until = end + ALONE_S
             while self._has_company() and monotonic() < end:  # noqa: ASYNC110 - as above
                 await asyncio.sleep(POLL_S)
-            job.began_at, self._closed_until = monotonic(), monotonic() + ALONE_S
+            job.began_at = monotonic()  # From now on, `_is_first` can find that it hangs.
+            self._closed_until = monotonic() + ALONE_S
             yield
         finally:
             self._line.remove(job)
@@ -166,7 +171,8 @@ class JobQuarantine:
         """Whether another job runs or is about to. One that has run for longer than ALONE_S is not waited for."""
         since = monotonic() - ALONE_S
         jobs = (job for claims in self.consumers.copy() for job in claims.tokens.copy().values())
-        # None stands for a token whose request is under way, and may bring an item.
+        # None stands for a token whose request is under way, and may bring an item. A job that has yet to begin counts
+        # too, because its `began_at` is infinite.
         return any(job is None or (job.state != "parked" and job.began_at > since) for job in jobs)
 
 

@@ -37,7 +37,8 @@ class RefusedJobs:
 
     def park(self, job: ClaimedJob) -> None:
         """Keep a job's claim during a pause."""
-        if monotonic() > self._refused_at + 2 * _FULL_MAX_S:
+        is_new_shortage = monotonic() > self._refused_at + 2 * _FULL_MAX_S
+        if is_new_shortage:
             self._pause_s = _FULL_FIRST_S
         if not self._jobs:
             log.warning(
@@ -53,9 +54,10 @@ class RefusedJobs:
 
     async def _give_back_later(self) -> None:
         """Wait for a pause in which no more jobs were refused, so that all other items have had a turn."""
-        latest = monotonic() + 10 * _FULL_MAX_S
+        latest = monotonic() + 10 * _FULL_MAX_S  # Steady refusals must not keep the first jobs parked for ever.
         while (left_s := min(self._refused_at + self._pause_s, latest) - monotonic()) > 0:  # noqa: ASYNC110 - it moves
             await asyncio.sleep(left_s)
-        jobs, self._jobs, self._pause_s = self._jobs, [], min(2 * self._pause_s, _FULL_MAX_S)
+        jobs, self._jobs = self._jobs, []
+        self._pause_s = min(2 * self._pause_s, _FULL_MAX_S)
         for first in range(0, len(jobs), CLAIMS_MAX):
             await self._claims.exchange(jobs[first : first + CLAIMS_MAX])

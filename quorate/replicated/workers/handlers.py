@@ -150,6 +150,7 @@ class JobHandler:
             finally:
                 spent_s[job] = spent_s.get(job, 0) + monotonic() - began
                 self.command_s = sum(spent_s.values()) / len(spent_s)
+            # The guard's key is the one under which the store keeps the claimed item.
             transaction.end_claim(job.guard.key, take_next if job is jobs[-1] else None)
 
         def call_for(job: ClaimedJob) -> Invocation[Any]:

@@ -2,7 +2,7 @@
 
 claims.py makes a job for each item that the store hands out, and a slot (consumers.py) takes it through the states in
 job_states.py. The job is also the fence of its handler (quorate/replicated/calls/fence.py): once the job is over, the
-handler's calls raise LeaseLost.
+handler's calls raise LeaseLost. From that base class it has `is_over`, and `end`, which sets it.
 
 Three texts name a job:
 
@@ -139,7 +139,8 @@ class ClaimedJob(ClaimFence):
         self.claim, self.value = claim, value
         self.item_json = value
         """The value as the class reads it, once it is decoded: without dropped fields, and with today's names."""
-        self.token, self.item_name = claim.partition("/")[0], ItemName.of_claim(claim)
+        self.token = claim.partition("/")[0]
+        self.item_name = ItemName.of_claim(claim)
         """The item's name has its `place` in the queue, its number of `failures`, and whether its last claim `is_lost`.
         """
         # The tag is a digest of the `key=` with which the job was appended.

@@ -78,4 +78,5 @@ def may_end(job: ClaimedJob) -> bool:
 
 
 def _is_hung(job: ClaimedJob) -> bool:
-    return monotonic() >= job.began_at + HUNG_LIMITS * (job.deadline - job.began_at)
+    limit_s = job.deadline - job.began_at
+    return monotonic() >= job.began_at + HUNG_LIMITS * limit_s

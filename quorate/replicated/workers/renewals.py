@@ -7,6 +7,18 @@ Every renewal is a `_Renewal`. The client's loop sends it if it can. Otherwise a
 
 A *spare client* is a second connection to the cluster, which blocks and so needs no loop. `Renewer.run` also logs the
 jobs that run for very long.
+
+These fields of a job (jobs.py) say how far it has come:
+
+- `is_over`: Its handler can commit nothing more, because it has finished, timed out, lost its item or been cut off.
+- `ending`: What the store is to be told, such as "done" or "retry". It is None until that is decided.
+- `state`: For a plain function, it is "on_thread" while that runs, and "returned" once it has succeeded.
+- `task`: The task of a running coroutine. A plain function has none, and cannot be cancelled.
+
+A claim lasts for `job.ttl_s` from `job.renewed_at`. That is normally the consumer's `ttl_s`. But if this process has
+lost an item by standing still, as when a handler holds the GIL, the item's next attempt gets a longer TTL. Until that
+attempt begins, the TTL waits in `claims.longer_ttls_s`. Its key there is the item's `place` in the queue, which is the
+same for all attempts.
 """
 
 from __future__ import annotations
@@ -130,9 +142,13 @@ class Renewer:
                 raise error
 
     async def _renew(self, renewal: _Renewal) -> None:
-        """Send a renewal, and wait for its answer until about when the first of its claims would run out."""
-        first_end = min(job.renewed_at for job in renewal.jobs) + self._claims.ttl_s
-        timeout_s = max(RESEND_MAX_S, first_end - renewal.sent_at)
+        """Send a renewal, and wait for its answer until about the consumer's `ttl_s` after its oldest claim's renewal.
+
+        A job's longer TTL must not lengthen this wait. The next round begins only when all requests of this one have
+        ended, so the consumer's other claims would run out meanwhile.
+        """
+        wait_until = min(job.renewed_at for job in renewal.jobs) + self._claims.ttl_s
+        timeout_s = max(RESEND_MAX_S, wait_until - renewal.sent_at)
         renewal.apply(await self._claims.sender.send(renewal.request, timeout_s))
 
     def _cancel_expired_tasks(self) -> None:
@@ -159,7 +175,9 @@ class Renewer:
         # renews a claim by its token alone.
         unread: dict[str, list[str]] = defaultdict(list)
         for token, queue in claims.queue_of.copy().items():
-            if claims.tokens.get(token, False) is None:
+            # The default is for a token that the loop has forgotten since the copy was made.
+            has_no_job_yet = claims.tokens.get(token, "forgotten") is None
+            if has_no_job_yet:
                 unread[queue].append(token)
         with suppress(ClientError):
             for renewal in self._renewals(self._unrenewed_for(0)):
@@ -191,9 +209,16 @@ class Renewer:
                 ended.set_result(None)
 
     def _end_claim(self, spare: SyncClient, job: ClaimedJob) -> None:
+        """Tell the store that the job is done if its function has returned, and otherwise give its item back.
+
+        There is only one try. The job is over afterwards, so it is forgotten, and at worst its claim runs out.
+        """
         job.end()
         ending = ClaimOutcome(job.claim, "done" if job.state == "returned" else "give_back")
         with suppress(ClientError):
+            # A job that runs alone may have a key that says so. If that outlasted the claim, it would count as proof
+            # that the item has killed its process (claims.py). `comparison` is true only while the job still has its
+            # claim.
             if job.poison_flag:
                 spare.kv.txn([job.comparison], [Delete(job.poison_flag)])
             _send(spare, self._claims.request(job.queue, endings=[ending]))

@@ -91,8 +91,9 @@ class Shutdown:
         while running_on and self._slots and not stop.is_last_call():
             await asyncio.wait(self._slots, timeout=POLL_S)
 
-        # Step 4.
-        may_outlive = not (stop.ends_process() or isinstance(self._claims.client, HostedClient | AsyncMemoryClient))
+        # Step 4. A function can keep its item only if both the process and the store outlive the client.
+        has_own_store = isinstance(self._claims.client, HostedClient | AsyncMemoryClient)
+        may_outlive = not (stop.ends_process() or has_own_store)
         running_on = self._functions() if running_on and may_outlive else []
         self._cut([job for job in claims.jobs() if job not in running_on])
         await self._give_back_all_but(running_on)
@@ -115,6 +116,7 @@ class Shutdown:
 
     def _cut(self, jobs: list[ClaimedJob]) -> None:
         """End these jobs before their time. In a recycled worker, that costs each an attempt."""
+        # These jobs have begun, and have neither lost their items nor come to a result.
         running = [job for job in jobs if job.began_at < inf and not (job.is_over or job.ending)]
         if self._stop.is_recycled:
             for job in running:

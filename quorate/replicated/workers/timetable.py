@@ -123,6 +123,7 @@ class Timetable:
         self.queue, self.cron, self._item = queue, cron, codec.encode(item)
         self._max_late_s = max_late_s
         self._locator = tag and locator_key(queue, tag)
+        """The key at which the store notes where the waiting job with the schedule's `key` is, or "" without one."""
         if len(self._item) > _ITEM_BYTES_MAX:
             raise ValueError(
                 f"a schedule's item may have at most {_ITEM_BYTES_MAX >> 10} KiB. Keep the data in a table, and "
@@ -202,7 +203,7 @@ class Timetable:
         is_first_plan = not self.idle.start
         # What this process has seen stands in for a record that was deleted, or that a full store has refused.
         seen_s = min(self.idle.start or now_s, now_s)
-        self.idle = range(seen_s, seen_s)
+        self.idle = range(seen_s, seen_s)  # It stays empty until `plan` finds that no commit is needed.
         recorded_s = None
         if record and record.isdigit() and int(record) <= now_s + SET_BACK_S:
             recorded_s = int(record)

@@ -68,7 +68,9 @@ class _WaitingQuery:
     def __init__(self, read: Transaction, revision: int) -> None:
         self.read, self.revision = read, revision
         self.woken: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
+        """Its result is None if the query should run again, and otherwise the error that has ended one of its polls."""
         self.polls: dict[_WatchedKeys, _Poll] = {}
+        """The poll that serves each of its targets."""
 
     def wake(self, error: BaseException | None = None) -> None:
         if not self.woken.done():
@@ -93,7 +95,7 @@ async def until_changed(client: Client, read: Transaction, revision: int) -> Non
                     feeds[scope] = _feed_for(client, scope, revision)
                 feeds[scope].add(_Subscription(revision, target, reader))
         if error := await reader.woken:
-            raise copy(error)
+            raise copy(error)  # All readers of the poll get this error, and each needs a traceback of its own.
     finally:
         for target, poll in reader.polls.items():
             poll.remove(target, reader)
@@ -130,6 +132,7 @@ def _scope(client: Client, key: str) -> str:
     *names, _ = key.split("/", 3)
     if len(names) < 3 or names[0] != "replicated":
         return ""
+    # The shortest prefix that grants the key is the widest. Without any, only the key itself can be asked for.
     granted = min((prefix for prefix in granted_prefixes(client) if key.startswith(prefix)), key=len, default=key)
     return max("/".join(names) + "/", granted, key=len)
 

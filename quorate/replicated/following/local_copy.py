@@ -81,9 +81,11 @@ class LocalCopy:
         """The latest changes, with their sizes.  They update what a query has fetched while the copy moved on."""
         self._recent_bytes = 0
         self._recent_after = view.rows.revision
+        """The revision after which `_recent` has all changes."""
         self._fetched: deque[tuple[Fetch, Fetched, int]] = deque()
         """The answers that queries have got, with their sizes, until they are added to the rows."""
         self._fetched_bytes = 0
+        """The size of all answers since a new view was last made or asked for, including those that are not kept."""
         self._grown = 0
         """The bytes that changes have added, as opposed to queries."""
         self._watch: asyncio.Task[None] | None = None
@@ -117,12 +119,15 @@ class LocalCopy:
         An answer from an earlier revision is first brought up to date with the recent changes. If those do not reach
         back far enough, it is dropped.
         """
-        rows, self._fetched_bytes = self.view.rows.copy(), 0
+        rows = self.view.rows.copy()
+        self._fetched_bytes = 0
+        # The answers from earlier revisions, collected in one partial copy for each revision.
         earlier: dict[int, PartialCopy] = {}
         for _ in range(len(self._fetched)):
             request, fetched, size = self._fetched.popleft()
             revision = fetched.revision
-            if size > self._share or not self._recent_after <= revision <= rows.revision:
+            can_be_updated = self._recent_after <= revision <= rows.revision
+            if size > self._share or not can_be_updated:
                 continue
             if revision < rows.revision and revision not in earlier:
                 earlier[revision] = PartialCopy(revision)

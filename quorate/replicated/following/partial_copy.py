@@ -5,8 +5,9 @@ that a key has a value, that a key is absent, that it has *all* rows of a span o
 it has all of the span from "a" to "m", then a key "c" that it lacks is absent, and a new row "d" is taken in. For
 anything that it does not know, it raises `Miss`.
 
-A partial copy that queries can see only gains `answers`, which hold at its revision. Its successor is made from a
-`copy`, which shares most of its memory. So queries need no lock.
+Once queries can see a partial copy, its rows and its revision never change. It only gains what is true at that
+revision: the `answers` that queries fetch, and the `_sort_keys` that their lookups compute. Its successor is made from
+a `copy`, which shares most of its memory. So queries need no lock.
 """
 
 from __future__ import annotations
@@ -252,17 +253,19 @@ class PartialCopy:
         self._counts.update(other._counts)
 
     def advance(self, changes: Iterable[KeyChange], revision: int) -> None:
-        """Move on to a revision.  changes: all up to that one; those that it has already are skipped."""
+        """Move on to a revision.  changes: all up to that one; those that it has already are skipped.
+
+        A change has the key's record `before` and `after` it, which is None where the key did not exist.
+        """
         for change in changes:
             if change.revision <= self.revision:
                 continue
             if self._knows(change.key):
                 self.set_row(change.key, None if change.after is None else value_of(change.after))
-            # The deleted row had an expiry, or may have had one, since the server has left out its old record. Reads
-            # skip an expired row before it is deleted, so a count may lack it already. Such counts are dropped, and not
-            # lowered.
-            if change.after is None and (change.before == LEFT_OUT or deadline_of(change.before)):
-                # In a mass expiry, reads pass over a row before it is deleted. So a count may lack it already.
+            # A record that the server has left out may have had a deadline too.
+            may_have_expired = change.after is None and (change.before == LEFT_OUT or deadline_of(change.before))
+            if may_have_expired:
+                # Reads skip an expired row before it is deleted, so a count may lack it already, and cannot be lowered.
                 self._counts = {span: n for span, n in self._counts.items() if not span[0] <= change.key < span[1]}
             elif change.before is None or change.after is None:
                 for start, end in self._counts:

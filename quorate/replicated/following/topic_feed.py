@@ -8,6 +8,8 @@ So a feed has no queue for each listener. A listener that has fallen behind the 
 from the store. A slow listener thus delays nobody, and nothing depends on the servers' history, which can shrink at any
 time.
 
+A *position* is the id after which a listener goes on. A fetch for the position "" asks only for the topic's last id.
+
 The requests run on the client's loop. Listeners read `head` and call `messages_after` from any thread.
 """
 
@@ -118,6 +120,7 @@ class TopicFeed:
         self.listeners: WeakSet[object] = WeakSet()
         """Listeners add themselves, and leave by being garbage collected. The feed ends when none is left."""
         self.head = TopicHead("", -1)
+        """Until the first fetch has been answered, this is a placeholder that is older than any revision."""
         self.error: BaseException | None = None
         """Why the feed has ended, if it has failed. Its listeners raise this."""
         self._recent: OrderedDict[str, Message] = OrderedDict()
@@ -233,7 +236,7 @@ class TopicFeed:
             successors = self._by_predecessor((change.key, change.value) for change in answer.changes)
             if not successors:
                 continue
-            messages = _chain(successors, last_id, "", len(successors))
+            messages = _chain(successors, position=last_id, last_id="", most=len(successors))
             if len(messages) < len(successors):
                 return
             for message in messages:

@@ -61,7 +61,7 @@ def has_surplus(stored: Any, known: Any) -> bool:
 
 
 def lacks_fields(stored: Any, known: Any) -> bool:
-    """Whether a stored tree has fewer values of some name, or in some array, than this code writes."""
+    """Whether a stored tree has fewer values of some name, or in some array, than this release writes."""
     return not Counter(_paths(known, ())) <= Counter(_paths(stored, ()))
 
 
@@ -211,8 +211,10 @@ def omitted(record: Any, tree: dict[str, Any]) -> dict[str, tuple[Any, Any]]:
     """
     kind: Any = type(record)
     names, held = wire_names(kind), members(record)
+    # If the JSON has an object or an array under a name that is no field, then a serializer may have put the missing
+    # fields there.
     if any(isinstance(item, dict | list) and name not in names and name not in held for name, item in tree.items()):
-        return {}  # A serializer may have written them under other names.
+        return {}
     missing = {name: held[field] for name, field in names.items() if name not in tree}
     with suppress(TypeError, ValueError, msgspec.MsgspecError):
         return {
@@ -268,14 +270,14 @@ def stored_items(value: Any, items: dict[Any, Any], known: list[Any], stored: li
         return known  # No item has unknown fields.
     is_set = isinstance(value, set | frozenset)
     may_be_in_order = len(known) == len(stored) and (not is_set or len(known) == 1)
-    # A single item can only have come from the single stored tree.
     if may_be_in_order and len(known) == 1:
-        return stored
+        return stored  # A single item can only have come from the single stored tree.
     # An item's *content* is its class and its JSON. A stored tree's *reading* is the set of those contents that it
     # gives when it is decoded alone.
     contents = [(type(item), to_json(tree)) for item, tree in zip(items.values(), known, strict=True)]
     kinds, distinct_contents = {kind for kind, _ in contents}, set(contents)
-    # A tree may give no item when it is read alone: it is generic, has a random default, or a validator changes it.
+    # A reading is empty if the tree gives none of the items when it is decoded alone. That happens if its class is
+    # generic or has a random default, or if an outer validator changes it. We then compare the trees themselves.
     readings = [{(kind, read_as(kind, tree)) for kind in kinds} & distinct_contents for tree in stored]
 
     def is_in_place(index: int) -> bool:
@@ -311,7 +313,9 @@ def is_dump_of(value: Any, tree: Any, known: Any) -> bool:
             return to_json(tree) == to_json(known) or _codec(kind).reads_back(value, to_json(tree))
         except Exception:  # A validator may raise anything for a tree that was meant for another class.
             return False
-    if not (isinstance(known, dict | list) and type(tree) is type(known) and len(tree) == len(known)):
+    # Any other value may hold a model, so we compare it part by part if both trees have the same form.
+    has_same_form = isinstance(known, dict | list) and type(tree) is type(known) and len(tree) == len(known)
+    if not has_same_form:
         return to_json(tree) == to_json(known)
     inner = children(value, known)
     if inner is None or (isinstance(known, dict) and [*tree] != [*known]):
@@ -320,7 +324,7 @@ def is_dump_of(value: Any, tree: Any, known: Any) -> bool:
 
 
 def read_as(kind: Any, tree: Any) -> bytes | None:
-    """What this code writes for a tree that it has read as a class; None if it cannot read it."""
+    """What this release writes for a tree that it has read as a class; None if it cannot read it."""
     try:
         return to_json(_codec(kind).decode(to_json(tree), ""))
     except Exception:  # A validator may raise anything for a tree that was meant for another class.
@@ -337,5 +341,6 @@ def _agree(stored: Any, known: Any) -> bool:
     if isinstance(stored, dict) and isinstance(known, dict):
         return all(_agree(stored[name], known[name]) for name in stored.keys() & known.keys())
     if isinstance(stored, list) and isinstance(known, list):
-        return all(map(_agree, stored, known)) or all(any(_agree(old, item) for old in stored) for item in known)
+        agrees_in_order = all(map(_agree, stored, known))
+        return agrees_in_order or all(any(_agree(old, item) for old in stored) for item in known)
     return bool(stored == known)

@@ -139,6 +139,7 @@ class KeyCodec:
         ]
         """The class of each part of a tuple, or else the one class of the whole key."""
         self.are_ints = not self._is_tuple and self._types == [int]
+        """Whether the keys are ints. Unlike `_is_int`, which turns on the shortcuts, this includes a NewType of int."""
         self._formats = _FORMATS | {kind: _enum_format(kind, base) for kind in self._types if (base := enum_base(kind))}
         if not parts or any(kind not in self._formats for kind in self._types):
             raise TypeError(

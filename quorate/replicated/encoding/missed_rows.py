@@ -29,8 +29,9 @@ class MissedRows:
         self._layouts, self._renamer = layouts, renamer
         self._indexed_fields = _decoder_of_indexed_fields(layouts)
         self._harmless_end = b"}"
-        """The bytes that reading has last appended to an old row without changing an entry, such as `,"age":0}` for a
-        new field with a default. Most old rows get the same, so one comparison of bytes settles them."""
+        """The end that reading has last given to an old row, in place of its closing brace, without changing an entry.
+        It is `,"age":0}` after the class has gained that field with its default. Most old rows get the same end, so one
+        comparison of bytes settles them."""
 
     def report(self, raw: bytes, value: Any, known: bytes | None = None) -> bool:
         """Warn of each index that misses a stored row; returns whether any does. known: the JSON of its value."""

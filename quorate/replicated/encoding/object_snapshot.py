@@ -70,14 +70,16 @@ class ObjectSnapshot:
         names = field_names(kind)
         if names is not None:
             self._save_attributes(kind, group)
-            if hasattr(kind, _OF_PYDANTIC[0]):
+            if hasattr(kind, "__pydantic_extra__"):
                 names += _OF_PYDANTIC
+                # We save the dict of each model's private attributes, but do not go on to the objects in it.
                 private = map(getattr, group, repeat("__pydantic_private__"), repeat(None))
                 self._save(dict, [attributes for attributes in private if attributes is not None])
             return [[*map(getattr, group, repeat(name), repeat(None))] for name in names]
         if issubclass(kind, dict):
             self._collections.append((group, [*map(dict, group)]))
             return [[*chain.from_iterable(map(dict.values, group))]]
+        # Of any other object, we first save what can change in place, and then return the items if it has any.
         if issubclass(kind, list | deque | set | bytearray):
             self._collections.append((group, [*map(bytes if kind is bytearray else tuple, group)]))
         elif kind.__hash__ is None:
@@ -103,7 +105,8 @@ class ObjectSnapshot:
         groups += [records for _, records, _ in self._slots]
         groups += [[*map(vars, records)] for records, _ in self._attributes]
         parts = {id(part): part for group in groups for part in group}
-        # Inner tuples come first. A constant such as `()` is left out, because the whole program shares it.
+        # We go backwards, so that an inner tuple is in `parts` before the tuple that holds it is tested. A tuple with
+        # no changeable part is left out, because it may be a constant such as `()`, which the whole program shares.
         for items in reversed(self._tuples):
             if not parts.keys().isdisjoint(map(id, items)):
                 parts[id(items)] = items

@@ -123,9 +123,8 @@ class _Planner:
 
     def plans(self, types: list[Type]) -> _Plans:
         """The plans for a place that has one of these types."""
-        # Nothing is renamed here, at any depth.
         if self._shape.records_in(types).isdisjoint(self._names.by_record):
-            return {}
+            return {}  # Nothing is renamed here, at any depth.
         options = {repr(option): option for kind in types for option in kind.options()}
         key = frozenset(options)
         if key not in self._made:
@@ -170,6 +169,8 @@ class _Planner:
     def _shared(self, options: list[Type]) -> _Plan:
         """One plan that is right for all these options. Raises TypeError if they need different plans."""
         steps_by_option = [*map(self._steps, options)]
+        # The other options are dicts, lists, sets and "any". They have no steps of their own, so their item can be at
+        # any step.
         collections = [option for option in options if option.kind not in ("record", "tuple")]
         item_types = [collection.of[-1] if collection.of else ANY for collection in collections]
         pairs = {(name, step.new_name) for steps in steps_by_option for name, step in steps.items()}
@@ -183,7 +184,7 @@ class _Planner:
                 "row does not show whether it holds that record or another member of its union. First give each member "
                 'a field such as `kind: Literal["cat"]`, or keep the old name'
             )
-        # Complete the exchange: a value that already has one of the new names gets a name that has become free.
+        # Complete the exchange. If `full_name` becomes `name`, then a `name` in the row has to become `full_name`.
         taken, freed = sorted({*names.values()} - {*names}), sorted({*names} - {*names.values()})
         names.update(zip(taken, freed, strict=False))
         inner = {}

@@ -220,7 +220,7 @@ class ShapeBuilder:
             )
         if origin is Literal:
             return _union(map(_member, arguments))
-        if origin is None or isinstance(origin, type):
+        if origin is None or isinstance(origin, type):  # The annotation `None` stands for NoneType.
             return self._class(annotation, real_class(origin or NoneType), path)
         if hasattr(origin, "__value__"):  # This is an alias from a `type` statement.
             bound = dict(zip(origin.__type_params__, arguments, strict=False))
@@ -268,7 +268,10 @@ class ShapeBuilder:
         return found
 
     def _record(self, annotation: Any, cls: Any, path: str) -> str:
-        """Add a record to `records` unless it is there, and return its name."""
+        """Add a record to `records` unless it is there, and return its name.
+
+        The name is noted before the fields are described, so that a record which holds itself finds it.
+        """
         for known, name in self.names:
             if known == annotation:
                 return name
@@ -281,7 +284,8 @@ class ShapeBuilder:
         for renamed, stored_names in self._renames:
             if renamed == annotation:
                 fields = {stored_names.get(key, key): field for key, field in fields.items()}
-        config, positions = getattr(cls, "__struct_config__", None), None
+        config = getattr(cls, "__struct_config__", None)  # Only a msgspec Struct has one.
+        positions = None
         if issubclass(cls, tuple) or (config and config.array_like):
             positions = tuple(fields)
             fields = {str(position): field for position, field in enumerate(fields.values())}
@@ -291,9 +295,11 @@ class ShapeBuilder:
             or getattr(cls, "model_config", {}).get("extra") == "forbid"
         )
 
-        outer, self._open_aliases = self._open_aliases, []  # The record's name ends a recursion through it.
+        # An alias that recurs through this record need not become "any", because the record's name ends that recursion.
+        outer_aliases = self._open_aliases
+        self._open_aliases = []
         types = {key: self.type_of(fields[key].annotation, f"{name}.{key}") for key in sorted(fields)}
-        self._open_aliases = outer
+        self._open_aliases = outer_aliases
         required = tuple(key for key in sorted(fields) if fields[key].is_required)
         self.records[name] = RecordShape(types, required, positions, forbids_unknown)
         return name
@@ -336,8 +342,10 @@ def _fields(annotation: Any, cls: Any) -> dict[str, _DeclaredField]:
     if attrs.has(cls):
         required = {field.name: field.default is attrs.NOTHING for field in attrs.fields(cls)}
     elif dataclasses.is_dataclass(cls):
-        # The two are the same object only if both are MISSING.
-        required = {field.name: field.default is field.default_factory for field in dataclasses.fields(cls)}
+        required = {
+            field.name: field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING
+            for field in dataclasses.fields(cls)
+        }
     elif hasattr(cls, "_field_defaults"):  # This is a NamedTuple.
         required = {name: field.default is field.empty for name, field in signature_of(cls).parameters.items()}
     else:
@@ -385,6 +393,7 @@ def _limited(plain: Type, notes: Iterable[Any]) -> Type:
 
     Only numbers and texts count, because a limit such as `date.today()` would change the shape each day.
     """
+    # A Pydantic `Field(...)` keeps its constraints one level down, in its `metadata`.
     notes = [inner for note in notes for inner in (note, *getattr(note, "metadata", ()))]
     found = ((name, getattr(note, name, None)) for note in notes for name in _LIMITS)
     limits = {name: str(limit) for name, limit in found if isinstance(limit, int | float | str)}

@@ -4,9 +4,10 @@ Take an indexed `price: Decimal` whose serializer writes cents. The servers inde
 under 1990, and `find(Decimal("19.90"))` has to ask for 1990 too. We call the function that converts such a value the
 field's *form*. index_layout.py asks for it when a class declares an index.
 
-A serializer can hide in a union, a type alias or the model's config, and only the model knows them all. So we never
-interpret a serializer. We put the value into a blank instance, and have the model write that. Sample values then show
-in which *order* the servers can index the result (`Kind` in storage/kv/messages/index_entries.py).
+index_layout.py refuses an index on a field that declares a serializer directly. But a serializer can also hide in a
+union, a type alias or the model's config, and only the model knows them all. So we never interpret a serializer. We put
+the value into a blank instance, and have the model write that. Sample values then show in which *order* the servers can
+index the result (`Kind` in storage/kv/messages/index_entries.py).
 
 An order is "plain" for a bool, an int or a text, "json" for any other JSON, or "time:" with a format of `strftime`.
 Some classes have their own, such as "uuid". A field's *usual* order is the one that it would have without a serializer.
@@ -71,7 +72,8 @@ def is_converted(model: Any, name: str) -> bool:
     has_own_dump = not model.model_dump.__module__.startswith(("pydantic.", "sqlmodel."))
     if has_own_dump or "ser_json_temporal" in model.model_config:
         return True
-    # We do not follow a reference to another schema, but assume that it may have a serializer.
+    # The field's own schema is under its name, somewhere in the model's. We do not follow a reference from there to
+    # another schema, but assume that it may have a serializer.
     parts_of_field = (part for holder in _dicts_in(schema) for part in _dicts_in(holder.get(name)))
     return any("serialization" in part or "schema_ref" in part for part in parts_of_field)
 

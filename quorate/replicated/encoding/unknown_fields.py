@@ -1,4 +1,4 @@
-"""Keeps the fields that other code has stored when this code rewrites a row.
+"""Keeps the fields that another release has stored when this release rewrites a row.
 
 During a deploy, a new release stores `{"name":"Ann","phone":"1"}`, while the old release has no `phone` yet. If the old
 release changes the name, it must write the phone back too. That takes two steps:
@@ -21,6 +21,7 @@ These words recur below:
 - A *tree* is parsed JSON, and a *place* is a name or an index in it. `children(value, tree)` gives the object that was
   written to each place, and `parts_of(value)` lists all records and collections in a value.
 - An object is *alive* if some row holds it after the command, and *gone* if none does.
+- A *run* is one execution of a command's method. A collision makes the method run again.
 - An *heir* is a new record that inherits unknown fields. An *orphan* is a gone record whose fields have no heir.
 - A part is *opaque* if it has unknown fields that we cannot assign to a record, as when a serializer has changed its
   form. It can only be written back as it was stored.
@@ -74,7 +75,7 @@ class DecodedPart:
 
     value: Any
     known: Any
-    """Its JSON as this code writes it."""
+    """Its JSON as this release writes it."""
     stored: Any
     """Its JSON as the store has it."""
     fields: dict[Any, Any] = field(default_factory=dict)
@@ -102,7 +103,7 @@ class DecodedPart:
         """The part as a new record gets it."""
         fields = {name: item for name, item in self.fields.items() if str(name) not in self.removed}
         if fields and isinstance(self.stored, list):
-            # The later items of an array must keep their positions.
+            # In an array, a removed field becomes null, because the items after it must keep their positions.
             fields = {position: fields.get(position) for position in self.fields}
         return replace(self, fields=fields)
 
@@ -120,9 +121,9 @@ class RowWrite:
     """The fields that `raw` lacks because their default is only in the class (values.py). They are filled in last,
     because the JSON of the rows that were read lacks them too, and the two are compared."""
     before: DecodedPart | None
-    """The part of the row that the store has at this key, if that row has unknown fields."""
+    """The `DecodedPart` of the whole row that the store has at this key, or None unless that row has unknown fields."""
     displaced: list[Any]
-    """The values that the run has overwritten at the key."""
+    """The values that the run has overwritten at the key, the oldest first."""
     was_deleted: bool
     """Whether the run has deleted the row before it assigned this value."""
 
@@ -163,7 +164,7 @@ class UnknownFields(msgspec.Struct, eq=False):
     _counted_parts: int = 0
 
     def read(self, value: Any, stored: bytes, known: bytes) -> tuple[list[Any] | None, DecodedPart | None]:
-        """Note a value before the method gets it. stored, known: its JSON in the store, and as this code writes it.
+        """Note a value before the method gets it. stored, known: its JSON in the store, and as this release writes it.
 
         Returns its objects, or None if they were not listed, and its part if it has unknown fields.
         """
@@ -195,7 +196,9 @@ class UnknownFields(msgspec.Struct, eq=False):
         """The keys and bytes to store.  `unchanged` has the objects of the other rows that still exist."""
         alive = {id(item) for objects in (*unchanged, *(parts_of(row.value) for row in writes)) for item in objects}
         were_read = {id(item) for objects in self._read for item in objects}
-        for removed in {id(write.codec.removed_fields): write.codec.removed_fields for write in writes}.values():
+        # All codecs of one class share their `removed_fields`, so this takes each class once.
+        removed_by_class = {id(write.codec.removed_fields): write.codec.removed_fields for write in writes}
+        for removed in removed_by_class.values():
             if removed:
                 self._note_removed(removed, writes)
         merge = _Merge(self._parts, self._in_opaque, were_read, alive)
@@ -211,6 +214,7 @@ class UnknownFields(msgspec.Struct, eq=False):
         """
         if self._references is None:
             self._references = Counter()
+        # Rows and parts are only ever added, so we count just those that are new since the last call.
         for objects in self._read[self._counted_rows :]:
             self._references.update(map(id, objects))
         for part in islice(reversed(self._parts.values()), len(self._parts) - self._counted_parts):
@@ -230,6 +234,7 @@ class UnknownFields(msgspec.Struct, eq=False):
                 waiting += part.inner.values()
 
     def _register(self, part: DecodedPart) -> None:
+        """Add a part and its inner parts to `_parts`, so that `merge` finds each by its object."""
         if type(part.value) not in SCALARS and not isinstance(part.value, Envelope):
             first = self._parts.setdefault(id(part.value), part)
             if (first.has_unknown or part.has_unknown) and first.stored != part.stored:
@@ -298,13 +303,13 @@ class _Merge:
     """Finds the owners of unknown fields in the rows that a command writes.
 
     parts, in_opaque: as in `UnknownFields`. were_read: the ids of all objects that were read.
+    alive: the ids of the objects that are in some row after the command. The others are gone.
     """
 
     def __init__(
         self, parts: dict[int, DecodedPart], in_opaque: set[int], were_read: set[int], alive: set[int]
     ) -> None:
         self._parts, self._in_opaque, self._were_read, self._alive = parts, in_opaque, were_read, alive
-        """`alive` has the ids of the objects that are in some row after the command. The others are *gone*."""
         self._inherited: set[DecodedPart] = set()
         """The parts whose fields some written record has got."""
         self._new: list[tuple[RowWrite, Any, DecodedPart | None]] = []
@@ -316,8 +321,10 @@ class _Merge:
         """A row's new JSON, and what to add to it."""
         tree, additions = parse(write.raw), list[_Addition]()
         before = write.before
+        # After `users[1] = users.pop(2)` and then `users[1] = replace(users[1], age=3)`, the new record has taken the
+        # place of the record from row 2, and must inherit from that one. So the last such value that was read counts.
         for value in map(unwrapped, write.displaced):
-            if id(value) in self._were_read:  # A value from another row may have been at this key in between.
+            if id(value) in self._were_read:
                 before = self._parts.get(id(value))
         try:
             self._visit(write, write.value, tree, before, additions)
@@ -364,6 +371,7 @@ class _Merge:
         It is then probably that record at another place, as after the row has been to a browser and back, and its
         unknown fields would be lost.
         """
+        # For each row's key, this has the row's orphans by their class and their JSON.
         lost: dict[str, dict[tuple[type, bytes], DecodedPart]] = {}
         for write, record, tree in self._unplaced:
             if write.key not in lost:
@@ -435,6 +443,7 @@ class _Merge:
         return [item for item, _ in left_out.values()]
 
     def _note_record(self, write: RowWrite, record: Any, tree: Any, part: DecodedPart | None) -> None:
+        """Note a written record and the part that it gets, for `refuse_stray_copies` and `refuse_moved_equals`."""
         if id(record) not in self._were_read and not isinstance(record, Envelope):
             self._new.append((write, record, part))
             if part is None:
@@ -455,7 +464,9 @@ class _Merge:
         """An object's own part, or else the one that it inherits."""
         if id(value) in self._in_opaque:
             raise _AmbiguousOwnerError(_why_opaque(value))
-        if not isinstance(value, tuple | frozenset) or value:  # Python has only one empty tuple.
+        # Python has only one empty tuple, so its id does not show that it is the one that was read.
+        is_shared_constant = isinstance(value, tuple | frozenset) and not value
+        if not is_shared_constant:
             if id(value) in self._parts:
                 return self._parts[id(value)]
             if id(value) in self._were_read:
@@ -481,7 +492,9 @@ class _Merge:
         """
         if part is not None and any(inner.is_opaque for inner in part.inner.values()):
             return  # They are kept with the opaque part.
-        reached = {id(item) for child in shown for item in parts_of(child)} | ({id(value)} if shown else set())
+        reached = {id(item) for child in shown for item in parts_of(child)}
+        if shown:
+            reached.add(id(value))  # The value has been visited too, so its own unknown fields have a place.
         for item in parts_of(value):
             hidden = self._parts.get(id(item))
             if id(item) in self._in_opaque and id(item) not in reached:
@@ -492,15 +505,15 @@ class _Merge:
                     "command with a release that knows those fields"
                 )
 
-    def _can_inherit(self, item: Any, collections: bool) -> bool:
+    def _can_inherit(self, item: Any, *, counts_collections: bool) -> bool:
         """Whether an item is a new record or holds one.
 
-        collections: whether a new dict or list counts too, because a gone one had unknown keys.
+        counts_collections: whether a new dict or list counts too, because a gone one had unknown keys.
         """
         if type(item) in SCALARS or id(item) in self._were_read:
             return False
         new = (inner for inner in parts_of(item) if id(inner) not in self._were_read)
-        return any(collections or (is_record(inner) and not isinstance(inner, dict)) for inner in new)
+        return any(counts_collections or (is_record(inner) and not isinstance(inner, dict)) for inner in new)
 
     def _has_orphans(self, part: DecodedPart) -> bool:
         """Whether a part has unknown fields, at any depth, whose record is gone."""
@@ -515,13 +528,14 @@ class _Merge:
 
         A position alone does not tell, because the method may have inserted, removed or sorted items too.
         """
-        # Here `gone` are the old items that have left this collection, and `new` the places of the possible heirs.
+        # At first, `gone` has all old items that have left this collection, even those that are alive in another place.
+        # `new` has the places of the possible heirs.
         old = part.inner
         items = {place: unwrapped(item) for place, item in items.items()}
         present = {id(item) for item in items.values()}
         gone = {place: inner for place, inner in old.items() if id(inner.value) not in present}
-        collections = any(map(_has_unknown_keys, gone.values()))
-        new = [place for place, item in items.items() if self._can_inherit(item, collections)]
+        had_unknown_keys = any(map(_has_unknown_keys, gone.values()))
+        new = [place for place, item in items.items() if self._can_inherit(item, counts_collections=had_unknown_keys)]
         if not new or not any(inner.has_unknown for inner in gone.values()):
             return {}  # There is no heir, or nothing to inherit.
         # The collection keeps its places if it has an order and its old length, and each remaining item is where it
@@ -545,7 +559,8 @@ class _Merge:
         if keeps_places:
             return found | self._pair_by_position(unpaired_new, tree, unpaired_old)
         if id(value) not in self._were_read and self._were_read.isdisjoint(present):
-            # The whole collection may have been edited outside the call, where its items have no identity.
+            # The collection and all its items are new, as when it has been edited in a browser. So a changed item has
+            # no object in common with its original, and `refuse_stray_copies` would not notice that it is a copy.
             lost = {type(inner.value) for inner in unpaired_old.values() if self._has_orphans(inner)}
             if any(type(item) in lost for item in unpaired_new.values()):
                 raise _AmbiguousOwnerError(
@@ -659,7 +674,8 @@ def _merged_row(write: RowWrite, tree: Any, additions: list[_Addition]) -> bytes
         _add_defaults(tree, parse(whole))
     plain = [addition.tree.copy() for addition in additions]
 
-    # `keeps` chooses the unknown fields to add, by the record's class and the field's name.
+    # Each addition's tree is an object or an array inside `tree`, so `_fill` changes `tree` too. `keeps` chooses the
+    # unknown fields to add, by the record's class and the field's name.
     def encode(keeps: Callable[[tuple[type, Any]], bool]) -> bytes:
         for addition, original in zip(additions, plain, strict=True):
             _fill(addition, original, keeps)
@@ -668,8 +684,8 @@ def _merged_row(write: RowWrite, tree: Any, additions: list[_Addition]) -> bytes
     raw = encode(lambda _: True)
     if write.codec.reads_back(write.value, raw):
         return raw
-    # A field that changes what this code reads is not unknown: a validator turns it into fields that are written.
-    # So we add the fields one at a time, and leave out those that change the value.
+    # A field that changes what this release reads is not unknown, because a validator turns it into fields that are
+    # written. So we add the fields one at a time, and leave out those that change the value.
     owners = {(type(addition.value), name): addition.part for addition in additions for name in addition.part.fields}
     kept: set[tuple[type, Any]] = set()
     if not write.codec.reads_back(write.value, encode(kept.__contains__)):

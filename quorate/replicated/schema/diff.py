@@ -70,7 +70,9 @@ class SchemaFinding(NamedTuple):
     is_of_default: bool = False
     """Whether it is about a changed default, so that `PATH:varies` accepts it too."""
     is_of_table: bool = False
-    """Whether it is about the code that reads a table, so that it cannot name a field of the rows."""
+    """Whether it blames a whole field of the class, such as "users", because its validators have changed or its index
+    misses rows. A deploy does not find out which field of the rows is affected. `check_shape` learns that from its
+    samples, so it shows their findings instead, and gives them this one's id."""
     accepted_as: str = ""
     """The id of the deploy's finding for the same harm, if this one is a finding of `check_shape`."""
     shown_as: str = ""
@@ -262,30 +264,40 @@ class _ReadCheck:
                 yield self._misfit(option, written, read, path)
 
     def _misfit(self, option: Type, written: Type, read: Type, path: str) -> SchemaFinding:
-        """Make the finding for a member of the written type that no member of the reading type can read.
-
-        If the reader has other members or records, this one is simply gone or new. Otherwise the whole type has
-        changed, and the advice depends on whether the field can stay or has to be migrated.
-        """
-        if option.kind in ("member", "record") and any(reader.kind == option.kind for reader in read.options()):
-            what = f"the member {option}"
-            if option.kind == "record":
-                record = self._writer.records[option.name]
-                form = "record" if record.positions is None else "array"
-                what = f"the {form} of {', '.join(sorted(record.tags().values() or record.fields))}"
-            if self._is_upgrade:
-                return SchemaFinding(path, self._harm, f"{what} is gone", "keep it until no stored row uses it")
-            return SchemaFinding(path, self._harm, f"{what} is new", _TWO_RELEASES)
+        """Make the finding for `option`, a member of the written type that no member of the reading type can read."""
+        has_others_of_its_kind = any(reader.kind == option.kind for reader in read.options())
+        if option.kind in ("member", "record") and has_others_of_its_kind:
+            return self._unknown_option(option, path)
         if self._is_upgrade:
-            # Bytes are stored as text, so each of the two may be read as the other.
-            reads_bytes = any(reader.kind == "bytes" for reader in read.options())
-            is_silent = option.kind == ("str" if reads_bytes else "bytes")
-            # If the old type takes the new values too, as when `int | None` becomes `int`, the field can stay.
-            is_narrower = all(_is_kind_read(new, written.options()) for new in read.options())
-            advice = repair_advice(self._reader.fields[self._field].kind) if is_narrower and not is_silent else MIGRATE
-            return SchemaFinding(path, self._harm, f"{written} became {read}", advice, is_silent=is_silent)
+            return self._unreadable_type(option, old=written, new=read, path=path)
+        # In a rollback, the old class is the reader. If the new type takes all old values, as when `int` becomes
+        # `int | None`, the field can stay.
         is_wider = all(_is_kind_read(old, written.options()) for old in read.options())
         return SchemaFinding(path, self._harm, f"{read} became {written}", _TWO_RELEASES if is_wider else MIGRATE)
+
+    def _unknown_option(self, option: Type, path: str) -> SchemaFinding:
+        """Make the finding for one member of an enum, or one record of a union, that only the writer has."""
+        what = f"the member {option}"
+        if option.kind == "record":
+            # A shape has no names of classes, so we name the record by its tags, or else by its fields.
+            record = self._writer.records[option.name]
+            form = "record" if record.positions is None else "array"
+            what = f"the {form} of {', '.join(sorted(record.tags().values() or record.fields))}"
+        if self._is_upgrade:
+            return SchemaFinding(path, self._harm, f"{what} is gone", "keep it until no stored row uses it")
+        return SchemaFinding(path, self._harm, f"{what} is new", _TWO_RELEASES)
+
+    def _unreadable_type(self, option: Type, *, old: Type, new: Type, path: str) -> SchemaFinding:
+        """Make the finding for a new type that cannot read `option`, which is a member of the old type."""
+        # Bytes are stored as text. So if `str` becomes `bytes` or the reverse, an old value may be misread without any
+        # error.
+        reads_bytes = any(reader.kind == "bytes" for reader in new.options())
+        is_silent = option.kind == ("str" if reads_bytes else "bytes")
+        # If the old type takes all new values, as when `int | None` becomes `int`, the present release can repair the
+        # rows, and the field can stay.
+        is_narrower = all(_is_kind_read(member, old.options()) for member in new.options())
+        advice = repair_advice(self._reader.fields[self._field].kind) if is_narrower and not is_silent else MIGRATE
+        return SchemaFinding(path, self._harm, f"{old} became {new}", advice, is_silent=is_silent)
 
     def _can_read(self, written: Type, read: Type) -> bool:
         """Whether two types fit, whatever their parts are."""
@@ -328,6 +340,7 @@ class _ReadCheck:
             if self._is_upgrade and read.kind == "set" and written.kind != "set":
                 change = f"{written} became a set, which has no order or repeats"
                 yield SchemaFinding(path, Harm.HIDES, change, MIGRATE, is_silent=True)
+            # If a list now reads a tuple, its one item type has to read each of the tuple's parts.
             for position, part in enumerate(written.of):
                 yield from self._values(part, read.of[min(position, len(read.of) - 1)], path)
 
@@ -350,6 +363,7 @@ class _ReadCheck:
                 yield from self._values(kind, read.fields[name], f"{path}.{name}")
             else:
                 yield from self._unknown(written, read, path, name, is_dropped=(reader, name) in self._dropped)
+        # In an upgrade, it is enough that the field was optional, because the old rows may be older than the field.
         for name in read.required:
             if self._is_upgrade and name not in written.required:
                 yield SchemaFinding(
@@ -403,6 +417,7 @@ def likely_new_name(name: str, old: RecordShape, new: RecordShape) -> str | None
 
 
 def _is_kind_read(written: Type, readers: tuple[Type, ...]) -> bool:
+    """Whether any of the readers takes this kind of value, whatever its parts and constraints are."""
     kind = _plain_kind(written)
     return any(
         reader.kind in ("any", kind, written.kind) or kind in _ALSO_READS.get(reader.kind, ()) for reader in readers

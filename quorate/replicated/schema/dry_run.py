@@ -45,7 +45,8 @@ class SavedRelease(msgspec.Struct, omit_defaults=True):
 def notes_for(declared: ClassSchema, samples: Mapping[str, SampleHistory]) -> SavedRelease:
     """The notes of a class for the file that will have these samples."""
     shape, defaults, own = declared.shape(), declared.defaults, declared.entry
-    notes = SavedRelease(dict(sorted(own.facts.members.items())), {}, own.facts.unenforced, own.text_bytes, {})
+    members = dict(sorted(own.facts.members.items()))
+    notes = SavedRelease(members=members, unenforced=own.facts.unenforced, text_bytes=own.text_bytes)
     varying = {path for history in samples.values() for path in history.varies}
     for field, kind in shape.fields.items():
         rows = [*map(tree_of, _rows_of(samples.get(field)))]
@@ -84,7 +85,8 @@ def refusals(
     if notes:
         last.reads = DefaultsAndEnums(notes.members, notes.defaults, notes.unenforced)
     # The file has no fingerprints of validators, because those differ between versions of Python. So we give the last
-    # release one that differs from the class's own in each field, and any validator counts as new.
+    # release one that differs from the class's own in each field: none ("") where the class has validators, and a
+    # made-up one where it has none. The samples then decide whether there is any harm (`_confirmed`).
     last.validators = {field: "" if field in own.validators else "unknown" for field in old.fields}
     check = CompatibilityCheck(declared, Registry([last]))
     found = [finding for risk in check.risks(()) for finding in _confirmed(risk, samples)]

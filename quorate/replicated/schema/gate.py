@@ -79,7 +79,8 @@ class _GateState(Enum):
 class SchemaGate:
     """Whether one client may use one class. It must not refer to that client, which would then never be freed.
 
-    key: where the class's shapes are; "" if the client may read none, and so cannot check.
+    prefix: that of one instance of the class.
+    key: where the class's registry is; "" if the client may read none, and so cannot check. The gate then stays open.
     is_stale: whether this is the gate `of_stale` of another one.
     """
 
@@ -109,7 +110,8 @@ class SchemaGate:
         """Whether the store has been restored under this process. Its next checks then do not count as the start of a
         release."""
         self._revision: float = 0 if key else inf
-        """The latest revision at which the verdict is known to hold."""
+        """The latest revision at which the verdict is known to hold. It is infinity if the gate cannot check, so that
+        no restore closes it."""
 
     @property
     def has_verdict(self) -> bool:
@@ -163,8 +165,9 @@ class SchemaGate:
             has_begun_check = self._is_due()
             await self._begin(client)
             task, check = self._task, self._check
+            # A refused class fails its calls at once. Only the one call that has begun a new check waits for it.
             if self.refusal and not has_begun_check:
-                raise copy(self.refusal)  # Only the call that repeats the check waits for it.
+                raise copy(self.refusal)
             assert task, "only a refusal delays the next check"
             assert check
             while not task.done():
@@ -208,7 +211,8 @@ class SchemaGate:
             return error.with_traceback(None)
         except Exception as error:  # Such as a list in the format of a later release. It is no reason to refuse.
             _log.warning("could not compare %s with the stored data: %r", label, error)
-        self.refusal, self._revision = None, check.revision
+        self.refusal = None
+        self._revision = check.revision
         self._enter(_GateState.OPEN)
         self.of_stale._enter(_GateState.OPEN)
         # The release has a new index. We have the servers build it in all large instances now, so that the first
@@ -249,7 +253,7 @@ class _ClientGates:
 
     def __init__(self) -> None:
         self.by_class: dict[ClassSchema, dict[str, SchemaGate]] = {}
-        """A class's gates by the key of their shapes. Any thread may add one, so loops go over copies."""
+        """A class's gates by the key of their registry. Any thread may add one, so loops go over copies."""
         self.was_asked = False
         """Whether `are_schemas_checked` has had its one wait."""
         self.has_been_ready = False
@@ -271,9 +275,9 @@ def _of(client: Client) -> _ClientGates:
 def schema_gate_of(client: Client, declared: ClassSchema, prefix: str) -> SchemaGate:
     """The gate for an instance. The instances share one, unless the client's key is limited to some of them."""
     granted = granted_prefixes(client)
-    # The shapes are as far from the rows as the rights allow, because a program may list or watch its class's prefix.
-    # The list can be at one of three keys: outside the class's prefix, inside that, or inside the instance's. We take
-    # the first that the client may read.
+    # The registry can be at one of three keys: outside the class's prefix, inside that, or inside the instance's. We
+    # take the first that the client may read, because a program that lists or watches its class's prefix should not
+    # find the registry among its rows.
     key = next((key for key in shape_keys(prefix) if key.startswith(granted)), "")
     gates = _of(client).by_class.setdefault(declared, {})
     return gates.get(key) or gates.setdefault(key, SchemaGate(declared, prefix, key))
@@ -294,7 +298,7 @@ def are_schemas_checked(caller: AnyClient) -> bool:
             for declared, prefix in _classes_to_expect({used.name for used in gates.by_class.copy()}):
                 schema_gate_of(client, declared, prefix)
         waiting = _begin_due_checks(client)
-        is_blocking = caller is not client
+        is_blocking = caller is not client  # `async_client` returns an asyncio client as it is.
         if is_blocking and not gates.was_asked:
             gates.was_asked = True
             until = monotonic() + _FIRST_VERDICTS_S

@@ -86,7 +86,8 @@ class ShapePredicates:
             text = to_json(leaf).decode()
             if text in moved:
                 return True
-            # Any other number is a combination of flags, which stays the same if its members only trade places.
+            # A number that is no member is a combination of flags. With READ=1 and WRITE=2, a stored 3 still means both
+            # after the two have traded their values. So it has moved only if its set of names differs.
             if type(leaf) is int and text not in members:
                 names = [pair for bit, pair in moved.items() if bit.isdecimal() and int(bit) & leaf]
                 if {old for old, _ in names} != {new for _, new in names}:
@@ -98,6 +99,7 @@ class ShapePredicates:
 
         We do not have the key's class here, so each part counts both as a text and as a number.
         """
+        # This searches the key's type at any depth, because a member may be a part of a tuple.
         if '"member"' not in to_json(self._field.of[0]).decode():
             return []
         parts = [unquote(part) for part in key.split(SEPARATOR)]
@@ -205,7 +207,8 @@ class RowPredicates(ShapePredicates):
                 return True
             return canonical(stored) != canonical(read) and any(map(self._differs, stored, read))
         if isinstance(stored, dict | list) or isinstance(read, dict | list):
-            # Only a validator that was written for the old form can make a collection of a plain value.
+            # The form has changed, as from "a,b" to ["a", "b"]. Only a validator that was written for the old form does
+            # that, so it is no harm. It is one if a collection has become None, or the reverse.
             return None in (stored, read)
         # Two texts may spell the same time or number, so we compare them as the first class that parses both.
         for cls in self._spellings:

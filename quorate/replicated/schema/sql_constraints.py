@@ -42,7 +42,7 @@ def _unique_in_sql(row_type: Any) -> Iterator[tuple[str, ...]]:
     if not isinstance(fields, dict):
         return
     for name, field in fields.items():
-        if _options(field) == {"unique"}:
+        if _options(field) == {"unique"}:  # It is unique, and no primary key.
             yield (name,)
     table_args = getattr(row_type, "__table_args__", ())
     if not isinstance(table_args, tuple):
@@ -50,6 +50,7 @@ def _unique_in_sql(row_type: Any) -> Iterator[tuple[str, ...]]:
     for constraint in table_args:
         if type(constraint).__name__ in ("UniqueConstraint", "Index"):
             names = tuple(column.name for column in constraint.columns)
+            # A UniqueConstraint has no attribute `unique`, while an Index has one.
             if names and fields.keys() >= {*names} and getattr(constraint, "unique", True):
                 yield names
 

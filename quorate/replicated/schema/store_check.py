@@ -105,7 +105,10 @@ class StoreCheck:
             return False
         if check.has_same_fields:
             return True
-        return not (self._unique_indexes() or check.removed_from_rows() or await self._new_unenforced(registry.entries))
+        # For these two, only the store can show whether `run` would refuse the class.
+        if self._unique_indexes() or check.removed_from_rows():
+            return False
+        return not await self._new_unenforced(registry.entries)
 
     async def run(self, *, is_starting: bool) -> None:
         """Raise HarmfulChange, or prepare the class for its calls.
@@ -122,7 +125,7 @@ class StoreCheck:
             # which only reads leaves no trace. But a check that had to read rows is recorded, so that it is not
             # repeated.
             is_expected = has_served or bool(registry.releases_of(declared.entry))
-            value, revision = lists[0]
+            value, revision = lists[0]  # The value is None if no version has been added to this list yet.
             if self._may_write and value and (has_read_rows or is_expected):
                 try:
                     await self._store(value, revision, is_starting=is_starting)
@@ -184,12 +187,11 @@ class StoreCheck:
         return HarmfulChange(f"this version of {self._declared.entry.by} is refused, because {why}")
 
     async def _new_unenforced(self, entries: list[SchemaVersion]) -> dict[SchemaFinding, str]:
-        """Return the values that are declared as unique but would not be kept so, unless a version has served with
-        them.
+        """Return the findings for new values that are declared as unique, but that Quorate would not keep unique.
 
-        A version of 0.10.0 has not noted them, and rows without any shape may be of any version. Both get the benefit
-        of the doubt, so that an upgrade of Quorate does not refuse a class that has been serving. Each finding maps to
-        "", because it has no row as an example.
+        A value is not new if some version has served with it. A version of 0.10.0 has not noted such values, and rows
+        without any registry may be of any version. Both get the benefit of the doubt, so that an upgrade of Quorate
+        does not refuse a class that has been serving. Each finding maps to "", because it has no row as an example.
         """
 
         def has_had(entry: SchemaVersion, path: str) -> bool:
@@ -241,9 +243,11 @@ class StoreCheck:
     async def _shown_by_absence(self, risks: list[SchemaRisk]) -> list[tuple[SchemaRisk, str]]:
         """Each risk whose plain field an instance has not stored, with the first such instance."""
         shown = []
+        # A path's `folder` is the prefix of its instance. The dict keeps each once, in order.
         instances = [*{path.folder: None async for _, path, _ in self._values(())}] if risks else []
         for risk in risks:
             for batch in _batches(instances, _PAGE_ROWS):
+                # Each range holds only the field's own key, so its count is 0 or 1.
                 spans = [(folder + risk.field, f"{folder}{risk.field}\0") for folder in batch]
                 counts = (await self._fetch(Fetch([], [], spans))).counts
                 if 0 in counts:
@@ -318,17 +322,18 @@ class StoreCheck:
         for path in await self._tables():
             indexes += [stored_index(layout, path.table) for table, layout in unique if table == path.field]
         unflagged = {*await self._lacking(indexes, lambda index: index.unique_flag)}
-        # The flag of a new index may be that of a process that is still searching.
+        # A new index is searched even if it has its flag, because another process of this release may have set that and
+        # still be searching.
         new = {layout for _, layout in self._new_indexes(entries, is_unique=True)} if entries else set()
         indexes = [index for index in indexes if index in unflagged or index.layout in new]
-        # A table may get its first rows only after a rollback.
-        # So each new index gets a rule, even if no instance has rows for it yet.
+        # Each new index gets a rule, even if no instance has rows for it yet. The first rows may be written after a
+        # rollback, by a release that does not know the index and would set no flag.
         unused = [stored_index(layout, f"{self._prefix}{table}/") for table, layout in unique if layout in new]
-        # Each table with rows has its flags already, so no search is needed.
-        if not indexes:
+        if not indexes:  # Each table with rows has its flags already, so no search is needed.
             await add_rules(self._client, () if self._is_stale else unused)
             return False
         self._is_stale = False  # A lookup would flag the index, so even a stale query has to wait for this.
+        # The servers begin to build an index when its definition is stored.
         await self._write(
             {index.key: index.definition.value for index in await self._lacking(indexes, lambda index: index.key)}
         )
@@ -338,8 +343,8 @@ class StoreCheck:
                 {index.unique_flag: b"" for index in await self._lacking(indexes, lambda index: index.unique_flag)}
             )
             await self._refuse_duplicates(indexes)
-        # We take the flags back, so that the old release, which goes on serving, can write as before.
         except HarmfulChange:
+            # We take the flags back, so that the old release, which goes on serving, can write as before.
             unflagged = {*await self._lacking(indexes, lambda index: index.unique_flag)}
             await self._write({index.unique_flag: None for index in indexes if index not in unflagged})
             raise
@@ -355,6 +360,7 @@ class StoreCheck:
         return found
 
     async def _write(self, writes: dict[str, bytes | None]) -> None:
+        """Put these keys, and delete those whose value is None."""
         for batch in _batches([*writes], _INDEXES_AT_ONCE):
             pairs = [(key, writes[key]) for key in batch]
             steps = [Delete(key) if value is None else Put(key, value) for key, value in pairs]

@@ -126,8 +126,8 @@ class Candidates:
     def _list_or_set(self, kind: Type, place: TreePath) -> tuple[Any, list[Edit]]:
         first = (*place, "0")
         item, edits = self.of(kind.of[0], first)
-        # This list shows whether a class sorts it or drops repeats. A set of several items would be stored in another
-        # order by each process.
+        # A list such as [7, 0, 7] shows whether the class sorts it or drops repeats. A set gets no such edit, because
+        # each process would store several items in another order.
         if kind.kind == "list":
             other = next((edit.value for edit in edits if edit.place == first and edit.value != item), item)
             edits.append(Edit(place, [item, other, item]))
@@ -169,7 +169,8 @@ class Candidates:
 
         It may hold itself, so we end the recursion as soon as we can. outer: the records that we are already inside.
         """
-        # Its edits are only spares, because the record has its edge cases elsewhere.
+        # This calls itself for each field, so `kind` can be any type. A type without records gets its usual value. Its
+        # edits are only spares, because the record has its edge cases elsewhere.
         if not any(kind.record_names()):
             value, edits = self.of(kind, place)
             return value, [Edit(edit.place, edit.value, "spare") for edit in edits]
@@ -179,8 +180,8 @@ class Candidates:
         if kind.kind == "dict":
             return {}, []
         if kind.kind not in ("record", "tuple") or kind.name in outer:
-            return [], []
-        record = self._records.get(kind.name)
+            return [], []  # A list or a set stays empty. A record that must hold itself has no valid value anyway.
+        record = self._records.get(kind.name)  # A tuple has none, and its parts are taken like the fields of an array.
         if record:
             fields, outer = record.fields, (*outer, kind.name)
         else:
@@ -205,6 +206,7 @@ def _scalars(kind: Type) -> list[Any]:
         return [text.ljust(shortest, text[-1:] or FILLER)[:longest] for text in (*values, FILLER * longest)]
     if kind.kind == "bytes" and shortest:  # Pydantic reads bytes from text, and msgspec from base64.
         return ["A" * shortest, "QW5u" * (shortest // 3) + ("", "QQ==", "QW4=")[shortest % 3], *values]
+    # The first bound becomes the usual value, because the usual number of the kind may break the constraints.
     bounds = [*_bounds(kind)]
     return [*bounds[:1], *values, *bounds[1:]]
 

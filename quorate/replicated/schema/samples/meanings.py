@@ -139,9 +139,11 @@ def is_same(old: Any, new: Any, old_names: Collection[str]) -> bool:
     A member may be renamed, as from `<GUEST: 2>` to `<VISITOR: 2>`. But it must not get one of `old_names`, which are
     the names that the enum's members had, because then two members have been mixed up.
     """
+    # If `new` stands for a member or a Decimal, it is a `_TextWithValue`, and `value` is that object.
     value, names = getattr(new, "value", None), member_names(old)
     if isinstance(value, Enum) and names:
         members = type(value).__members__
+        # These are the members that the old names stand for today. A flag can have several names.
         kept: list[Any] = [members[name] for name in names if name in members]
         is_flag = isinstance(value, Flag)
         if not all(member in cast("Flag", value) if is_flag else member is value for member in kept):

@@ -62,8 +62,10 @@ class Redactor:
     def _redact(self, tree: Any, given: Any, is_public: Callable[[Any], bool]) -> Any:
         """Walk `tree` and `given` side by side, and redact only where the sample has nothing or an empty value."""
         # `__post_init__` and validators often put a default in place of None or "".
-        is_filled_in, parts = not given or given == ABSENT, children(given)
-        if tree == given or not (is_filled_in or parts):
+        is_filled_in = not given or given == ABSENT
+        parts = children(given)
+        is_given_scalar = not is_filled_in and not parts
+        if tree == given or is_given_scalar:
             return tree  # It comes from the sample's own value, which is no secret.
         if isinstance(tree, list):
             return [self._redact(item, parts.get(step, ABSENT), is_public) for step, item in children(tree).items()]

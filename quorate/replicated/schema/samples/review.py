@@ -353,11 +353,15 @@ class SampleReview:
         The row's other values remain samples, because real rows of its version may pass the new rule.
         """
         own = _features(row)
+        # The most similar sample lacks the fewest features of the row, and among those it is the smallest.
         distances = [(len(own - other), len(other)) for other in self._features_of_new_rows]
         # We begin with the most similar new sample, and put the old row's values into it one at a time.
         repaired = self._new_rows[distances.index(min(distances))] if distances else ABSENT
-        left, refused = diff(repaired, row, splits_arrays=True), dict[TreePath, str]()
-        while True:  # A value may be refused only until another one is in place.
+        left = diff(repaired, row, splits_arrays=True)
+        refused: dict[TreePath, str] = {}
+        # A value may be refused only until another one is in place, as when an end must be after its start. So we try
+        # the refused values again until a pass gets none of them in.
+        while True:
             for place, value in left.items():
                 changed = put(repaired, place, value)
                 if why := refusal(self._codec, changed):

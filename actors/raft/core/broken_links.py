@@ -71,7 +71,9 @@ class BrokenLinks:
         if progress is None or not self._leader.is_heard(progress):
             return
         if now - self._broke_at > REPAIRED_S:
-            self._next_try_at, self._backoff_s = now, BACKOFF_MIN_S
+            # This is a new fault, so the backoff of the last one no longer applies.
+            self._next_try_at = now
+            self._backoff_s = BACKOFF_MIN_S
         self._broke_at = progress.link_broke_at = now
 
     def look(self) -> None:

@@ -152,6 +152,7 @@ class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
 
     @staticmethod
     def _updated(known: Server, server: Server, other: Server) -> Server:
+        """What becomes of `other`, which may be any server, when `known` gets the name and the address of `server`."""
         if other is known:
             return replace(known, name=server.name, address=server.address)
         return replace(other, address=known.address) if other.address == server.address else other

@@ -64,6 +64,8 @@ class Election:
         # Long entries extend the timeout only while there is a leader that may be busy with one (rule 8).
         if not state.long_entries.latest or state.leader is None or state.leader_gone_until > -inf:
             return self.deadline
+        # The timeout grows by the time that this server has itself spent on long entries, or by the time that the
+        # leader may still need for one, whichever is longer.
         return self.deadline + max(state.long_entries.busy_s(self._reset_at), state.leader_allowance_s())
 
     def reset(self) -> None:
@@ -119,7 +121,7 @@ class Election:
         self.reset()
         self.campaigns += 1
         state.leader = None
-        state.verified_index = 0
+        state.verified_index = 0  # In the new term, this log has not been compared with any leader's.
         self._stage = "real"
         self.is_transfer = transfer
         state.engine.campaign()

@@ -103,11 +103,12 @@ class Follower:
         if leader in state.divergence.leaders:
             return
         if not _is_contiguous(append):
-            _log.warning("dropped an append from %s, because its entries do not have consecutive indexes", leader)
+            _log.warning("dropped an append from %s, because its indexes or terms are out of order", leader)
             return
         end = append.prev_index + len(append.entries)
+        # Rule 7. We drop the append without an answer, because a refusal would make the leader send it again at once.
         if (self.is_paused or self.room_bytes < 0) and end > state.journal.last_index:
-            return  # A refusal would make the leader send the entries again at once.
+            return
         if not state.journal.agrees(append.prev_index, append.prev_term, append.prev_crc):
             self._refuse(leader, append)
             return
@@ -200,9 +201,12 @@ class Follower:
         if at <= state.engine.commit:
             self._diverge(leader, append.term, at)
             return
+        # If this log is merely too short, the leader can go on from its end. Otherwise the entry at `at` differs, and
+        # the hint skips all entries of its term.
         hint = end = state.journal.last_index
         if at <= end:
-            hint, end = max(state.journal.first_index_of_term(at) - 1, state.engine.commit), at - 1
+            hint = max(state.journal.first_index_of_term(at) - 1, state.engine.commit)
+            end = at - 1
         state.outbox.promise(leader, AppendReply(state.engine.term, append.sequence, False, hint, end))
 
     def _diverge(self, leader: str, term: int, index: int) -> None:
@@ -219,7 +223,7 @@ class Follower:
 
 
 def _is_contiguous(append: Append) -> bool:
-    """Whether the indexes are consecutive and the terms never decrease."""
+    """Whether the indexes are consecutive, and the terms neither decrease nor exceed the leader's."""
     expected = append.prev_index
     term = append.prev_term
     for _, index, entry_term in append.entries:

@@ -55,8 +55,10 @@ class StalledPeers:
         state = self._state
         commit = state.engine.commit
         # A pause of this server does not count against the peers.
-        period_s, self._looked_at = min(state.now - self._looked_at, 2 * state.timing.heartbeat_s), state.now
-        has_committed, self._commit = commit > self._commit, commit
+        period_s = min(state.now - self._looked_at, 2 * state.timing.heartbeat_s)
+        self._looked_at = state.now
+        has_committed = commit > self._commit
+        self._commit = commit
         majority_stores = has_committed or commit == state.journal.last_index
         self._waited_s = 0.0 if majority_stores else self._waited_s + period_s
         state.commit_stalled_s = int(self._waited_s)
@@ -102,9 +104,12 @@ class StalledPeers:
         transfer = self._sender.progress_of(peer)
         chunks = transfer.chunks if transfer else 0
         if match > lag.match:
-            lag.stored_at, lag.idle_s, lag.may_need_snapshot = state.now, 0.0, False
+            lag.stored_at = state.now
+            lag.idle_s = 0.0
+            lag.may_need_snapshot = False
         if chunks > lag.chunks:
-            lag.idle_s, lag.behind_s, lag.may_need_snapshot = 0.0, 0.0, True
+            lag.idle_s = lag.behind_s = 0.0
+            lag.may_need_snapshot = True
         lag.match, lag.chunks = match, chunks
         if match >= lag.goal:
             if lag.is_stalled and (match >= commit or lag.behind_s <= self._stuck_s):
@@ -115,6 +120,8 @@ class StalledPeers:
     def _is_overdue(self, progress: PeerProgress) -> bool:
         """Whether a peer has been idle or behind for too long (rules 1, 4 and 6)."""
         lag = progress.lag
+        # `may_need_snapshot` is false if the peer last stored an entry, and has not been away since. If it then needs a
+        # snapshot, the log has merely moved on while it stored nothing, which earns it no extra time.
         is_excused = progress.is_paused or (progress.has_snapshot_pending and lag.may_need_snapshot)
         patience_s = CHUNK_S if is_excused else self._stuck_s
         return lag.idle_s > patience_s or lag.behind_s > BEHIND_S

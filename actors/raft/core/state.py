@@ -86,7 +86,8 @@ class StoreQuarantine:
 
     def installed(self) -> None:
         """A leader's snapshot has replaced this server's."""
-        self.resync_from, self.is_resynced = None, bool(self.why)
+        self.resync_from = None
+        self.is_resynced = bool(self.why)  # A server that is not in quarantine gets snapshots too.
 
     def end(self) -> None:
         """End the quarantine once that snapshot is restored."""
@@ -297,6 +298,7 @@ class RaftState:
     @property
     def offered_level(self) -> int:
         """The highest level that this server agrees to. A limit cannot lower the level that the cluster has reached."""
+        # A `max_level` of 0 means that there is no limit, and is passed on as 0.
         return allowed_level(self.max_level and max(self.max_level, self.cluster_level), self.known_level)
 
     def why_no_entries(self, leader: str) -> str:
@@ -339,6 +341,7 @@ class RaftState:
 
     def leader_allowance_s(self) -> float:
         """How much longer than usual the leader may be silent, because it may still be applying a long entry."""
+        # `leader_gone_until` is reset only when a leader is heard, so a dead leader gets no allowance even after then.
         return 0.0 if self.leader_gone_until > -inf else self.long_entries.allowance_s(self.leader_applied)
 
     def reconfigured(self) -> None:

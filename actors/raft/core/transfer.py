@@ -53,17 +53,18 @@ class Transfer:
             return "there is no other voter to hand over to"
         if target and target not in state.configuration.voters:
             return "the target is not another voter"
-        if self._leader.progress[target or successor].is_in_quarantine:
-            return f"{state.configuration.name_of(target or successor)} cannot lead until its store is resynced"
+        chosen = target or successor
+        if self._leader.progress[chosen].is_in_quarantine:
+            return f"{state.configuration.name_of(chosen)} cannot lead until its store is resynced"
         if not target and not self._is_heard(successor):
             return "no other voter answers"
-        if self._leader.progress[target or successor].lag.is_stalled:
-            return f"{state.configuration.name_of(target or successor)} cannot lead until it stores entries again"
-        if self._leader.progress[target or successor].is_loading and not is_stopping:
-            return f"{state.configuration.name_of(target or successor)} cannot lead until it has loaded its store"
-        if self._leader.progress[target or successor].is_behind and not is_stopping:
-            return f"{state.configuration.name_of(target or successor)} cannot lead until it has applied its log"
-        self.attempt = _Attempt(target or successor, state.now + state.timing.election_max_s)
+        if self._leader.progress[chosen].lag.is_stalled:
+            return f"{state.configuration.name_of(chosen)} cannot lead until it stores entries again"
+        if self._leader.progress[chosen].is_loading and not is_stopping:
+            return f"{state.configuration.name_of(chosen)} cannot lead until it has loaded its store"
+        if self._leader.progress[chosen].is_behind and not is_stopping:
+            return f"{state.configuration.name_of(chosen)} cannot lead until it has applied its log"
+        self.attempt = _Attempt(chosen, state.now + state.timing.election_max_s)
         self._leader.hurry(self.attempt.target)
         return ""
 

@@ -23,7 +23,7 @@ def test_window_fills_and_empties() -> None:
     assert (len(progress.in_flight), progress.in_flight_bytes) == (2, 200)
 
     progress.void()
-    assert (len(progress.in_flight), progress.in_flight_bytes, progress.resent_at) == (0, 0, 5)
+    assert (len(progress.in_flight), progress.in_flight_bytes, progress.sequence_at_resend) == (0, 0, 5)
 
 
 def test_probes_take_no_room() -> None:

@@ -44,7 +44,7 @@ def test_who_does_not_answer_is_overtaken() -> None:
         stage.cut_off = set()
         stage.pass_time(0.5)
         for _ in range(8):
-            # As quick as before: rule 2 forgets the one that was late.
+            # As quick as before: rule B forgets the one that was late.
             stage.propose("s0")
             stage.settle()
 
@@ -72,7 +72,7 @@ def test_a_follower_that_wants_to_read_gets_what_it_lacks() -> None:
 
 
 def test_nobody_waits_where_entries_take_long() -> None:
-    """Rule 2: the time from the first sending to the commit counts, smoothed; when short again, one waits again."""
+    """Rule B: the time from the first sending to the commit counts, smoothed; when short again, one waits again."""
     stage = Stage(spread_s=0.01)
     stage.elect("s0")
     stage.pass_time(0.5)
@@ -90,7 +90,7 @@ def test_nobody_waits_where_entries_take_long() -> None:
 
 
 def test_nobody_waits_under_load() -> None:
-    """Rule 1: behind an entry that is not committed yet, everything goes to everybody."""
+    """Rule A: behind an entry that is not committed yet, everything goes to everybody."""
     stage = Stage(spread_s=0.005)
     stage.elect("s0")
     stage.pass_time(0.5)
@@ -104,7 +104,7 @@ def test_nobody_waits_under_load() -> None:
 
 
 def test_a_server_without_watchers_waits_for_a_pause() -> None:
-    """Rule 5: of a stream of puts it gets an append where a watched one gets several, and the end as soon."""
+    """Rule E: of a stream of puts it gets an append where a watched one gets several, and the end as soon."""
     stage = Stage(spread_s=0.005)
     stage.elect("s0")
     stage.pass_time(0.5)

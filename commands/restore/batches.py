@@ -132,6 +132,8 @@ async def _restore(
         put = partial(_put_but_higher_counters, client, await _choose_put(client, survey))
         # The rows arrive in batches, so two of them may share a unique value for a while, or even in the backup.
         await stack.enter_async_context(_unique_indexes_paused(client, wanted))
+        # `unique_flags` has the flag's key for each index of the backup, and says whether the backup has that flag. So
+        # all of them are deleted here, and those that the backup has are written at the end.
         if force or present:
             await _send("deleted", (_RestoredRow(key, b"") for key in survey.unique_flags), partial(_delete, client))
         if present is None:
@@ -191,9 +193,11 @@ def _check_only_locks(remote: Remote) -> None:
 async def _raise_revision(client: Client, head: Head) -> None:
     """Raise the store's revision above every one that the backup's cluster can have used, and drop the history."""
     raised = await client.propose(ForStore(encode(RaiseRevision(head.revision))))
-    with suppress(EtcdError):  # a program may keep these commands from its store
+    # The answer tells the store's present revision, from which the real first revision follows. A program's own store
+    # may refuse these commands, and then keeps its revisions.
+    with suppress(EtcdError):
         _, first = new_epoch(head, etcd_result(raised).revision)
-        # In one request, so that no write comes between them.  Loading no keys drops the past.
+        # Loading no keys drops the history. The two steps go in one request, so that no write comes between them.
         steps = RaiseRevision(first), LoadRequest(after=first, revision=first + 1, kvs=[])
         await asyncio.gather(*(client.propose(ForStore(encode(step))) for step in steps))
 
@@ -211,18 +215,14 @@ async def _replace(
     wanted: the backup. present: a copy of the store. For each key, `then` is its row in the one and `now` in the other.
     """
 
-    async def delete(goes: Callable[[_RestoredRow, _RestoredRow | None], bool]) -> int:
-        rows = _merge_join(
-            (
-                row
-                for row in _permanent(present)
-                if not (is_counter(key_bytes(row.key)) or row.key in survey.unique_flags)
-            ),
-            _to_restore(wanted, survey),
+    async def delete(should_go: Callable[[_RestoredRow, _RestoredRow | None], bool]) -> int:
+        # A counter is never deleted, and the flags of the backup's indexes have been deleted already.
+        deletable = (
+            row for row in _permanent(present) if not (is_counter(key_bytes(row.key)) or row.key in survey.unique_flags)
         )
-        return await _send(
-            "deleted", (_RestoredRow(now.key, b"") for now, then in rows if goes(now, then)), partial(_delete, client)
-        )
+        pairs = _merge_join(deletable, _to_restore(wanted, survey))
+        doomed = (_RestoredRow(now.key, b"") for now, then in pairs if should_go(now, then))
+        return await _send("deleted", doomed, partial(_delete, client))
 
     def changed() -> Iterator[_RestoredRow]:
         rows = _merge_join(_to_restore(wanted, survey, leased), _permanent(present))
@@ -234,7 +234,8 @@ async def _replace(
     try:
         await write()
     except StoreFull:
-        # A full store takes no put, not even one that would shrink it.
+        # A full store takes no put, not even one that would shrink it. So we make room by deleting the keys that have
+        # grown since the backup, and then write them anew.
         await delete(lambda now, then: then is not None and len(now.value) > len(then.value))
         await write()
     return deleted
@@ -358,7 +359,7 @@ def _merge_join(
 async def _send(
     verb: str, pairs: Iterable[_RestoredRow], send: Callable[[list[_RestoredRow]], Coroutine[Any, Any, None]]
 ) -> int:
-    """Send pairs in batches; returns how many there were."""
+    """Send rows in batches, and return how many there were. verb: what the progress line says, such as "restored"."""
     progress, keys, size = ProgressLine(verb), 0, 0
     in_flight: set[asyncio.Task[None]] = set()
     try:
@@ -448,6 +449,8 @@ async def _commit(client: Client, wall_ms: Callable[[], int], batch: list[_Resto
 async def _try_commit(client: Client, wall_ms: Callable[[], int], batch: list[_RestoredRow], *, force: bool) -> object:
     commit = TimedCommit()
     if not force:
+        # This commit loses if any of the keys exists. A commit names the revision at which its caller has read, so we
+        # ask for the present one.
         commit = TimedCommit((await _deadlines(client)).header.revision, absent=[row.key for row in batch])
     for key, value, deadline in batch:
         # A backup may give a claim's deadline as the time that it has left.

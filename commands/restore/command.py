@@ -112,7 +112,8 @@ def restore(
     saved = _ship_to(location, remote) if force or replace else None
     # `file` is the backup's name, and `wanted` is its content.
     with backup_at(location, at, backup_key, saved, takes_plain=restore_plain) as (file, wanted):
-        # --replace refuses another cluster's backup, unless this cluster owns the target (see `check_cluster`).
+        # --replace refuses another cluster's backup, unless this cluster owns the target (see `check_cluster`). That
+        # exception holds only for going back in time with --at, or for one instance from a folder or a bucket.
         owner = ""
         if replace and not force and (at is not None or (instance and target_at(location))):
             owner = _owner_of(location)
@@ -135,8 +136,7 @@ def restore(
             # if it is final, because its servers can have started again. The counters of `Table.add` then jump ahead.
             survey = BackupSummary(checked, lacks_writes=not _is_own(checked.head, remote))
             deleted = restore_keys(remote, wanted, survey, force=force, replace=replace, owner=owner)
-            # The atomic restore is not possible, and has done nothing.
-            if deleted is None:
+            if deleted is None:  # The atomic restore is not possible, and has done nothing.
                 # The backup has a half-restored instance, which the servers complete only after an atomic restore.
                 if survey.mixed_instance:
                     raise amid_restore(survey.mixed_instance, "the backup")
@@ -163,6 +163,7 @@ def _report_instance(remote: Remote, file: str, backup: InstanceBackup, keys: in
 def _ship_to(location: str | Bucket, remote: Remote) -> ShipAnswer | None:
     """Have the cluster ship its latest writes before its target is read.  None if it does not ship there."""
     target = target_at(location)
+    # The ownership lease is the file at a target that names the cluster which backs up to it.
     lease = lease_at(target) if target else None
     if lease is None:
         return None

@@ -101,8 +101,9 @@ def _checked_rows(
     # A registry lists the versions that the class has recorded of itself.
     then, now = _registry_in(prefix, backup.shapes), _registry_in(prefix, _present_shapes(cluster, backup))
     present = [*indexes.values()]
-    # A class's rules make indexes unique in all its instances. We can do without them if they may not be read.
-    with suppress(Refused):  # The recorded versions name the unique indexes too, though without their defaults.
+    # A class's rules make indexes unique in all its instances. We can do without them if they may not be read, because
+    # the recorded versions name the unique indexes too, though without their defaults.
+    with suppress(Refused):
         present += definitions_in(_stored(cluster, rule_key(prefix + INDEXES)), are_rules=True).values()
     releases = latest_releases(now)
     misread, duplicates = OldRowCheck(then, now, accepted), DuplicateCheck(old_indexes.values(), present, releases)
@@ -110,6 +111,7 @@ def _checked_rows(
     # Of the internal keys, the indexes, the blocks of `Table.add` and the reservations are left out, except these.
     kept = {*shape_keys(prefix), *_returning_indexes(old_indexes, indexes.values(), releases)}
     for row in backup.rows():
+        # Only the application's data has a path. The other branches are for Quorate's own keys in the instance.
         if path := key_path_of(row.key):
             # An expired row is restored too, but no class will read it. A job with a `state` does not expire.
             has_expired = not path.state and 0 < row.deadline <= backup.head.made_at * 1000
@@ -239,7 +241,8 @@ class _InstanceUpload:
     def _hold(self) -> tuple[ShipAnswer | None, bool]:
         """Stop the instance's writes and have them shipped, so that the time for an undo misses none of them.
 
-        Returns what was shipped, and whether the instance has any data.
+        Returns what was shipped, and whether the instance has any data. The first is None if the cluster ships nothing,
+        and has a `why_not` if shipping has failed. The restore goes on in both cases.
         """
         before = self._cluster.ship() if self._ships else None  # Calls go on during this first, longer wait.
         for _ in range(_HOLDS_MAX):
@@ -247,6 +250,7 @@ class _InstanceUpload:
             has_data = self._has_data()
             if before is None or before.why_not:
                 return before, has_data
+            # Writes are waiting now, so a slow target or a whole backup in progress gets no extra time.
             before = self._cluster.ship(base_s=0.0, slow_s=0.0)
             # The hold ends by itself, so at least half of it must be left for the commit.
             if time.monotonic() - held_at < HOLD_MS / 1000 / 2:
@@ -260,6 +264,7 @@ class _InstanceUpload:
         fields = [(prefix_end(prefix + KEY_COUNTERS), prefix + "~"), (prefix_end(prefix + "~"), prefix_end(prefix))]
         spans = [*fields, (prefix + QUEUES, prefix_end(prefix + QUEUES))]
         answer = decode_result(_read(self._cluster, encode(Fetch([], [], spans))))
+        # If the store refuses to count, we assume that there is data, so that we never advise deleting it.
         return not isinstance(answer, Fetched) or any(answer.counts)
 
     def _say_undo(self, before: ShipAnswer | None, *, had_data: bool) -> None:

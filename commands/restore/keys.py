@@ -57,6 +57,10 @@ def restore_keys(
 
     Returns None, with nothing done, if the cluster or the key file needs batches. survey: what a first pass has learned
     about the backup. owner: as in `check_cluster`.
+
+    With neither `force` nor `replace`, the store must be empty or hold only locks. `force` alone overwrites the keys
+    that the backup has, and keeps the others. `replace` also deletes those others, unless they have a lease. It refuses
+    the backup of another cluster, and together with it, `force` only lifts that refusal.
     """
     with closing(ClusterConnection(remote)) as cluster:
         status = cluster.ask(lambda client: client.call("status"), 0)
@@ -68,9 +72,11 @@ def restore_keys(
         try:
             # This lists the leases that exist now, and tells the store's revision.
             alive = etcd_result(cluster.ask(lambda client: client.read(encode(LeaseLeasesRequest()))))
-        except EtcdError:  # etcd's API has no revision 0
+        except EtcdError:
+            # A store that has never been written is at revision 0. It refuses etcd's queries, because etcd's revisions
+            # begin at 1. The empty answer says the same: no leases, and revision 0.
             alive = LeaseLeasesResponse(ResponseHeader())
-        except Refused:  # by a key file for some prefixes
+        except Refused:  # A key file for some prefixes may not list the leases.
             say(
                 "your key file is limited to some prefixes, so the keys are restored in batches and get new revisions",
                 err=True,
@@ -93,14 +99,13 @@ def restore_keys(
             mode = "replace"
         elif force:
             mode = "overwrite"
-        # The store goes on above every revision that the backup's cluster can have used. The leased keys in
-        # `survey.places` get the first of the new revisions, one each.
+        # The store goes on above every revision that the backup's cluster can have used.
         now_us, first_revision = new_epoch(survey.head, alive.header.revision)
-        plan = StorePlan(mode, now_us, first_revision, first_revision + len(survey.places))
-        # The servers also go through the present store, a few keys with each part. So we may have to add empty parts.
-        # In a replacement, each part takes some of the store's leased keys into the draft. Each empty part after the
-        # backup's also searches some of the store's keys for counters of `Table.add`.
-        parts_min = 0 if mode == "add" else survey.parts + store_keys // PART_KEYS_MAX
+        # Most keys keep their revisions, but a lock gets a new one, so that its old token passes no guard.
+        # `survey.places` numbers such keys in their old order, and we set one revision aside for each.
+        last_revision = first_revision + len(survey.places)
+        plan = StorePlan(mode=mode, wall_us=now_us, first_revision=first_revision, last_revision=last_revision)
+        parts_min = _parts_needed(mode, survey.parts, store_keys)
         leases = {lease.ID for lease in alive.leases}
         file.seek(0)
         backup = BackupReader(file, "the backup")
@@ -119,6 +124,22 @@ def restore_keys(
                 advice = "raise --quota or the servers' memory limit"
                 raise StoreFull(f"the store has no room for the backup: {advice}; nothing was restored") from None
             raise
+
+
+def _parts_needed(mode: Mode, backup_parts: int, store_keys: int) -> int:
+    """Return how many parts the upload should have at least. Empty parts are added after the backup's to reach that.
+
+    Some keys of the present store have to survive the restore, so the servers must go through the store too:
+
+    - A replacement's draft begins empty. The store's leased keys are copied into it, because a running program may hold
+      them as locks.
+    - The store is searched for the counters of `Table.add`. One that is higher than the backup's stays, because no key
+      may be given out twice.
+
+    With each empty part, the servers do that for PART_KEYS_MAX keys. Without these parts they would do the rest in
+    one entry, and answer nobody meanwhile. The mode "add" needs none, because the store has at most a few locks.
+    """
+    return 0 if mode == "add" else backup_parts + store_keys // PART_KEYS_MAX
 
 
 def _wait_for_deletes(cluster: ClusterConnection, begin: BeginUpload) -> None:
@@ -151,8 +172,8 @@ def holds_only_locks(read: Callable[[bytes], bytes]) -> bool:
             try:
                 # Only etcd's view of a key has its lease.  It is empty if the lock was released just now.
                 now = etcd_result(read(encode(RangeRequest(key_bytes(found.key), keys_only=True)))).kvs
-            except (EtcdError, BadRequest, Refused):  # a program's own store
-                return False
+            except (EtcdError, BadRequest, Refused):
+                return False  # A program's own store may not answer etcd's queries, so we cannot tell.
             if not all(item.lease and is_lock(item.key, item.lease) for item in now):
                 return False
         if not page.next:
@@ -163,7 +184,9 @@ def holds_only_locks(read: Callable[[bytes], bytes]) -> bool:
 def check_cluster(of_backup: str, of_store: str, keys: int, owner: str) -> None:
     """Raise BackupError if --replace would delete the keys of another cluster than the backup's.
 
-    owner: the cluster that holds the backup's target. It has another id after disaster recovery.
+    of_backup, of_store: the ids of the two clusters. keys: how many the store has.
+    owner: the id of the cluster that now backs up to the backup's target, or "". After disaster recovery, that is a new
+    cluster, which may go back to the backups of its predecessor.
     """
     if keys and of_store not in (of_backup, owner):
         raise BackupError(

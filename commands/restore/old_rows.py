@@ -73,6 +73,7 @@ class OldRowCheck:
             return  # The backup does not say which class has written it.
         for today in latest_releases(now):
             old = then.last_release(today)
+            # These are the program's releases that the backup does not know, so they first served after it was made.
             since = [entry for entry in now.releases_of(today) if not any(map(partial(_is_same, entry), then.entries))]
             for risk in _risks(old, since, today):
                 if not risk.finding.is_among(accepted):
@@ -183,13 +184,14 @@ def _of_moved_values(old: SchemaVersion, since: list[SchemaVersion], today: Sche
             if not all(declares(entry.shape, after.path) for entry in since):
                 yield _risk(after.path, "the field was removed, and its name has been used again", has_values)
             continue
-        added = sorted(new.path for gone, new in places if not gone.type and new.table == after.table)
+        # The field is gone. Its values may have been migrated to any new field of the same table.
+        added = sorted(new.path for earlier, new in places if not earlier.type and new.table == after.table)
         if added:
             change = f"the field is gone, and its values may have moved to {', '.join(added)}"
             yield _risk(before.path, change, has_values, Harm.HIDES)
         elif before.record:
             # The backup may be from the middle of a migration, when only some rows had the new field.
-            others = [new.path for gone, new in places if gone.type and new.type and new.record == after.record]
+            others = [new.path for earlier, new in places if earlier.type and new.type and new.record == after.record]
             lacks = [ShapePredicates(today.shape, path).lacks_field for path in others]
             change = "the field is gone, and its values may have moved to a field that the old row lacks"
             yield _risk(before.path, change, partial(_has_but_lacks, has_values, lacks), Harm.HIDES)
@@ -226,7 +228,9 @@ def _of_meaning(old: SchemaVersion, before: Place, today: SchemaVersion, after: 
     moved = {}
     for name, value in old_members.items():
         read_as = names.get(value, name)
-        if members.get(name) != value and read_as != name and (name in members or read_as in old_members):
+        has_other_name = members.get(name) != value and read_as != name
+        # It is no mere rename if the old name now stands for another value, or the new name was another member's.
+        if has_other_name and (name in members or read_as in old_members):
             moved[value] = name, read_as
     if moved:
         test = partial(ShapePredicates(today.shape, after.path).has_member, moved, {*old_members.values()})

@@ -16,9 +16,10 @@ import quorate
 from quorate import SyncClient
 from tests.round_trip.changes import Change, Oracle
 from tests.round_trip.records import Schema
+from tests.support.waiting import wait_until
 
 VERSIONS = "old", "new"
-COMMANDS = 12
+COMMANDS = 13
 
 SCRIPT = '''\
 """Seed {seed}: {defect}."""
@@ -64,17 +65,23 @@ class Story:
         self._shops = {one: names["Shop"].on(client, f"{instance}-{seed}") for one, names in self._names.items()}
         self._oracle = Oracle(self.schema, self._names["new"])
 
-    def play(self) -> Failure | None:
-        """Run commands until one breaks a promise."""
+    def play(self, *, records_classes: bool = True) -> Failure | None:
+        """Run commands until one breaks a promise.
+
+        records_classes: whether the Quorate that plays records the versions of a class, which 0.3.0 does not.
+        """
         oracle, upgrades = self._oracle, self.schema.upgrades
         for number in range(COMMANDS):
             before = oracle.show(oracle.shop, "new")
             oracle.reset(before)
+            # The old version serves first, as in a deploy. Coming second, it would be a release that removes fields.
             if number == 0:
-                change = oracle.fill("old" if upgrades else "new")
+                change = oracle.fill("old")
+            elif number == 1 and not upgrades:
+                change = oracle.fill("new")
             else:
                 change = oracle.change("new" if upgrades or self.schema.random.random() < 0.3 else "old")
-            if failure := self._judge(change, before):
+            if failure := self._judge(change, before, waits_for_record=records_classes and number == 0):
                 return failure
         return None
 
@@ -89,7 +96,7 @@ class Story:
         rows = {row.key.removeprefix(self._prefix): row.value for row in self._client.kv.list(self._prefix).items}
         return {key: value for key, value in rows.items() if not key.startswith("~")}
 
-    def _judge(self, change: Change, before: str) -> Failure | None:
+    def _judge(self, change: Change, before: str, *, waits_for_record: bool) -> Failure | None:
         stored, names, body = self._stored(), self._names[change.version], "\n".join(change.lines)
 
         def failure(defect: str, wanted: Any, got: Any) -> Failure:
@@ -107,6 +114,8 @@ class Story:
             if (left := self._stored()) != stored:
                 return failure("a refused command wrote", stored, left)
             return None
+        if waits_for_record:
+            wait_until("the class is recorded", lambda: self._client.kv.get(f"replicated/~shape.shop-{self.seed}"))
         self.counts.update(["accepted", *(f"{change.version} {name}" for name in change.names)])
         other = "new" if change.version == "old" else "old"
         defects = {other: "the other version reads something else"} if not self.schema.upgrades else {}
@@ -124,7 +133,7 @@ def main(address: str, first: str, last: str, instance: str) -> None:
         told = {}
         for seed in range(int(first), int(last) + 1):
             story = Story(client, seed, instance)
-            failure = story.play()
+            failure = story.play(records_classes=False)
             told[seed] = {"defect": failure and failure.defect} | {version: story.read(version) for version in VERSIONS}
     json.dump({"code": quorate.__file__, "seeds": told}, sys.stdout)
 

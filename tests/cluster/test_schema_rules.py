@@ -413,6 +413,7 @@ def test_a_default_in_any_spelling_can_change_once_it_is_stored(site, line):
     [
         ("pydantic dataclass", "value: str = pydantic.Field({})", "'user'", "'admin'"),
         ("pydantic dataclass", "value: list[str] = pydantic.Field(default_factory={})", "list", "lambda: ['admin']"),
+        ("dataclass", "value: str = pydantic.Field({})", "'user'", "'admin'"),
         ("pydantic", "value: Path = Path({})", "'/home'", "'/'"),
         ("pydantic", "value: pydantic.HttpUrl = pydantic.HttpUrl({})", "'https://a.test'", "'https://b.test'"),
         ("dataclass", "value: datetime | None = {}", "None", "datetime.now()"),

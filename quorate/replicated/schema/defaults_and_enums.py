@@ -33,6 +33,7 @@ import attrs
 import msgspec
 
 from quorate.replicated.encoding.json_trees import children, is_record, members
+from quorate.replicated.encoding.pydantic_defaults import is_field_info
 from quorate.replicated.encoding.shapes import Renames, ShapeBuilder
 from quorate.replicated.encoding.values import COLLECTIONS, SCALARS, nested, to_json
 from quorate.replicated.schema.default_values import COMPUTED, LONG_DIGEST, digest_of, in_order, is_same, redacted
@@ -340,7 +341,11 @@ def _defaults_of(cls: Any) -> Iterator[tuple[str, Any, Any]]:
 
 def _defaults_of_dataclass(cls: Any) -> Iterator[tuple[str, Any, Any]]:
     for field in dataclasses.fields(cls):
-        if field.default_factory is not dataclasses.MISSING:
+        info: Any = field.default
+        if is_field_info(info):
+            if not info.is_required():
+                yield field.name, info.default, info.default_factory
+        elif field.default_factory is not dataclasses.MISSING:
             yield field.name, field.default, field.default_factory
         elif field.default is not dataclasses.MISSING:
             yield field.name, field.default, None

@@ -38,6 +38,7 @@ from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from quorate.replicated.encoding.index_layout import IndexLayout
+from quorate.replicated.encoding.pydantic_defaults import is_field_info
 from quorate.replicated.encoding.shapes import Shape, Type
 from quorate.replicated.encoding.values import ValueCodec, to_json
 from quorate.replicated.schema.diff import Harm, SchemaFinding
@@ -172,7 +173,7 @@ class SampleReview:
 
     def _reread_versions(self, past: SampleHistory) -> list[list[_Reading]]:
         """Read the samples of each earlier version with the new class, and note what is refused or reads otherwise."""
-        versions = [*map(unpack, past.versions)]
+        versions = [[*self._without_field_infos(unpack(version))] for version in past.versions]
         self._note_members(versions)
         return [[reading for sample in version for reading in self._reread(sample)] for version in versions]
 
@@ -238,6 +239,15 @@ class SampleReview:
             if self._lacks(sample.row, place) and self._sampled.locate(self._old, place).types
         ]
         return all(is_literal(default, self._codec.decode(to_json(sample.row), "")) for default in defaults)
+
+    def _without_field_infos(self, version: Version) -> Iterator[Sample]:
+        """0.11.0 read `pydantic.Field(...)` itself as a dataclass's default. An unchanged class need not keep that."""
+        texts = [meaning_of(info) for info in self._codec.pydantic_defaults or () if is_field_info(info)]
+        for row, meaning in version:
+            places = [place for place, leaf in leaves(meaning) if any(revealed(leaf, text) == text for text in texts)]
+            # If only a variant lacks a required field, then no release has written such a row.
+            if not (places and refusal(self._codec, row) and not refusal(self._codec, version[0].row)):
+                yield Sample(row, patched(meaning, dict.fromkeys(places, VARIES)))
 
     def _note_members(self, versions: list[Version]) -> None:
         """Collect the old names of the enums' members, so that `is_same` can tell a rename from a swap."""

@@ -449,6 +449,26 @@ def test_an_unchanged_factory_of_the_other_fields_is_no_change(site):
     assert not site.reported(*releases)
 
 
+INJECTED = """
+import functools
+
+def with_settings(function):
+    return functools.wraps(function)(lambda: function({"role": "user"}))
+
+@with_settings
+def role(settings):
+    return settings["role"]
+"""
+
+
+def test_a_factory_whose_decorator_supplies_its_argument_is_compared_by_its_value(site):
+    line = "role: str = field(default_factory=role)"
+    releases = [with_ann(site), site.deploy("role: str = 'user'")]
+    releases += [site.deploy(line, head=f"{INJECTED}# {n}") for n in range(2)]
+    assert [release.refusal for release in releases] == [""] * 4
+    assert not site.reported(*releases)
+
+
 def test_another_spelling_of_a_default_is_no_change(site):
     with_ann(site)
     for default in "'user'", "Role.user.value", "field(default_factory=role)", "field(default_factory=lambda: 'user')":

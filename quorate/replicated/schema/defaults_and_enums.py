@@ -18,7 +18,6 @@ A *place* is a field of the class, or a record's name in the shape, a dot and a 
 from __future__ import annotations
 
 import dataclasses
-import inspect
 import re
 import sys
 import time
@@ -38,6 +37,7 @@ from quorate.replicated.encoding.shapes import Renames, ShapeBuilder
 from quorate.replicated.encoding.values import COLLECTIONS, SCALARS, nested, to_json
 from quorate.replicated.schema.default_values import COMPUTED, LONG_DIGEST, digest_of, in_order, is_same, redacted
 from quorate.replicated.schema.source_files import SourceFiles
+from transport.util.annotations import signature_of
 
 _DEFAULT_BYTES_MAX: Final = 1_000
 """A larger default is recorded as one digest."""
@@ -119,9 +119,10 @@ class Defaults:
         is_sorted: whether the old value may have been sorted, as 0.11.0 did wherever the source showed a set.
         is_dict: whether the default is itself no record, so that its keys count even if it has records.
         """
-        if place in self.factories and _takes_other_fields(self.factories[place]):
-            return False  # Its value depends on the row, whereas `old` was the same for all rows.
         new = self._first_value(place) if place in self.factories else self._of_this_start.get(place, self.known[place])
+        # The signature alone does not tell, because a decorator may supply the arguments that it shows.
+        if new == COMPUTED and place in self.factories and _takes_other_fields(self.factories[place]):
+            return False  # Its value depends on the row, whereas `old` was the same for all rows.
         if new == COMPUTED or is_same(old, new, has_records=has_records, is_dict=is_dict):
             return True
         # The order of `list(SOME_SET)` differs between processes.
@@ -260,7 +261,7 @@ def is_near_today(tree: Any) -> bool:
 def _takes_other_fields(factory: Callable[..., Any]) -> bool:
     """Whether a factory needs an argument, as in Pydantic's `default_factory=lambda data: data["name"]`."""
     try:
-        parameters = inspect.signature(factory).parameters.values()
+        parameters = signature_of(factory).parameters.values()
     except (TypeError, ValueError):  # Some built-in functions have no signature.
         return False
     return any(

@@ -8,6 +8,10 @@ transactions, both with the caller's guards:
 
 Only a plain delete makes the servers go on in steps while they hide the instance. So a larger instance gets the plain
 delete (instances.py), and its fences are only checked just before, by the first transaction.
+
+A handler that has deleted its own instance has no successor, so its claim fences no further deletion. But it may not
+know that yet, because the answer is lost, or is on its way to another task. So if a guard fails while such a deletion
+is in doubt, we try once more, with the condition that the handler's instance is empty in place of its claim.
 """
 
 from __future__ import annotations
@@ -18,13 +22,13 @@ from quorate.errors import LeaseLost
 from quorate.fenced_writes import fences_of
 from quorate.held_locks import WriteFence
 from quorate.internals import async_client, is_running
-from quorate.replicated.calls.fence import FENCE, ClaimFence
+from quorate.replicated.calls.fence import ClaimFence
 from quorate.sync_client import AnyClient
 from storage.kv.messages import etcd_protocol as etcd
 from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX
 from storage.kv.messages.index_entries import definition_in
 from storage.kv.messages.keys import Span, key_bytes, prefix_span
-from storage.kv.messages.layout import BEING_RESTORED, INDEXES
+from storage.kv.messages.layout import BEING_RESTORED, INDEXES, KEY_COUNTERS, instance_of
 from storage.kv.messages.protocol import Failed
 from transport.client.errors import Refused
 from transport.util.decoding import Decode, decoder
@@ -46,15 +50,19 @@ class FencedDeletion:
         self.request: etcd.TxnRequest | None = None
         """The transaction to send next, or None if the plain delete is next."""
         self._fences: list[WriteFence] = []
+        self._job = next((fence for fence in fences_of(self._holder) if isinstance(fence, ClaimFence)), None)
+        self._own_job = self._job if self._job and self._job.guard.key.startswith(prefix) else None
+        """The caller's job, if its claim is in this instance."""
+        self._token = object()
+        self._is_claim_gone = False
+        """Whether the job's guard is that its instance is empty."""
         self._is_deleting = False
         """Whether `request` is the second transaction."""
         self.begin()
 
     def begin(self) -> None:
         """Make the first transaction the next, if the caller has any fences."""
-        fences = fences_of(self._holder)
-        # A handler that has deleted its own instance has no successor, and must be able to delete further instances.
-        self._fences = [fence for fence in fences if not (isinstance(fence, ClaimFence) and fence.is_erased)]
+        self._fences = [*filter(_applies, fences_of(self._holder))]
         size = etcd.RangeRequest(*prefix_span(key_bytes(self._prefix)), count_only=True)
         indexes = etcd.RangeRequest(*prefix_span(key_bytes(self._prefix + INDEXES)))
         reads = [etcd.RequestOp(request_range=size), etcd.RequestOp(request_range=indexes)]
@@ -68,32 +76,58 @@ class FencedDeletion:
         if isinstance(result, etcd.Refusal):
             return False  # The guards have held, but this was too much for a transaction.
         if not result.succeeded:
-            if all(fence.applies() for fence in self._fences):
-                raise LeaseLost(_LOST)
-            self.begin()  # A lock has been released in the meantime, and so no longer fences the tasks of its block.
+            self._note_failed_guard()
         elif self._is_deleting:
             deletion = result.responses[0].response_txn
             if deletion and deletion.succeeded:
                 self.note_deleted()
                 return True
-        elif _is_small(result):
-            self.request, self._is_deleting = self._guarded([etcd.RequestOp(request_txn=self._deletion())]), True
+        else:
+            if self._own_job:
+                self._own_job.erasures.add(self._token)
+            if _is_small(result):
+                self.request, self._is_deleting = self._guarded([etcd.RequestOp(request_txn=self._deletion())]), True
         return False
 
     def note_deleted(self) -> None:
         """Note that the deletion has taken effect, which ends any claim in the instance."""
-        job = FENCE.get()
-        if isinstance(job, ClaimFence) and job in self._fences and job.guard.key.startswith(self._prefix):
-            job.is_erased = True
+        if self._own_job:
+            self._own_job.is_erased = True
+
+    def _note_failed_guard(self) -> None:
+        """Raise LeaseLost, unless the caller may have ended that fence itself. In that case, begin again."""
+        if self._own_job:
+            self._own_job.erasures.discard(self._token)
+        if all(map(_applies, self._fences)):
+            if self._is_claim_gone or not (self._job and self._job.erasures):
+                raise LeaseLost(_LOST)
+            self._is_claim_gone = True
+        self.begin()
 
     def _guarded(self, operations: list[etcd.RequestOp]) -> etcd.TxnRequest:
-        return etcd.TxnRequest([*map(_guard_of, self._fences)], operations)
+        guards = [
+            _has_no_data(fence.comparison.key) if fence is self._job and self._is_claim_gone else _guard_of(fence)
+            for fence in self._fences
+        ]
+        return etcd.TxnRequest(guards, operations)
 
     def _deletion(self) -> etcd.TxnRequest:
         """Deletes the instance unless it is being restored. That is left to the plain delete, which waits for it."""
         has_no_marker = etcd.Compare(key=key_bytes(self._prefix + BEING_RESTORED), version=0)
         deletes = [etcd.RequestOp(request_delete_range=etcd.DeleteRangeRequest(*span)) for span in self._spans]
         return etcd.TxnRequest([has_no_marker], deletes)
+
+
+def _applies(fence: WriteFence) -> bool:
+    """False for a lock that has been released, and for a claim that its own handler has erased."""
+    return fence.applies() and not (isinstance(fence, ClaimFence) and fence.is_erased)
+
+
+def _has_no_data(key: str) -> etcd.Compare:
+    """The condition that the instance of this key has nothing after its counters."""
+    instance = instance_of(key_bytes(key))
+    start, end = prefix_span(instance + key_bytes(KEY_COUNTERS))[1], prefix_span(instance)[1]
+    return etcd.Compare(key=start, range_end=end, version=0)
 
 
 def _guard_of(fence: WriteFence) -> etcd.Compare:

@@ -162,6 +162,8 @@ class ClaimFence(Fence):
         self.pid = os.getpid()
         self.is_over = False
         self.waits = set()
+        self.erasures: set[object] = set()
+        """A token for each deletion of that instance that the handler has sent, and that may have taken effect."""
 
     def check(self) -> None:
         """Raise LeaseLost once the handler has ended, or is known to have lost its item."""

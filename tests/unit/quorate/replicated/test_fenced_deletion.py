@@ -4,6 +4,7 @@ import asyncio
 from contextlib import suppress
 from contextvars import Context, copy_context
 from dataclasses import dataclass
+from itertools import count
 from queue import SimpleQueue
 from uuid import uuid4
 
@@ -12,6 +13,7 @@ import pytest
 from quorate import (
     Client,
     LeaseLost,
+    OutcomeUnknown,
     Queue,
     Replicated,
     SyncClient,
@@ -193,13 +195,86 @@ def test_a_handler_deletes_its_own_instance_and_then_another(client, any_size):
     assert keys_of(client, own) == keys_of(client, other) == [".keys/guests"]
 
 
+def lose_claim(client, hotel):
+    for claim in client.kv.list(f"replicated/hotel/{instance_name(hotel)}/~queue/jobs/claimed/").items:
+        Context().run(client.kv.delete, claim.key)
+
+
+def lose_second_answer(monkeypatch, client, *, is_applied):
+    propose, numbers = client.propose, count(1)
+
+    def intercept(request, **options):
+        if next(numbers) != 2:
+            return propose(request, **options)
+        if is_applied:
+            propose(request, **options)
+        raise OutcomeUnknown("the answer is lost")
+
+    monkeypatch.setattr(client, "propose", intercept)
+
+
+async def test_a_handler_deletes_its_own_instance_and_another_at_the_same_time(quorate_servers):
+    async with Client(*quorate_servers.addresses, timeout_s=30) as client:
+        own, other = hotels = [Hotel.on(client, uuid4().hex) for _ in range(2)]
+        await asyncio.gather(own.admit.aio("Ann"), other.admit.aio("Bo"), own.order.aio())
+        results = asyncio.Queue()
+
+        async def handle(_):
+            results.put_nowait(await asyncio.gather(*map(delete_instance.aio, hotels), return_exceptions=True))
+
+        async with consume(own.jobs, handle):
+            assert await asyncio.wait_for(results.get(), 30) == [None, None]
+        assert [await own.size.aio(), await other.size.aio()] == [0, 0]
+
+
+def test_a_deletion_goes_on_if_the_handler_erases_its_claim_between_the_two_transactions(client, monkeypatch):
+    own, other = filled(client), filled(client)
+
+    def work():
+        inside = copy_context()
+        before_each_command(monkeypatch, client, lambda number: number == 2 and inside.run(delete_instance, own))
+        delete_instance(other)
+
+    assert in_handler(own, work) is None
+    assert [own.size(), other.size()] == [0, 0]
+
+
+@pytest.mark.parametrize(("is_applied", "is_lost"), [(True, False), (False, False), (False, True)])
+def test_a_handler_repeats_its_own_deletion_unless_its_job_may_have_passed_on(client, monkeypatch, is_applied, is_lost):
+    own, other = filled(client), filled(client)
+
+    def work():
+        lose_second_answer(monkeypatch, client, is_applied=is_applied)
+        with pytest.raises(OutcomeUnknown):
+            delete_instance(own)
+        if is_lost:
+            lose_claim(client, own)
+        delete_instance(own)
+        delete_instance(other)
+
+    assert in_handler(own, work) is (LeaseLost if is_lost else None)
+    assert [own.size(), other.size()] == [120 * is_lost] * 2
+
+
+def test_a_paused_handler_does_not_take_its_successors_deletion_for_its_own(client, monkeypatch):
+    own, other = filled(client), filled(client)
+
+    def work():
+        before_each_command(monkeypatch, client, lambda number: number == 2 and delete_instance(own))
+        with pytest.raises(LeaseLost):
+            delete_instance(own)
+        delete_instance(other)
+
+    assert in_handler(own, work) is LeaseLost
+    assert other.size() == 120
+
+
 def test_a_handler_without_its_claim_deletes_nothing(client, any_size):
     own, other = filled(client), filled(client)
 
     def work():
         delete_instance(other)
-        for claim in client.kv.list(f"replicated/hotel/{instance_name(own)}/~queue/jobs/claimed/").items:
-            Context().run(client.kv.delete, claim.key)
+        lose_claim(client, own)
         delete_instance(own)
 
     assert in_handler(own, work) is LeaseLost

@@ -65,17 +65,13 @@ async def propose_fenced(machine: Machine, holder: object, command: bytes, timeo
     return await machine.propose(ForStore(command), timeout_s=timeout_s)
 
 
-def fences_of(holder: object) -> list[WriteFence]:
-    """The fences around the caller that this `Client` holds, and that still apply."""
-    around: list[WriteFence | None] = [*HOLDS.get(), WORK.get()]
-    return [fence for fence in around if fence and fence.client is holder and fence.applies()]
-
-
 def _fences_for(write: kv.Txn, holder: object) -> list[WriteFence]:
     """The fences that this write needs. A transaction that already compares a guard deals with that loss itself."""
     if _only_reads(write.then) and _only_reads(write.otherwise):
         return []
-    return [fence for fence in fences_of(holder) if fence.comparison not in write.when]
+    around: list[WriteFence | None] = [*HOLDS.get(), WORK.get()]
+    own = [fence for fence in around if fence and fence.client is holder and fence.applies()]
+    return [fence for fence in own if fence.comparison not in write.when]
 
 
 def _only_reads(operations: list[kv.Op]) -> bool:

@@ -9,7 +9,7 @@ a round trip for each large instance. So it also splits the rest of the range wh
 and searches all parts with one fetch.
 
 `delete_instance` deletes the instance's range of keys, except for the counters of `Table.add` and of topics. Those
-stay, so that no key or id is handed out twice. Inside a lock, a singleton or a job, fenced_deletion.py goes first.
+stay, so that no key or id is handed out twice.
 """
 
 from __future__ import annotations
@@ -31,7 +31,6 @@ from quorate.replicated.calls.early_builds import class_prefix
 from quorate.replicated.calls.fence import current_guard
 from quorate.replicated.classes import Replicated, backend_of
 from quorate.replicated.encoding.layout import instance_of, path_segment
-from quorate.replicated.fenced_deletion import FencedDeletion
 from quorate.replicated.methods import is_method_running
 from quorate.replicated.transactions.transaction import Transaction, prefix_end
 from quorate.sync_client import AnyClient
@@ -238,27 +237,19 @@ class _Deletion:
         """The ranges that follow, the next one last. Only keys that were put by hand sort before the counters."""
         self._definitions = prefix_span(key_bytes(backend.prefix + INDEXES))
         """The range of the keys that define the instance's indexes."""
-        self._fenced = FencedDeletion(self.client, backend.prefix, [*self._later, (self.start, self._end)])
         self._has_begun = False
         self._called_at = time.monotonic()
 
     def command(self) -> bytes:
-        return ForStore(encode(self._fenced.request or etcd.DeleteRangeRequest(self.start, self._end)))
+        return ForStore(encode(etcd.DeleteRangeRequest(self.start, self._end)))
 
     def note(self, answer: bytes) -> float:
         """Take the answer to `command`; returns how many seconds to wait before the next command."""
-        if self._fenced.request:
-            if self._fenced.note(answer):
-                self.start = b""
-            return 0.0
         step = _decode_step(answer)
         if not isinstance(step, etcd.DeleteStep):
             raise Refused(f"cannot delete the instance: {step.message}")
         if step.next == self.start:  # It has made no progress, because the servers are still busy with this range.
-            if not self._has_begun:
-                self._fenced.begin()  # The wait may outlast a lock.
             return step.pause_s(self.start, time.monotonic() - self._called_at)
-        self._fenced.note_deleted()
         if not self._has_begun and step.next == self._end:
             # The servers delete the rest in steps, and calls wait for that. So the indexes can go first, which
             # spares the servers the removal of every single entry.

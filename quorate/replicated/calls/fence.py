@@ -153,17 +153,12 @@ class ClaimFence(Fence):
     It has no `name` and no `lock`, so it does not call the base's `__init__`.
     """
 
-    is_erased = False
-    """Whether the handler has deleted the instance that had this claim, so that no other handler can get the item."""
-
     def __init__(self, client: object, key: str) -> None:
         self.client = client
         self.guard = Guard(key, None)
         self.pid = os.getpid()
         self.is_over = False
         self.waits = set()
-        self.erasures: set[object] = set()
-        """A token for each deletion of that instance that the handler has sent, and that may have taken effect."""
 
     def check(self) -> None:
         """Raise LeaseLost once the handler has ended, or is known to have lost its item."""

@@ -2,7 +2,7 @@
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from contextvars import Context, copy_context
 from queue import SimpleQueue
 from threading import Event
@@ -26,9 +26,9 @@ from quorate import (
     run_command,
     singleton,
 )
+from quorate.held_locks import HeldLock
 from quorate.testing import MemoryClient
 from storage.kv.messages.protocol import TXN_OPS_MAX, VALUE_BYTES_MAX
-from tests.support.locks import lost_lock
 from tests.support.waiting import wait_until
 
 
@@ -75,6 +75,15 @@ def outcome(kv, write):
         result = type(error), getattr(error, "revision", 0) == revision
     found = kv.get(key)
     return result, found and found.value
+
+
+@contextmanager
+def lost_lock(client):
+    """The servers have ended the lock, and its holder has not noticed."""
+    with pytest.MonkeyPatch.context() as patch, suppress(LeaseLost), client.lock(uuid4().hex) as lock:
+        patch.setattr(HeldLock, "check", lambda _: None)
+        Context().run(client.kv.delete, lock.key)
+        yield lock
 
 
 @pytest.mark.parametrize("name", WRITES | MISTAKES)

@@ -1,9 +1,14 @@
 """`Topic`, as a method sees it, and as a handle names it for `listen`.
 
-The class has three roles. `Topic(keep_s=600)` in a class body only declares the field. `open_topic` makes the view that
-a running method gets as `self.said`. `TopicReference` is what `room.said` gives outside a method.
+The class has three roles, and each has only some of the attributes:
 
-A published message becomes a row that expires. Its keys are described in storage/kv/messages/topic_keys.py.
+- `Topic(keep_s=600)` in a class body only declares the field, and says in `_keep_ms` how long messages are kept.
+- `open_topic` makes the *view* that a running method gets as `self.said`. It also has the topic's prefix in `_key`, the
+  codec of its messages, and the run's `_rows`, through which it reaches the transaction.
+- `TopicReference` is what `room.said` gives outside a method. It has no `_rows`, and only tells `listen` where to read.
+
+A published message becomes a row that expires. The store gives the message its key and its id at the commit
+(storage/kv/messages/topic_keys.py), so `publish` reads nothing, and publishers cannot conflict.
 """
 
 from __future__ import annotations
@@ -38,7 +43,7 @@ class Topic(Container, Generic[V]):
     _codec: ValueCodec
 
     def __init__(self, *, keep_s: float) -> None:
-        # A view has the topic's prefix in `_key`. A declaration has none, so it gets words for its `repr` instead.
+        # `repr` shows `_key`, which in a view is the topic's prefix. A declaration has none, so it gets these words.
         self._key, self._keep_ms = "of a class", delay_ms_of(keep_s, "the keep_s of a Topic")
         if not self._keep_ms:
             raise ValueError("the keep_s of a Topic must be above 0, because listeners need time to fetch a message")
@@ -73,7 +78,10 @@ def open_topic(declared: Topic[Any], rows: Rows, prefix: str, codec: ValueCodec)
 
 
 def publish_for(view: Topic[V], message: V, keep_s: float) -> None:
-    """Publish a message with its own `keep_s`, for a class whose settings are unknown when it is declared."""
+    """Publish a message with another `keep_s` than the topic's, as the Django layer does to follow its settings.
+
+    A commit keeps all its messages for one topic equally long, so the last `keep_s` in it applies to all of them.
+    """
     open_topic(Topic(keep_s=keep_s), view._rows, view._key, view._codec).publish(message)
 
 
@@ -87,6 +95,8 @@ class TopicReference(Topic[Any]):
         self.prefix = self._key = prefix
         self.codec = self._codec = codec
 
+    # `publish` and `last_id` both need `_rows`, so this property refuses them. Type checkers must not see it,
+    # because it replaces a writable attribute.
     if not TYPE_CHECKING:
 
         @property

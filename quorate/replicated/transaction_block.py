@@ -44,6 +44,7 @@ from quorate.replicated.transactions.transaction import Transaction
 S = TypeVar("S", bound=Replicated)
 
 _FROM_ASYNCIO: Final = "`await run_command.aio(...)`"
+"""What the errors advise asyncio code to use, because a block waits for its requests in the caller's thread."""
 
 
 def transaction(state: S, /) -> AbstractContextManager[S, None]:
@@ -71,40 +72,46 @@ def transaction(state: S, /) -> AbstractContextManager[S, None]:
 
 @contextmanager
 def _joined_or_new(handle: Any) -> Iterator[Any]:
-    """Open a savepoint if a transaction is running already, and otherwise a new block."""
+    """Open a savepoint if a transaction is running already, and otherwise a new block. There are three cases:
+
+    - `transaction(self)` in a method, or `transaction(tx)` in a block: the object has rows, and gets a savepoint.
+    - `transaction(shop)` with a handle in the same places: the handle first joins the running transaction.
+    - `transaction(shop)` anywhere else opens a new block.
+    """
     backend: Backend = handle._quorate_backend
     running = RUNNING.get()
-    # `is_inside` is False if that transaction has ended, or if a signal's handler has only interrupted it. `join` turns
-    # the handle into a `self` with the rows of that transaction.
+    # `is_inside` is False if the running transaction has ended, or if our caller is a signal's handler that has only
+    # interrupted it. `join` returns a `self` for the handle's instance, which has the rows of that transaction.
     if handle._quorate_rows is None and running is not None and is_inside(running, backend):
         handle = join(running, handle, "the transaction")
     if handle._quorate_rows is not None:
         with savepoint(handle):
             yield handle
         return
-    backend.check_blocking(_FROM_ASYNCIO)
+    backend.check_blocking(_FROM_ASYNCIO)  # This raises for an asyncio `Client`.
     if is_on_loop():
         raise TypeError(
             f"transaction would block the event loop. Write {_FROM_ASYNCIO}, or open it in a function that you pass "
             "to asyncio.to_thread"
         )
-    backend.wait_for_schema_check()
+    backend.wait_for_schema_check()  # The class must have been compared with the stored one before it reads rows.
     yield from _new_block(handle, backend, _opener(sys._getframe()))
 
 
 def _new_block(handle: Replicated, backend: Backend, opener: FrameType) -> Iterator[Any]:
     """Run one block from its start to its commit. opener: the frame with the `with` statement."""
     label, profile = _label_and_profile(type(handle).__name__, opener.f_code)
-    # A batch works on calls, so the block poses as the call of a command whose method nobody runs.
+    # A batch works on calls, so the block poses as the call of a command whose method nobody runs. `guard_of` gives the
+    # locks or the job's claim that the caller holds, which the commit checks.
     invocation = Invocation(_never_run, label, is_query=False)
     call = MethodCall(invocation, backend.guard_of(invocation), timeout_of(backend.client), WaitClock())
-    # If the program retries the block after a Conflict, the batch recognizes the retry by this value, and reserves its
-    # rows.
+    # If the program retries the block after a Conflict, the batch recognizes the retry by `place`, and can reserve the
+    # contested rows for it. Making the batch also begins the run, which sets `call.transaction`.
     place = id(backend.client), backend.prefix, opener.f_code
     batch = InteractiveBatch(backend.link_for(call), backend.prefix, call, place)
     call.transaction.runs_once = True  # Nothing may ask for a second run, because we cannot repeat the block.
-    # `Table.add` takes its keys through `run_aside`, outside the transaction, so that two blocks do not conflict over
-    # the table's counter.
+    # `Table.add` takes its keys through `run_aside`, outside the transaction. Otherwise two blocks that add rows to one
+    # table would conflict over the record of which keys are taken.
     call.transaction.run_aside = partial(_run_aside, backend, batch)
     rows = _BlockRows(call.transaction, backend.prefix, label, profile, opener)
     # Two objects have the rows, because they end differently. The program gets `state`, which loses the rows at the end
@@ -117,16 +124,17 @@ def _new_block(handle: Replicated, backend: Backend, opener: FrameType) -> Itera
     failure = None
     start_meter(call)  # The block is traced and counted like a call.
     try:
-        with block_at_bookmark(backend, call):
+        with block_at_bookmark(backend, call):  # After the commit, this advances the caller's bookmark, if it has one.
             RUNNING.set(running)
             # This makes `client.lock` refuse to be taken inside the block (quorate/held_locks.py).
             OPEN_BLOCK.set(rows)
             yield state
             rows.reader()  # This raises if the block is ending in another thread.
             backend.guard_of(invocation)  # This raises if the caller knows that it has lost its lock.
-            # This encodes the changed rows, and makes them the transaction's writes.
+            # This encodes the changed rows, and makes them the transaction's writes. False would ask for a second run.
             if not rows.finish():
                 raise AssertionError("a block makes no guess, and so needs no second run")
+            # If the block has read a store that was restored since the class was checked, this waits for a new check.
             backend.confirm_schema_check(call.transaction, rows.classes)
             batch.commit()
     except BaseException as error:
@@ -142,7 +150,8 @@ def _new_block(handle: Replicated, backend: Backend, opener: FrameType) -> Itera
             OPEN_BLOCK.set(outer_block)
         if call.pid == os.getpid():  # A forked child must not release what its parent holds.
             batch.close()
-        # The block's own time holds up no other call, so only its waits count.
+        # The second argument is when the call began. We move that forward so that only the block's waits count, because
+        # the time of its own code holds up no other call.
         stop_meter(call, perf_counter() - batch.waited_s, backend.prefix, backend.method_counts, failure)
         del failure  # Its traceback refers to this frame.
 
@@ -157,7 +166,11 @@ def _never_run(_: Transaction) -> None:
 
 
 class _BlockRows(Rows):
-    """Open only to the code inside the block: not to another thread or context, nor while its generator is paused."""
+    """The rows of a block, which only the code inside the block may use.
+
+    `is_open` is computed for each caller. It is False after the block, while the block's generator is paused, in
+    another thread or process, and in a context whose running transaction is not this block.
+    """
 
     def __init__(self, run: Transaction, scope: str, label: str, profile: MethodProfile, opener: FrameType) -> None:
         # Prefetching looks for keys among a method's arguments. For a block, the caller's variables take their place.
@@ -204,7 +217,12 @@ def _this_thread() -> tuple[int, int]:
 
 
 def _opener(frame: FrameType) -> FrameType:
-    """The frame with the `with` statement. Wrappers that are made with `contextmanager` do not count."""
+    """Walk up from our own frame to the program's frame with the `with` statement.
+
+    We pass over contextlib's frames, and over each generator that contextlib runs. Such a generator is `_joined_or_new`
+    or the program's own `@contextmanager` around `transaction`. It is paused while the block runs, so `_BlockRows`
+    would refuse every use if we took it for the opener.
+    """
     while caller := frame.f_back:
         is_wrapper = frame.f_code.co_flags & inspect.CO_GENERATOR and _is_of_contextlib(caller)
         if not (is_wrapper or _is_of_contextlib(frame)):
@@ -219,5 +237,5 @@ def _is_of_contextlib(frame: FrameType) -> bool:
 
 @lru_cache(maxsize=1_024)
 def _label_and_profile(owner: str, code: CodeType) -> tuple[str, MethodProfile]:
-    """The label and the profile of the blocks in a function."""
+    """The name in messages and the profile of the blocks in a function. The cache lets its calls share one profile."""
     return f"{owner}.<block in {code.co_name}>", MethodProfile()

@@ -5,8 +5,9 @@ An index on a list has an entry for each item. So a post with `tags=["art", "cat
 in a reverse loop and on a later page. The place follows from the row and the bounds alone, so a page needs no memory of
 earlier pages.
 
-A *sort key* is the index's own key, followed by an entry and the row's key. An entry is the text of the indexed values,
-and `definition.list_at` says which of those is the list's item.
+A *sort key* is the index's own key, followed by an entry and the row's key. An entry has a text for each indexed
+attribute, and each text ends with "#". So that post has the sort keys `<index>/sart#<row>` and `<index>/scats#<row>`,
+where the "s" marks a string. In an index on several attributes, `definition.list_at` is the position of the list.
 """
 
 from __future__ import annotations
@@ -19,11 +20,16 @@ from quorate.replicated.transactions.transaction import prefix_end
 from storage.kv.messages.commit_protocol import Range
 
 _FEW_ENTRIES: Final = 4
-"""The place of a row with more entries is remembered, or a long list would take quadratic time."""
+"""`once` remembers the place of a row with more entries than this. It meets a row at each of its entries, and to work
+out the place each time would take quadratic time for a long list."""
 
 
 class ListRange:
-    """A range of sort keys. whole: its bounds, without the cursor of a page."""
+    """A range of sort keys in an index on a list.
+
+    whole: the bounds that the method has asked for. A page's `after=` does not narrow them, or else a row that an
+        earlier page has yielded would get a new place, and come again.
+    """
 
     def __init__(self, index: StoredIndex, whole: Range) -> None:
         self._index, self._whole = index, whole
@@ -37,8 +43,9 @@ class ListRange:
         if not index.definition.has_list:
             return None
         start, end = whole
-        # In an entry, a "#" ends the value of each attribute. The bounds fix the item if the start has all values up
-        # to that of the list, and the range ends before any of them changes.
+        # For `find("art")`, the start is `<index>/sart#`. We split off the texts up to and including that of the list,
+        # so `fixed` is ["/sart"] and `rest` is "". The range allows only that item if the start has all of those texts,
+        # and every sort key in the range begins with them.
         *fixed, rest = start[len(index.key) :].split("#", index.definition.list_at + 1)
         names_item = len(fixed) > index.definition.list_at
         if names_item and end <= prefix_end(start.removesuffix(rest)):
@@ -51,12 +58,12 @@ class ListRange:
         return min((sort_key for sort_key in sort_keys if start <= sort_key < end), default=None)
 
     def is_on_page(self, span: Range, sort_keys: Iterable[str]) -> bool:
-        """Whether the place of a row with these sort keys is in a part of the range."""
+        """Whether a row with these sort keys has its place in `span`, the part of the range after a page's `after=`."""
         place = self.place(sort_keys)
         return place is not None and span[0] <= place < span[1]
 
     def once(self, entries: Iterable[tuple[str, str, bytes]]) -> Iterator[tuple[str, str, bytes]]:
-        """Keep only those entries that are at the place of their row. Each is a sort key, a row's key and its JSON."""
+        """Yield each row only at its place. Each of `entries` is a sort key, with the key and the JSON of its row."""
         places: dict[str, str | None] = {}
         for sort_key, key, raw in entries:
             place = places.get(key)

@@ -1,12 +1,13 @@
-"""Watches that a query changes nothing in place when a command has called it.
+"""`NestedQuery`: fails a command if a query that it calls changes a row in place.
 
-A query that is called on its own fails if its rows differ from the stored ones at its end. Inside a command that does
+A query that is called on its own fails if its rows differ at its end from what it has read. Inside a command that does
 not work, because the command may have changed the same objects. So we note the JSON of each object when the query gets
 it, as an argument or from a table, and compare it afterwards. We do not compare all rows of the run, because a command
 may call a query for each row of a large table.
 
-`Rows` (rows.py) holds the run's decoded rows. While the query runs, it passes each value that it hands out to its hook
-`on_read`. It raises its `refusal` at the end of the run, before anything is written.
+`Rows` (rows.py) holds the run's decoded rows, and we use two of its fields. `on_read` is a hook that gets each value
+which a table hands to the query. `refusal` is an error that `Rows` raises at the end of the run, before anything is
+written, so the command fails even if it catches the exception.
 """
 
 from __future__ import annotations
@@ -21,15 +22,15 @@ from quorate.replicated.tables.rows import ABSENT, Rows
 
 
 class NestedQuery:
-    """The block in which the query runs. A change in place makes the whole command fail."""
+    """A context manager around one call of a query by a command."""
 
     def __init__(self, rows: Rows, arguments: Iterable[Any]) -> None:
         self._rows = rows
         self._before: dict[int, tuple[Any, bytes | None]] = {}
-        """Each object with its JSON when the query got it, by `id`."""
+        """Each object with its JSON when the query got it, by `id`. We keep the object, so its id is not reused."""
         for argument in arguments:
             if type(argument) not in SCALARS:
-                # Any part of an argument may be a part of a row.
+                # We note each part by itself. In the argument `[user]`, the list is in no row, but the user may be one.
                 for part in _parts(argument):
                     self._note(part)
 
@@ -44,15 +45,16 @@ class NestedQuery:
             now = _json_of(value)
             if now == before:
                 continue
-            # A serializer that encrypts gives other bytes each time, so only their meaning counts.
+            # A serializer that encrypts gives other bytes each time, so we also compare what the two texts stand for.
+            # If the value has had JSON at only one of the two times, it has changed.
             means_the_same = now and before and is_dump_of(value, parse(before), parse(now))
             if not means_the_same:
                 changed.add(object_id)
-        # The query may change an argument that belongs to no row.
+        # There is no label if the changed objects belong to no row, and a query may change those.
         label = self._field_with(changed) if changed else None
         if label:
             rows.refusal = rows.query_error(label)  # The command fails even if it catches the exception.
-            if kind is None:
+            if kind is None:  # Otherwise the query has raised an exception of its own, which goes on.
                 raise rows.refusal
 
     def _note(self, value: Any) -> None:
@@ -60,7 +62,7 @@ class NestedQuery:
             self._before[id(value)] = value, _json_of(value)
 
     def _field_with(self, changed: set[int]) -> str | None:
-        """The label of a field that contains an object with one of these ids."""
+        """The name, as errors give it, of a field whose rows contain an object with one of these ids; None if none."""
         for label, value in self._rows.held():
             if id(value) in changed or not changed.isdisjoint(map(id, _parts(value))):
                 return label
@@ -68,9 +70,9 @@ class NestedQuery:
 
 
 def _parts(value: Any) -> list[Any]:
-    """The records and collections in a value, which may contain itself."""
+    """The records and collections in a value, at any depth and including the value itself."""
     parts: dict[int, Any] = {}
-    with suppress(RecursionError):
+    with suppress(RecursionError):  # A value may contain itself. We then make do with the parts that we have found.
         for part in nested(value):
             parts[id(part)] = part
     return list(parts.values())

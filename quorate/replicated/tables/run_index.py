@@ -13,12 +13,17 @@ A *missed* row is one that the class reads with another value than the stored on
 validator. Once a run has met such a row, it checks the value of each row before it yields it.
 
 An index is sorted by *sort keys*, each of which has an *entry* that spells the indexed values, and then the row's key.
-A *span* is a range of sort keys. `layout` turns values into entries (quorate/replicated/encoding/index_layout.py). If
-it `has_list`, a row has an entry for each item of a list. If it `is_computed`, the program's code stands between a
-value and its JSON, so the rows that `find` gets are checked too.
+A *span* is a range of sort keys. `stored` spells the sort keys of this table's index, and `run.reads_of(stored)` reads
+them from the store, where `run` is the transaction. `layout` turns values into entries, and has three flags:
+
+- `has_list`: a row has an entry for each item of a list.
+- `is_computed`: a property or a serializer stands between a value and its JSON. A stored entry may then not fit the
+  row's value, so the rows that `find` gets are checked too.
+- `needs_identity`: `==` cannot be trusted to show a change, as with two datetimes in the hour that repeats in autumn.
 
 Three fields describe the own rows. `values` has the indexed value of each, and `own` has the sort keys for those
-values. `_ranks` says when each became an own row, so that a running loop neither skips a row nor yields it twice.
+values. `_ranks` says when each became an own row. A loop needs that, because each row that it yields from the store
+becomes an own row, and so does each row that its body reads. Such a row must still come from the store, and only once.
 
 A bare `rows.reader()` in a loop raises if the method has returned, so that an iterator cannot outlive its run.
 """
@@ -51,7 +56,10 @@ _COMPARED_ROWS_MAX = 400
 
 
 def _is_replaced(value: Any, earlier: Any) -> bool:
-    """Whether a value is another object than before. Each look at a row makes new tuples, so we compare their items."""
+    """Whether an indexed value is made of other objects than before.
+
+    The value of an index on a list or on several attributes is a new tuple at each look, so we compare its items.
+    """
     if type(value) is not tuple or type(earlier) is not tuple:
         return value is not earlier
     if len(value) != len(earlier):
@@ -82,12 +90,16 @@ class _ChangeFinder:
         """The list to which `Rows` adds each key whose object is replaced or deleted, and each that joins or leaves
         `still_held`. It does so only once the list exists."""
         self._rows_seen = self._reassigned_seen = 0
-        """How far it has followed the run's rows, and the list of those that were reassigned."""
+        """How many of the run's rows, and how many keys of `_reassigned`, `take` has already looked at."""
         self._is_selective = False
         """Whether it compares only the rows that the method still holds."""
 
     def take(self) -> list[str]:
-        """The keys of the rows that have come, gone or changed since the last time."""
+        """Return the keys of the table's rows that may have come, gone or changed since the last call.
+
+        The result has the rows that the run has newly used, those in `_reassigned`, and those in which an indexed
+        attribute is another object than before. It may have a key twice.
+        """
         self._is_selective |= len(self._records) > _COMPARED_ROWS_MAX
         held = self._rows.still_held() if self._is_selective else None
         keys = self._rows.keys_after(self._rows_seen)
@@ -95,14 +107,15 @@ class _ChangeFinder:
         keys = [key for key in keys + self._reassigned[self._reassigned_seen :] if key.startswith(self._table)]
         self._reassigned_seen = len(self._reassigned)
         try:
-            # A whole column is compared at once, by built-in functions. Usually nothing has changed. With
-            # `needs_identity`, as for a datetime, `!=` can overlook a change, so we always compare the objects.
+            # A whole column is compared at once, by built-in functions. Usually `!=` shows that nothing has changed.
+            # Otherwise, or if `!=` cannot be trusted, we pick the rows by identity. The getter of a list makes a new
+            # tuple each time, so that column is compared by its items.
             for position, (getter, column) in enumerate(self._columns):
                 now = [*map(getter, self._records.values())]
                 if self._layout.needs_identity or now != [*column.values()]:
                     differs = _is_replaced if position == self._layout.definition.list_at else is_not
                     keys += compress(column, map(differs, now, column.values()))
-        except AttributeError:  # The method may yet complete a record.
+        except AttributeError:  # A record lacks an attribute, which the method may yet set. We report all rows.
             keys += self._records
         for key in keys:
             # A row that the method has let go is dropped from the columns until it reads the row again.
@@ -157,23 +170,29 @@ class RunIndex:
         self._listed: dict[str, tuple[Any, dict[str, Any]]] = {}
         """A cache of `entries_of` for a command's rows with lists, because a loop asks for them again at each item."""
         self._ranks: dict[str, int] = {}
-        """For each own row, how many there were before it came. So a loop can tell which were own when it began."""
+        """For each own row, the number of own rows at the last lookup before it came. A loop that begins with n own
+        rows thus knows them by their ranks below n."""
         self._before: IndexOverlay | None = None
         """The sort keys that the own rows had before the run. A count subtracts them from the store's number."""
         self._changes: _ChangeFinder | None = None
+        """Finds the own rows that have changed, once there are more than _FEW_ROWS."""
         self._rows_seen = 0
         """How many of the run's first rows it has placed, or has passed over because they are of other tables."""
 
     # --- lookups ------------------------------------------------------------------------------------------------------
 
     def items(self, span: Range, *, reverse: bool, wanted: int, value: Any = ABSENT) -> Iterator[tuple[Any, Any]]:
-        """The rows that are in a range both when the loop begins and when it gets to them. value: that of a `find`."""
+        """Yield the keys and values of the rows that are in a span both when the loop begins and when it gets to them.
+
+        wanted: how many rows the caller will take, or 0 if that is not known. value: what a `find` seeks.
+        """
         return (item for _, item in self._with_sort_keys(span, reverse=reverse, wanted=wanted, value=value))
 
     def page(self, span: Range, limit: int, *, reverse: bool) -> Iterator[tuple[Any, Any]]:
         """`items` for a query that takes at most `limit` rows.  Decoding them together is quicker."""
         rows, table = self.rows, self.stored.table
         rows.note_scan(table, self.keys, self.codec)
+        # Both steps return None where their fast path does not apply, and `items` then takes over.
         stored = rows.reader().first_found(self.stored, span, limit, reverse=reverse)
         decoded = None if stored is None else rows.load_all(stored, self.codec, self.keys, len(table))
         if decoded is None or rows.has_missed_rows:
@@ -190,11 +209,13 @@ class RunIndex:
         """
         rows, skip = self.rows, len(self.stored.table)
         own, others = self._begin_loop(span, reverse=reverse, wanted=wanted)
-        # A row comes only once, at one of its sort keys.
+        # A row comes only once, at its *place*, which is the lowest of its sort keys in the whole range. We pick that
+        # for the own rows here, and `listed.once` does it for the store's rows.
         places = {key: listed.place(self.own.sort_keys[key]) for key in {key for _, key, _ in own}}
         own = [(sort_key, key, raw) for sort_key, key, raw in own if sort_key == places[key]]
         run = rows.reader()
         for _, key, raw in merge(listed.once(others), own, reverse=reverse):
+            # As in `_with_sort_keys`, the loop's body may have changed a row, so that its place has left the span.
             is_own = rows.is_command and (not raw or rows.holds(key) or key in run.writes)
             if is_own and not listed.is_on_page(span, self._sort_keys(key, rows.value(key))):
                 continue
@@ -234,10 +255,12 @@ class RunIndex:
         is_computed_find = self.layout.is_computed and value is not ABSENT
         skip = len(self.stored.table)
         for sort_key, key, raw in merge(others, own, reverse=reverse) if own else others:
-            if self.layout.has_list:  # The row must still have this very item.
+            if self.layout.has_list:  # The row must still have this very item, so we narrow the span to its sort key.
                 span = sort_key, sort_key + "\0"
+            # The row was an own one when the loop began, or the run has read or written it since. In both cases the
+            # loop's body may have deleted it, or moved it out of the span.
             is_own = rows.is_command and (not raw or rows.holds(key) or key in run.writes)
-            if is_own and not self._is_in(span, key, rows.value(key)):  # The loop has moved it out of the range.
+            if is_own and not self._is_in(span, key, rows.value(key)):
                 continue
             item = self.keys.decode(key, skip), rows.found(key, self.codec, raw)
             needs_check = is_computed_find or rows.has_missed_rows
@@ -256,7 +279,7 @@ class RunIndex:
         if sought is not ABSENT and not self.layout.needs_identity and value == sought:
             return True
         entries = self.entries_of(key, value)
-        if self.layout.has_list:  # Such a range is of one entry.
+        if self.layout.has_list:  # The callers then pass a span of one entry, which its start spells.
             return self.stored.entry_at(span[0]) in entries
         return any(span[0] <= self.stored.sort_key(key, entry) < span[1] for entry in entries)
 
@@ -270,7 +293,11 @@ class RunIndex:
                     yield keys
 
     def _unique_entry(self, placed: tuple[str, tuple[Any, Any]]) -> str | None:
-        """The entry that the row at a sort key is read with, unless any number of rows may share it."""
+        """The entry by which `duplicates` groups a row; None if it has a None, which any number of rows may share.
+
+        placed: a sort key, with the key and the value of its row. Without a list, we take the entry of the value that
+        the class reads, which for a missed row is not the one in the sort key.
+        """
         sort_key, (_, record) = placed
         if self.layout.has_list:
             entry = self.stored.entry_at(sort_key)
@@ -281,7 +308,12 @@ class RunIndex:
     # --- counts -------------------------------------------------------------------------------------------------------
 
     def count(self, span: Range, limit: int | None, caller: FrameType) -> int:
-        """How many rows `items` would yield, up to a limit."""
+        """How many rows `items` would yield, up to a limit.
+
+        That is the number of the store's rows in the span that are no own rows, plus the own rows that are in it now.
+
+        caller: the method's frame, by whose line prefetching learns whether the assigned keys are generated.
+        """
         run = self.rows.reader()
         reads = run.reads_of(self.stored)
         if self.rows.is_command:
@@ -306,7 +338,7 @@ class RunIndex:
             return sum(1 for _ in islice(self.listed_items(listed, span, reverse=False, wanted=limit or 0), limit))
         own, others = self._begin_loop(span, reverse=False, wanted=limit or 0)
         keys = set[str]()
-        for _, key, _ in chain(own, others) if limit != 0 else ():
+        for _, key, _ in chain(own, others) if limit != 0 else ():  # A limit of 0 must read nothing.
             keys.add(key)
             if len(keys) == limit:
                 break
@@ -364,7 +396,10 @@ class RunIndex:
                 yield item
 
     def missing(self) -> Iterator[Any]:
-        """Yield the keys of the rows that the servers index under other entries than their decoded value has."""
+        """Yield the keys of the rows that the index misses: they have no entries, or others than their decoded value.
+
+        A row that the run has written is left out, because the commit stores it anew.
+        """
         run, table = self.rows.flushed(), self.stored.table
         for key, raw in run.scan(table, prefix_end(table)):
             entries = self.layout.definition.entries(raw)
@@ -383,12 +418,17 @@ class RunIndex:
         """At the end of a command's run. Only a unique index has anything to check."""
 
     def roll_back(self, kept: int, restored: Iterable[str]) -> None:
-        """Follow a savepoint that has restored some keys. kept: how many rows the run held when its block began."""
+        """Bring the own rows up to date after a rollback.
+
+        kept: how many rows the run held when the savepoint began.
+        restored: the keys that were used inside the savepoint. The run now has their earlier objects, or none.
+        """
         keys = [key for key in restored if key in self.values]
         for key in filterfalse(self.rows.holds, keys):
             self.forget(key)
         self._ranks = {}  # It is a new dict, so that a loop which is under way keeps the ranks with which it began.
-        # These two know the rows by their positions, which have changed. They are made anew when they are needed.
+        # These two remember how many rows they have seen, and the rollback has dropped or reordered those rows. So they
+        # are made anew when they are needed.
         self._before = self._changes = None
         self._rows_seen = min(self._rows_seen, kept)
         self.follow_rows(filter(self.rows.holds, keys))
@@ -414,7 +454,7 @@ class RunIndex:
             self._ranks.update(dict.fromkeys(self._own_keys_after(len(self._ranks)), len(self._ranks)))
 
     def follow_rows(self, suspects: Iterable[str]) -> None:
-        """Move those of these own rows that have changed, and place the rows that the run has newly read."""
+        """Move each of the own rows `suspects` whose value has changed, and place the rows that are new to the run."""
         values, table = self.values, self.stored.table
         differs = _is_replaced if self.layout.needs_identity else ne
         for key in suspects:
@@ -434,11 +474,14 @@ class RunIndex:
         """The indexed value of a record, or ABSENT."""
         try:
             return self.layout.values_of(record)
-        except AttributeError:  # The row is deleted, or the end of the run will refuse it.
+        except AttributeError:  # The row is deleted. Or it lacks the attribute, and cannot be stored unless it gets it.
             return ABSENT
 
     def entries_of(self, key: str, value: Any) -> dict[str, Any]:
-        """The entries of a row with this indexed value, each with the value by which `find` gets to it."""
+        """The entries of a row with this indexed value, each with the value by which `find` gets to it.
+
+        For a list, that is one of its items. The result is empty for a value that cannot be indexed.
+        """
         known = self._listed.get(key)
         if known and not _is_replaced(value, known[0]):
             return known[1]

@@ -5,11 +5,15 @@ where it can catch it. So `users[2] = User("ann@example.org")` looks that addres
 the store. A change in place cannot be seen when it happens, so `finish` checks the remaining rows at the end of the
 run.
 
-The index spells a value as an *entry*, and a row with a list has one for each item. Three rules keep the check fair:
+The index spells a value as an *entry*, and a row with a list has one for each item. Two rows must not share an entry,
+with three exceptions:
 
 - Rows that shared an entry before the run may keep it, or else an old duplicate could never be changed.
 - Rows that are assigned together, by `update`, may swap their entries.
-- Any number of rows may have None, as in SQL.
+- Any number of rows may have None, as in SQL. `layout.counts_as_unique` is False for such a value.
+
+For an assignment, the table calls `check` on each of its unique indexes, then puts the records into their rows, and
+then calls `assigned`. So a duplicate in one index leaves all of them as they were.
 
 The *own* rows are those that the run holds as objects. The base class (run_index.py) keeps their indexed values in
 `values`, and their sort keys in `own`. `stored` describes the store's index, in which `stored.span(entry)` is the range
@@ -36,7 +40,8 @@ from quorate.replicated.transactions.transaction import prefix_end
 from storage.kv.messages.commit_protocol import ROWS_READ_MAX
 
 _CheckedRow: TypeAlias = tuple[str, Any, Collection[str], bool]
-"""A row's key, its value and entries in an index, and whether no other row has had any of those."""
+"""What `check` hands to `assigned` for a row: its key, its indexed value, its entries, and whether it *is alone*. That
+means that a lookup of each entry has found no row at all, so that `finish` need not check the row again."""
 
 _SCANNED_ROWS_MAX = ROWS_READ_MAX // 2
 """A scan may stand in for the index only up to this size, so that the commit has room for the method's own reads."""
@@ -51,11 +56,11 @@ class UniqueRunIndex(RunIndex):
     def __init__(self, rows: Rows, table: str, keys: KeyCodec, codec: ValueCodec, layout: IndexLayout) -> None:
         super().__init__(rows, table, keys, codec, layout)
         self._settled: set[str] = set()
-        """The rows whose entries no other row had when they were assigned, and that have not changed since. `finish`
-        skips them, because any later row with the same entry is checked itself."""
+        """The rows that were alone when they were assigned, and have not changed since. `finish` skips them, because
+        any later row with the same entry is checked itself."""
         self._has_found_holder = False
-        """Whether a lookup has ever found a row with the entry that it checked. Until then, `_check_takers` is not
-        needed."""
+        """Whether `_check_others` has ever found a row with the entry that it looked up. Until then, no row has taken
+        over another's entry, so `_check_takers` is not needed."""
 
     def place(self, key: str) -> None:
         """Move a row that has changed, which then has to be checked again."""
@@ -78,18 +83,18 @@ class UniqueRunIndex(RunIndex):
         for key, record in records.items():
             indexed = self.value_of(record)  # With a list, that is the whole list, and each `value` is an item.
             entries = self.entries_of(key, indexed)
-            is_alone = bool(entries)
+            is_alone = bool(entries)  # A row without entries stays unsettled, so that `finish` can refuse it.
             old_entries = None  # Those from before the run, which are worked out when they are first needed.
             for entry, value in entries.items():
                 if not self.layout.counts_as_unique(value):
                     continue
                 first = firsts.setdefault(entry, key)
-                # Rows that came as duplicates stay free to change in all else.
+                # Two of these records have the entry. That is allowed only if both rows had it before the run.
                 if first != key and not (self._has_had(first, entry) and self._has_had(key, entry)):
                     raise self._duplicate(first, value)
-                if old_entries is None:
+                if old_entries is None:  # If the old row would cost a fetch, we do without it and look each entry up.
                     old_entries = {*stored.entries(run.before(key))} if run.knows_before(key) else set()
-                if entry in old_entries:  # It needs no lookup now. The row stays unsettled, so `finish` looks at it.
+                if entry in old_entries:  # The row keeps its stored entry, which needs no lookup.
                     is_alone = False
                 else:
                     is_alone &= self._check_others(key, value, entry, records)
@@ -99,34 +104,40 @@ class UniqueRunIndex(RunIndex):
         return checked
 
     def _check_others(self, key: str, value: Any, entry: str, ignored: dict[str, Any]) -> bool:
-        """Raise Duplicate if another row has an entry, except for those that are being assigned too (`ignored`).
+        """Raise Duplicate if another row has the entry that the row at `key` is to get.
 
-        Returns whether no row has had the entry, not even one that has moved away and may come back.
+        ignored: the records that are being assigned together, including this one. Their old entries do not count.
+
+        Returns True only if the lookup has found no row at all. A row that has given the entry up allows the
+        assignment, but it may take the entry back by a change in place, so the result is then False.
         """
-        if self.layout.is_scanned and self._is_too_long_to_scan():
+        if self.layout.is_scanned and self._is_too_long_to_scan():  # It logs a warning, and the value goes unchecked.
             return False
         rows, run, span = self.rows, self.rows.reader(), self.stored.span(entry)
         if run.runs_once:
-            # Such a run must not guess that a value is free, so it fetches the likely ones together.
+            # A run that cannot be repeated must not guess that a value is free. To spare it a request for each
+            # assignment of a loop, this lookup's fetch also looks up the values that the loop is likely to assign next.
             rows.expect_unique_values(self.origin, self.layout, value, span)
         is_alone = True
         placed = self.own.between(*span) if self.own.sort_keys else ()
         own = [(sort_key, other, b"") for sort_key, other in placed] if placed else ()  # They need no stored JSON.
-        # `holders` gives the store's rows with this entry. It may guess that there are none, which is checked before
-        # the call ends.
+        # We go through the own rows with this entry, and then through the store's. `holders` may guess that the store
+        # has none, which is checked before the call ends.
         for _, other, raw in chain(own, run.reads_of(self.stored).holders(run, span)):
             is_alone = False
             self._has_found_holder = True
             is_own = rows.holds(other) or other in run.writes
             if not is_own and self._is_missed(raw, entry):
-                # Reading the row logs a warning, and has the commit save it under its new entry if it may.
+                # The class reads another value from that row, so it is no duplicate. We still decode it, because that
+                # logs a warning, and has the commit save the row under its new entry if it may.
                 rows.found(other, self.codec, raw)
                 continue
             if other in ignored or (is_own and not self._has(other, entry)):  # That row has given the entry up.
                 continue
-            if self._has_had(key, entry):  # Both rows had it before the run.
+            if self._has_had(key, entry):  # Our row had the entry before the run, and may keep it.
                 break
-            # One existing row gets the value of another, which may be the first half of a swap, so we give that advice.
+            # A single stored row gets the value of a row that the run has not written. That may be the first half of a
+            # swap, so the error says how to make one.
             may_be_swap = other not in run.writes and len(ignored) == 1 and run.before(key) is not None
             raise self._duplicate(other, value, _HOW_TO_SWAP if may_be_swap else "")
         return is_alone
@@ -144,18 +155,19 @@ class UniqueRunIndex(RunIndex):
     def _check_takers(self, value: Any, entry: str, ignored: dict[str, Any]) -> None:
         """Raise Duplicate if the run has newly given this entry to another row.
 
-        `_check_others` lets a row keep the entry that it had before the run. But if the row has given that up and
-        another has taken it, it must not take it back.
+        `check` and `_check_others` let a row keep the entry that it had before the run. But suppose that a command
+        changes Ann's address, gives the old one to Bob, and then gives it to Ann again. That has to raise.
         """
         for _, other in self.own.between(*self.stored.span(entry)):
             if other not in ignored and self._has(other, entry) and not self._has_had(other, entry):
                 raise self._duplicate(other, value)
 
     def _has(self, key: str, entry: str) -> bool:
+        """Whether an own row has this entry now."""
         return entry in self.entries_of(key, self.value_at(key))
 
     def _has_had(self, key: str, entry: str) -> bool:
-        """Whether a row had this value before the run, even if the index missed it."""
+        """Whether a row had this entry before the run, either as it was stored or as the class reads it."""
         before = self.rows.reader().before(key)
         if not isinstance(before, bytes):
             return False
@@ -181,7 +193,8 @@ class UniqueRunIndex(RunIndex):
             return
         written = [key for key in self.values if key not in settled and key in run.writes]
         for key in written:
-            # A row without an entry would escape the check. It passes only if it was already stored like that.
+            # A value that cannot be indexed has no entry, and would escape the check. We refuse such a row unless it
+            # was already stored without one. An empty list has no entry either, but `entries` does not raise for that.
             if not self.own.sort_keys[key] and self.values[key] is not ABSENT:
                 before = run.before(key)
                 was_stored_so = isinstance(before, bytes) and self.layout.definition.entries(before) is None
@@ -193,7 +206,15 @@ class UniqueRunIndex(RunIndex):
     # --- rare cases: values whose stored form the class computes ------------------------------------------------------
 
     def _check_stored_forms(self) -> None:
-        """Raise Duplicate for rows that are stored alike, where that form does not follow from the value alone."""
+        """Raise Duplicate for rows that collide in the form in which they will be stored.
+
+        `check` has judged the entries of the rows' values, but the servers derive theirs from the JSON. `Rows.finish`
+        has put that JSON into `run.writes` by now, and each entry of a row is one of three cases:
+
+        - The value has the same entry, which `check` looks up.
+        - Only the JSON has the entry, so we look it up here.
+        - The JSON has no entries at all. No lookup can find such rows, so we scan the table for the value's entries.
+        """
         run, stored = self.rows.reader(), self.stored
         firsts: dict[str, str] = {}
         missed: dict[str, Any] = {}  # the new values of the rows for which the servers will have no entry
@@ -252,7 +273,7 @@ class UniqueRunIndex(RunIndex):
     def _duplicate(self, other: str, value: Any, hint: str = "") -> Duplicate:
         try:
             key = self.keys.decode(other, len(self.stored.table))
-        except TypeError:
+        except TypeError:  # Another program has written a key of another type, so we report its text.
             key = other[len(self.stored.table) :]
         case = ", ignoring case" if any("caseless" in part.kind for part in self.layout.definition.parts) else ""
         return Duplicate(

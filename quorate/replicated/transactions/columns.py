@@ -3,13 +3,16 @@
 A method mostly takes its keys from a list: in its arguments, in a row that it has read, or from a loop over a table.
 So the values at hand are sorted into *columns*, one for each list, and one for each field of the records in a list. The
 argument `[Line(item="tea", count=2), Line(item="jam", count=1)]` gives the columns `["tea", "jam"]` and `[2, 1]`. If
-the method then misses the key "tea", it is likely to read "jam" next.
+the method then misses the key "tea", which means that it needs a fetch, it is likely to read "jam" next. A *place* is a
+column together with an index in it.
 
-To collect values takes time, so the cheap sources come first: the arguments, then the rows, and only for a loop over
-ranges the method's local variables.
+To collect values takes time, so we add the sources one by one, and only while the sought value is not explained:
 
-The rows come from three places: those that the run has decoded, the pages of its scans (`Transaction.pages`), and what
-earlier predictions have fetched. A *place* is a column together with an index in it.
+1. The arguments.
+2. The rows: those that the run has decoded, those in the pages of its scans, and those that earlier predictions have
+   fetched.
+3. The method's local variables. Only `places_in_loop` goes this far. It serves a loop that makes a lookup, a scan or a
+   count in each pass, such as `for email in emails: by_email.find(email)`.
 """
 
 from __future__ import annotations
@@ -43,7 +46,7 @@ _DEPTH_MAX: Final = 6
 _RECORD_PARTS_MAX: Final = 4
 """A tuple with no more parts counts as a record, such as an item and its amount, and a longer one as a list."""
 _LONG_WALK: Final = 64
-"""A loop that follows a list with so many values left needs no search for other lists."""
+"""If a loop follows a list in which more values than this are left, we do not search for other lists."""
 _KEY_PARTS: Final = (str, int, UUID, date, Enum)
 _COLLECTIONS: Final = (list, tuple, set, frozenset, dict, deque)
 
@@ -64,7 +67,11 @@ class RowOrigin(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class Prefetched:
-    """Keys or pages that were fetched ahead. Their rows may hold what the later passes of an inner loop ask for."""
+    """The keys or pages that one prediction has asked for. The first request is the miss that has caused it.
+
+    In `for name in names: for line in self.orders[name].lines: self.stock[line.item]`, the orders are prefetched first.
+    Their lines then tell which rows of `stock` the later passes will read, before the method has seen those orders.
+    """
 
     origin: RowOrigin
     requests: list[ReadRequest]
@@ -74,7 +81,7 @@ class Prefetched:
         index = self.origin.by
         for request in self.requests:
             if isinstance(request, str):
-                row = working_set.peek(request)
+                row = working_set.peek(request)  # It is the value and its revision, or None if it has not arrived.
                 if row and row[0] is not None:
                     yield request, row[0]
                 continue
@@ -82,6 +89,7 @@ class Prefetched:
             while answer := working_set.peek(page):
                 rows, has_more = answer
                 for key, value in rows:
+                    # The page of an index has sort keys, each of which ends with the name of its row.
                     yield index.row_key(key) if index else key, value
                 if not has_more:
                     break
@@ -105,17 +113,21 @@ class Columns:
         assert run.prefetch_hints, "only a run that fetches lacks rows"
         self._run = run
         self._hints = run.prefetch_hints
-        """It has the call's earlier predictions in `prefetched`, and their fetched rows in `working_set`."""
+        """The call's earlier predictions are in its `prefetched`, and all fetched rows are in its `working_set`."""
         self._arguments, self._rows, self._scanned = arguments, rows, scanned
         self.by_name: dict[Hashable, list[Any]] = {}
         """The columns, each under a name that says where its values come from."""
+
+        # These fields say how much of each source is in the columns, so that nothing is added twice.
         self._rows_added = 0
-        """How many of the first `_rows` are in the columns."""
+        """How many of the first `_rows` have been added."""
         self._paged: dict[str, bytes] = {}
-        """The rows of the run's `PageCache`, which begins a new dict when it is full."""
+        """The stored rows in the pages of the run's scans. The run's `PageCache` owns this dict, and begins a new one
+        when it is full."""
         self._paged_added = 0
+        """How many of the first `_paged` have been added."""
         self._added: set[Hashable] = set()
-        """Each `Prefetched` and each local variable that is in the columns."""
+        """Each `Prefetched` that has been added, and the id and the length of each such local variable."""
 
     def rewind(self, kept: int) -> None:
         """Note that a savepoint has removed or reordered the run's rows, except for the first `kept`."""
@@ -137,24 +149,29 @@ class Columns:
     def places_in_loop(self, variables: Variables, reach: int, value: Any, previous: Any) -> Places:
         """Return the places along which a loop may be going, if its last two passes had `previous` and then `value`.
 
-        We stop at the cheapest source that explains the loop. `in_step` keeps the places at which `value` directly
-        follows `previous`.
+        `in_step` keeps the places at which `value` directly follows `previous`. We stop at the cheapest source that
+        explains the loop, so there are three exits.
 
-        reach: how many further values the caller will take.
+        reach: how many further values the caller will prefetch.
         """
+        # 1. The loop is in step with a long column that we have already, as in `for day in days` over an argument.
         places = self._places(value)
         if any(len(column) - index > _LONG_WALK for column, index in in_step(places, previous)):
             return places
+        # 2. The loop follows a list in a row, as in `for day in self.trips[name].days`. If no argument or row has the
+        # value in a list, the method may have computed it, as in `days = [parse(text) for text in texts]`.
         self._add_rows()
         is_in_a_list = any(len(self.by_name[name]) > 1 for name, _ in self.find(value))
         if not is_in_a_list:
             self._add_variables(variables)
         places = self._places(value)
-        # If the columns are so short that all their values are fetched anyway, their order does not matter.
+        # We need no list that is in step if the value has not moved, as that of an outer loop, or if the columns are so
+        # short that all their values are fetched anyway.
         is_all_taken = all(len(column) <= reach for column, _ in places)
         if previous == value or is_all_taken or in_step(places, previous):
             return places
-        # The loop jumps about in a long list. It may be going through a selection that the method has made.
+        # 3. The loop jumps about in a long list. It may be going through a selection in a variable, such as
+        # `weekends = [day for day in days if day.weekday() > 4]`. If no variable fits, the long list has to do.
         self._add_variables(variables)
         return in_step(self._places(value), previous) or places
 
@@ -181,7 +198,7 @@ class Columns:
         groups: _Groups = defaultdict(list)
         self._group_paged_rows(groups)
         for key in _keys_since(self._rows, self._rows_added):
-            if key not in self._paged:  # Otherwise it has come with its page.
+            if key not in self._paged:  # Otherwise `_group_paged_rows` has added the row.
                 row = self._rows[key]
                 groups[row.codec].append(row.value)
         self._rows_added = len(self._rows)
@@ -218,7 +235,11 @@ class Columns:
     def _add(self, values: Sequence[Any], name: Hashable, depth: int) -> None:
         """Add values of the same origin to their column, and their parts to further columns.
 
-        At depth 0 the values are arguments or variables, so each of them is an origin of its own.
+        For example, a list of `Line`s adds nothing to its own column. Its items are added one level deeper, and their
+        fields `item` and `count` then make a column each.
+
+        At depth 0 the values are arguments or variables. Those that can be keys share one column, because a method such
+        as `move(source, target)` reads one after the other.
         """
         column: list[Any] = []
         parts: _Groups = defaultdict(list)
@@ -229,6 +250,8 @@ class Columns:
                 if isinstance(value, _KEY_PARTS):
                     column.append(value)
                 elif depth < _DEPTH_MAX:
+                    # A tuple may be a whole key, as in `stock[shop, item]`, or its parts may be keys. So we keep it
+                    # whole, and also take it apart.
                     if isinstance(value, tuple) and all(isinstance(part, _KEY_PARTS) for part in value):
                         column.append(value)
                     _take_apart(value, parts, argument=None if depth else position)
@@ -253,7 +276,13 @@ ignore_errors: Final = _IgnoreErrors()
 
 
 def _take_apart(value: Any, parts: _Groups, argument: int | None) -> None:
-    """Add the items or fields of a value to `parts`. argument: the value's position, if it is an argument."""
+    """Add the items or fields of a value to the groups in `parts`.
+
+    argument: the value's position if it is an argument or a variable, and None if it is nested in one or is a row.
+        That has two effects. It is in the name of each group, so two arguments get separate columns, while the records
+        of one list share theirs. And a short tuple counts as a record only if it is nested, as in `[("tea", 2)]`. The
+        argument `("tea", "jam")` counts as a list.
+    """
     kind: Any = type(value)
     if isinstance(value, dict):
         parts[argument, "key"] += islice(value, COLUMN_MAX)

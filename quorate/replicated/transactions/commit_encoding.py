@@ -2,14 +2,19 @@
 
 A commit names the revision at which the runs have read, and all that they have read: the keys that existed, those that
 did not, and the number of rows in each range. The servers make its writes only if none of that has changed since
-(storage/kv/tables/commits.py).
+(storage/kv/tables/commits.py). The runs are `Transaction`s. Each has its own reads, while the writes of all are in
+their shared `pending`.
 
-There are several kinds of commit, and each has the fields of the one before and some more: `Commit`, `TimedCommit`,
-`CountedCommit`, `KeyedCommit` and `TopicCommit`. A batch sends the first kind that has all that it needs.
+There are five kinds of commit, and each can do all that the one before can:
 
-Each kind came with a later level of the cluster, so the simplest kind is also the one that the most servers understand.
-The runs are `Transaction`s (transaction.py). Each has its own reads, while the writes of all are in their shared
-`pending`.
+- `Commit` has the reads and the writes of single keys and of a table's ranges.
+- `TimedCommit` adds TTLs, `lookups` (the ranges of indexes that were read), and `claims` (a consumer's requests for the
+  next items of its queue).
+- `CountedCommit` may also have counts of an index's ranges.
+- `KeyedCommit` adds the jobs that were appended with a `key=`.
+- `TopicCommit` adds the messages for topics.
+
+Each kind came with a later level of the cluster, so a batch sends the first kind that has all that it needs.
 """
 
 from __future__ import annotations
@@ -49,16 +54,19 @@ _IN_BATCHES: Final = "To change many rows of a table, use quorate.change_rows"
 def encode_commit(runs: Sequence[Transaction], source: RowSource, revision: int, ticket: Ticket | None = None) -> bytes:
     """Return the command that validates the reads of these runs and makes their writes. Raises TooLarge.
 
-    source, revision: the state that they have read. ticket: says whose reservations the commit has to respect.
+    source, revision: the state that they have read.
+    ticket: names the key with the instance's reservations, which the commit has to respect, and says how long to
+        reserve the contested rows if the commit loses.
     """
     commit, pending = Commit(revision, ticket=ticket), runs[0].pending
     scanned, present, absent = set[str](), set[str](), set[str]()
-    spans: list[Range] = []
-    counted_by: dict[Range, Transaction] = {}
-    lookups: set[CountedRange] = set()
-    index_counts: list[CountedRange] = []
+    spans: list[Range] = []  # the ranges of tables that were scanned, whose stored keys are in `scanned`
+    counted_by: dict[Range, Transaction] = {}  # the ranges of tables that were counted, each with a run that did so
+    lookups: set[CountedRange] = set()  # the ranges of indexes whose rows were read
+    index_counts: list[CountedRange] = []  # the ranges of indexes that were only counted
     for run in runs:
-        # After a wrong guess a key is both present and absent, and the commit loses.
+        # If one run has wrongly guessed that a key is absent and another has found it, the key goes into both sets. The
+        # commit then loses, as it should.
         for key, stored in run.read.items():
             (absent if stored is None else present).add(key)
         # These keys were assumed to be new without a fetch, so the commit has to check them.
@@ -68,7 +76,7 @@ def encode_commit(runs: Sequence[Transaction], source: RowSource, revision: int,
             spans += run.read_spans
             counted_by.update(dict.fromkeys(run.counted, run))
             for reads in run.indexes.values():
-                reads.check_scan()
+                reads.check_scan()  # This raises if the run has scanned too large a table in place of an index.
                 lookups.update(reads.validated())
                 index_counts += reads.counts
     commit.present.extend(present - scanned)  # The check of a range covers its rows.
@@ -79,7 +87,7 @@ def encode_commit(runs: Sequence[Transaction], source: RowSource, revision: int,
         ordered = sorted(scanned)
         for start, end in joined(spans):
             commit.scans.append((start, end, bisect_left(ordered, end) - bisect_left(ordered, start)))
-    # `skipped` has the counts that followed from an `offset`, for which the source was never asked.
+    # A count that a run has learned by skipping rows for an `offset` is in its `skipped`. The source does not know it.
     for (start, end), run in counted_by.items():
         commit.counts.append((start, end, run.skipped.get((start, end)) or source.count(start, end)))
     # `held` is the key of the claim under which a job's handler runs. We validate it as a count of one key, which holds
@@ -133,7 +141,11 @@ def _take_appended(commit: Commit, pending: PendingWrites) -> list[tuple[str, in
 
 
 def _needed_expiries(commit: Commit, pending: PendingWrites, absent: set[str]) -> dict[str, int]:
-    """The TTLs that change anything. A deleted row needs none, and a new row has no deadline that 0 could remove."""
+    """The TTLs that change anything.
+
+    A TTL of 0 removes a row's deadline. We leave it out for a row that was `absent`, and so has none. We also leave out
+    any TTL for a row that is deleted or not written. A commit without TTLs can then remain a plain `Commit`.
+    """
     writes = commit.writes
     return {
         key: ttl_ms
@@ -151,7 +163,9 @@ def _with_claims(commit: Commit, claims: Sequence[Claim]) -> TimedCommit:
 def _with_index_counts(commit: Commit, counts: list[CountedRange]) -> CountedCommit:
     """Add the counts of index ranges to a commit.
 
-    If they are too many, the smallest go as lookups. That check is stricter, but has a higher limit.
+    A commit may have only RANGES_MAX scans and counts, so any further counts go as lookups. That check is stricter,
+    because it also fails if a counted row has merely changed. Each row of a lookup also counts towards the limit of
+    rows read, which is why we pick the smallest counts for that.
     """
     counted = CountedCommit(**asdict(commit))
     largest_first = sorted({*counts}, key=itemgetter(2), reverse=True)
@@ -164,12 +178,13 @@ def _with_index_counts(commit: Commit, counts: list[CountedRange]) -> CountedCom
 def _with_jobs(commit: Commit, pending: PendingWrites) -> KeyedCommit:
     """Move the writes of locators into `jobs`, which says for each of them which job it now points to.
 
-    A *locator* is the stored key that tells where the waiting job with some `key=` is
-    (storage/kv/messages/job_keys.py). A run writes the job's key there, but only the store can work out the locator's
-    real value.
+    A job that is appended with a `key=` replaces the waiting job with the same key. The *locator* is the stored key
+    that tells where that waiting job is. A run writes the new job's key to the locator, but that is not the value to
+    store: only the store knows where an appended job ends up, and which job it replaces.
     """
     keyed = KeyedCommit(**asdict(commit))
-    # An appended job has no key until the store names it, so the commit refers to its position among the appends.
+    # An appended job has no key until the store names it, so the commit refers to its position in `appends`. These are
+    # the same items, in the same order, that `_take_appended` has put there.
     items = (key for key, prefix in pending.appended.items() if prefix not in pending.topics)
     kept_items = (key for key in items if pending.writes.get(key) is not None)
     positions = {key: position for position, key in enumerate(kept_items)}
@@ -199,12 +214,13 @@ def _with_messages(commit: Commit, messages: list[tuple[str, int, bytes]], pendi
 def _encode_within_limits(commit: Commit) -> bytes:
     """Encode a commit, or raise what the servers would answer to it.
 
-    We check here so that the error can give advice, because the servers' own texts can never change.
+    We check here so that the error can give advice. The servers' texts cannot gain any, because servers of different
+    releases must give the same result for a command.
     """
     error = commit_error(commit)
     if error and error.code == "too_large":
         raise TooLarge(f"{error.message}. {_IN_BATCHES}")
-    refuse(error)
+    refuse(error)  # This raises any other error, and does nothing for None.
     command = encode(commit)
     if len(command) <= COMMAND_BYTES_MAX:
         return command

@@ -2,6 +2,10 @@
 
 For example, `book(self, seat)` begins with `self.seats[seat]`. Its first call has to run until it misses that row, and
 then to run again. The profile notes that the first argument was the key, so later calls fetch the row before they run.
+`FirstRead` and `FirstLookup` are the two forms of that note.
+
+The other fields belong to other shortcuts, and each names the file that uses it. A profile lasts as long as the
+process, and all instances of the class share it.
 """
 
 from __future__ import annotations
@@ -29,7 +33,7 @@ class FirstRead:
     def __init__(self, table: str, keys: KeyCodec, position: int) -> None:
         self._table, self.keys, self._position = table, keys, position
         self.holds = True
-        """False once a call has done without that row."""
+        """Whether the prediction is still followed. It becomes False for good when a call returns without that row."""
 
     def key(self, scope: str, arguments: tuple[Any, ...]) -> str | None:
         """The stored key for these arguments, if it is surely a valid one. scope: the prefix of the instance."""
@@ -37,6 +41,7 @@ class FirstRead:
             key = scope + self._table + self.keys.encode(arguments[self._position])
         except (IndexError, TypeError, ValueError):
             return None  # The method itself will report a bad argument.
+        # An invalid key would fail the fetch of the whole batch. Only in ASCII is the length also the size in bytes.
         if len(key) <= KEY_BYTES_MAX and key.isascii():
             return key
         return None
@@ -46,15 +51,16 @@ class FirstLookup:
     """Like `FirstRead`, for a method that begins with a `find` in an index and seeks one of its arguments."""
 
     keys = None
-    """A lookup reads no single keys, so `MethodProfile.scattered` says nothing about it."""
+    """A call skips its `first_read` if `first_read.keys` is in `MethodProfile.scattered`. None is never in that set, so
+    a lookup is always fetched."""
 
     def __init__(self, table: str, layout: IndexLayout, position: int) -> None:
         self._table, self._layout, self._position = table, layout, position
         self.holds = True
-        """False once a call has done without that lookup."""
+        """Whether the prediction is still followed. It becomes False when a call returns without that lookup."""
 
     def page(self, scope: str, arguments: tuple[Any, ...]) -> tuple[StoredIndex, PageRequest] | None:
-        """The index and its first page for these arguments, if they are valid."""
+        """The index, and the request for the first page that `find` would make; None if the argument is not valid."""
         try:
             entry = self._layout.entry(arguments[self._position])
         except (IndexError, TypeError, ValueError):
@@ -66,8 +72,9 @@ class FirstLookup:
 class SharingHistory(Struct):
     """How the blocking calls of a method have gone when they shared mutable objects with their callers.
 
-    Such a call cannot simply run again, because its first run may have changed those objects.
-    quorate/replicated/calls/captured.py keeps this history, and uses it to choose how the next such call runs.
+    Such a call cannot simply run again, because its first run may have changed those objects, as by appending to a list
+    in its closure. quorate/replicated/calls/captured.py keeps this history, and uses it to choose how the next such
+    call runs: only once, waiting for each row, or in a batch that may have to repeat it.
     """
 
     has_answered: bool = False
@@ -88,19 +95,20 @@ class MethodProfile:
         self.first_read: FirstRead | FirstLookup | None = None
         """The read with which the method begins, once prefetch.py has seen it take that from an argument."""
         self.scattered: set[KeyCodec] = set()
-        """The tables of which one run has read several single rows. No other table's rows are prefetched."""
+        """The tables, each known by the codec of its keys, of which some run has read more than one row by key. Only
+        for these does a miss fetch further keys."""
         self.confidences: dict[Hashable, Confidence] = defaultdict(Confidence)
         """For each table and each line of code that tests for one of its keys, whether those keys are generated, as by
         `uuid4()`, and so can be assumed to be absent (speculation.py)."""
         self.was_compared = False
-        """Whether a blocking call has been run a second time to find out which keys the method generates. That is done
-        once."""
+        """Whether a blocking call has been stopped and repeated on purpose. Only a second run can show which keys the
+        method generates, and a call that waits for its rows never has one otherwise. That is done once."""
         self.has_met_unknown_fields = False
         """Whether a run has read stored fields that this release does not declare. Later runs then track from their
         start which record owns such fields (quorate/replicated/encoding/unknown_fields.py)."""
         self.batched_calls = 1
-        """How many more calls of a query must need only one fetch before it takes the fast path for such queries
-        (quorate/replicated/calls/single_fetch.py). That path raises the number again when it fails."""
+        """How many more calls of a query must get by with one fetch before later calls skip the batch, and take the
+        fast path in quorate/replicated/calls/single_fetch.py. That path raises the number again when it fails."""
         self.uncached_calls = 0
         """How many more calls with a bookmark skip the read cache, because it has lately not served this query
         (quorate/replicated/calls/cached_query.py)."""

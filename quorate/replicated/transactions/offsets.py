@@ -28,12 +28,15 @@ def skip_rows(
 ) -> tuple[Range, int]:
     """Skip at most `offset` rows. Returns the rest of the range, and how many of its rows the caller has yet to drop.
 
-    page: the first page of the whole range. count: how many rows the run sees in a range, with its own writes.
+    index: the index in which the range lies, or None for a range of a table.
+    page: the request for the first page of the whole range.
+    count: how many rows the run sees in a range, with its own writes.
     """
-    if page[0] >= page[1]:
+    if page[0] >= page[1]:  # The range is empty.
         return page[:2], 0
-    # The source skips only stored rows. We ask it to skip `margin` fewer, to leave room for the rows that the run has
-    # inserted.
+    # The source skips only stored rows, so it goes too far if the run has inserted some. With `offset=3` and two
+    # inserted rows before "d", the run counts five rows in the skipped part. So we try again, and ask the source to
+    # skip `margin` fewer. If it then skips too few, as also after deletions, the caller drops the others.
     margin = 0
     while margin < offset:
         parts = run.split(index, OffsetPage(*page, offset - margin))
@@ -43,13 +46,18 @@ def skip_rows(
         skipped = count(passed)
         if skipped <= offset:
             return rest, offset - skipped
-        # The run has inserted rows, so the source has gone too far. The margin doubles, so that few tries are needed.
+        # The margin grows by the excess, and also doubles, so that few tries are needed.
         margin = 2 * margin + skipped - offset
+    # The source cannot skip rows, or the margin has used up the offset. The caller has to read and drop them all.
     return page[:2], offset
 
 
 class SplitSource:
-    """A source that also gives the answers which follow from its pages at offsets, without another fetch."""
+    """A wrapper that answers two requests itself after a `split`, and passes all others on to the source.
+
+    Those two are the count of the skipped part and the first page of the rest. Both follow from the page at the offset,
+    and would otherwise cost another fetch.
+    """
 
     def __init__(self, source: RowSource) -> None:
         self._source = source
@@ -68,10 +76,10 @@ class SplitSource:
             return None
         start, end, reverse, limit, offset = page
         rows, _ = answer
-        if not rows:  # The offset lies beyond the last row.
+        if not rows:  # The offset lies beyond the last row. All is skipped, and the source will have to count that.
             return (start, end), (end, end)
         first, _ = rows[0]
-        if reverse:
+        if reverse:  # `first + "\0"` is the first text after that key, so the rest includes the key.
             passed, rest = (first + "\0", end), (start, first + "\0")
         else:
             passed, rest = (start, first), (first, end)
@@ -96,6 +104,6 @@ class SplitSource:
         return self.counts.get(span) or self._source.count_sort_keys(index, span)
 
     def require(self, requests: Sequence[str | Range]) -> None:
-        """Have a remote source fetch these keys and counts together."""
+        """Have a remote source fetch these keys and counts together, except for the counts that we know."""
         if require := getattr(self._source, "require", None):
             require([request for request in requests if request not in self.counts])

@@ -9,7 +9,8 @@ A request is a plain value, so that it can be the key of its answer in a dict, a
 | a page | `PageRequest` | `("seats/", "seats0", False, 32)` | the first 32 rows, and whether more follow |
 | a page at an offset | `OffsetPage` | the same with a fifth part, such as 100 | the 32 rows after the first 100 |
 
-The range of a count or a page may lie in an index instead of a table (index_reads.py).
+A range includes its start, but not its end. "0" is the character after "/", so the range above has all keys that begin
+with "seats/". The False in a page means forwards. A range may lie in an index instead of a table (index_reads.py).
 """
 
 from __future__ import annotations
@@ -36,12 +37,13 @@ ReadRequest: TypeAlias = str | Range | PageRequest | OffsetPage
 """A key, a count or a page."""
 
 FULL_PAGE_ROWS: Final = 1_024
-"""The pages of a scan grow to this size. A first page is always smaller."""
+"""The pages of a scan grow to this size. A first page is always smaller, so this size marks a long scan."""
 PAGE_GROWTH: Final = 8
 """Each page of a scan has so many times the rows of the page before."""
 
 _FETCH_CHARACTERS_MAX: Final = COMMAND_BYTES_MAX // 5
-"""A character has up to four bytes, and the fifth is left for the framing."""
+"""The keys and bounds of one fetch may have about so many characters. A character takes up to four bytes, so a fifth of
+the request is left for the encoding around them."""
 
 
 def next_page(page: PageRequest, last: str) -> PageRequest:
@@ -50,7 +52,7 @@ def next_page(page: PageRequest, last: str) -> PageRequest:
     if reverse:
         end = last
     else:
-        start = last + "\0"
+        start = last + "\0"  # This is the first text after `last`.
     return start, end, reverse, min(limit * PAGE_GROWTH, FULL_PAGE_ROWS)
 
 
@@ -61,12 +63,15 @@ def asks_index(request: ReadRequest) -> bool:
 
 def is_long_scan(request: ReadRequest) -> bool:
     """Whether a request belongs to a scan that has gone on until its pages have the full size."""
-    # An `OffsetPage` is a subclass of tuple, and its last part is not its size.
+    # The exact type keeps out an `OffsetPage`, which is a subclass of tuple, and whose last part is not its size.
     return type(request) is tuple and request[-1] == FULL_PAGE_ROWS
 
 
 def fetch_of(requests: Sequence[ReadRequest], revision: int | None) -> Fetch:
-    """A fetch of as many of the first requests as fit into one. revision: None for the present."""
+    """Return a fetch of as many of the requests as fit into one, preferring the earlier ones.
+
+    A fetch has limits on its requests, on its ranges and on its size. revision: where to read; None for the present.
+    """
     if len(requests) == 1 and isinstance(key := requests[0], str):  # This is by far the most common fetch.
         return Fetch([key], [], [], revision)
     query, room = Fetch([], [], [], revision), _FETCH_CHARACTERS_MAX
@@ -84,7 +89,8 @@ def fetch_of(requests: Sequence[ReadRequest], revision: int | None) -> Fetch:
             room -= len(request[0]) + len(request[1])
         if room < 0:
             break
-    # Each kind of fetch can do all that the kinds below it can. The server needs the kind to know what it may meet.
+    # A plain `Fetch` reads only tables. An `IndexFetch` may also have pages of an index, a `CountFetch` also counts of
+    # an index, and an `OffsetFetch` also offsets. We send the simplest that will do, since older servers lack the rest.
     if has_offset:
         return OffsetFetch(query.keys, query.pages, query.counts, revision)  # type: ignore[arg-type]
     if query.counts and any(map(asks_index, query.counts)):

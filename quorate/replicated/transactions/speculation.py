@@ -3,16 +3,19 @@
 Take `while (code := uuid4()) in self.coupons`. To fetch that key does not help, because the method then runs again and
 generates another. So the run is told that the key is absent, without asking anybody. Such an assumption is a *guess*.
 
-The client has to learn which keys are generated. A place in a method earns its `Confidence` when two runs of one call
-have read the same, and have then asked there for different keys, of which the first was absent.
+The client has to learn which keys are generated. A *place* is a line of the method that tests for keys of one table. It
+earns its `Confidence` when two runs of one call have read the same, and have then asked there for different keys, of
+which the first was absent.
 
-A new value of a unique index is guessed to be free, too, unless such a guess has lately been wrong.
+A new value of a unique index is guessed to be free from the start, so that assigning it needs no lookup. If such a
+guess has lately been wrong, the run still guesses, but fetches all those lookups together at its end (`check_free`).
 
 No caller ever sees the result of a wrong guess. A commit validates the guesses of the runs in it, and a run that writes
 nothing is held back until a fetch has confirmed them (`RunHistory.confirm`).
 
-A *place* is a line of the method that tests for keys of one table. The *working set* has the rows that the client has
-fetched (working_set.py), and a run is stopped when it needs any other. The example goes like this:
+The *working set* has the rows that the client has fetched (working_set.py), and a run is stopped when it needs any
+other. The working set `knows` a key that has been fetched, and the key `exists` if that fetch has found a row. The
+example goes like this:
 
 1. The first run asks for a key, and `is_confident` declines to guess. The run is stopped, and the key is fetched.
 2. The second run *retraces* the first, which means that it reads the same up to that place. Yet it asks for another
@@ -42,14 +45,17 @@ if TYPE_CHECKING:
     from quorate.replicated.transactions.columns import Prefetched
 
 _USES_MAX: Final = 4 * ROWS_WRITTEN_MAX
-"""After so many looks at guessed keys, a run is stopped and has to fetch."""
+"""After so many looks at guessed keys, a run is stopped and has to fetch. That allows four looks at each row that a
+command can write."""
 _PROOFS_AFTER_ERROR: Final = 32
-"""After a wrong guess, so many keys must prove to be absent. If each wrong guess only made the method run again, a
-method that draws keys of which many exist would hardly ever get to see one that does."""
+"""After a wrong guess, so many keys must prove to be absent before the place guesses again. Take a method that draws a
+random key, and often draws one that exists. If it went on guessing, each such run would be discarded and draw anew, so
+its callers would nearly always see an absent key."""
 
 _Past: TypeAlias = tuple[list[bytes | None], list[Range], int | None]
-"""The values and the ranges that a run has read. The rows of a range are not compared, so if there is a range, the
-revision stands for them."""
+"""What a run has read: the values of its single keys, its ranges, and the revision if it has any range. We leave the
+keys out, because generated ones differ from run to run. The revision stands for the rows in the ranges, which would be
+costly to compare."""
 
 
 class Confidence:
@@ -79,10 +85,11 @@ class Speculation:
     earlier: the speculation of the call's previous run. is_allowed: False if the call has given up guessing.
     """
 
+    # Most runs never set these fields, so they begin as attributes of the class.
     past: _Past | None = None
     """What the run had read when it was stopped."""
     _declined: tuple[Confidence, Sequence[str]] | None = None
-    """The last keys about which it did not guess."""
+    """The confidence of the last place at which the run did not guess, and the keys that it lacked there."""
     _earlier_past: _Past | None = None
     """The `past` of the call's previous run."""
     _earlier_declined: tuple[Confidence, Sequence[str]] | None = None
@@ -102,7 +109,7 @@ class Speculation:
         """The working set's state when the run began. `attempt` rises whenever the batch begins its runs anew."""
         self.shown: dict[str | PageRequest, Confidence | None] = {}
         """The guesses: keys that the method was told are absent, and lookups that it was told are empty. Each has the
-        confidence that is lost if it is wrong, or None if another call has made it."""
+        confidence that is lost if it is wrong, or None if the guess was taken over from another call (`share`)."""
         if earlier:
             self.prefetched, self._budgets = earlier.prefetched, earlier._budgets
             self._earlier_past, self._earlier_declined = earlier.past, earlier._declined
@@ -129,10 +136,14 @@ class Speculation:
         return [*run.read.values()], ranges, self.revision if ranges else None
 
     def is_confident(self, run: Transaction, confidence: Confidence, keys: Sequence[str]) -> bool:
-        """Whether to guess about these keys, which the run lacks at the place that has this confidence."""
+        """Whether the place with this confidence may guess that these keys are absent, instead of fetching them.
+
+        This is also where a place earns its confidence, by a comparison with the call's previous run.
+        """
         working_set = self.working_set
         # Suppose that the last run was stopped at this place, and that its keys were fetched. If this run has read the
-        # same up to here and yet lacks its keys, they are generated. The fetched ones show whether such keys exist.
+        # same up to here and yet asks for other keys, the place generates them. The fetched ones show whether such keys
+        # tend to exist.
         if confidence.proofs_needed and self._earlier_declined and self._earlier_declined[0] is confidence:
             fetched = self._earlier_declined[1]
             if all(map(working_set.knows, fetched)) and self.retraces(run):
@@ -140,7 +151,7 @@ class Speculation:
                     confidence.lose()
                 else:
                     confidence.proofs_needed -= 1
-        self._declined = confidence, keys
+        self._declined = confidence, keys  # `assume_absent` takes this back if the caller does guess.
         return not confidence.proofs_needed and self._is_allowed
 
     def assume_absent(self, run: Transaction, confidence: Confidence, keys: Sequence[str]) -> None:
@@ -148,16 +159,17 @@ class Speculation:
         for key in keys:
             check_key(key)
         self._declined = None
-        self.working_set.guessed.update(keys)
+        self.working_set.guessed.update(keys)  # The working set compares these with its later answers.
         self.shown.update(dict.fromkeys(keys, confidence))
-        run.read.update(dict.fromkeys(keys))
+        run.read.update(dict.fromkeys(keys))  # They count as read with the value None, which the commit checks.
 
     def takes_as_free(self, index: StoredIndex, lookup: PageRequest) -> bool:
         """Whether to guess that the lookup of a unique value finds no row."""
         working_set, confidence = self.working_set, _confidence_of(index.key)
         if lookup in self.shown:
             return True
-        # We do not guess if the servers lack the index, or if the run could not be repeated after a wrong guess.
+        # We do not guess if the servers lack the index (it is `unready`), or if the run could not be repeated after a
+        # wrong guess.
         if index.key in working_set.unready or working_set.runs_once:
             return False
         if working_set.knows(lookup):  # No guess is needed, but the answer shows whether one would have been right.
@@ -174,14 +186,17 @@ class Speculation:
         return True
 
     def check_free(self) -> bool:
-        """At the end of a run: fetch together the values that are in doubt; returns whether they were free."""
+        """At the end of a run, fetch the guessed lookups together if any is in doubt; False if a guess was wrong.
+
+        Without a doubt we leave the check to the commit, which saves a request.
+        """
         if not self._doubts_free:
             return True
         self.working_set.require([lookup for lookup in self.shown if not isinstance(lookup, str)])
         return not self.is_refuted()
 
     def forget_free(self) -> None:
-        """Drop the guesses about unique values."""
+        """Drop the guesses about unique values, when the method begins again. They are tuples, and keys are texts."""
         self.shown = {key: confidence for key, confidence in self.shown.items() if isinstance(key, str)}
 
     def note_use(self, key: str) -> None:
@@ -197,7 +212,7 @@ class Speculation:
             raise Restart
 
     def share(self, keys: set[str]) -> set[str]:
-        """Take on guesses of an earlier call in the batch; returns the keys."""
+        """Take over these guesses of earlier calls in the batch, on which this run now relies too; returns the keys."""
         if keys:
             self.shown = dict.fromkeys(keys) | self.shown
         return keys
@@ -211,10 +226,15 @@ class Speculation:
 
 
 class RunHistory(Struct):
-    """What one run of a call leaves to the next."""
+    """What one run of a call leaves to the next.
+
+    For each run, the call first tries `resume`, and otherwise calls `begin` and runs its method. It then calls `stop`
+    if the run has missed a row, or `confirm` if the method has returned or raised.
+    """
 
     made_no_progress: bool = False
-    """Whether the last run was stopped with no more read than the one before it."""
+    """Whether the last run was stopped after reading just what the one before it had read. The batch uses this to
+    recognize a call that asks for another key in each run, which no fetch can satisfy."""
     _may_guess: bool = True
     _last: Speculation | None = None
     _held: tuple[Transaction, Any, BaseException | None] | None = None
@@ -233,8 +253,9 @@ class RunHistory(Struct):
         if last.is_refuted() or held is None or last.working_set is not working_set:
             return None
         run = held[0]
+        # No guess has proved wrong. But the run's other reads may be outdated if the fetch has moved the working set to
+        # another revision, or if the batch has begun anew. That does not matter if the run has read nothing else.
         has_only_guessed = len(run.read) == len(last.shown) and not (run.read_spans or run.counted or run.indexes)
-        # Whatever else it has read may be outdated if the working set has moved on.
         is_same_state = (last.revision, last.attempt) == (working_set.revision, working_set.attempt)
         return held if has_only_guessed or is_same_state else None
 
@@ -246,7 +267,7 @@ class RunHistory(Struct):
     def stop(self, run: Transaction) -> bool:
         """Note that the run was stopped for a missing row.
 
-        This always returns False, which means that it has not finished.
+        This always returns False, which the call passes on as its answer to whether the run has finished.
         """
         assert self._last
         self.made_no_progress = self._last.retraces(run)
@@ -254,13 +275,20 @@ class RunHistory(Struct):
         return False
 
     def give_up_guessing(self) -> bool:
-        """Have the call guess no more; returns whether its last run did. A refusal may be due to a wrong guess."""
+        """Have the call guess no more, and return whether its last run did.
+
+        The batch calls this when the servers have refused the call. If a wrong guess may have led to that, the batch
+        tries the call once more.
+        """
         has_guessed = self._may_guess and self._last is not None and bool(self._last.shown)
         self._may_guess = False
         return has_guessed
 
     def confirm(self, run: Transaction, value: Any, error: BaseException | None) -> bool:
-        """Whether a finished run may go on to its commit or its caller. If not, its guesses count as missed."""
+        """Whether a finished run may go on to its commit or its caller.
+
+        If not, we hold the run for `resume`, and have the next fetch bring the guesses that are unchecked or wrong.
+        """
         speculation = run.speculation
         if speculation is None or not speculation.shown:
             return True

@@ -1,6 +1,6 @@
 """`StoreSource`: transactions on a key-value store in this process, with the servers' rules and limits.
 
-`in_memory()` and local copies read through it. Nothing is ever missed, so a run is never stopped for a fetch.
+`in_memory()` and local copies read through it. All rows are at hand, so a run is never stopped for a fetch.
 
 A transaction reads from a *source* (`RowSource` in transaction.py), which on a cluster is the rows that the client has
 fetched. This one reads the store's own data directly. It also does what the servers and the client would do together:
@@ -37,14 +37,22 @@ from storage.levels import LEVEL
 
 
 def finish_builds(store: KeyValueStore) -> None:
-    """Build all indexes at once. Servers do it by the log's time, which does not pass during a call in memory."""
+    """Finish building all indexes now.
+
+    Servers build an index in steps, as the log's time passes. No such time passes during a call in memory, so a lookup
+    would wait for ever.
+    """
     keys = store.keyspace
     while keys.indexes.building:
-        keys.indexes.step(keys.records, 1_000)
+        keys.indexes.step(keys.records, 1_000)  # This is the number of rows in a step. Any size would do.
 
 
 class StoreSource:
-    """The present state of a store. The store must not change between a transaction's first read and its commit."""
+    """The present state of a store.
+
+    It keeps no earlier revisions, so the caller must not let the store change between a transaction's first read and
+    its commit.
+    """
 
     def __init__(self, store: KeyValueStore) -> None:
         self.store = store
@@ -90,7 +98,9 @@ class StoreSource:
     def build_if_large(self, index: StoredIndex) -> None:
         """Build an index that is not defined yet, unless its table is small or servers cannot keep it.
 
-        A table of up to AT_ONCE_ROWS rows is cheap to scan. The probe is only a query that makes `_ask` build the
+        A store in memory calls this after each write, so that a test meets the same costs and limits as on a cluster.
+        There, a large table gets its indexes before the first lookup. The index of a table with up to AT_ONCE_ROWS rows
+        can wait, because it is ready as soon as it is defined. The probe is only a query that makes `_ask` build the
         index.
         """
         is_lacking = type(index.definition) is not ScannedDefinition and self.get(index.key) is None
@@ -100,6 +110,8 @@ class StoreSource:
     def _ask(self, index: StoredIndex, query: bytes) -> Fetched | None:
         """Answer a query of an index, which is first defined and built if that is needed and possible."""
         answer = decode_result(self.store.read(query))
+        # The index is "missing" if it is not defined, and "building" if it is not ready. It is "unavailable" if the
+        # store cannot keep it, as when its table has too many indexes, and the run then scans the table.
         if isinstance(answer, Unindexed) and answer.state != "unavailable":
             if answer.state == "missing":
                 self.store.apply(definition_put(index))
@@ -111,11 +123,12 @@ class StoreSource:
         """Make the writes of a transaction; returns the store's revision."""
         if not transaction.writes:
             return self.store.revision
-        # A commit is made from the pending writes, to which `keep` adds those of the transaction.
+        # `encode_commit` takes the writes from `pending`, which the runs of a batch share. `keep` puts ours there.
         transaction.keep()
         answer = self.store.apply(encode_commit([transaction], self, self.store.revision))
         if not transaction.claim:
             return result_of(answer, Changed).revision
-        # The commit has also taken the next items from a queue for a consumer, which finds them in `pending`.
+        # The transaction ends a consumer's job, and its `claim` has asked for the queue's next items. The consumer
+        # finds those in `pending.claimed`.
         claimed = transaction.pending.claimed = result_of(answer, Claimed)
         return claimed.revision

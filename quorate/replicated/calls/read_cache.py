@@ -1,5 +1,9 @@
 """`ReadCache`: the rows, pages and counts that a client's bookmarked queries have read, for the next such queries.
 
+A query with a bookmark may read any state from the bookmark's revision on, so it can often do without a request. The
+cache maps each *request* to its *answer*. A request is a row's key, a page as `(start, end, reverse, limit)`, or a
+count as `(start, end)`. Pages and counts are together called *ranges*.
+
 The cache is invalidated by polling. Each fetch of such a query names the cache's revision, and this host's server adds
 the keys that have changed since then (storage/kv/tables/cache_invalidation.py). Suppose that the cache has the rows A
 and B at revision 7, and a query fetches C. The server answers with C at revision 9, and says that A has changed. The
@@ -14,8 +18,11 @@ keep the promises of a bookmark:
 2. A run reads at one revision, which must have reached its bookmark and the client's own last write.
 3. A generation serves only for FRESH_S after the start of a request that the server has answered. So a server that is
    cut off, or that has stopped accepting the client's key, ends the use of the cache too.
-4. A generation belongs to one history of one server, and to one list of rights. After a restart, a restore or a
-   recovery, or if the server cannot list the changes, the client begins a new generation.
+4. A generation belongs to one list of rights, and to one *history*, which is a server's record of recent changes and
+   has a random id. After a restart, a restore or a recovery, or if the server cannot list the changes, the client
+   begins a new generation.
+
+This file keeps `fresh_until` and `written` up to date, and cached_query.py checks rules 2 and 3 with them.
 
 Only bytes are cached, and each run decodes its own objects, so a caller may change what it gets.
 """
@@ -39,13 +46,15 @@ FRESH_S = 0.01
 CACHE_BYTES_MAX = 32 << 20
 """About how much memory one client's answers may take. Those that were used least recently go first."""
 _ANSWER_BYTES_MAX: Final = 256 << 10
+"""A larger answer is not cached, because it would push out many small ones."""
 _ENTRY_BYTES: Final = 350
 _RANGE_BYTES: Final = 1_100
 """About what Python needs for a row, and for a page or a count, besides their keys and values."""
 _CANDIDATES_MAX: Final = 8_192
+"""A full cache remembers so many requests that it has turned away, and then forgets them all."""
 _SPANS_MAX: Final = 256
-"""Under one prefix, because each changed key is compared with all of them. A query that counts the rows up to the
-present time, for example, has a new span in each call."""
+"""The most spans under one prefix, because each changed key is compared with all of them. Spans can pile up: a query
+that counts the rows up to the present time has a new one in each call."""
 
 _Place: TypeAlias = tuple[bytes, Span]
 """Where a range is in `CacheGeneration._spans`: the common prefix of its keys, and its span."""
@@ -58,8 +67,12 @@ _decode_page: Final = msgpack.Decoder(Rows).decode
 class CacheGeneration:
     """The answers that are true at one revision, with the least recently used first.
 
-    history: Names the history of the server that has given them.
-    prefixes: Those of the keys that the client could read at that time.
+    A changed key makes its own row outdated, and every range whose *span* contains the key. A span is the lowest key on
+    which the range depends, and the key at which that ends. To find those ranges without a look at all of them, we
+    group the spans by the common prefix of their two ends. The span from "users/a" to "users/m" is under "users/".
+
+    history: The id of the history that the answers come from, or 0 for none.
+    prefixes: The key prefixes that the client had the right to read when the generation began.
     """
 
     def __init__(self, history: int = 0, prefixes: tuple[str, ...] = (), revision: int = 0) -> None:
@@ -106,6 +119,8 @@ class CacheGeneration:
 
     def add(self, query: Fetch, answer: Fetched) -> None:
         """Cache what a fetch has found at the generation's revision."""
+        # The answers are in the order of the requests, but a large result ends early, hence `strict=False`. A row is a
+        # value, or None if the key is absent, and the revision of its last change.
         for position, row in enumerate(answer.rows):
             key = query.keys[position]
             if key not in self._entries and (self._candidates is None or self._admits(key)):
@@ -122,11 +137,15 @@ class CacheGeneration:
                 if self._admits(span):
                     self._put_range(span, count, 0, None)
         while self.size > CACHE_BYTES_MAX and self._entries:
-            self._candidates = self._candidates or set()  # From now on, `_admits` is choosy.
+            self._candidates = self._candidates or set()  # From now on, `_admits` wants to see a request twice.
             self._forget(*self._entries.popitem(last=False))
 
     def _admits(self, request: ReadRequest) -> bool:
-        """A full cache takes only what is asked for again, so that rows which are read once push nothing out."""
+        """Whether to cache the answer to a request.
+
+        A cache that has been full takes only what is asked for again, so that rows which are read once push nothing
+        out. The first time, it only remembers the request as a candidate.
+        """
         candidates = self._candidates
         if candidates is None or hash(request) in candidates:
             return request not in self._entries
@@ -138,10 +157,10 @@ class CacheGeneration:
     def _put_range(self, request: Any, answer: Any, size: int, last: str | None) -> None:
         """Cache a page or a count, and note the span of keys in which a change makes it outdated.
 
-        last: The key at which a page ends before the end of its range.
+        last: The last key of a page after which more rows follow. It is None for any other page, and for a count.
         """
         start, end = request[:2]
-        size += _RANGE_BYTES + 3 * (len(start) + len(end))
+        size += _RANGE_BYTES + 3 * (len(start) + len(end))  # The request, the span and the prefix repeat the bounds.
         if size > _ANSWER_BYTES_MAX:
             return
         # For the range of an index, `guarded` gives the range of its table. Any other range stays as it is.
@@ -151,13 +170,13 @@ class CacheGeneration:
             last = None
         low, high = key_bytes(start), key_bytes(end)
         if last is not None and type(request) is not OffsetPage:
-            # Rows beyond the page do not matter. If all of them go, the page still says that more follow, and the next
-            # page is then empty.
+            # Rows beyond the page do not matter, so the span ends with `last`. If all those rows are deleted, the page
+            # still says that more follow. That is harmless, because the next page is then empty.
             is_reversed = request[2]
             if is_reversed:
                 low = key_bytes(last)
             else:
-                high = key_bytes(last) + b"\0"
+                high = key_bytes(last) + b"\0"  # A span excludes its end, and this is the first key after `last`.
         prefix = _common_prefix(low, high)
         self._prefix_lengths.add(len(prefix))
         spans = self._spans.setdefault(prefix, {})
@@ -167,7 +186,8 @@ class CacheGeneration:
             oldest = next(iter(spans))
             for old_request in [*spans[oldest]]:
                 self._drop(old_request)
-            spans.pop(oldest, None)  # An interrupt may have left it without its answers.
+            # Dropping a span's last request removes the span, unless an interrupt has left it without its entries.
+            spans.pop(oldest, None)
 
     def _put(self, request: ReadRequest, answer: Any, size: int, place: _Place | None) -> None:
         if size <= _ANSWER_BYTES_MAX:
@@ -179,6 +199,7 @@ class CacheGeneration:
             self._forget(request, entry)
 
     def _forget(self, request: ReadRequest, entry: _Entry) -> None:
+        """Update `size` and `_spans` for an entry that the caller has taken out of `_entries`."""
         _, _, size, place = entry
         self.size -= size
         if place:
@@ -192,7 +213,7 @@ class CacheGeneration:
 
 
 def _common_prefix(one: bytes, other: bytes) -> bytes:
-    """Every key between two keys begins with this."""
+    """The longest prefix of both keys. Every key between the two begins with it too."""
     length = min(len(one), len(other))
     # The highest bit of the exclusive or is in the first byte that differs. This avoids a loop in Python.
     difference = int.from_bytes(one[:length]) ^ int.from_bytes(other[:length])
@@ -218,15 +239,17 @@ class ReadCache:
     def __init__(self) -> None:
         self.generation = CacheGeneration()
         self.written = 0
-        """The revision of the client's last write."""
+        """The revision of the client's last write, which the runner sets (rule 2)."""
         self._lock = RLock()
         self._is_learning = False
-        """Whether `_update` is running. A signal's handler may make a call meanwhile, and pass the reentrant lock."""
+        """Whether `_update` is running. A signal's handler may make a call meanwhile, so the lock has to be reentrant.
+        This flag keeps that call from updating a generation that is half updated."""
 
     def begin_fetch(self, query: Fetch, prefixes: tuple[str, ...]) -> PendingFetch:
         """Prepare a read of the local server's present state. prefixes: the key prefixes that the client may read."""
         generation, now = self.generation, real_monotonic()
-        # After a change of rights, name no history. The server then lists no changes, which begins a new generation.
+        # After a change of rights, name no history. The server then cannot tell what has changed, so `_update` begins a
+        # new generation.
         history = generation.history if generation.prefixes == prefixes else 0
         return PendingFetch(
             encode(CacheFetch(query, history, generation.revision, prefixes)), query, generation, prefixes, now
@@ -254,7 +277,8 @@ class ReadCache:
         if answer.changed is None:  # The server cannot tell what has changed.
             generation = self.generation = CacheGeneration(answer.history, fetch.prefixes, revision)
         elif revision > generation.revision:
-            # The list may begin before the generation's revision, which only drops more.
+            # Another fetch may have moved the generation on meanwhile. The list then also has changes that the
+            # generation already knows, which only drops more answers than necessary.
             generation.move_on(answer.changed, revision)
         # The server names no history if its answer must not be cached. Nor is an answer cached that a later one has
         # overtaken, because it may be outdated already.

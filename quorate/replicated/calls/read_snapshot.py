@@ -1,11 +1,13 @@
 """`ReadSnapshot`: keeps the revision of a long call readable while other calls go on writing.
 
-A call reads all its rows at one revision, but a server's history of old revisions is short. So after a few fetches, a
-long call asks the server to keep a *view* of that revision (storage/kv/state/read_views.py), and closes the view at its
-end. The `Fetcher` sends all fetches of a batch through this class, which adds that request once it is due.
+A call reads all its rows at one revision, but a server soon *compacts* old revisions, and a fetch at one of those
+raises Compacted. So a batch can ask the server to keep a *view* of its revision (storage/kv/state/read_views.py). It
+does that after a few fetches of a *long* call, which runs alone and waits for each row, or once it has lost a revision.
+The `Fetcher` sends all fetches of a batch through this class, and the batch calls `close` at its end.
 
-Correctness does not depend on a view, because a revision names the same state on every server. So each fetch asks for
-one, and a server that gets the call after a change of leader opens its own, or answers from its history.
+There is no request that opens a view. From then on, each fetch simply carries the view's id, and whichever server gets
+it opens the view unless it has it. So both the leader and the *local* server, on the client's host, may have one.
+Correctness depends on neither, because a revision names the same state on every server.
 """
 
 from __future__ import annotations
@@ -30,9 +32,10 @@ from transport.client.own_server import PROBE_S
 from transport.protocol import LOCAL, ForStore
 
 _PLAIN_FETCHES: Final = 3
-"""A long call makes so many fetches without a view. Most end then, and save the request that closes it."""
+"""A long call makes so many fetches without a view. Most calls end by then, and save the request that closes one."""
 _LOCAL_WAIT_S: Final = 3 * PROBE_S
-"""How long a call waits for the server that has the call's view. The client needs time to probe that server again."""
+"""How long a call waits for the local server if that has its view. The client leaves a silent server out, and tries it
+again only every PROBE_S."""
 _LOCAL_POLL_S: Final = 0.05
 
 
@@ -62,21 +65,25 @@ class ReadSnapshot:
 
     async def ask_local(self, query: Fetch, consistency: str) -> Fetched | None:
         """Fetch from this host's server; None if it is silent, lacks the revision, or answers with an error."""
-        self._is_at_local |= bool(self._view_id)
+        self._is_at_local |= bool(self._view_id)  # The server may open the view even if its answer does not come.
         result = await self._link.read_from_local_server(self._encoded(query), consistency)
         if result is None:
             return None
         try:
             answer: Fetched = decoded(result, Fetched)
         except (ClientError, IndexUnready):
+            # A server that answers with an error is not worth waiting for.
             self._local_revision = None
             return None
-        if self._view_id and self._long_fetches:
+        if self._view_id and self._long_fetches:  # Only a long call, which is alone, will wait for this view.
             self._local_revision = answer.revision
         return answer
 
     async def _wait_for_local(self, query: Fetch) -> Fetched | None:
-        """Keep asking this host's server if it has the view, because a short pause should not restart a long call."""
+        """Keep asking the local server, provided that it has a view of the query's revision. None if that fails.
+
+        A short pause of that server should not make a long call start over.
+        """
         until = monotonic() + _LOCAL_WAIT_S
         while query.revision is not None and query.revision == self._local_revision and monotonic() < until:
             await self._link.sleep(_LOCAL_POLL_S)
@@ -110,12 +117,13 @@ class ReadSnapshot:
 
     def _want_view(self) -> None:
         if not self._view_id:
-            self._view_id = 1 + secrets.randbits(52)
+            self._view_id = 1 + secrets.randbits(52)  # 0 would mean no view.
 
     def _encoded(self, query: Fetch) -> bytes:
         """The request for a fetch, with the view's id if there is one.
 
-        A fetch from an index has its own field for that.
+        A plain `Fetch` has no field for the id, so it becomes a `ViewFetch`. `IndexFetch` and its subclasses have that
+        field, and must keep their class, because it tells the server what kinds of pages and counts to expect.
         """
         if self._view_id:
             kind = type(query) if isinstance(query, IndexFetch) else ViewFetch

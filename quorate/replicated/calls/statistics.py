@@ -1,7 +1,8 @@
 """Counts each finished call in its client's statistics, which `quorate methods` shows.
 
-costs.py calls `count_call` at the end of each call. The counts go into the client's `MethodTable`, by class and method,
-and transport/client/method_reports.py sends that table to a server now and then.
+The counts go into the client's `MethodTable`, by class and method, and transport/client/method_reports.py sends that
+table to a server now and then. costs.py calls `count_call` at the end of each call that has gone through a batch. A
+query on a fast path has no `MethodCall`, so runner.py counts it by itself, with `names_of` and `rows_read`.
 """
 
 from __future__ import annotations
@@ -19,28 +20,40 @@ from transport.method_stats import NAME_CHARS_MAX, MethodTable, Names
 
 @lru_cache(maxsize=1_024)
 def names_of(scope: str, label: str) -> Names:
-    """The names under which a method is counted. They leave out the name of the instance."""
+    """The names of the class and the method, under which the calls of all instances are counted together.
+
+    scope: The prefix of the instance's keys, such as "replicated/shop/default/".
+    """
     class_name = unquote(scope.removeprefix(ROOT).partition("/")[0])
+    # Encoding replaces a lone surrogate in the label, which could not be sent.
     return class_name[:NAME_CHARS_MAX], label[:NAME_CHARS_MAX].encode(errors="replace").decode()
 
 
 def rows_read(run: Transaction) -> int:
     """How many rows a run has read by their keys, in ranges and through indexes."""
+    # `run.read` has the keys that were read singly, and `run.scanned` those that were found in a range or an index.
     scanned = len(run.scanned)
-    if scanned > ROWS_READ_MAX:  # The run has stopped recording its keys, so the result is a lower bound.
+    if scanned > ROWS_READ_MAX:
+        # The run has stopped adding to `scanned`, so we take the best of three lower bounds. `spans` has each range
+        # that the run has read in an index, as its start, its end and its number of rows.
         found = sum(rows for lookups in run.indexes.values() for _, _, rows in lookups.spans)
         scanned = max(scanned, run.longest_scan.rows, found)
     return len(run.read) + scanned
 
 
 def count_call(counts: MethodTable, scope: str, call: MethodCall, took_s: float, error: BaseException | None) -> None:
-    """Count a call, and the jobs that its commit took along. scope: the prefix of its instance."""
+    """Count a call, and the chained calls that were committed with it. scope: the prefix of its instance.
+
+    A consumer's call for one job may have the calls for its next jobs *chained* to it, so that they share one commit.
+    Those are in `call.followers`. Nobody waits for them, so nobody else would count them.
+    """
     names = names_of(scope, call.label)
     if call.followers:
-        # Nobody waits for a chained job, so it is counted here. The commit has taken it if it has ended its claim.
-        followers, call.followers = call.followers, ()
+        chained, call.followers = call.followers, ()
+        # `pending.writes` has the writes of the whole commit. A job's `guard.key` is its claim, which the job's run
+        # deletes. So a write to that key shows that the job was committed.
         committed = () if error is not None else call.transaction.pending.writes
-        runs = [job.transaction for job in followers if job.guard and job.guard.key in committed and job.runs]
+        runs = [job.transaction for job in chained if job.guard and job.guard.key in committed and job.runs]
         took_s /= 1 + len(runs)  # One consumer has handled all of these jobs in that time.
         for run in runs:
             counts.count(names, took_s, rows_read(run), len(run.writes), fetches=0, scope=scope)
@@ -49,9 +62,10 @@ def count_call(counts: MethodTable, scope: str, call: MethodCall, took_s: float,
         read = rows_read(run) if run.scanned else len(run.read)
         counts.count(names, took_s, read, len(run.writes), call.fetches, None, scope)
         return
+    # The call has failed, or has lost a commit on its way. It has no transaction if its method has never run.
     read = rows_read(call.transaction) if call.runs else 0
     written = len(call.transaction.writes) if error is None else 0
     has_failed = isinstance(error, Exception)  # An interrupt or a cancellation is no failure of the method.
-    contested_field = field_of(call.contested)[:NAME_CHARS_MAX]
+    contested_field = field_of(call.contested)[:NAME_CHARS_MAX]  # "desk.seats", if it has lost over a row there
     trouble = has_failed, call.conflicts, contested_field
     counts.count(names, took_s, read, written, call.fetches, trouble, scope)

@@ -9,6 +9,13 @@ filter what it reads. The functions here return None where they cannot be sure.
 
 Two trees of one row are often compared: `stored` is what the store has, and `known` is what this release writes for the
 value that it has read from that.
+
+The functions come in four groups:
+
+1. `canonical` up to `lacks_fields` compare trees.
+2. `is_record` up to `constants` look into objects. A *record* is a dataclass, a Pydantic model or the like, or a dict.
+3. `children` and its helpers match a value with the tree that was written for it.
+4. `stored_items` and its helpers match the items of a collection with the stored trees that they were read from.
 """
 
 from __future__ import annotations
@@ -28,7 +35,7 @@ from quorate.replicated.encoding.values import COLLECTIONS, SCALARS, ValueCodec,
 _SEQUENCES = (list, tuple, set, frozenset, deque)
 
 parse = msgspec.json.Decoder(float_hook=lambda text: msgspec.Raw(text.encode())).decode
-"""The tree of some JSON.  A number keeps all its digits."""
+"""The tree of some JSON. A number with a fraction stays raw text, because a float could lose some of its digits."""
 
 
 class Envelope(dict[str, Any]):
@@ -45,7 +52,10 @@ def canonical(tree: Any) -> bytes:
 
 
 def content_of(value: Any, tree: Any) -> bytes:
-    """Bytes that are equal for values which differ only in the order of their sets. The order of a list counts."""
+    """Bytes that are equal for values which differ only in the order of their sets. The order of a list counts.
+
+    JSON writes both as arrays, so we need the value beside its tree to tell them apart.
+    """
     value = unwrapped(value)
     if isinstance(value, set | frozenset):
         return canonical(tree)
@@ -61,7 +71,10 @@ def has_surplus(stored: Any, known: Any) -> bool:
 
 
 def lacks_fields(stored: Any, known: Any) -> bool:
-    """Whether a stored tree has fewer values of some name, or in some array, than this release writes."""
+    """Whether a stored tree has fewer values of some name, or in some array, than this release writes.
+
+    The paths are counted, so that it also shows if only one of several records in a list lacks a field.
+    """
     return not Counter(_paths(known, ())) <= Counter(_paths(stored, ()))
 
 
@@ -77,7 +90,7 @@ def _paths(tree: Any, path: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
 
 
 def is_record(value: Any) -> bool:
-    """Whether a value can have unknown fields of its own."""
+    """Whether a value can have unknown fields of its own. A dict can, because it may be a `TypedDict`."""
     kind: Any = type(value)
     return isinstance(value, dict) or (field_names(kind) is not None and not _is_root_model(kind))
 
@@ -114,7 +127,7 @@ def parts_of(value: Any) -> list[Any]:
             items = part.values() if isinstance(part, dict) else part
             kinds: set[Any] = set(map(type, items))
             if len(kinds) == 1 and _deep_fields(*kinds) == ():
-                flat_records += items  # They hold only scalars, so the loop need not visit them.
+                flat_records += items  # All are records with only scalar fields, so the loop need not visit them.
             elif not kinds <= SCALARS:
                 found += [item for item in items if _has_parts(type(item))]
     return found + flat_records
@@ -129,7 +142,7 @@ def _deep_fields(kind: Any) -> tuple[str, ...] | None:
     try:
         declared = get_type_hints(kind)
     except (NameError, TypeError):
-        return names
+        return names  # Without the types, any field may hold a record.
     return tuple(name for name in names if not any(declared.get(name) is scalar for scalar in SCALARS))
 
 
@@ -148,7 +161,7 @@ _has_parts: Callable[[Any], bool] = lru_cache(maxsize=1024)(_can_have_parts)
 
 @lru_cache(maxsize=1024)
 def wire_names(kind: Any) -> dict[str, str]:
-    """The name in Python for each name in a record's JSON."""
+    """The name in Python for each name in a record's JSON. They differ only in a msgspec Struct that renames fields."""
     names = field_names(kind) or ()
     return dict(zip(getattr(kind, "__struct_encode_fields__", names), names, strict=True))
 
@@ -165,7 +178,7 @@ def constants(kind: Any) -> list[Any]:
     try:
         described = getattr(msgspec.inspect.type_info(kind), "fields", ())
     except (TypeError, NameError):
-        return []  # Only a Pydantic model can hold this class.
+        return []  # msgspec cannot describe this class, so it is stored only inside a Pydantic model.
     types = [member for field in described for member in getattr(field.type, "types", [field.type])]
     values = [item for member in types if isinstance(member, msgspec.inspect.LiteralType) for item in member.values]
     return [*values, *(field.default for field in described)]
@@ -180,7 +193,8 @@ def _literals(annotation: Any) -> list[Any]:
 def children(value: Any, tree: Any) -> dict[Any, Any] | None:
     """The object that was written to each place of `tree`, which is the value's JSON.
 
-    A place that a serializer has made up has None.  The result is None if a serializer has changed the whole form.
+    A place that stands for no field or item has None, as when a serializer has made it up. The whole result is None if
+    a serializer has changed the value's form, as by writing a record as an array.
     """
     kind: Any = type(value)
     if isinstance(tree, list):
@@ -193,6 +207,7 @@ def children(value: Any, tree: Any) -> dict[Any, Any] | None:
         return {name: named.get(name) for name in tree}
     if not is_record(value):
         return None
+    # The value is a record, and its tree is an object. `held` has the values of its fields.
     python_names, held = wire_names(kind), members(value)
     found = {name: held.get(python_names.get(name, name)) for name in tree}
     for name, item in tree.items():
@@ -240,7 +255,10 @@ def _written_key(key: Any) -> str | None:
 
 
 def _written_items(items: list[Any], tree: list[Any]) -> dict[Any, Any] | None:
-    """The item at each index of a JSON array, even if a serializer sorted them; None if the lengths differ."""
+    """The item at each index of a JSON array, even if a serializer sorted them; None if the lengths differ.
+
+    To notice a new order, we write each item alone, and look for that JSON in the array.
+    """
     if len(items) != len(tree):
         return None
     if not any(isinstance(item, dict | list) for item in tree):
@@ -248,7 +266,7 @@ def _written_items(items: list[Any], tree: list[Any]) -> dict[Any, Any] | None:
     try:
         in_own_order = [to_json(item) for item in items]
     except (TypeError, ValueError, msgspec.MsgspecError):
-        return dict(enumerate(items))  # Only the model around them can write them.
+        return dict(enumerate(items))  # Only the model around them can write them, so we assume their own order.
     in_written_order = [to_json(item) for item in tree]
     if in_own_order != in_written_order and sorted(in_own_order) == sorted(in_written_order):
         by_json: dict[bytes, deque[Any]] = defaultdict(deque)
@@ -264,7 +282,9 @@ def stored_items(value: Any, items: dict[Any, Any], known: list[Any], stored: li
     The positions need not agree, because a set has its own order, and a validator may sort or filter a list. So each
     stored tree is read again on its own, and matched with the item that has the same class and content.
 
-    items: the `children` of the collection.
+    The result has one tree for each item of `known`, in that order.
+
+    items: the `children` of the collection, which are its objects in the order of `known`.
     """
     if known == stored or not any(isinstance(item, dict | list) for item in known):
         return known  # No item has unknown fields.
@@ -281,6 +301,7 @@ def stored_items(value: Any, items: dict[Any, Any], known: list[Any], stored: li
     readings = [{(kind, read_as(kind, tree)) for kind in kinds} & distinct_contents for tree in stored]
 
     def is_in_place(index: int) -> bool:
+        """Whether the stored tree at this index can be the source of the item at the same index."""
         if readings[index]:
             return contents[index] in readings[index]
         return _agree(stored[index], known[index]) or is_dump_of(items[index], stored[index], known[index])
@@ -288,6 +309,7 @@ def stored_items(value: Any, items: dict[Any, Any], known: list[Any], stored: li
     # Usually nothing has moved. Otherwise we search the stored trees for each item's content.
     if may_be_in_order and all(map(is_in_place, range(len(stored)))):
         return stored
+    # For each content, this has all stored trees that it may have been read from.
     sources: dict[tuple[type, bytes | None], list[Any]] = defaultdict(list)
     for tree, reading in zip(stored, readings, strict=True):
         matches = reading or {contents[index] for index, item in enumerate(known) if _agree(tree, item)}
@@ -337,7 +359,10 @@ def _codec(kind: Any) -> ValueCodec:
 
 
 def _agree(stored: Any, known: Any) -> bool:
-    """Whether two trees are the same in the places that both have.  An array may be a set."""
+    """Whether two trees are the same in the places that both have.
+
+    An array may stand for a set, so it is also enough if each known item agrees with some stored item.
+    """
     if isinstance(stored, dict) and isinstance(known, dict):
         return all(_agree(stored[name], known[name]) for name in stored.keys() & known.keys())
     if isinstance(stored, list) and isinstance(known, list):

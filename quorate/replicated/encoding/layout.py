@@ -6,6 +6,11 @@ that the store, which sorts bytes, sorts the keys as Python does (storage/kv/mes
 
 Every read and write of a row passes through `KeyCodec`. So it has shortcuts for the usual keys, which are ASCII texts
 and positive numbers. A shortcut must give exactly the result of the general code below it.
+
+A key's *text* is its part of the store's key. An int has DIGITS digits, and the parts of a tuple are escaped and joined
+by SEPARATOR, so ("a b", "c") becomes "a%20b#c". A `kind` is the class of a key, or of one part of a tuple.
+
+At the end, `field_of` and `rows_named` go the other way, and name a stored key's field for messages.
 """
 
 from __future__ import annotations
@@ -37,7 +42,10 @@ from storage.kv.messages.row_keys import (
 
 
 class ImpossibleKeyError(ValueError):
-    """A key or an indexed value has the right type, but no stored form. An example is an int key of 23 digits."""
+    """A key or an indexed value has the right type, but no stored form. An example is an int key of 23 digits.
+
+    No row can have such a key, so a table that looks it up catches this error, and reports the row as absent.
+    """
 
 
 def instance_prefix(name: str, instance: str) -> str:
@@ -51,7 +59,7 @@ def instance_of(prefix: str) -> str:
 
 
 def path_segment(name: object, of: str) -> str:
-    """A name as one segment of a key."""
+    """A name as one segment of a key, with escapes. of: what it names, such as "a class", for errors."""
     if not isinstance(name, str):
         raise TypeError(f"the name of {of} must be a str, not {type(name).__name__}")
     if not name:
@@ -62,6 +70,7 @@ def path_segment(name: object, of: str) -> str:
 def _datetime_text(key: datetime) -> str:
     if key.utcoffset() is None:
         raise ValueError("a datetime key needs a time zone. Try datetime.now(UTC)")
+    # With one zone and a fixed number of digits, the texts sort as the times do.
     return key.astimezone(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 
@@ -82,7 +91,10 @@ _PLAIN: dict[type, tuple[str, Callable[[str], Any]]] = {
     datetime: (r"[0-9]{4}-[0-9]{2}-[0-9]{2}T(?!24)[0-9]{2}:[0-9]{2}:[0-9]{2}\.[0-9]{6}Z", datetime.fromisoformat),
 }
 """For each class, a pattern for texts that are surely valid keys and have no escapes, and the function that reads such
-a text. `decode` need not encode such a key again to check its spelling."""
+a text. We call those texts *plain*, and `decode` need not encode their keys again to check their spelling.
+
+The pattern for str leaves out the characters up to "%", which a tuple escapes, and U+FFFD, which every text escapes.
+The one for datetime leaves out the hour 24, which would be a second spelling of the next midnight."""
 _NEVER_PLAIN = "(?!)", str
 """The entry for an enum. Its pattern matches nothing."""
 
@@ -109,6 +121,8 @@ def from_json(value: Any, kind: Any) -> Any:
     if isinstance(kind, list):
         fits = isinstance(value, list | tuple) and len(value) == len(kind)
         return tuple(map(from_json, value, kind)) if fits else value
+    # Any other type has not been through JSON, or needs no conversion. An int that is sought among floats stays an int,
+    # because `float` might round it.
     if type(value) not in (str, int, float) or kind is float:
         return value
     try:
@@ -149,6 +163,7 @@ class KeyCodec:
         plain = [_PLAIN.get(kind, _NEVER_PLAIN) for kind in self._types]
         self._is_plain = re.compile(SEPARATOR.join(pattern for pattern, _ in plain)).fullmatch
         self._readers = [reader for _, reader in plain]
+        """For each part of a plain text, the function that reads it."""
 
     def encode(self, key: Any) -> str:
         """The text of a whole key."""
@@ -163,7 +178,7 @@ class KeyCodec:
         return tuple_text(map(self._part, self._types, key))
 
     def encode_prefix(self, prefix: Any) -> str:
-        """The text that all keys with this prefix start with."""
+        """The text that all keys with this prefix start with. For ("a",) that is "a#", so ("ab", 1) does not match."""
         if self._is_tuple and isinstance(prefix, tuple) and len(prefix) < len(self._types):
             return tuple_text(map(self._part, self._types, prefix)) + SEPARATOR if prefix else ""
         if not self._is_tuple and self._types[0] is str:
@@ -180,7 +195,7 @@ class KeyCodec:
         return self.encode(bound)
 
     def encode_cursor(self, key: Any) -> str:
-        """The text of the key in an `after`, which may have been to a browser and back."""
+        """The text of the key that `after=` names for paging. That key may have been to a browser and back as JSON."""
         try:
             return self.encode(from_json(key, self._types if self._is_tuple else self._types[0]))
         except TypeError as error:
@@ -212,7 +227,8 @@ class KeyCodec:
                     return tuple(map(call, self._readers, text.split(SEPARATOR)))
                 return self._readers[0](text)
             key = self._parsed(text)
-            # "7" reads as an int too, but a lookup of 7 would not find that row.
+            # Parsing alone is too lenient. It reads "7" as an int, but a lookup of 7 asks for twenty digits, and would
+            # not find that row.
             if self.encode(key) == text:
                 return key
         except (ValueError, OverflowError):
@@ -225,7 +241,8 @@ class KeyCodec:
     def decode_all(self, rows: Sequence[str], start: int) -> list[Any]:
         """`decode` of several rows."""
         if self._is_int or self._is_str:
-            # One check of all texts together is quicker than a check of each.
+            # These are the shortcuts of `decode`, but one check of all texts together is quicker than a check of each.
+            # Unlike a str, bytes count only ASCII digits as digits.
             texts = [row[start:] for row in rows]
             whole = "".join(texts)
             if self._is_str and "\ufffd" not in whole:
@@ -242,7 +259,7 @@ class KeyCodec:
 
     def _part(self, kind: type, key: Any) -> str:
         """The text of a key that is no tuple, or of one part of a tuple."""
-        # To Python a bool is an int, and a datetime is a date.
+        # An instance of a subclass will do, except that to Python a bool is an int, and a datetime is a date.
         if type(key) is not kind and (
             not isinstance(key, kind)
             or isinstance(key, bool)
@@ -252,7 +269,7 @@ class KeyCodec:
         try:
             return self._formats[kind][0](key)
         except (ValueError, OverflowError) as error:
-            # A time without a zone is a mistake in the program, which a lookup must not hide.
+            # A time without a zone is a mistake in the program. As an ImpossibleKeyError, a lookup would hide it.
             if isinstance(key, datetime) and key.utcoffset() is None:
                 raise ValueError(f"{self._label}: {error}") from None
             raise ImpossibleKeyError(f"{self._label}: {error}") from None
@@ -261,6 +278,7 @@ class KeyCodec:
 def field_of(key: str) -> str:
     """The class's name and the field of a row, as in `desk.seats`; "" for any other key."""
     path = key_path_of(key)
+    # `state` is set for a queue's item that is not ready, and the names of Quorate's own keys begin with "~".
     return f"{unquote(path.name)}.{path.field}" if path and not path.state and path.field.isidentifier() else ""
 
 

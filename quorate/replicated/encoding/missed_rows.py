@@ -6,6 +6,7 @@ sees. A call that reads such a row logs a warning, and the check of a changed cl
 
 An index files a row under *entries*, which are texts that its `definition` derives from the row's JSON. So we compare
 the entries of the stored JSON (`raw`) with those of the JSON that the class would write for what it has read (`known`).
+An `IndexLayout` stands for one index, and its definition has a *part* for each indexed field.
 """
 
 from __future__ import annotations
@@ -29,9 +30,11 @@ class MissedRows:
         self._layouts, self._renamer = layouts, renamer
         self._indexed_fields = _decoder_of_indexed_fields(layouts)
         self._harmless_end = b"}"
-        """The end that reading has last given to an old row, in place of its closing brace, without changing an entry.
-        It is `,"age":0}` after the class has gained that field with its default. Most old rows get the same end, so one
-        comparison of bytes settles them."""
+        """What `known` had in place of the closing brace of `raw`, in the last row that only gained harmless fields.
+
+        If the class has gained `age: int = 0`, then `{"name":"Ann"}` is read as `{"name":"Ann","age":0}`, and this is
+        `,"age":0}`. Most old rows gain the same end, so one comparison of bytes shows that their entries are right.
+        """
 
     def report(self, raw: bytes, value: Any, known: bytes | None = None) -> bool:
         """Warn of each index that misses a stored row; returns whether any does. known: the JSON of its value."""
@@ -43,10 +46,11 @@ class MissedRows:
             return False
         try:
             if known == raw or self._indexed_fields(raw) == self._indexed_fields(known):
+                # If `known` is `raw` with further fields at its end, remember those for the next row.
                 if raw.endswith(b"}") and known.startswith(raw[:-1] + b","):
                     self._harmless_end = known[len(raw) - 1 :]
                 return False
-        except msgspec.DecodeError:  # A validator has made a record of other JSON.
+        except msgspec.DecodeError:  # `raw` has another form, such as a text, from which a validator makes the record.
             pass
         old, new = tree_of(raw), tree_of(known)
         missing = [
@@ -61,6 +65,7 @@ class MissedRows:
 
 def _decoder_of_indexed_fields(layouts: list[IndexLayout]) -> Callable[[bytes], Any]:
     """A function that picks the raw JSON of the indexed fields out of a row, with the default for a missing one."""
+    # A field's *place* is its stored name, or its position if the record is stored as an array.
     defaults = {part.name: part.default for layout in layouts for part in layout.definition.parts}
     positions = [place for place in defaults if isinstance(place, int)]
     # A record that is stored as an array has to be read up to its last indexed position.

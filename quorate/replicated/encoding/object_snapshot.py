@@ -7,6 +7,8 @@ object.
 
 A command may enter a savepoint for each of many rows, so this has to be quick. It therefore works on *columns*, such
 as the `tags` of all users, and handles all objects of one class with a single `map`, without Python code for each.
+For a list of users, the first column is the users. Saving them yields one column for each field, and saving the column
+of `tags` yields a column of all their items. A *group* is the objects of one class in a column.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from typing import Any, Final
 from quorate.replicated.encoding.values import SCALARS, field_names
 
 _UNSET: Final = object()
+"""Stands for the value of a slot that is empty."""
 _OF_PYDANTIC: Final = ("__pydantic_extra__", "__pydantic_fields_set__")
 """A Pydantic model keeps these collections beside its fields, and an assignment changes them in place too."""
 
@@ -36,9 +39,9 @@ class ObjectSnapshot:
         self.kinds: set[type] = set()
         """The classes of the values and of their parts."""
         self._collections: list[tuple[list[Any], list[Any]]] = []
-        """Collections, and a shallow copy of each."""
+        """For each group of collections, the group and a shallow copy of each member, in the same order."""
         self._attributes: list[tuple[list[Any], list[Any]]] = []
-        """Records, and a shallow copy of each record's `__dict__`."""
+        """For each group of records, the group and a shallow copy of each member's `__dict__`."""
         self._slots: list[tuple[Any, list[Any], list[Any]]] = []
         """The descriptor of a slot, records that have the slot, and its value in each."""
         self._tuples: list[Any] = []
@@ -55,7 +58,7 @@ class ObjectSnapshot:
                     is_of_kind = map(is_, map(type, column), repeat(kind))
                     group = [*compress(column, is_of_kind)]
                 ids = [*map(id, group)]
-                if not seen.isdisjoint(ids):  # A value may contain itself.
+                if not seen.isdisjoint(ids):  # A value may contain itself, and the loop would then never end.
                     group = [value for value in group if id(value) not in seen]
                 seen.update(ids)
                 if group:
@@ -68,7 +71,7 @@ class ObjectSnapshot:
         if issubclass(kind, tuple | frozenset):
             self._tuples += group
         names = field_names(kind)
-        if names is not None:
+        if names is not None:  # This is a class of records, and each of its fields becomes a column.
             self._save_attributes(kind, group)
             if hasattr(kind, "__pydantic_extra__"):
                 names += _OF_PYDANTIC
@@ -92,6 +95,7 @@ class ObjectSnapshot:
         return []
 
     def _save_attributes(self, kind: Any, group: list[Any]) -> None:
+        """Save the `__dict__` and the slots of each object. A class may have both."""
         if hasattr(group[0], "__dict__"):
             self._attributes.append((group, [record.__dict__.copy() for record in group]))
         self._slots += [(slot, group, _read(slot, group)) for slot in _slots_of(kind)]
@@ -123,16 +127,18 @@ class ObjectSnapshot:
             holders += group, *copies
         for _, records, values in self._slots:
             holders += records, values
+        # `get_referents` lists what each of our lists and copies refers to directly. A group is in `holders` once for
+        # each of its slots, but it is a single list, and so must count once.
         return get_referents(*{id(holder): holder for holder in holders}.values())
 
     def restore(self) -> list[Any]:
-        """Put the contents back, and return the parts that had changed.
+        """Put the contents back, and return the collections, `__dict__`s and records with slots that had changed.
 
         An unchanged collection is left alone, because the method may be looping over it.
         """
         changed = []
         for records, copies in self._attributes:
-            # Pydantic's `validate_assignment` may have given a record a new `__dict__`.
+            # We look each `__dict__` up anew, because Pydantic's `validate_assignment` may have replaced it.
             changed += [
                 attributes
                 for attributes, copy in zip(map(vars, records), copies, strict=True)
@@ -153,6 +159,7 @@ class ObjectSnapshot:
 
 def _refill(collection: Any, copy: Any) -> bool:
     """Give a collection the contents of its copy again. Returns whether it had changed."""
+    # The members of a dict are its keys. If only its values have changed, it is not cleared, which would break a loop.
     has_same_members = len(collection) == len(copy) and all(map(is_, collection, copy))
     if not has_same_members:
         collection.clear()
@@ -176,7 +183,7 @@ def _read(slot: Any, records: list[Any]) -> list[Any]:
     """The value of a slot in each record, with _UNSET where it is empty."""
     try:
         return [*map(slot.__get__, records)]
-    except AttributeError:
+    except AttributeError:  # The slot is empty in some record, so we read the records one at a time.
         if len(records) == 1:
             return [_UNSET]
         return [_read(slot, [record])[0] for record in records]
@@ -184,6 +191,6 @@ def _read(slot: Any, records: list[Any]) -> list[Any]:
 
 @lru_cache(maxsize=1024)
 def _slots_of(kind: type) -> list[MemberDescriptorType]:
-    # The members of a class that is written in C may be read-only.
+    # Only the bases that declare `__slots__` count. A class in C has such descriptors too, but they may be read-only.
     bases = [vars(base) for base in kind.__mro__ if "__slots__" in vars(base)]
     return [member for members in bases for member in members.values() if isinstance(member, MemberDescriptorType)]

@@ -7,9 +7,15 @@ rename at each level of the JSON, and `_translated` only follows that plan.
 Names are exchanged, and never overwritten. If a stored row also has a `full_name`, the record sees that value as the
 unknown field `name`. So a translation loses nothing, and can always be reversed.
 
+We call `full_name` the field's *own* name. Writing turns own names into stored ones, and reading does the reverse. A
+*step* leads one level down in the JSON, and is a name in an object or a position in an array.
+
+The hard case is a union, whose members may need different renames. If a *tag* such as `kind: Literal["cat"]` tells
+them apart, each member gets a plan of its own. Otherwise one plan has to suit all of them, or the class is refused.
+
 The plans are made from the class's shape (shapes.py), in which a `Type` has a `kind`, its inner types in `of`, and the
-members of a union in `options()`. `StoredNames.by_record` maps a record's name in that shape to its renames, such as
-`{"users": {"full_name": "name"}}`.
+members of a union in `options()`. The kind "member" is a constant from an enum or a `Literal`, whose JSON is its
+`name`. `StoredNames.by_record` maps a record's name in that shape to its renames: `{"users": {"full_name": "name"}}`.
 """
 
 from __future__ import annotations
@@ -56,7 +62,7 @@ class Renamer:
         return _translated(tree, self._writing, read_tag)
 
     def indexed_name(self, name: str) -> str:
-        """The stored name of a field of the row itself."""
+        """The stored name of a field of the row's own record, for an index. All members of a union must agree on it."""
         stored, *others = {names.get(name, name) for names in self._outermost}
         if others:
             raise TypeError(f"{self._label}: to index {name!r}, all classes of its rows must store it under one name")
@@ -65,18 +71,18 @@ class Renamer:
 
 @dataclass(slots=True)
 class _Plan:
-    """What to do with a JSON object or array. A step is a name in the object, or a position in the array."""
+    """What to do with a JSON object or array. A plan has either `tag` and `by_tag`, or the other three fields."""
 
     names: dict[str, str] = field(default_factory=dict)
     """The new name of each step that changes."""
     inner: dict[str, _Plans] = field(default_factory=dict)
-    """The plans for the values at these steps."""
+    """The plans for the value at each step that the type declares, even if nothing is renamed there."""
     rest: _Plans = field(default_factory=dict)
     """The plans for the values at all other steps, such as the items of a list."""
     tag: str = ""
     """In a union of records, the step whose value tells them apart, such as "kind"."""
     by_tag: dict[str, _Plan] = field(default_factory=dict)
-    """In a tagged union, the plan for each value at the step `tag`."""
+    """In a tagged union, the plan for each value at the step `tag`, by that value's JSON."""
 
 
 _Plans = dict[type, _Plan]
@@ -98,7 +104,8 @@ def _translated(tree: Any, plans: _Plans, read_tag: Callable[[Any], Any]) -> Any
     items = parts if type(parts) is dict else {str(index): item for index, item in enumerate(parts)}
     if plan.by_tag:
         tag = to_json(read_tag(items[plan.tag])).decode() if plan.tag in items else ""
-        # A row may be older than its tag. Pydantic then takes the record that has most of the row's fields.
+        # A row may have been stored before its class got the tag. Pydantic then takes the record that has most of the
+        # row's fields, so we do the same.
         plan = plan.by_tag.get(tag) or max(plan.by_tag.values(), key=lambda option: len(option.inner.keys() & items))
     found = {}
     for step, item in items.items():
@@ -120,6 +127,7 @@ class _Planner:
     def __init__(self, names: StoredNames, label: str, *, is_reading: bool) -> None:
         self._names, self._shape, self._label, self._is_reading = names, names.shape, label, is_reading
         self._made: dict[frozenset[str], _Plans] = {}
+        """The plans so far, by the `repr`s of their types. A `Type` holds a dict, and so cannot be hashed itself."""
 
     def plans(self, types: list[Type]) -> _Plans:
         """The plans for a place that has one of these types."""
@@ -130,6 +138,7 @@ class _Planner:
         if key not in self._made:
             plans = self._made[key] = {}  # It is cached before it is filled, because a record may contain itself.
             for form in (dict, list):
+                # An object cannot be mistaken for an array, so only the options of one form need to be told apart.
                 alike = [option for option in options.values() if self._has_form(option, form)]
                 if alike:
                     plans[form] = self._tagged(alike) or self._shared(alike)
@@ -153,10 +162,11 @@ class _Planner:
         return {name: _Step(stored.get(name, name), part) for name, part in fields.items()}
 
     def _tagged(self, options: list[Type]) -> _Plan | None:
-        """A plan for each option, if a field such as `kind: Literal["cat"]` tells them apart."""
+        """A plan that chooses among the options by a tag, or None if they have no tag or there is only one."""
         if len(options) < 2:
             return None
         for step in self._steps(options[0]):
+            # This pairs each type that the step can have with its option. An option without the step gives "any".
             tags = []
             for option in options:
                 step_type = self._steps(option).get(step, _Step("", ANY)).type
@@ -173,10 +183,12 @@ class _Planner:
         # any step.
         collections = [option for option in options if option.kind not in ("record", "tuple")]
         item_types = [collection.of[-1] if collection.of else ANY for collection in collections]
+        # `pairs` has each step of each option with its new name, and `names` only those that change.
         pairs = {(name, step.new_name) for steps in steps_by_option for name, step in steps.items()}
         names = {name: new_name for name, new_name in pairs if name != new_name}
         has_two_translations = len(dict(pairs)) < len(pairs)
-        # If a dict is among the options, its keys would be renamed too.
+        # One plan cannot rename a step for one option and leave it for another. Nor can it rename anything if a dict is
+        # among the options, because that dict's keys would be renamed too.
         if names and (collections or has_two_translations):
             record = next(option.name for option in options if option.name in self._names.by_record)
             raise TypeError(

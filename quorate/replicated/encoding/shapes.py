@@ -5,12 +5,13 @@ A class with `users: Table[int, User]`, where a `User` has `name: str` and `age:
     fields:  {"users": Type("Table", of=(Type("int"), Type("record", name="users")))}
     records: {"users": RecordShape({"age": Type("int"), "name": Type("str")}, required=("name",))}
 
-A *path* such as "users.age" names a field of a record. schema/ compares the shapes of two releases, and the commands
-use them to understand rows without the program's code.
+A *record* is a dataclass, a Pydantic model or the like, and a *path* such as "users.age" names one of its fields.
+schema/ compares the shapes of two releases, and the shell's commands use them to understand rows without the program's
+code.
 
 A shape has nothing that is not stored, such as the names of Python's classes, the order of named fields, or the values
-of defaults. We cannot use msgspec's own description, because it ends at a Pydantic model, and refuses that one's
-unions.
+of defaults. We cannot use msgspec's own description, because it does not look into a Pydantic model, and refuses some
+unions that such a model may have.
 
 An enum or a `Literal` is a "union" of "member" types, each of which has its value's JSON as its `name`. `ShapeBuilder`
 makes a shape by walking the annotations, and the functions after it list the fields of each kind of record.
@@ -37,6 +38,7 @@ _LIMITS: Final = ("ge", "gt", "le", "lt", "min_length", "max_length", "multiple_
 _QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
 """These wrap a type without changing what is stored."""
 _KINDS: Final[dict[Any, str]] = {NoneType: "None", Any: "any", object: "any", msgspec.Raw: "any", bytearray: "bytes"}
+"""The classes whose kind is not their own name."""
 _PARTS: Final = {"Table": 2, "Queue": 1, "Topic": 1, "Counter": 1, "value": 1, "dict": 2, "list": 1, "set": 1}
 """How many inner types each of these kinds has. "value" is the kind of a plain field of the class."""
 
@@ -57,6 +59,7 @@ class Type(Struct, frozen=True, omit_defaults=True):
     """The constraints, such as {"max_length": "5"}."""
 
     def __post_init__(self) -> None:
+        # A shape may come from a file or from the store, so we check what the code that uses it relies on.
         if len(self.of) != _PARTS.get(self.kind, len(self.of)):
             raise ValueError(f"the inner types of a {self.kind} are missing")
 
@@ -73,7 +76,7 @@ class Type(Struct, frozen=True, omit_defaults=True):
         return self.of if self.kind == "union" else (self,)
 
     def item_types(self, step: str) -> tuple[Type, ...]:
-        """The type of a collection's item at a key or an index. It is empty if there can be no such item."""
+        """The type of a collection's item at a key or an index, in a tuple. That is empty if there is no such item."""
         if self.kind == "tuple" and step.isdigit():
             return self.of[int(step) : int(step) + 1]
         return self.of[-1:]
@@ -154,7 +157,7 @@ class Shape(Struct, frozen=True, omit_defaults=True):
         return found
 
     def dropped_in(self, field: str) -> set[tuple[str, str]]:
-        """What is dropped within a field of the class, as pairs of a record and a name."""
+        """What is dropped within a field of the class, as pairs of a record's name and the name of its field."""
         paths = [path for path in self.dropped if path.startswith(field + ".")]
         return {(record, path.rpartition(".")[2]) for path in paths for record in self.holders(path)}
 
@@ -187,7 +190,8 @@ class ShapeBuilder:
         """Each record's annotation with its name in the shape. It is no dict, because an annotation need not be
         hashable."""
         self.members: dict[str, set[tuple[str, str]]] = {}
-        """The name and the JSON of the members of the enums at each path."""
+        """The name and the JSON of the members of the enums at each path. The names are no part of the shape, but the
+        check of a new release compares them too."""
         self.recursive_aliases: list[Type] = []
         """The types that have "any" where they contain themselves. `stored_as=` cannot rename a field inside these."""
         self.json_texts: list[Type] = []
@@ -227,7 +231,8 @@ class ShapeBuilder:
             return self._alias(origin, substitute(origin.__value__, bound), path)
         if arguments and getattr(origin, "_name", "") in _QUALIFIERS:
             return self.type_of(arguments[0], path)
-        # What is left is a NewType, a type variable, or something that we do not know.
+        # What is left is a NewType, which is stored as its base, a type variable, for which we take its bound, or
+        # something that we do not know.
         base = getattr(origin, "__supertype__", None) or getattr(origin, "__bound__", None) or Any
         return self.type_of(base, path)
 
@@ -244,9 +249,10 @@ class ShapeBuilder:
         if field_names(cls) is not None or is_typed_dict or is_named_tuple:
             return Type("record", name=self._record(annotation, cls, path))
         if cls in _KINDS or issubclass(cls, str | bytes) or not issubclass(cls, Collection):
-            return Type(_KINDS.get(cls, cls.__name__))
+            return Type(_KINDS.get(cls, cls.__name__))  # The class has no inner types, like int or UUID.
+        # What is left is a collection. Only a tuple of fixed length is a "tuple", and `tuple[int, ...]` is a "list".
         parts = tuple(self.type_of(argument, path) for argument in get_args(annotation) if argument is not ...)
-        if issubclass(cls, Mapping):  # A bare `dict` or `list` has no arguments, and holds anything.
+        if issubclass(cls, Mapping):  # ANY fills in for the arguments that a bare `dict` or `list` lacks.
             return Type("dict", (*parts, ANY, ANY)[:2])
         if cls is tuple and parts and ... not in get_args(annotation):
             return Type("tuple", parts)
@@ -280,6 +286,7 @@ class ShapeBuilder:
             name += "+"  # A union has several records at one path.
         self.names.append((annotation, name))
 
+        # The fields go by their stored names, or by their positions in a NamedTuple or an `array_like` Struct.
         fields = _model_fields(cls) if hasattr(cls, "model_fields") else _fields(annotation, cls)
         for renamed, stored_names in self._renames:
             if renamed == annotation:
@@ -332,7 +339,8 @@ def _fields(annotation: Any, cls: Any) -> dict[str, _DeclaredField]:
     if issubclass(cls, Struct):
         config: Any = cls.__struct_config__
         fields = {}
-        # A tag is stored like a field with one possible value. Only an array cannot be read without it.
+        # A Struct's tag is stored like a field with one possible value. It is required only if the Struct is stored as
+        # an array, because msgspec can read an object without its tag.
         if config.tag is not None:
             fields[config.tag_field] = _DeclaredField(Literal[config.tag], config.array_like)
         for field in msgspec.structs.fields(annotation):
@@ -370,7 +378,8 @@ def _hints(annotation: Any) -> dict[str, Any]:
     for base in vars(cls).get("__orig_bases__", cls.__bases__):
         origin = get_origin(base) or base
         if isinstance(origin, type) and hasattr(origin, "__parameters__"):
-            # A field gets the type arguments of its base, unless this class has declared it anew.
+            # With the base `Page[int]`, an inherited `items: list[T]` becomes `list[int]`. A field whose hint differs
+            # from what the base has `written` was declared anew by this class, and keeps its hint.
             written = get_type_hints(origin, include_extras=True)
             hints |= {name: hint for name, hint in _hints(base).items() if hints.get(name) == written[name]}
     bound = dict(zip(getattr(cls, "__parameters__", ()), get_args(annotation), strict=False))
@@ -383,6 +392,7 @@ def _member(value: Any) -> Type:
 
 def _union(types: Iterable[Type]) -> Type:
     """A flat union without duplicates, in a fixed order. A union of one type is that type."""
+    # A `Type` holds a dict, and so can be neither hashed nor sorted. Its `repr` can.
     options = {repr(option): option for kind in types for option in kind.options()}
     ordered = tuple(options[key] for key in sorted(options))
     return ordered[0] if len(ordered) == 1 else Type("union", ordered)
@@ -391,7 +401,8 @@ def _union(types: Iterable[Type]) -> Type:
 def _limited(plain: Type, notes: Iterable[Any]) -> Type:
     """Return a type with the constraints that the notes of an `Annotated` give it.
 
-    Only numbers and texts count, because a limit such as `date.today()` would change the shape each day.
+    Only numbers and texts count, because a limit such as `date.today()` would change the shape each day. In a union,
+    each member except None gets the constraints.
     """
     # A Pydantic `Field(...)` keeps its constraints one level down, in its `metadata`.
     notes = [inner for note in notes for inner in (note, *getattr(note, "metadata", ()))]

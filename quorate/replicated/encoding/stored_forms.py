@@ -7,12 +7,15 @@ field's *form*. index_layout.py asks for it when a class declares an index.
 index_layout.py refuses an index on a field that declares a serializer directly. But a serializer can also hide in a
 union, a type alias or the model's config, and only the model knows them all. So we never interpret a serializer. We put
 the value into a blank instance, and have the model write that. Sample values then show in which *order* the servers can
-index the result (`Kind` in storage/kv/messages/index_entries.py).
+index the result.
 
-An order is "plain" for a bool, an int or a text, "json" for any other JSON, or "time:" with a format of `strftime`.
-Some classes have their own, such as "uuid". A field's *usual* order is the one that it would have without a serializer.
-An order suits a stored value if the servers can make an *entry* of it, which is the text under which they index it. In
-this file, `kind` is the Python class of the field's values.
+An order tells the servers how to turn a stored value into an *entry*, which is the text under which they index it. It
+is "plain" for a bool, an int or a text, "json" for any other JSON, or "time:" with a format of `strftime`. Some classes
+have their own, such as "uuid". A field's *usual* order is the one that it would have without a serializer. An order
+*suits* a stored value if the servers can make an entry of it.
+
+Beware of two similar names. The type `Kind` is the servers' word for an order, while the parameter `kind` is the Python
+class of the field's values.
 """
 
 from __future__ import annotations
@@ -41,9 +44,10 @@ _SAMPLES: Final = {
     type(sample): sample
     for sample in ("Ab", 7, 2.5, Decimal("2.5"), True, UUID(int=2**127), real_class(date)(2031, 2, 3), _MOMENT)
 }
+"""The value that we try first for each class that can be indexed."""
 _MIDNIGHTS: Final = [real_class(datetime)(year, 1, 1, tzinfo=zone) for year in (2024, 2091) for zone in (UTC, None)]
 _SPARE_SAMPLES: Final = ("1", "1.5", "a", 0, 100, 10**6, False, *_MIDNIGHTS, *(day.date() for day in _MIDNIGHTS))
-"""Further values to try if a serializer refuses the one in _SAMPLES."""
+"""Further values to try if a serializer refuses the one in _SAMPLES, as when it wants digits or whole days."""
 _TELLING_MOMENT: Final = real_class(datetime)(2031, 11, 23, 16, 57, 38, 789_012, _EAST)
 """A time whose parts all differ, so that its text shows in which format it was written."""
 _SPELLINGS: Final = {
@@ -65,11 +69,12 @@ _SPELLINGS: Final = {
 
 
 def is_converted(model: Any, name: str) -> bool:
-    """Whether anything can change how a model stores a field. Plain fields must cost no conversion."""
+    """Whether anything may change how a model stores a field. If not, lookups save the cost of calling a form."""
     schema = model.__pydantic_core_schema__
     if not isinstance(schema, dict):
         return True  # The model refers to a class that is not defined yet, so we cannot tell.
     has_own_dump = not model.model_dump.__module__.startswith(("pydantic.", "sqlmodel."))
+    # That setting can make Pydantic write dates and times as numbers, without a serializer in the field's schema.
     if has_own_dump or "ser_json_temporal" in model.model_config:
         return True
     # The field's own schema is under its name, somewhere in the model's. We do not follow a reference from there to
@@ -85,7 +90,7 @@ def form_of(model: Any, name: str, kind: Any) -> Form | None:
     """
     with suppress(ValueError):
         tree = _dumped(model, name, _sample(kind))
-        if tree and name not in tree:
+        if tree and name not in tree:  # An empty tree only means that the model leaves this sample out.
             return None
     return partial(_written, model, name)
 
@@ -94,6 +99,7 @@ def item_form_of(model: Any, name: str, kind: Any, collection: type) -> Form | N
     """How a model stores each item of a field. None if it does not store them as a list."""
 
     def form(item: Any) -> Any:
+        # We write a collection with only this item. None is no real item, but stands for a field without a collection.
         stored = [None] if item is None else _written(model, name, collection([item]))
         return stored[0] if type(stored) is list and len(stored) == 1 else OMITTED
 
@@ -106,27 +112,31 @@ def item_form_of(model: Any, name: str, kind: Any, collection: type) -> Form | N
 def order_of(form: Form, kind: Any, usual: Kind) -> Kind | None:
     """Return the order in which the servers can index a form, as far as a sample shows.
 
-    We write the sample twice, and take the first order that gives both results the same entry. The result is None if
-    there is no such order, as when a serializer encrypts the value anew each time.
+    Equal values must get equal entries, or a lookup would miss rows. So we write the sample and an equal value, and
+    take the first of the usual order, "plain" and a "time:" order that gives both results the same entry.
+
+    The last resort is "json", which asks only that the very same sample is always written alike. With that order, one
+    instant may have different entries in different time zones. The result is None if even that fails, as when a
+    serializer encrypts the value anew each time.
     """
     sample = _sample(kind)
     try:
-        stored, again = form(sample), form(sample)
-        is_steady = stored == again
-        # If the form depends on the time zone, one instant may have several spellings. So the second result is that
-        # instant in another zone, and the order has to give it the same entry.
+        stored, stored_equal = form(sample), form(sample)
+        is_steady = stored == stored_equal
+        # If the form shows the time zone, one instant has several spellings. The equal value is then the same instant
+        # in another zone. A form that ignores the zone would fail that test in every order, so it is spared.
         if sample is _MOMENT and form(_MOMENT.replace(tzinfo=_EAST)) != stored:
-            again = form(_MOMENT.astimezone(_EAST))
-    except ValueError:  # The serializer takes only the program's own values.
+            stored_equal = form(_MOMENT.astimezone(_EAST))
+    except ValueError:  # The serializer refuses our sample.
         return _order_by_spares(form, kind, usual)
     if stored is OMITTED:
-        return usual
+        return usual  # The model does not write the sample, so we learn nothing from it.
     for order in (usual, "plain"):
-        if _has_one_entry(order, stored, again):
+        if _has_one_entry(order, stored, stored_equal):
             return order
     with suppress(ValueError):
         time_order = _time_order(form) if sample is _MOMENT else None
-        if time_order and _has_one_entry(time_order, stored, again):
+        if time_order and _has_one_entry(time_order, stored, stored_equal):
             return time_order
     return "json" if is_steady and _has_one_entry("json", stored) else None
 
@@ -136,12 +146,13 @@ def _time_order(form: Form) -> Kind | None:
     text = form(_TELLING_MOMENT)
     if not isinstance(text, str):
         return None
+    # Each pattern is a group that is named after its directive, so a match of "2031" is replaced by "%Y".
     directives = "|".join(f"(?P<{letter}>{spelling})" for letter, spelling in _SPELLINGS.items())
     return TIME_KIND + re.sub(directives, lambda found: f"%{found.lastgroup}", text)
 
 
 def has_entry(order: Kind, stored: Any) -> bool:
-    """Whether servers can index a stored form in this way."""
+    """Whether an order suits a stored value."""
     return _index_by(order).entry_of_tree([stored]) is not None
 
 
@@ -173,6 +184,7 @@ def _sample(kind: Any) -> Any:
 
 @cache
 def _index_by(order: Kind) -> IndexDefinition:
+    """An index on the first item of an array, so that `[stored]` can stand in for a row."""
     return IndexDefinition([IndexPart(0, order)])
 
 
@@ -183,6 +195,7 @@ def _has_one_entry(order: Kind, *stored: Any) -> bool:
 
 
 def _written(model: Any, name: str, value: Any) -> Any:
+    """The parsed JSON that a model writes for this value of a field, or OMITTED."""
     tree = _dumped(model, name, value)
     # A model's own `model_dump` may return what is no JSON yet, such as a tuple.
     return tree_of(to_json(tree[name])) if name in tree else OMITTED
@@ -190,12 +203,12 @@ def _written(model: Any, name: str, value: Any) -> Any:
 
 def _dumped(model: Any, name: str, value: Any) -> Any:
     """What a model writes if it has only this one field."""
-    # `model_construct` would run the program's default factories and hooks.
+    # We make the instance as unpickling does, because `model_construct` would run the program's factories and hooks.
     blank = object.__new__(model)
     blank.__setstate__({"__dict__": {name: value}, "__pydantic_fields_set__": {name}})
     try:
         return dump_model(blank)
-    except (AttributeError, KeyError):  # The model's own `model_dump` needs other fields.
+    except (AttributeError, KeyError):  # The model's own `model_dump` needs other fields, so we go around it.
         return model.__pydantic_serializer__.to_python(
             blank, mode="json", by_alias=False, round_trip=True, warnings=False
         )

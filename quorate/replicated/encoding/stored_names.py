@@ -4,7 +4,8 @@ For `stored_as={"users.full_name": "name"}`, the result is `by_record == {"users
 once for each class. renamed_fields.py then uses the result to translate each row.
 
 The paths are followed through the class's shape (shapes.py), which names each record after the first path that leads to
-it. That is why the record `User` is called "users" above.
+it. That is why the record `User` is called "users" above. Here, `record` is always such a name, and a *step* is one
+of the dotted parts of a path.
 """
 
 from __future__ import annotations
@@ -21,8 +22,9 @@ class StoredNames:
 
     A rename applies wherever that class stores the record, because the field has its new name in all those places.
 
-    label: the class. forms: the kind and the annotations of each of its fields.
-    renames: pairs of a path and a stored name. Each path begins with a key of `forms`.
+    label: The name of the class, for errors.
+    forms: The kind and the annotations of each of its fields, as in {"users": ("Table", (int, User))}.
+    renames: Pairs of a path and a stored name. Each path begins with a key of `forms`.
     """
 
     def __init__(
@@ -34,12 +36,15 @@ class StoredNames:
         self.by_record: dict[str, dict[str, str]] = {}
         """For the records of that shape, the stored name of each renamed field."""
         self._annotations = {name: annotation for annotation, name in builder.names}
+        # A translation could not reach these records everywhere. The shape says only "any" where an alias contains
+        # itself, and Pydantic's `Json` stores its records inside a string.
         self._in_recursive_alias = self.shape.records_in(builder.recursive_aliases)
         self._in_json_text = self.shape.records_in(builder.json_texts)
         self._label = f"stored_as of {label}"
         # Outer fields come first, because a longer path may use their stored names.
         for path, stored in sorted(renames, key=lambda pair: pair[0].count(".")):
             self._add(path, stored)
+        # No two fields of a record may end up with the same stored name.
         for record, names in self.by_record.items():
             taken = [names.get(name, name) for name in self.shape.records[record].fields]
             twice = [name for name in taken if taken.count(name) > 1]
@@ -60,7 +65,10 @@ class StoredNames:
         return [(self._annotations[record], names) for record, names in self.by_record.items()]
 
     def stored_path(self, path: str) -> str:
-        """A path of `dropped=` with the stored names of the fields that it leads through."""
+        """A path of `dropped=` with the stored names of the fields that it leads through.
+
+        If `home` is stored as "address", then "users.home.zip" becomes "users.address.zip".
+        """
         steps = path.split(".")
         # The first step is a field of the class, and the last is the dropped field, which no record has any more. We go
         # backwards, so that the steps before `depth` are still as the user wrote them.
@@ -77,7 +85,8 @@ class StoredNames:
                 f"{self._label} names {path!r}, but no record has that field. Check the spelling, and put the new "
                 'name first, as in stored_as={"users.new_name": "old_name"}'
             )
-        # A generic class has several records in the shape, such as Page[int] and Page[str].
+        # A generic class has several records in the shape, such as Page[int] and Page[str]. The path may lead to only
+        # one of them, but the field has its new name in all, so we go through all records of the classes found.
         by_class = {self.class_of(record): name for record, name in found}
         for record in self.shape.records:
             name = by_class.get(self.class_of(record))
@@ -104,7 +113,10 @@ class StoredNames:
         return ""
 
     def _fields_at(self, steps: list[str]) -> list[tuple[str, str]]:
-        """The fields at a path, each as a record and a key of its `fields`. A union can have several."""
+        """The fields at a path, each as a record and a key of its `fields`. A union can have several.
+
+        A path passes through collections without a step, so "users.pets.name" works for `pets: list[Pet]`.
+        """
         types, found = [self.shape.fields.get(steps[0], ANY)], []
         for step in steps[1:]:
             records = [record for kind in types for record in kind.record_names()]
@@ -118,6 +130,8 @@ class StoredNames:
         A step can be a field's name in Python, the name that a Struct writes for it, or its stored name.
         """
         described = self.shape.records[record]
+        # `fields` has the names in JSON, which differ from those in Python if a msgspec Struct renames its fields. For
+        # a record that is stored as an array it has positions, which `place_of` finds.
         written = [name for name, own in wire_names(self.class_of(record)).items() if own == step]
         renamed = [name for name, stored in self.by_record.get(record, {}).items() if stored == step]
         return next((name for name in (*written, described.place_of(step), *renamed) if name in described.fields), None)

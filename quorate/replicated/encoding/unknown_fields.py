@@ -10,16 +10,18 @@ release changes the name, it must write the phone back too. That takes two steps
 
 So unknown fields belong to the *object* that was decoded, as in Protocol Buffers, and follow it to another position or
 another row. The hard case is a record that the method has made, as with `dataclasses.replace`. It *inherits* the fields
-of the record whose place it takes, except for the fields that the class has removed: a blank record must not keep the
-phone number of the person whom it erases. If we cannot tell whose fields are whose, the command is refused, because a
-wrong guess would give one person's data to another.
+of the record whose place it takes. The exception is a *removed* field, which an earlier release of the class had: a
+program that erases a person with a blank record must not keep that person's old phone number. If we cannot tell whose
+fields are whose, the command is refused, because a wrong guess would give one person's data to another.
 
 A `TypedDict` drops unknown keys too, so a dict counts as a record here.
 
 These words recur below:
 
 - A *tree* is parsed JSON, and a *place* is a name or an index in it. `children(value, tree)` gives the object that was
-  written to each place, and `parts_of(value)` lists all records and collections in a value.
+  written to each place.
+- A *part* is always a `DecodedPart`. In spite of its name, `parts_of(value)` lists plain *objects*: the value itself,
+  and all records and collections in it.
 - An object is *alive* if some row holds it after the command, and *gone* if none does.
 - A *run* is one execution of a command's method. A collision makes the method run again.
 - An *heir* is a new record that inherits unknown fields. An *orphan* is a gone record whose fields have no heir.
@@ -83,15 +85,15 @@ class DecodedPart:
     inner: dict[Any, DecodedPart] = field(default_factory=dict)
     """The parts of the records and collections in it, by their places in its JSON."""
     held: dict[Any, Any] = field(default_factory=dict)
-    """The objects in a record's fields, which a copy of the record shares."""
+    """The objects in a record's fields when it was read, by their names. A copy of the record shares them."""
     is_opaque: bool = False
-    """There are unknown fields in it whose records cannot be told, so it can only be kept as it is."""
+    """Whether it has unknown fields that we cannot assign to a record, so that it can only be kept as it is."""
     records: list[Any] = field(default_factory=list)
     """The records in an opaque part."""
     has_unknown: bool = False
     """Whether it has unknown fields, at any depth."""
     removed: Collection[str] = ()
-    """The names of the fields that the class has removed from its record."""
+    """The names of the removed fields of its record's class, which an heir does not get. `merge` sets them."""
 
     def heritable_fields(self) -> dict[Any, Any]:
         """The unknown fields that a new record inherits, with those in the record's envelope."""
@@ -100,7 +102,7 @@ class DecodedPart:
         return {name: item for name, item in fields.items() if str(name) not in self.removed}
 
     def for_heir(self) -> DecodedPart:
-        """The part as a new record gets it."""
+        """A copy of the part without the removed fields."""
         fields = {name: item for name, item in self.fields.items() if str(name) not in self.removed}
         if fields and isinstance(self.stored, list):
             # In an array, a removed field becomes null, because the items after it must keep their positions.
@@ -118,8 +120,9 @@ class RowWrite:
     raw: bytes
     """The value's JSON, still without unknown fields."""
     gaps: MissingFields
-    """The fields that `raw` lacks because their default is only in the class (values.py). They are filled in last,
-    because the JSON of the rows that were read lacks them too, and the two are compared."""
+    """The fields that `raw` lacks because their default is only in the class, and not in the record's `__dict__`. They
+    are filled in last, because we compare `raw` with the `known` JSON of the rows that were read, which lacks them too.
+    """
     before: DecodedPart | None
     """The `DecodedPart` of the whole row that the store has at this key, or None unless that row has unknown fields."""
     displaced: list[Any]
@@ -142,8 +145,10 @@ class UnknownFields(msgspec.Struct, eq=False):
     """The unknown fields of all rows that one run has read.
 
     `merge` needs a list of the objects in every row that was read, to tell them from new ones. Listing them is slow and
-    mostly in vain, so a run begins with it only once it has `found` an unknown field. If it `has_skipped` a row by
+    mostly in vain, so a run begins to list only once it has `found` an unknown field. If it `has_skipped` a row by
     then, the caller runs the method again with `lists_all`, which lists them from the start.
+
+    msgspec gives each instance its own copy of the empty collections that are the defaults below.
     """
 
     lists_all: bool
@@ -152,7 +157,7 @@ class UnknownFields(msgspec.Struct, eq=False):
     has_skipped: bool = False
     """Whether it has left out the objects of a row, and so cannot `merge`."""
     _read: list[list[Any]] = []
-    """The objects of each row. A record that was read never inherits, even if it has no unknown fields of its own."""
+    """The objects of each row, also of rows without unknown fields, because a record that was read never inherits."""
     _parts: dict[int, DecodedPart] = {}
     """The part of each object in a row with unknown fields, by the object's id. A part keeps its object alive, so no id
     is reused."""
@@ -168,7 +173,7 @@ class UnknownFields(msgspec.Struct, eq=False):
 
         Returns its objects, or None if they were not listed, and its part if it has unknown fields.
         """
-        part = None if stored == known else self.replaced(value, stored, known)
+        part = None if stored == known else self.replaced(value, stored, known)  # This may set `found`.
         if not (self.found or self.lists_all):
             self.has_skipped = True
             return None, None
@@ -181,7 +186,8 @@ class UnknownFields(msgspec.Struct, eq=False):
     def replaced(self, value: Any, stored: bytes, known: bytes) -> DecodedPart | None:
         """Return the part of a stored value if it has unknown fields, without noting its objects.
 
-        That is all that is needed for a row which the method overwrites without reading it.
+        This is the first half of `read`. It is enough for a row that the method has replaced without reading it,
+        because the method cannot hold any of that row's objects.
         """
         if stored == known:
             return None
@@ -193,7 +199,12 @@ class UnknownFields(msgspec.Struct, eq=False):
         return part if part.has_unknown else None
 
     def merge(self, writes: list[RowWrite], unchanged: Iterable[list[Any]]) -> Iterator[tuple[str, bytes]]:
-        """The keys and bytes to store.  `unchanged` has the objects of the other rows that still exist."""
+        """Return the key and the JSON of each written row, with its unknown fields.
+
+        Raises TypeError if we cannot tell which record owns some of those fields.
+
+        unchanged: The objects of each row that was read, still exists, and is not written.
+        """
         alive = {id(item) for objects in (*unchanged, *(parts_of(row.value) for row in writes)) for item in objects}
         were_read = {id(item) for objects in self._read for item in objects}
         # All codecs of one class share their `removed_fields`, so this takes each class once.
@@ -202,6 +213,7 @@ class UnknownFields(msgspec.Struct, eq=False):
             if removed:
                 self._note_removed(removed, writes)
         merge = _Merge(self._parts, self._in_opaque, were_read, alive)
+        # Which records are orphans is known only once all rows are planned, because a record may move between rows.
         plans = [(write, merge.plan(write)) for write in writes]
         merge.refuse_stray_copies()
         merge.refuse_moved_equals()
@@ -238,7 +250,8 @@ class UnknownFields(msgspec.Struct, eq=False):
         if type(part.value) not in SCALARS and not isinstance(part.value, Envelope):
             first = self._parts.setdefault(id(part.value), part)
             if (first.has_unknown or part.has_unknown) and first.stored != part.stored:
-                self._in_opaque.add(id(part.value))  # A validator has given one object for two records.
+                # A validator has returned the same object for two stored records, so its fields are ambiguous.
+                self._in_opaque.add(id(part.value))
         self._in_opaque.update(map(id, part.records))
         for inner in part.inner.values():
             self._register(inner)
@@ -249,7 +262,7 @@ def _decoded_part(value: Any, known: Any, stored: Any) -> DecodedPart:
     value = unwrapped(value)
     part = DecodedPart(value, known, stored, held=members(value) if is_record(value) else {})
     if type(known) is not type(stored) or not isinstance(known, dict | list):
-        return part
+        return part  # The value is written as a scalar, or in another form than it was stored in.
     # `inner` has the object at each place of `known`, and `places` the stored tree at the same place. In a collection,
     # the stored items may be in another order, so `stored_items` has to match them.
     inner = children(value, known)
@@ -267,6 +280,8 @@ def _decoded_part(value: Any, known: Any, stored: Any) -> DecodedPart:
     kind: Any = type(value)
     names = wire_names(kind)
     if isinstance(known, dict):
+        # With `omit_defaults`, `known` lacks some declared fields. Those are not unknown, so `names` rules them out.
+        # But a record in one of them may have unknown fields, so `omitted` finds those records.
         part.fields = {name: item for name, item in stored.items() if name not in known and name not in names}
         for name, (item, tree) in omitted(value, known).items():
             if name in stored:
@@ -311,14 +326,14 @@ class _Merge:
     ) -> None:
         self._parts, self._in_opaque, self._were_read, self._alive = parts, in_opaque, were_read, alive
         self._inherited: set[DecodedPart] = set()
-        """The parts whose fields some written record has got."""
+        """The parts whose fields some written record has got, whether as their owner or as an heir."""
         self._new: list[tuple[RowWrite, Any, DecodedPart | None]] = []
         """The records that the method made, and the part that each inherits."""
         self._unplaced: list[tuple[RowWrite, Any, Any]] = []
         """The new records that inherit nothing, each with its JSON."""
 
     def plan(self, write: RowWrite) -> tuple[Any, list[_Addition]]:
-        """A row's new JSON, and what to add to it."""
+        """The tree of a row's new JSON, and the unknown fields to add to the records in that tree."""
         tree, additions = parse(write.raw), list[_Addition]()
         before = write.before
         # After `users[1] = users.pop(2)` and then `users[1] = replace(users[1], age=3)`, the new record has taken the
@@ -338,6 +353,7 @@ class _Merge:
         An example is `users[2] = replace(users.pop(1), age=3)`. The copy gives itself away, because its `name` is the
         very object that the removed record had.
         """
+        # This finds the gone records that have fields to pass on by what they held: (class, field, id of its object).
         gone_by_member: dict[tuple[type, Any, int], list[DecodedPart]] = defaultdict(list)
         for part in self._parts.values():
             if part.heritable_fields() and id(part.value) not in self._alive:
@@ -357,8 +373,12 @@ class _Merge:
                         raise _refusal(write, f"{why}; {_ADVICE_FOR_COPIES}")
 
     def _is_stray_copy(self, write: RowWrite, record: Any, inherited: DecodedPart | None, gone: DecodedPart) -> bool:
-        """Whether a new record may be a copy of one that is gone, without getting that one's unknown fields."""
+        """Whether a new record may be a copy of the record `gone`, without getting its unknown fields.
+
+        inherited: The part from which the new record inherits by its place, if any.
+        """
         if inherited is not None:
+            # The record would get the fields of another record, instead of those of its original.
             return _is_made_from(record, gone) and gone.heritable_fields() != inherited.heritable_fields()
         if gone in self._inherited:
             return False  # Another record has got the fields, so they are not lost.
@@ -385,7 +405,7 @@ class _Merge:
                 raise _refusal(write, f"{why}; {_ADVICE_FOR_WHOLE_ROWS}")
 
     def _orphans(self, part: DecodedPart) -> Iterator[DecodedPart]:
-        """The records whose unknown fields nothing has taken."""
+        """The orphans in a part, at any depth."""
         if part.heritable_fields() and part not in self._inherited and id(part.value) not in self._alive:
             yield part
         for inner in part.inner.values():
@@ -405,15 +425,17 @@ class _Merge:
             if tree:  # An emptied collection has no records left that could own the fields.
                 raise _AmbiguousOwnerError(_why_opaque(value))
         inner = children(value, tree) if isinstance(tree, dict | list) else None
-        if inner is None:
+        if inner is None:  # It is written as a scalar, or in a form whose places we cannot match with its objects.
             self._refuse_hidden(value)
             return
+        # Then a record gets the unknown fields of that part. Only an heir does without the removed ones.
         if is_record(value):
             self._note_record(write, value, tree, part)
             if part is not None and part.fields:
                 is_heir = part.value is not value and bool(part.removed)
                 additions.append(_Addition(part.for_heir() if is_heir else part, value, tree))
-        # `earlier` has the part that was read at each place inside the value, from which a new item may inherit.
+        # Then we visit what the value holds. `earlier` has the part that was read at each place inside the value, from
+        # which a new item may inherit.
         earlier = {} if part is None else part.inner
         if part is not None and part.has_unknown and isinstance(tree, list) and not is_record(value):
             earlier = self._earlier_items(value, inner, tree, part)
@@ -452,7 +474,11 @@ class _Merge:
             self._inherited.add(part)
 
     def _is_unchanged(self, value: Any, tree: Any, part: DecodedPart) -> bool:
-        """Whether a value is the opaque part that was read, or a deep copy of it."""
+        """Whether a value is the opaque part that was read, or a deep copy of it.
+
+        Equal JSON is not enough, because two records that look alike may have been swapped, while their unknown fields
+        would stay in place. So the value must hold the very same records, or else only new ones.
+        """
         now, then = [id(item) for item in _records_in(value)], [id(item) for item in part.records]
         if isinstance(value, set | frozenset):
             is_equal, has_its_records = canonical(tree) == canonical(part.known), set(now) == set(then)
@@ -461,7 +487,7 @@ class _Merge:
         return is_equal and (has_its_records or self._were_read.isdisjoint(now))
 
     def _part_for(self, value: Any, before: DecodedPart | None) -> DecodedPart | None:
-        """An object's own part, or else the one that it inherits."""
+        """An object's own part, or else the one that it inherits, or None. before: the part that was at its place."""
         if id(value) in self._in_opaque:
             raise _AmbiguousOwnerError(_why_opaque(value))
         # Python has only one empty tuple, so its id does not show that it is the one that was read.
@@ -470,7 +496,7 @@ class _Merge:
             if id(value) in self._parts:
                 return self._parts[id(value)]
             if id(value) in self._were_read:
-                return None
+                return None  # It was read from a row without unknown fields.
         # The method has made this object. A new collection takes the place of the old one, so that its items can
         # inherit. A new record inherits only from a record of its own class.
         if before is None or not (is_record(value) or is_record(before.value)):
@@ -479,6 +505,7 @@ class _Merge:
             return None
         if id(before.value) not in self._alive or _is_made_from(value, before):
             return before
+        # The old record lives on elsewhere. The new one may be a copy of it or a stranger, and we must not guess.
         if before.heritable_fields() and _may_be_copy(value, before):
             raise _AmbiguousOwnerError(
                 f"a new {type(value).__name__} may be a copy of the record that it has displaced; {_ADVICE_FOR_COPIES}"
@@ -489,6 +516,7 @@ class _Merge:
         """Refuse a value if its serializer's output has no place for the unknown fields of a record in it.
 
         shown: the objects in the value that do have a place, and so have been visited.
+        part: the value's own part, if it has one.
         """
         if part is not None and any(inner.is_opaque for inner in part.inner.values()):
             return  # They are kept with the opaque part.
@@ -508,7 +536,8 @@ class _Merge:
     def _can_inherit(self, item: Any, *, counts_collections: bool) -> bool:
         """Whether an item is a new record or holds one.
 
-        counts_collections: whether a new dict or list counts too, because a gone one had unknown keys.
+        counts_collections: whether a new dict or list counts too. Most dicts are no `TypedDict`, so they count only if
+            a gone dict had unknown keys, or a gone part was opaque.
         """
         if type(item) in SCALARS or id(item) in self._were_read:
             return False
@@ -527,6 +556,8 @@ class _Merge:
         """The part that each new item of a list, tuple or set takes the place of.
 
         A position alone does not tell, because the method may have inserted, removed or sorted items too.
+
+        items, tree: the collection's present objects by their places, and its new JSON. part: how it was read.
         """
         # At first, `gone` has all old items that have left this collection, even those that are alive in another place.
         # `new` has the places of the possible heirs.
@@ -547,9 +578,12 @@ class _Merge:
         )
         is_named_tuple = hasattr(value, "_fields")
         if keeps_places and (len(gone) == 1 or tree == part.known or is_named_tuple):
-            return gone  # The positions are reliable, as after `items[2] = replace(items[2], done=True)`.
+            # The positions are reliable: only one item has left, as after `items[2] = replace(items[2], done=True)`, or
+            # the JSON is as it was, or each position is a field with a name.
+            return gone
         if not any(map(self._has_orphans, gone.values())):
             return {}  # The old items have moved elsewhere, with their fields.
+        # From here on, `gone` has only the items that no row holds any more.
         gone = {place: inner for place, inner in gone.items() if id(inner.value) not in self._alive}
         # We pair the equal items first, and then the rest by their positions if those can be trusted.
         found = _pair_equal({place: (items[place], tree[place]) for place in new}, gone, keeps_places)
@@ -578,6 +612,7 @@ class _Merge:
             candidates = [part for part in gone.values() if type(part.value) is type(item)]
             if not any(map(self._has_orphans, candidates)):
                 continue
+            # `own` is the old item at this position. If it is missing or of another class, any candidate beats it.
             own = gone.get(place)
             likeness = _likeness(tree[place], own) if own in candidates else -1
             if any(_likeness(tree[place], part) >= likeness for part in candidates if part is not own):
@@ -599,7 +634,11 @@ def _has_unknown_keys(part: DecodedPart) -> bool:
 def _pair_equal(
     new: dict[Any, tuple[Any, Any]], gone: dict[Any, DecodedPart], keeps_places: bool
 ) -> dict[Any, DecodedPart]:
-    """Pair new items with the equal ones that are gone, as after a deep copy."""
+    """Pair new items with the equal ones that are gone, as after a deep copy. Returns the old part for each place.
+
+    new: the object and the tree of each new item, by its place.
+    """
+    # Group the old parts and the new places by class and content, so that each group has items that look alike.
     old: dict[tuple[type, bytes], list[DecodedPart]] = defaultdict(list)
     for part in gone.values():
         old[type(part.value), content_of(part.value, part.known)].append(part)
@@ -639,7 +678,10 @@ def _is_made_from(record: Any, part: DecodedPart) -> bool:
 
 
 def _may_be_copy(record: Any, part: DecodedPart) -> bool:
-    """Whether a record may be a copy. Shared small numbers and letters count only if at most one field differs."""
+    """Whether a new record may be a copy of an old one. This is weaker than `_is_made_from`.
+
+    Two records may share a small number or a letter by chance, so that counts only if at most one field differs.
+    """
     shared = _shared(record, part)
     return _is_made_from(record, part) or (
         any(_suggests_copy(item, record) for item in shared) and len(shared) >= len(part.held) - 1
@@ -649,8 +691,8 @@ def _may_be_copy(record: Any, part: DecodedPart) -> bool:
 def _suggests_copy(item: Any, record: Any) -> bool:
     """Whether two records that share this object may be copies.
 
-    That does not follow for None, a bool, a member, an empty value or a constant of the class, because unrelated
-    records share those too.
+    That does not follow for None, a bool, an enum's member, an empty value, or a default or a `Literal` of the record's
+    class, because unrelated records share those too.
     """
     kind: Any = type(record)
     if item is None or isinstance(item, bool | Enum) or any(item is constant for constant in constants(kind)):
@@ -667,12 +709,13 @@ def _is_interned(item: Any) -> bool:
 
 def _merged_row(write: RowWrite, tree: Any, additions: list[_Addition]) -> bytes:
     """The row with its unknown fields.  Raises TypeError unless these bytes read back as the value."""
+    # `whole` is the row's JSON with its gaps filled, but still without unknown fields.
     whole = write.codec.fill(write.value, write.raw, write.gaps) if write.gaps else write.raw
     if not additions:
         return whole
     if write.gaps:
         _add_defaults(tree, parse(whole))
-    plain = [addition.tree.copy() for addition in additions]
+    plain = [addition.tree.copy() for addition in additions]  # Each `encode` starts again from these copies.
 
     # Each addition's tree is an object or an array inside `tree`, so `_fill` changes `tree` too. `keeps` chooses the
     # unknown fields to add, by the record's class and the field's name.
@@ -684,8 +727,9 @@ def _merged_row(write: RowWrite, tree: Any, additions: list[_Addition]) -> bytes
     raw = encode(lambda _: True)
     if write.codec.reads_back(write.value, raw):
         return raw
-    # A field that changes what this release reads is not unknown, because a validator turns it into fields that are
-    # written. So we add the fields one at a time, and leave out those that change the value.
+    # Some added field changes what this release reads. Usually it is not unknown after all, as when a validator turns
+    # an old `name` into `first_name` and `last_name`, and would undo the method's change of those. So we begin without
+    # any unknown field, add them one at a time, and leave out those that change the value.
     owners = {(type(addition.value), name): addition.part for addition in additions for name in addition.part.fields}
     kept: set[tuple[type, Any]] = set()
     if not write.codec.reads_back(write.value, encode(kept.__contains__)):
@@ -703,7 +747,7 @@ def _merged_row(write: RowWrite, tree: Any, additions: list[_Addition]) -> bytes
 
 
 def _add_defaults(tree: Any, whole: Any) -> None:
-    """Give a tree the names that a later dump of the same value has."""
+    """Add to a tree the defaults that only `whole` has. This works in place, because the additions refer into it."""
     if isinstance(tree, dict) and isinstance(whole, dict):
         for name, item in whole.items():
             _add_defaults(tree.setdefault(name, item), item)
@@ -724,7 +768,8 @@ def _fill(addition: _Addition, original: Any, keeps: Callable[[tuple[type, Any]]
         return
     tree[:] = content
     if fields:
-        # With `omit_defaults`, an array ends before its last known field.
+        # With `omit_defaults`, an array may end before its last known field. The unknown fields must keep their
+        # positions, so the omitted values are written after all.
         values = msgspec.structs.astuple(value)
         missing = _array_length(value) - len(tree)
         tree.extend((*values[len(values) - missing :], *fields.values()))

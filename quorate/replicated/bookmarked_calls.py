@@ -8,10 +8,12 @@ through. Inside one, suppose that the visitor has seen revision 7:
 3. If the call raises, it may have seen or written a state whose revision we do not know. So the bookmark is put in
    *doubt*, which makes the next query linearizable.
 
-Before that, a call also waits until the listeners that its task has just created know where they begin
-(following/listener_starts.py).
+With or without a bookmark, a call first waits for any listener of a topic that its task has just created, until that
+listener has learned after which message it begins. Otherwise the call could publish a message that the listener misses.
+`STARTS` has a future for each such listener (following/listener_starts.py).
 
-`BLOCK` has the open `with Bookmark():` block, or None. `STARTS` has the futures of those listeners.
+The context variable `BLOCK` has the open `with Bookmark():` block, or None. That has nothing to do with a
+`transaction` block, which is what `block_at_bookmark` serves.
 """
 
 from __future__ import annotations
@@ -38,6 +40,7 @@ R = TypeVar("R")
 
 def run_at_bookmark(backend: Backend, call: Invocation[R]) -> R:
     """Run a call at the caller's bookmark, if there is one, and move that bookmark on."""
+    # On an asyncio client, this wait would block the loop that has to end it. `backend.run` refuses such a client.
     if STARTS.get() and isinstance(backend.client, SyncClient):
         for start in starts_of(backend.client):
             wait_for(start)
@@ -74,14 +77,16 @@ async def run_at_bookmark_async(backend: Backend, call: Invocation[R]) -> R:
 def block_at_bookmark(backend: Backend, call: MethodCall) -> Iterator[None]:
     """Do for a `transaction` block what `run_at_bookmark` does for a method.
 
-    A block does not go through `backend.run`. So this also does what that does after a success or an unknown outcome.
-    `call.is_sent` says whether the block's commit may have been applied.
+    A `transaction` block does not go through `backend.run`, so this takes over two of that method's duties. It calls
+    `after_call` after a success. After an error, it tells a surrounding loop over a watch that the block may have
+    written, if `call.is_sent` says that its commit may have been applied.
     """
     if STARTS.get():
         for start in starts_of(backend.client):
             wait_for(start)
     bookmarked = None
     if scope := BLOCK.get():
+        # A block never reads an old state, because it could not run again if that state proved to be too old.
         bookmarked = BookmarkedCall(scope, _cluster_of(_client_with_cluster_id(backend)), may_lag=False)
     try:
         yield
@@ -97,7 +102,7 @@ def block_at_bookmark(backend: Backend, call: MethodCall) -> Iterator[None]:
 
 def _begin_at_bookmark(client: Client | None, scope: BookmarkScope, call: Invocation[Any]) -> BookmarkedCall:
     """Give the call its `at_least`, which stays None unless the call is a query that may read an old state."""
-    # For a singleton or a job, an old state could show a lock or a claim that has been lost.
+    # FENCE is set in a singleton or a job. There, an old state could still show a lock or a claim that has been lost.
     bookmarked = BookmarkedCall(scope, _cluster_of(client), may_lag=call.is_query and FENCE.get() is None)
     call.at_least = bookmarked.at_least
     return bookmarked
@@ -105,7 +110,8 @@ def _begin_at_bookmark(client: Client | None, scope: BookmarkScope, call: Invoca
 
 def _advance_bookmark(client: Client | None, bookmarked: BookmarkedCall, outcome: CallOutcome[R]) -> R:
     """Move the bookmark to the call's revision, and return the call's value."""
-    # A block, or another run that is not repeated, has no revision if it has made no request. The bookmark then stays.
+    # A run that `runs_once`, such as a `transaction` block, has the revision 0 if it has made no request. It has then
+    # seen nothing, so it must neither replace the bookmark's revision nor settle a doubt.
     if outcome.revision or not outcome.transaction.runs_once:
         bookmarked.end(_cluster_of(client), outcome.revision, has_written=bool(outcome.transaction.writes))
     return outcome.value

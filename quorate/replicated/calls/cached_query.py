@@ -8,9 +8,12 @@ The server may have moved on meanwhile. Suppose that the query has read the row 
 comes back at revision 9. If A is still the same at 9, the query moves along to 9. If it is not, or if anything else
 goes wrong, the run is discarded and a batch runs the query.
 
-The base class (single_fetch.py) runs the method, keeps what the run has read in `answers`, and calls `_miss` for
-anything else. Its `fetch` calls `_exchange`. A *generation* is the cache's present contents, which are all true at the
-generation's revision.
+The base class (single_fetch.py) runs the method. It keeps what the run has read in `answers`, all of it true at
+`revision`, and calls `_miss` for anything else. Its `fetch` calls `_exchange`, and keeps any exception from the method.
+`_has_failed` tells it that the run was stopped with `Restart`, so that its result must be discarded.
+
+A *generation* is the cache's present contents, which are all true at the generation's revision. It may be used without
+asking the server until `fresh_until`, which is a few milliseconds after the server last answered.
 """
 
 from __future__ import annotations
@@ -28,8 +31,9 @@ from transport.protocol import LOCAL
 from transport.system.clock import real_monotonic
 
 FETCHES_MAX: Final = 4
+"""The most fetches that one call makes on this path. A call that needs another is moved to a batch."""
 UNCACHED_CALLS: Final = 32
-"""After a query has needed more fetches, so many of its calls go straight to a batch, which can fetch ahead."""
+"""After a query has been moved to a batch for its size, so many of its next calls go straight to a batch too."""
 
 
 class CachedQuery(SingleFetchQuery):
@@ -49,8 +53,9 @@ class CachedQuery(SingleFetchQuery):
         self.answers = {}
         self._read_cache, self._client = read_cache, client
         self._generation = generation = read_cache.generation
-        # Without a revision from here, the query begins with a fetch. A generation sets `fresh_until` after its
-        # revision, so reading them in the opposite order gives a revision that is at least as new as that time says.
+        # If the cache cannot be used, `revision` stays None, and the query begins with a fetch.
+        # Another thread may be updating the generation, and sets its revision before `fresh_until`. We read the two in
+        # the opposite order, so that we never take an old revision to be fresh.
         if real_monotonic() < generation.fresh_until:
             revision, at_least = generation.revision, query.at_least
             # The cache must have reached the bookmark, which is `at_least`, and this client's own last write.
@@ -77,7 +82,8 @@ class CachedQuery(SingleFetchQuery):
             if not missing:
                 return
             requests = missing
-        # A query with many fetches or a long scan is better off in a batch, and so are its next calls.
+        # A batch can fetch rows ahead, so a query with many fetches or a long scan is better off there. Only a range
+        # is a tuple, and that test spares a single key the call of `is_long_scan`.
         if self.fetches >= FETCHES_MAX or (type(requests[0]) is tuple and is_long_scan(requests[0])):
             self._query.profile.uncached_calls = UNCACHED_CALLS
         elif not self._has_failed and self.fetch(requests):
@@ -97,20 +103,25 @@ class CachedQuery(SingleFetchQuery):
         return self.finish_fetch(fetch, self._waiting_read(fetch.body, LOCAL, None))
 
     def begin_fetch(self) -> PendingFetch:
-        """The local read for what the method has missed."""
+        """Prepare the request for what is in `missed`. The caller sends its `body` to this host's server."""
         requests, self.missed = self.missed or [], None
         self.fetches += 1
         return self._read_cache.begin_fetch(fetch_of(requests, None), granted_prefixes(self._client))
 
     def finish_fetch(self, fetch: PendingFetch, result: bytes | None) -> bool:
-        """Take the server's result, and return whether the query can go on."""
+        """Put the server's result into the cache and into `answers`, and return whether the query can go on.
+
+        It cannot if the server has not answered, if the server is behind the bookmark, or if the run's earlier reads
+        are not known to hold at the new revision.
+        """
         answer = self._read_cache.finish_fetch(fetch, result)
         if answer is None or not self._query.may_read_at(answer.revision):
             return False
         revision = answer.revision
         generation = self._read_cache.generation
         if self.answers and revision != self.revision:
-            # A run must see one state, so what it has read has to be the same at the new revision.
+            # A run must see one state, so what it has read has to be the same at the new revision. The cache knows
+            # that only if it has reached this revision too. It has then dropped each answer that has changed.
             if generation.revision < revision:
                 return False
             if any(generation.answer(request, revision) != old for request, old in self.answers.items()):

@@ -1,16 +1,16 @@
 """Finds out whether a call has changed the objects that it shares with its caller.
 
 Take `run_command(shop, lambda shop: shop.orders.append(cart.pop()))`. If that runs twice, the second run pops another
-item. The runs of a call share the function's captured variables, and the arguments that are neither records nor
-collections. So a `_Snapshot` pickles these objects, and they have changed if the bytes differ later. Nothing is
-unpickled, copied or undone, because a copy would make `plan is FREE` false.
+item. Each run gets its own copy of the arguments that are records or collections. But all runs share the other
+arguments, and the variables that the function captures. So a `_Snapshot` pickles these objects, and they have changed
+if the bytes differ later. Nothing is unpickled, copied or undone, because a copy would make `plan is FREE` false.
 
 A call follows one of two rules (quorate/replicated/methods.py):
 
 - A blocking call runs once (first_run.py), and `SharedObjects` lets it run again after a conflict only if the objects
   are unchanged.
-- Any other call, such as one through `.aio` or `change_rows`, cannot wait for its rows. So `run_checked` refuses it as
-  soon as a run changes them.
+- Any other call, such as one through `.aio` or `change_rows`, cannot wait for its rows, so even a fetch repeats its
+  run. `run_checked` therefore refuses it as soon as a run changes the objects.
 
 To find the objects, the snapshot reads the function's bytecode for the variables that it uses, and follows those into
 the program's other functions. It enters neither a library nor a replicated method. Do not teach it further patterns,
@@ -53,6 +53,7 @@ _HARMLESS: Final = frozenset({"quorate", "enum", "logging", "random", "unittest"
 _STANDARD_LIBRARY: Final = (sysconfig.get_path("stdlib"), "<frozen")
 _QUERY_OBJECTS_MAX: Final = 1_000
 _QUERY_BYTES_MAX: Final = 256 << 10
+"""The limits of a short query's snapshot. A query that shares more still runs, but only once."""
 _CONTESTED_S: Final = 0.25
 """For so long after a conflict, a command's calls go straight to a batch, where they can share a commit."""
 
@@ -62,6 +63,11 @@ class SharedObjects:
 
     A snapshot that began only after a conflict would be too late: a list that the first run has emptied stays the same
     in the second.
+
+    function: The call's function or method. Its package is searched even if it is installed like a library.
+    shared: The objects at which the snapshot begins.
+    history: What the method's earlier calls have shown. It has four fields: whether a call `has_answered`, whether one
+        `may_lose` and so need a second run, whether a check `has_seen_change`, and until when the method is contested.
     """
 
     __slots__ = ("_before", "_history", "_is_query", "_label", "_needs_check", "runs_once")
@@ -72,13 +78,13 @@ class SharedObjects:
         self._label, self._history, self._is_query = label, history, is_query
         self._needs_check = False
         """Whether a run may have changed the objects since they were last found to be unchanged."""
-        # `history` has what the method's earlier calls have shown. If those were queries that never had to run again,
-        # the snapshot gets a size limit, so that this call does not pay for a large one that it will not use.
+        # A query rarely needs a second run. If this one's earlier calls never did, the snapshot gets a size limit, so
+        # that the call does not pay for a large snapshot that it will not use.
         is_short_query = is_query and history.has_answered and not history.may_lose
         budget = _Budget() if is_short_query else None
         try:
             self._before: _Snapshot | None = _Snapshot(label, function, shared, budget)
-        except TypeError:
+        except TypeError:  # An object cannot be pickled or exceeds the budget, or the function assigns to a variable.
             self._before = None  # Nobody can tell whether the objects change, so the call never runs again.
         is_contested = history.contested_until > 0 and monotonic() < history.contested_until
         self.runs_once = self._before is None or not is_contested
@@ -93,7 +99,7 @@ class SharedObjects:
         return self._before is not None and not self._before.pickles
 
     def may_run_again(self) -> bool:
-        """Whether all objects are known to be as they were. The next run then needs no check."""
+        """Whether all objects are known to be as they were. If so, `begin_run` need not check them again."""
         self._needs_check = self._first_change() is not None
         return not self._needs_check
 
@@ -106,14 +112,14 @@ class SharedObjects:
     def begin_run(self) -> None:
         """Call this before each run. It raises Conflict if an earlier run may have changed the objects."""
         if self._needs_check:
-            self._check_unchanged("")
+            self._check_unchanged("")  # No contested key is known here.
         self._needs_check = True
 
     def note_answer(self, *, was_long: bool) -> None:
         """Note that the first run has answered the call.
 
-        was_long: The run was so long that it could have lost its revision. A later query may then have to run again,
-            so its snapshot gets no size limit.
+        was_long: The run was so long that the servers might have dropped its revision. A later query may then have to
+            run again, so the snapshots of later calls get no size limit.
         """
         self._history.has_answered = True
         self._history.may_lose |= was_long
@@ -123,8 +129,8 @@ class SharedObjects:
         self._history.may_lose = True
         self._check_unchanged(contested)
         self.runs_once = self._needs_check = False
-        # Let the method's next calls go straight to a batch, unless it is known to change its objects. A batch also
-        # repeats a run for a fetch, which would make such a call fail without any conflict.
+        # Let a command's next calls go straight to a batch, where they share a commit, unless the command is known to
+        # change its objects. A batch also repeats a run for a fetch, so such a call would fail without any conflict.
         if not (self._is_query or self._history.has_seen_change):
             self._history.contested_until = monotonic() + _CONTESTED_S
 
@@ -144,7 +150,9 @@ class SharedObjects:
 def run_checked(label: str, function: object, shared: Iterable[Shared], changed: list[str], run: Callable[[], R]) -> R:
     """Make one run of a function or a method, and raise TypeError if it or an earlier run has changed a shared object.
 
-    changed: carries the names of those objects from one run of the call to the next.
+    function, shared: The same as for `SharedObjects`.
+    changed: The caller passes the same list for each run of a call, and this adds the names of the changed objects.
+        A run that is stopped for a fetch cannot raise the error, so the next run raises it instead.
     """
     if not changed:
         snapshot = _Snapshot(label, function, shared)
@@ -168,7 +176,7 @@ def shared_function(function: Callable[..., Any]) -> Shared:
 
 @lru_cache(maxsize=1_024)
 def is_harmless(kind: Any) -> bool:
-    """Whether the objects of this class need no check."""
+    """Whether the objects of this class need no check: they are immutable, or have a base class in `_HARMLESS`."""
     packages = (str(base.__module__).partition(".")[0] for base in kind.__mro__)
     return kind in SCALARS or issubclass(kind, _CONSTANTS) or not _HARMLESS.isdisjoint(packages)
 
@@ -183,7 +191,7 @@ def _refusal(label: str, why: str) -> TypeError:
 class _Budget:
     """How much more a short query's snapshot may pickle.
 
-    It is also the file that gets the bytes, so it can count them.
+    It is also the file to which the pickler writes, so that it can stop a large pickle halfway.
     """
 
     objects, _size, _written = _QUERY_OBJECTS_MAX, _QUERY_BYTES_MAX, b""
@@ -203,9 +211,13 @@ class _Budget:
 class _Snapshot:
     """The shared objects as they are before a run, including those that the functions among them capture.
 
-    It works off a queue. An object is pickled, a function is searched for the objects that its variables hold, and a
-    class offers its methods. Raises TypeError if an object cannot be pickled, or a function assigns to an outer
-    variable.
+    It works off a queue, in which it meets three kinds of things:
+
+    - A plain object is pickled. The pickler queues the functions and classes that it meets inside.
+    - A function is searched for the objects that its variables hold, and those are queued.
+    - A class has its methods queued, but only those whose names some searched function reads as attributes.
+
+    Raises TypeError if an object cannot be pickled, or if a function assigns to an outer variable.
     """
 
     def __init__(self, label: str, function: object, shared: Iterable[Shared], budget: _Budget | None = None) -> None:
@@ -214,12 +226,10 @@ class _Snapshot:
             function = function.func
         self._own_module = str(getattr(function, "__module__", ""))
         self._waiting = deque(shared)
-        """What has yet to be pickled or searched. Both can add to it: objects hold functions, and functions use
-        objects.
-        """
+        """What has yet to be pickled or searched."""
         self._searched: set[Any] = set()
         self._attributes = {"__call__"}
-        """The attributes that the searched functions read. Only methods with these names can be called by them."""
+        """The attributes that the searched functions read. We assume that they call no method of another name."""
         self.pickles: list[tuple[str, Any, bytes]] = []
         """The name of each object, the object itself, and its bytes."""
         methods: list[Shared] = []
@@ -233,7 +243,8 @@ class _Snapshot:
                     self._search(value)
                 else:
                     methods += _methods_of(value)
-            # Methods come last, when it is known which of their names the code uses. Their code may then name others.
+            # Methods wait until the queue is empty, because only then are all attributes known. Searching a method may
+            # add attributes, so we come back here until no new method qualifies.
             if methods and not self._waiting:
                 self._waiting += [
                     (method_name, method)
@@ -264,7 +275,8 @@ class _Snapshot:
 
     def _search(self, function: FunctionType) -> None:
         """Queue the objects that a function can reach through its variables."""
-        # A library's decorator gives its wrapper the `__module__` of the program's function.
+        # We go by the code's file and globals, because a library's decorator gives its wrapper the `__module__` of the
+        # program's function. Of such a wrapper, only the function inside is searched.
         code = function.__code__
         if _is_library(code.co_filename, str(function.__globals__.get("__name__")), self._own_module):
             if wrapped := vars(function).get("__wrapped__"):
@@ -276,6 +288,7 @@ class _Snapshot:
         self._attributes |= names.attributes
         for name, value in _variables_of(function, names).items():
             kind: Any = type(value)
+            # A class counts as harmless, because its attributes are not compared. But its methods have to be searched.
             if issubclass(kind, type) or not is_harmless(kind):
                 self._waiting.append((f"the variable {name!r}", value))
 
@@ -295,8 +308,9 @@ def _is_library(file: str, module: str, own_module: str) -> bool:
 class _Pickler(pickle.Pickler):
     """Pickles an object only in order to compare it.
 
-    Nobody loads the output. So where an object cannot be pickled or need not be, a call of `id` stands in for it, with
-    whatever arguments should be compared.
+    Nobody loads the output. So an object that cannot or need not be pickled gets a *stand-in*. Pickle wants a pair of a
+    function and its arguments for that. The function is always `id`, and is never called. The arguments are what we
+    want to compare: the object's identity, or its contents.
     """
 
     found_code: deque[Shared]
@@ -314,14 +328,16 @@ class _Pickler(pickle.Pickler):
                 raise TypeError("it is too large")
         kind: Any = type(value)
         if is_code := issubclass(kind, _CODE):
-            self.found_code.append(("", value))
+            self.found_code.append(("", value))  # Code is never reported as changed, so it needs no name.
         if is_code or is_harmless(kind):
             return id, (id(value),)
         if kind is MethodType:
             return id, (value.__func__, value.__self__)
         if issubclass(kind, MappingView | MappingProxyType | memoryview):
             return id, tuple(value.items() if kind is MappingProxyType else value)
-        if issubclass(kind, Iterator | IOBase):  # Otherwise an upload would be refused only once it is large.
+        # Pickle can save some iterators and files, such as an upload that is still in memory. We refuse them all, or
+        # else a call would work in a test, and fail with the first upload that is large enough to go to disk.
+        if issubclass(kind, Iterator | IOBase):
             raise TypeError(f"a run may use up a {kind.__name__}")
         return NotImplemented
 
@@ -344,8 +360,11 @@ def _names_in(code: CodeType) -> _CodeNames:
     codes = [code]
     for current in codes:  # The list grows during the loop.
         codes += [inner for inner in current.co_consts if isinstance(inner, CodeType)]
+        # An inner function may assign to a local variable of `code`. Only a variable from outside `code` is shared.
         callers_variables = {*code.co_freevars} & {*current.co_freevars}
         steps = (step for step in dis.get_instructions(current) if step.opname != "EXTENDED_ARG")
+        # `before` is the instruction that has loaded the owner of an attribute. The first instruction is only ever a
+        # `before`, which loses nothing, because it just sets up the frame.
         for before, step in pairwise(steps):
             if step.opname == "LOAD_GLOBAL":
                 read.add(step.argval)
@@ -358,7 +377,11 @@ def _names_in(code: CodeType) -> _CodeNames:
 
 
 def _variables_of(function: FunctionType, names: _CodeNames) -> dict[str, Any]:
-    """The values of a function's globals, defaults and closure."""
+    """The values of a function's globals, defaults and closure, by their names.
+
+    For a module among them, it adds the attributes that the function reads from it. For a context variable, it gives
+    the present value.
+    """
     code = function.__code__
     variables = {name: function.__globals__.get(name) for name in names.read}
     if function.__kwdefaults__:

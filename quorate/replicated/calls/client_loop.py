@@ -37,7 +37,11 @@ def make_future() -> Future[Any]:
 
 
 def submit(client: Client, work: Callable[[], Coroutine[Any, Any, T]], context: Context | None = None) -> Future[T]:
-    """Start a coroutine, from any thread.  It is cancelled with the future, or when the client is closed."""
+    """Start `work()` on the client's loop, from any thread, and return the future of its result.
+
+    If you cancel the future, the task is cancelled too. If closing the client cancels the task, the future gets
+    Unreachable. context: The context variables for the task.
+    """
     future: Future[T] = make_future()
 
     def begin() -> None:
@@ -47,7 +51,7 @@ def submit(client: Client, work: Callable[[], Coroutine[Any, Any, T]], context: 
 
     def end(task: asyncio.Task[T]) -> None:
         error = Unreachable(CLOSED) if task.cancelled() else task.exception()
-        if not future.set_running_or_notify_cancel():
+        if not future.set_running_or_notify_cancel():  # The caller has cancelled the future, and wants no result.
             return
         if error is None:
             future.set_result(task.result())
@@ -56,12 +60,14 @@ def submit(client: Client, work: Callable[[], Coroutine[Any, Any, T]], context: 
 
     if client.is_open:
         call_soon(loop_of(client), begin)
-    # Checked afterwards too: the loop of a client that has just been closed may never call `begin`.
+    # Another thread may have closed the client since the check above, and its loop would then never call `begin`.
     if not client.is_open or loop_of(client).is_closed():
         future.cancel()
         raise Unreachable("the client is not connected, or was closed")
     loop = loop_of(client)
-    if isinstance(loop, RestingLoop):  # Such a loop has a thread only while it has work.
+    # In uWSGI's master, which must have no thread when it forks, a client's loop has a thread only while it has work.
+    # `run_for` keeps that thread going until the future is done.
+    if isinstance(loop, RestingLoop):
         loop.run_for(future)
     return future
 
@@ -73,7 +79,10 @@ def call_soon(loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -
 
 
 def is_on_loop() -> bool:
-    """Whether the caller is a coroutine or a callback.  Under gevent, the loop may be that of another greenlet."""
+    """Whether the caller is a coroutine or a callback of an event loop, and so must not block.
+
+    Under gevent this is always False, because the running loop that asyncio finds may be that of another greenlet.
+    """
     try:
         asyncio.get_running_loop()
     except RuntimeError:
@@ -83,8 +92,9 @@ def is_on_loop() -> bool:
 
 def wait_for(future: Future[T]) -> T:
     """Block this thread or greenlet until the future has its result.  An interrupt cancels the future."""
+    # `is_done` is like a lock that begins as held. Unlike `future.result()`, waiting for it works under gevent too.
     is_done, is_waiting = make_signal(), True
-    # After an interrupt, nobody waits for the signal any more, so the cancellation must not release it.
+    # Cancelling the future runs this callback too. After an interrupt nobody waits any more, so it then does nothing.
     future.add_done_callback(lambda _: is_waiting and is_done.release())
     try:
         is_done.acquire()

@@ -1,13 +1,16 @@
-"""Shows what calls cost: as spans, as warnings, and as counts in a test.
+"""Shows what calls cost: as OpenTelemetry's spans, as warnings, and as counts in a test.
 
-The runner calls `start_meter` and `stop_meter` around each call that goes through a batch. `stop_meter` ends the call's
-span, adds to the open `count_requests` blocks, and counts the call for `quorate methods`. If the call was slow, or
-needed many fetches or commits, `_cause` picks the most likely reason, which is logged once for each method.
+A `MethodCall` counts its own runs, fetches, commits and seconds as it goes. The *meter* reads those counts: the runner
+calls `start_meter` and `stop_meter` around each call that goes through a batch. `stop_meter` ends the call's span, adds
+to the open `count_requests` blocks, and counts the call for `quorate methods`. If the call was slow, or had many
+fetches or conflicts, `_cause` picks the most likely reason, and `_advice` the remedies. Each reason is logged once for
+each method.
 
 A warning or a span names a method and a field, which are the program's own words. A warning also names the instance.
-Neither holds a row's key, an argument or a value.
+Neither holds a row's key, an argument or a value, because those may be secrets.
 
-A query on a fast path has no batch, and so no meter. The runner calls `check_fast_query` for it instead.
+A query on a fast path has no batch, and so no meter. The runner calls `check_fast_query` for it instead. So a call that
+is counted or traced must not take a fast path (`is_observed`).
 """
 
 from __future__ import annotations
@@ -37,9 +40,13 @@ if TYPE_CHECKING:
 SLOW_S: Final = 1.0
 MANY_LOSSES: Final = 5
 MANY_FETCHES: Final = 20
-"""So many fetches in one attempt draw a warning. A batch makes fewer, so no call is blamed for those of others."""
+"""So many fetches in one attempt draw a warning.
+
+A shared batch counts each fetch for all its calls. But it stops short of this number in an attempt, so no call is
+blamed for the fetches of others.
+"""
 _ROWS_PER_S: Final = 2_000
-"""The size of a call explains its time if it has handled rows at this rate."""
+"""A slow call that has handled at least so many rows for each second of its time is taken to be slow by its size."""
 
 _log = logger("quorate.calls")
 
@@ -73,6 +80,7 @@ class Cause(StrEnum):
 
 
 _warned: Final[dict[tuple[str, Cause], object]] = {}
+"""The methods, by their labels, and the causes that have been logged. `_warn_once` explains the values."""
 
 
 @dataclass
@@ -94,8 +102,12 @@ class RequestCount:
 
 
 _counts: Final[ContextVar[tuple[list[RequestCount], ...]]] = ContextVar("quorate_counts", default=())
-"""A list for each block around this code. A block empties its list at its end, also for the tasks it has started."""
-_counting: Final = RLock()  # A signal handler may make a call.
+"""For each `count_requests` block around this code, a list that has the block's count while the block is open.
+
+A task that starts inside a block keeps its copy of this variable after the block has ended. So the block empties its
+list at its end, which stops the counting in such tasks too.
+"""
+_counting: Final = RLock()  # It is reentrant, because a signal's handler may make a call.
 
 
 @contextmanager
@@ -128,7 +140,7 @@ def is_observed() -> bool:
 
 
 def check_fast_query(label: str, scope: str, took_s: float, waited_s: float) -> None:
-    """Warn of a slow query on the fast path, which has no meter. waited_s: how long its one fetch took."""
+    """Warn of a slow query on a fast path, which has no meter. waited_s: how long it has waited for the server."""
     if took_s >= SLOW_S:
         cause = Cause.METHOD if waited_s < took_s / 2 else Cause.CLUSTER
         counts = 1, 1, 0  # one run, one fetch and no loss
@@ -150,7 +162,11 @@ def start_meter(call: MethodCall) -> float:
 def stop_meter(
     call: MethodCall, began: float, scope: str, statistics: MethodTable | None, error: BaseException | None = None
 ) -> None:
-    """Record what a call has cost, and warn if that was a lot."""
+    """Record what a call has cost, and warn if that was a lot.
+
+    scope: The prefix of the call's instance.
+    statistics: The client's table for `quorate methods`, or None for a store in memory.
+    """
     took_s = perf_counter() - began
     if call.span is not None:
         from transport.telemetry.spans import end_method
@@ -163,6 +179,7 @@ def stop_meter(
                 count.fetches += call.fetches
                 count.commits += call.commits
                 count.runs += call.runs
+    # A call that reads many instances is counted under its class's prefix.
     if type(call.method) is Invocation and call.method.counted_under:
         scope = call.method.counted_under
     if statistics is not None:
@@ -193,11 +210,13 @@ def _cause(call: MethodCall, took_s: float, error: BaseException | None) -> Caus
     """
     if call.conflicts >= MANY_LOSSES:
         return Cause.CONFLICTS
-    # The call's counts are sums over all its attempts, while its transaction shows only the last.
+    # The call's counts are sums over all its attempts, while its transaction shows only the last. An attempt that was
+    # blocked by a reservation counts as a commit but not as a loss, and one that met a compaction the other way round.
     attempts = max(1 + call.losses, call.commits)
     if call.fetches >= MANY_FETCHES * attempts:
         if _lacks_index(call):
             return Cause.UNBUILT
+        # The scan is to blame if its pages make up at least half of an attempt's fetches.
         return Cause.SCAN if _scan_of(call).pages >= call.fetches / attempts / 2 else Cause.FETCHES
     if took_s < SLOW_S:
         return None
@@ -205,24 +224,25 @@ def _cause(call: MethodCall, took_s: float, error: BaseException | None) -> Caus
         return Cause.BUILD
     if call.runs and call.transaction.savepoints_s > took_s / attempts / 2:
         return Cause.SAVEPOINTS
-    # Decoding the rows counts as the method's own time, so this comes first.
+    # Decoding the rows counts as the method's own time, so we look for a scan before we blame the method.
     if _scan_of(call).rows >= _ROWS_PER_S * took_s:
         return Cause.UNBUILT if _lacks_index(call) else Cause.SCAN
     if call.running_s > took_s / 2:
         return Cause.METHOD
     if call.conflicts:
         return Cause.CONFLICTS
-    # An outage or an interrupt itself tells the caller why the call has waited.
+    # If the call has failed with a client's error or an interrupt, that exception already explains the wait.
     is_told = error is not None and (isinstance(error, ClientError) or not isinstance(error, Exception))
     if is_told:
         return None
     if call.runs and _rows_of(call) >= _ROWS_PER_S * took_s:
         return Cause.ROWS
+    # What is left is waiting. Blame the other calls if they explain more than half of it.
     return Cause.OTHER_CALLS if call.held_up_s > (took_s - call.running_s) / 2 else Cause.CLUSTER
 
 
 def _lacks_index(call: MethodCall) -> bool:
-    """Whether the call's longest scan has taken the place of a lookup."""
+    """Whether the call's longest scan has taken the place of a lookup, because the servers lacked the index."""
     key = _scan_of(call).key
     if not key:
         return False
@@ -231,10 +251,12 @@ def _lacks_index(call: MethodCall) -> bool:
 
 
 def _scan_of(call: MethodCall) -> ScanProgress:
+    """The pages and rows of the longest scan in the call's last run, and one `key` of the scanned table."""
     return call.transaction.longest_scan if call.runs else ScanProgress()
 
 
 def _rows_of(call: MethodCall) -> int:
+    """How many different rows the call's last run has read, scanned or written."""
     run = call.transaction
     return len({*run.read, *run.scanned, *run.writes})
 
@@ -245,6 +267,8 @@ def _advice(call: MethodCall, cause: Cause) -> str:
         return ""
     run = call.transaction
     indexes = run.indexes.values()
+    # `counts` is how many ranges the run has counted, and `lookups` how many it has counted or read, in tables and in
+    # indexes. `fetches` is the average for one attempt.
     counts = len(run.counted) + sum(len(reads.counts) for reads in indexes)
     lookups = counts + len(run.read_spans) + sum(len(reads.spans) for reads in indexes)
     fetches = call.fetches / max(1 + call.losses, call.commits)
@@ -256,6 +280,7 @@ def _advice(call: MethodCall, cause: Cause) -> str:
         Cause.CONFLICTS: {
             "read fewer rows": rows_read(run) > 1,
             "spread the changes over more rows": True,
+            # An int among the writes is an addition to a Counter.
             "use a Counter for counting": not any(isinstance(write, int) for write in run.writes.values()),
         },
         Cause.SCAN: {
@@ -263,6 +288,7 @@ def _advice(call: MethodCall, cause: Cause) -> str:
             "read a smaller range of the table": True,
         },
         Cause.FETCHES: {
+            # `other_scopes` are the other instances that the method has called.
             "read many instances with query_instances instead of a loop": len(run.other_scopes) >= fetches / 4,
             "read keys together with get_many(keys)": len(run.read) >= fetches / 2 and not run.used_get_many,
             # With far more lookups than fetches, the loop is already fetching ahead.
@@ -294,21 +320,26 @@ def _warn_once(
     label: str, scope: str, cause: Cause, took_s: float, counts: tuple[int, int, int], **details: object
 ) -> None:
     """Log a warning, unless this method has had one with this cause. counts: its runs, fetches and losses."""
-    # One `setdefault` both tests and sets, so two threads cannot both log.
+    # One `setdefault` both tests and sets, so two threads cannot both log. Only the first gets its own object back.
     first = object()
     if _warned.setdefault((label, cause), first) is first:
+        # The scope may also be a whole class, or be empty, and then there is no instance to name.
         place = f" in the instance {names_in(scope)[1][:NAME_CHARS_MAX]!r}" if instance_of(scope.encode()) else ""
         form = "%s took %.2f s%s (runs: %d, fetches: %d, lost commits: %d); %s. This is logged once"
         _log.warning(form, label, took_s, place, *counts, cause.format(**details))
 
 
 def traced_for(calls: list[MethodCall]) -> AbstractContextManager[None]:
-    """A context in which each request gets a span under each of these calls that waits, whichever task sends it."""
+    """A context for a batch's requests, in which each request gets a span under every call that waits for it.
+
+    Otherwise a request would appear only in the trace of the task that happens to send it.
+    """
     if not tracing.is_on():
         return nullcontext()
     from transport.telemetry.spans import on_behalf_of
 
     def spans() -> list[Span]:
+        # A request after all calls have ended, such as the release of a reservation, is shown under all of them.
         waiting = [call for call in calls if not call.is_over] or calls
         return [call.span for call in waiting if call.span is not None]
 

@@ -1,24 +1,28 @@
 """Has the servers build a class's indexes before any call needs them.
 
-Otherwise the first lookup in a large table would have to wait for a whole build (index_builds.py). The backend
-(quorate/replicated/backends.py) calls `EarlyBuilds.note_use` after calls, and that starts a *check* of the instance in
-the background: at its first use, and again after every `AT_ONCE_ROWS` written keys. That is also the size up to which a
-table is *small*, because its index is ready at once. A check does two things:
+The servers build an index once its *definition* is stored as a key beside its table. A lookup stores that key if it has
+to (index_builds.py), but in a large table it then has to wait for a whole build. A table is *small* up to
+`AT_ONCE_ROWS` rows, because the index of such a table is ready as soon as it is defined.
+
+So the backend (quorate/replicated/backends.py) calls `EarlyBuilds.note_use` after calls, and that starts a *check* of
+the instance in the background: at its first use, and again after every `AT_ONCE_ROWS` written keys. A check does two
+things:
 
 - It counts the rows of the tables with indexes, and defines the indexes that a large table lacks. A small table gets no
-  definition, because its index is ready as soon as a lookup defines it, and a scan of it costs little.
+  definition, because no lookup would have to wait there.
 - It makes the servers enforce the unique indexes (storage/kv/tables/unique.py). They do that for an index that has a
   *unique flag*, which is a key beside its definition. A *rule* is a key of the whole class, which makes the servers
   give the unique index to all other instances too.
 
 A process with thousands of instances would make too many requests. So most checks wait for a *round*, which checks many
-instances together, once a second. The release that brings an index also checks all large instances of its class.
+instances together, once a second. Only an *urgent* check begins at once. When the schema check finds that a release
+brings a new index, it has `begin_everywhere` check all large instances of the class, even those that nobody calls.
 
 All of this runs on the client's loop, once the class has passed its schema check. If it fails, a lookup still defines
 the index that it needs.
 
-A `layout` is an index as the class declares it, and a `StoredIndex` is that index in one instance. Here each of those
-has its layout. It is optional only because the command line knows no class.
+An `IndexLayout` is an index as the class declares it, and a `StoredIndex` is that index in one instance. The `layout`
+of a `StoredIndex` is never None here, so the tests for that only satisfy the type checker.
 """
 
 from __future__ import annotations
@@ -88,11 +92,15 @@ class EarlyBuilds:
     def __init__(self, fields: Mapping[str, Iterable[IndexLayout]]) -> None:
         declared = {f"{name}/": [*layouts] for name, layouts in fields.items()}
         self.tables = {table: layouts for table, layouts in declared.items() if layouts}
-        """The indexes of each table that has any, by what follows an instance's prefix."""
+        """The indexes of each table that has any. The key is what follows an instance's prefix, such as "users/"."""
         self._builders: WeakKeyDictionary[Client, _Builder] = WeakKeyDictionary()
 
     def note_use(self, caller: AnyClient, prefix: str, written: Collection[str] = ()) -> IndexCheckState:
-        """Begin a check of an instance if one is due. written: the keys that a call has changed."""
+        """Begin a check of an instance if one is due. written: the keys that a call has changed.
+
+        Returns the instance's state. The backend counts its `writes_left` down itself, and comes back when that runs
+        out. After an error it returns a state with 0 left, so that the next call tries again.
+        """
         try:
             # uWSGI's master must have no thread when it forks.
             if self.tables and not is_uwsgi_master():
@@ -125,14 +133,17 @@ class EarlyBuilds:
 
 
 class _Builder:
-    """The checks of one client. It must not refer to that client, which would then never be freed."""
+    """The checks of one client.
+
+    It must not refer to that client, which is its key in a weak dictionary and would then never be freed.
+    """
 
     def __init__(self, tables: dict[str, list[IndexLayout]]) -> None:
         self._tables = tables
         self._state_of = lru_cache(_INSTANCES_KEPT)(lambda _prefix: IndexCheckState())
         """A map from an instance's prefix to its state. It makes missing states, and drops the least recently used."""
         self._waiting: dict[str, None] = {}
-        """The instances of the next round."""
+        """The prefixes of the next round's instances. The dict serves as a set."""
         self._round_at = -inf
         """When the latest round has begun or will begin."""
         self._busy_tables: set[str] = set()
@@ -149,8 +160,9 @@ class _Builder:
     def _owes_rules(self) -> bool:
         """Whether the next check has to add the class's missing rules, even if its instances have no unique index yet.
 
-        That is so from the client's first write until a check has dealt with the rules. Before that, the client may
-        only query, and must leave no key behind. Afterwards, a check must not bring back a rule that has been dropped.
+        That is so from the client's first write until a check has dealt with the rules. Before its first write, the
+        program may be one that only queries, and must leave no key behind. After that check, a missing rule has been
+        dropped by somebody else, and must not come back.
         """
         return self._has_written and not self._has_seen_rules
 
@@ -163,18 +175,20 @@ class _Builder:
         needs_rules = is_first_write and self._has_unique and self._owes_rules
         if state.writes_left > 0 and not needs_rules:
             return state
-        # A check is urgent if the call has written to a table that was small, if this is one of the first instances of
-        # the process, or if the class's first write may need its rules.
+        # A check is urgent in three cases: the call has written to a table that was small and may now be large, this is
+        # one of the first instances of the process, or the class's first write may need the rules for its unique
+        # indexes.
         is_growing = any(key.startswith(state.small_tables) for key in written) if state.small_tables else False
         is_unchecked = state.small_tables is None
         is_early = is_unchecked and self._state_of.cache_info().currsize <= _FIRST_INSTANCES
-        if not may_write(client, prefix):  # It could not define anything.
+        if not may_write(client, prefix):  # The client's key file would not let a check define anything.
             state.writes_left = AT_ONCE_ROWS
         elif is_growing or is_early or needs_rules:
             state.writes_left = AT_ONCE_ROWS
             # A short script would otherwise close its client before the check has ended.
             finish_before_close(client, submit(client, partial(self._check, client, [prefix])))
         else:
+            # If the round is full, `writes_left` stays used up, so that the instance's next call comes here again.
             if len(self._waiting) * len(self._tables) < _ROUND_TABLES:
                 state.writes_left = AT_ONCE_ROWS
                 self._waiting[prefix] = None
@@ -186,7 +200,7 @@ class _Builder:
 
     async def _round(self, client: Client, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
-        # Other threads may add to the dict meanwhile.
+        # Other threads may add to the dict meanwhile, so we pop its items instead of iterating over it.
         prefixes = [self._waiting.popitem()[0] for _ in range(len(self._waiting))]
         if prefixes:
             await self._check(client, prefixes)
@@ -194,16 +208,17 @@ class _Builder:
     async def check_everywhere(self, client: Client, of_class: str) -> None:
         """Page through the keys of a class, and check each instance that has enough keys to have a large table.
 
-        It takes one instance after the other, because builds share the servers' time, and a call may be waiting for
-        one.
+        It checks one instance after the other, and waits for each one's builds. All builds share the servers' time, so
+        many at once would delay a build for which a call is waiting.
         """
         start = of_class
         with _retried_later(of_class):
             while start:
                 page = await plain_store(client).list(of_class, start=start, limit=_LISTED_KEYS)
                 sizes = Counter(_instance_prefix(item.key) for item in page.items)
-                start = page.next
+                start = page.next  # This is the first key of the next page, or "" after the last page.
                 cut_instance = _instance_prefix(start)
+                # A key outside of all instances, such as the class's shape, gives no prefix that ends with a slash.
                 if cut_instance in sizes and cut_instance.endswith("/"):
                     # The page ends inside this instance. Take it to be large, and skip the rest of its keys.
                     sizes[cut_instance], start = _LISTED_KEYS, prefix_end(cut_instance)
@@ -226,9 +241,11 @@ class _Builder:
                 rules = {rule_key(index.key): index for index in unique}
             keys = [*rules, *(key for index in unique for key in (index.key, index.unique_flag))]
             answer = await _fetch(client, Fetch(keys, [], spans))
+            # `stored` has those of the keys that exist, and `unruled` the unique indexes that have no rule.
             stored = {key for key, (value, _) in zip(keys, answer.rows, strict=True) if value is not None}
             unruled = [index for key, index in rules.items() if key not in stored]
             await self._enforce_unique(client, unique, unruled, stored, answer)
+            # The dict serves as a set that keeps its order.
             large = {table: None for table, count in zip(tables, answer.counts, strict=True) if count > AT_ONCE_ROWS}
             self._note_small_tables(prefixes, large)
             await asyncio.gather(*(self._build(client, prefix, name) for prefix, name in large))
@@ -278,7 +295,10 @@ class _Builder:
 
 @contextmanager
 def _retried_later(what: str, *instances: IndexCheckState) -> Iterator[None]:
-    """If the cluster is away or refuses, the next call of these instances brings another check."""
+    """If the cluster is away or refuses, swallow the error, and make another check of these instances due.
+
+    what: The prefix to name in the log.
+    """
     try:
         yield
     except ClientError as error:
@@ -294,7 +314,8 @@ async def add_rules(client: Client, indexes: Iterable[StoredIndex]) -> None:
     for key, index in {rule_key(index.key): index for index in indexes}.items():
         if not may_write(client, class_prefix(_instance_prefix(index.table))):
             continue
-        # Compare it with the table's other rules. A default that differs at each start would add a rule each time.
+        # A rule's key ends in the digest of its definition, so without that it is the prefix of the table's rules. We
+        # compare the index with those. If its default differs at each start, each start would add another rule.
         items = (await plain_store(client).list(key.removesuffix(index.definition.digest))).items
         others = [definition for item in items if (definition := definition_in(item.value))]
         if all(item.key != key for item in items) and not has_changing_default(index, others):
@@ -303,7 +324,10 @@ async def add_rules(client: Client, indexes: Iterable[StoredIndex]) -> None:
 
 
 async def _add_unique_flags(client: Client, unflagged: list[StoredIndex], answer: Fetched) -> None:
-    """Have the servers keep these indexes unique, which another program has defined without their flags."""
+    """Add the unique flags of indexes that another program has defined as ordinary ones.
+
+    answer: The fetch that has found their definitions.
+    """
     if unflagged:
         definitions = [index.key for index in unflagged]  # The commit loses if one of them has gone meanwhile.
         commit = Commit(answer.revision, definitions, writes={index.unique_flag: b"" for index in unflagged})
@@ -316,6 +340,7 @@ async def _lacking(client: Client, indexes: list[StoredIndex]) -> list[StoredInd
 
     Only a lookup may drop another index to make room (index_builds.py).
     """
+    # A definition's key ends in its digest, and what comes before that is common to all indexes of the table.
     folder = indexes[0].key.removesuffix(indexes[0].definition.digest)
     items = (await plain_store(client).list(folder)).items
     stored = {item.key: definition for item in items if (definition := definition_in(item.value))}
@@ -327,7 +352,7 @@ async def _lacking(client: Client, indexes: list[StoredIndex]) -> list[StoredInd
 
 
 async def _build_together(client: Client, indexes: list[StoredIndex], lacking: list[StoredIndex]) -> None:
-    """Define what is lacking, and wait for all."""
+    """Define those of the indexes that are in `lacking`, and wait until none of the indexes is being built."""
     for index in indexes:
         if index in lacking:
             await _define(client, index)
@@ -338,26 +363,30 @@ async def _build_together(client: Client, indexes: list[StoredIndex], lacking: l
 async def _define(client: Client, index: StoredIndex) -> None:
     """Store an index's definition, unless another process was first or it would crowd the store.
 
-    The commit also requires the table's first row, so that it leaves no key in an instance that has just been deleted.
-    The leader tells from the form of this commit that no call needs the index yet (storage/index_growth.py).
+    The commit also requires that the table's first row still exists, so that it leaves no key in an instance that has
+    just been deleted.
+
+    Keep the form of this commit: it has a count, and requires only its first written key to be absent. The leader tells
+    from that form that no call needs the index yet, and may then refuse it to save room (storage/index_growth.py).
     """
+    # Fetch a page of one row, in rising order.
     answer = await _fetch(client, Fetch([], [(index.table, prefix_end(index.table), False, 1)], []))
     rows, _ = answer.pages[0]
     if not rows:
         return
     first, _ = rows[0]
     commit = Commit(answer.revision, absent=[index.key], writes={**index.writes})
-    commit.counts.append((first, first + "\0", 1))
+    commit.counts.append((first, first + "\0", 1))  # The range of just that key must still have one row.
     with suppress(StoreFull):  # The table's other indexes may still fit.
         decoded(await Client.propose(client, ForStore(encode(commit))), Changed | CommitConflict)
 
 
 async def becomes_ready(fetch: Callable[[Fetch], Awaitable[Fetched]], index: StoredIndex) -> bool:
-    """Wait for an index's build. Returns False if the servers are not building it."""
+    """Wait until an index can answer, and return True. Returns False if it cannot, and the servers do not build it."""
     pause_s = _POLL_S
     while True:
         try:
-            await fetch(index.probe())
+            await fetch(index.probe())  # This is the smallest lookup in the index.
         except IndexUnready as unready:
             if unready.answer.state != "building":
                 return False
@@ -374,11 +403,14 @@ async def _fetch(client: Client, query: Fetch) -> Fetched:
 
 
 def class_prefix(prefix: str) -> str:
-    """The prefix of all instances of the class to which one instance belongs."""
+    """The prefix of an instance's class: "replicated/shop/" for "replicated/shop/berlin/"."""
     return prefix[: prefix.rindex("/", 0, -1) + 1]
 
 
 def _instance_prefix(key: str) -> str:
-    """The prefix of the instance that a key of a class belongs to, or the key itself if it belongs to none."""
+    """The prefix of a key's instance: "replicated/shop/berlin/" for "replicated/shop/berlin/stock/tea".
+
+    A key that belongs to no instance is returned as it is.
+    """
     parts = key.split("/", 3)
     return key.removesuffix(parts[3]) if len(parts) == 4 else key

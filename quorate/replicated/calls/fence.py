@@ -6,10 +6,15 @@ check in the client is not enough, and the servers have to check the lock with e
 1. The singleton or the consumer puts a `Fence` into the context variable `FENCE`, before it calls the program's code.
 2. Each call of a replicated object asks `current_guard` for the fence's `Guard`, which is the key of the lock or the
    claim. This already raises LeaseLost if the process knows of the loss.
-3. The call's commit is valid only if that key is unchanged (`MethodCall.check_guards`).
+3. The call's commit is valid only if the lock's key is unchanged, or the claim's key still exists
+   (`MethodCall.check_guards`).
 
 Commands are also fenced by each `with client.lock(...)` that they are in. Those locks are in the context variable
 `HOLDS` (quorate/held_locks.py), and `guard_of_command` adds them.
+
+A fence also lets the program's *work*, which is the singleton's function or the job's handler, notice that it has to
+end. `end` wakes the work's threads that are blocked in `wait_while_held` or `wait_until_over`. And `around` carries the
+fence into other threads, which do not inherit `FENCE`.
 """
 
 from __future__ import annotations
@@ -36,6 +41,7 @@ from storage.kv.messages.protocol import Compare
 from transport.util.text import shortened
 
 _RENEWAL_WAIT_S: Final = 0.05
+"""How often `wait_until_over` looks again while it is undecided whether the lock has been renewed."""
 
 
 class Fence:
@@ -47,7 +53,9 @@ class Fence:
         self.client = client_of_lock(lock)
         self.guard = Guard(lock.key, lock.token)
         self.pid = os.getpid()
-        """A forked child inherits fenced functions, and under gevent the running work too."""
+        """The process that holds the lock. A forked child inherits fenced functions, and under gevent the running work
+        too, but must not write under its parent's lock.
+        """
         self.is_over = False
         self.waits: set[Future[None]] = set()
         """What the work's threads are blocked on. `end` cancels these futures, so that the threads notice it."""
@@ -63,9 +71,10 @@ class Fence:
         return Compare(self.guard.key, "revision", "==", self.guard.revision)
 
     def applies(self) -> bool:
-        """Always True.
+        """Whether it still fences writes, which a fence always does.
 
-        A `with client.lock(...)` has this method too, but a fence still applies after its work has ended.
+        The lock of a `with client.lock(...)` stops applying once it is released. But a thread that outlives a
+        singleton's work must get LeaseLost, instead of writing unfenced.
         """
         return True
 
@@ -85,7 +94,7 @@ class Fence:
     def wait(self, future: Future[None]) -> None:
         """Block until the future is done or the fence ends."""
         self.waits.add(future)
-        if self.is_over:
+        if self.is_over:  # `end` may have run before the future was added.
             future.cancel()
         try:
             with suppress(CancelledError):
@@ -94,16 +103,17 @@ class Fence:
             self.waits.discard(future)
 
     def wait_until_over(self, timeout_s: float | None) -> bool:
-        """Wait up to `timeout_s`, and return whether the fence has ended.
+        """Wait up to `timeout_s`, or without limit for None, and return whether the fence has ended.
 
-        False promises that the lock is held. So if its renewal is overdue at the timeout, this waits until that is
-        decided.
+        False promises that the lock is held. But at the timeout, the lock may have run out by this process's clock,
+        while a renewal is still on its way. This then waits on, until the lock is held again or the fence has ended. In
+        a forked child it returns True at once.
         """
         while not self.is_over and self.pid == os.getpid():
             if timeout_s == 0 and self.lock.is_held:
                 return False
             future = make_future()
-            if timeout_s is None or timeout_s > TIMEOUT_MAX:
+            if timeout_s is None or timeout_s > TIMEOUT_MAX:  # A timer cannot wait for so long.
                 self.wait(future)
                 continue
             # Nobody completes the future. The timer or `end` cancels it, and either one ends the wait.
@@ -129,6 +139,7 @@ class Fence:
             self.check()
             with self._entered():
                 result = function(*args, **kwargs)
+            # A coroutine's body runs only when it is awaited, so `finish` has to enter the fence again.
             return finish(result) if inspect.iscoroutine(result) else result
 
         @wraps(function, updated=())
@@ -170,13 +181,14 @@ FENCE: Final[ContextVar[Fence | None]] = WORK
 """The fence of the singleton or the job whose code is running, or None."""
 
 if hasattr(os, "register_at_fork"):
-    # A pool forks at its first use, and its children then serve other jobs. So a child begins without a fence, as a
-    # thread or a spawned process does. Only the context that has forked is changed: copies of other work stay refused.
+    # A process pool forks at its first use, perhaps inside a job, and its children then serve other jobs too. So a
+    # child begins without a fence, as a thread or a spawned process does. This changes only the context that has
+    # forked. Other tasks and greenlets that the child inherits keep their fences, whose `check` refuses them.
     os.register_at_fork(after_in_child=lambda: FENCE.set(None))
 
 
 def current_guard() -> Guard | None:
-    """The guard for a call that is made here; None outside of a singleton.  Raises LeaseLost without its lock."""
+    """The guard of the running singleton or job, or None outside of both. Raises LeaseLost if it is known lost."""
     fence = FENCE.get()
     if fence is None:
         return None
@@ -187,7 +199,8 @@ def current_guard() -> Guard | None:
 def guard_of_command(client: Client, cluster_id: str = "") -> Guard | None:
     """Like `current_guard`, for a command that this client sends: it includes the locks around the caller.
 
-    A lock in memory or in another cluster is checked only here, because this client's servers cannot see it.
+    Each lock wraps the guard so far as its `outer`. A lock in memory or in another cluster is checked only here, by
+    this process's clock, because this client's servers cannot see it.
 
     cluster_id: The id of the client's cluster, if the caller has had to ask for it (`needs_cluster_id`).
     """
@@ -195,8 +208,9 @@ def guard_of_command(client: Client, cluster_id: str = "") -> Guard | None:
     for hold in HOLDS.get():
         hold.check()
         if isinstance(hold.client, Client) and not isinstance(hold.client, AsyncMemoryClient):
+            # An id is "" until a client has learned it. Only two different ids show that the lock is elsewhere.
             known_clusters = {cluster_id, cluster_id_of(hold.client)} - {""}
-            if len(known_clusters) <= 1:  # Otherwise the lock is in another cluster.
+            if len(known_clusters) <= 1:
                 guard = Guard(hold.key, hold.token, guard, hold.applies)
     return guard
 
@@ -207,7 +221,7 @@ def needs_cluster_id(client: Client) -> bool:
 
 
 def wait_while_held(future: Future[None]) -> None:
-    """Block until the future is done.  In a singleton, LeaseLost is raised as soon as it loses or gives up its lock."""
+    """Block until the future is done. In a singleton or a job, raise LeaseLost as soon as its fence ends."""
     fence = FENCE.get()
     if fence is None:
         wait_for(future)

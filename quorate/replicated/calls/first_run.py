@@ -13,9 +13,9 @@ The runner uses one of two classes:
 
 The method must not be able to catch the error of a request, and go on without its row. So such an error takes a detour:
 
-1. Each request goes through the base class's `wait`, which stores the error in `call.ending`. That is None until then.
-2. `_request_for_method` stops the method with `Restart`, which is no `Exception`.
-3. `finish` calls `commit` as usual, which sends nothing now, and raises the stored error again.
+1. Each request goes through `InteractiveBatch.wait`, which stores any error in `call.ending`. That is None until then.
+2. `_request_for_method` stops the method with `Restart`, which `except Exception` does not catch.
+3. `finish` calls `commit` as usual. That goes through `wait` too, which sends nothing now, and raises the stored error.
 """
 
 from __future__ import annotations
@@ -57,7 +57,8 @@ class FirstRunBatch(InteractiveBatch):
     """The batch for the first run of a call that shares objects.
 
     It gives the call its ending, which is `Handoff.AGAIN` if the call has lost and may run again. The base class makes
-    the requests. It knows a block's retry by its `place`, which here is the instance and the method.
+    the requests. It recognizes the retry of a block by an equal `place`, for which we pass the instance's prefix and
+    the method's profile, since each method has its own profile.
     """
 
     def __init__(self, link: BatchLink, call: MethodCall, method: Invocation[Any]) -> None:
@@ -67,7 +68,7 @@ class FirstRunBatch(InteractiveBatch):
     def run(self, run_command: RunCommand) -> None:
         """Run the method, and commit it. An exception of the method passes through."""
         call, began = self._call, perf_counter()
-        # `Table.add` takes its keys through this, outside the transaction.
+        # `Table.add` reserves its keys in a separate command, like a sequence in SQL, and finds the way to it here.
         call.transaction.run_aside = partial(self._run_aside, run_command, copy_context())
         try:
             try:
@@ -83,7 +84,11 @@ class FirstRunBatch(InteractiveBatch):
             self.close()
 
     def has_stopped(self, error: BaseException) -> bool:
-        """Whether the method has raised this only because a request has failed, whose error the caller gets instead."""
+        """Whether the method has raised this only because a request has failed, whose error the caller gets instead.
+
+        The exception is then the Restart, or whatever the method has made of it. One that comes from outside the
+        method, from a signal or a `gevent.Timeout`, does not count, because it must not be swallowed.
+        """
         return self._call.ending is not None and not (is_from_signal(error) or is_thrown_in(error))
 
     def finish(self) -> None:
@@ -96,16 +101,17 @@ class FirstRunBatch(InteractiveBatch):
             if call.time_to_try <= 0:  # The error already says that the time is over.
                 raise
         else:
-            # Only a long run opens a read snapshot. The next such query may then lose its revision and need a second
-            # run, so `sharing` has to record its objects however large they are.
+            # Only a long run opens a read snapshot. The next such query may be long too, lose its revision and need a
+            # second run. So `sharing` has to record the shared objects from now on, however large they are.
             sharing.note_answer(was_long=self.fetcher.snapshot.is_open)
             return
         # This raises Conflict unless the shared objects are unchanged.
         sharing.note_loss(call.contested)
-        # The call goes on in its batcher, so it must not leave a reservation for a block's retry.
+        # A block that loses may leave its reservation to its retry. This call goes on in its batcher instead, which
+        # would not use that reservation, so `close` has to release it.
         self.expect_no_retry()
         call.ending = Handoff.AGAIN
-        # The next batch could otherwise resume a query at the very revision that this run has lost.
+        # The next batch would otherwise resume a query at this revision, which the servers may no longer have.
         call.fresh_revision = None
 
     def close(self) -> None:
@@ -133,6 +139,7 @@ class FirstRunBatch(InteractiveBatch):
         try:
             return request()
         except BaseException as error:
+            # Outside the method, as in a fetch for the commit, there is no run to stop.
             if error is self._call.ending and is_in_method.get():
                 raise Restart from None
             raise
@@ -155,7 +162,10 @@ class FastFirstRun:
         self._query, self._new_call = query, new_call
 
     def run(self, fast: SingleFetchQuery) -> CallOutcome[Any] | None:
-        """Return or raise what the query comes to; None if it has lost its revision, and may run again."""
+        """Return the query's outcome, or raise its error. None means that it has lost, and may run again.
+
+        fast: The fast path. Only its reads are used, because its own `run` would discard the run at a miss.
+        """
         self._fast = fast
         self._source: SingleFetchQuery | WorkingSet = fast
         transaction = self._transaction = Transaction(self)
@@ -180,7 +190,7 @@ class FastFirstRun:
             self._batch.finish()
             return None if self._call.ending is Handoff.AGAIN else self._call.outcome()
         finally:
-            del self._transaction  # It refers to this object.
+            del self._transaction  # The transaction has this object as its source, which would be a reference cycle.
             if self._batch:
                 # The runner takes the query's statistics from the fast path alone.
                 fast.fetches += self._call.fetches
@@ -188,7 +198,10 @@ class FastFirstRun:
                 self._batch.close()
 
     def _take_over(self) -> WorkingSet:
-        """Continue in a batch, because the fast path has given up. If the batch has given up too, the run ends."""
+        """Continue in a batch because the fast path has raised Restart, and return the new source.
+
+        If the batch has already taken over, the Restart came from its failed request, so this stops the run again.
+        """
         if self._batch is None:
             self._call, link = self._new_call()
             self._batch = FirstRunBatch(link, self._call, self._query)
@@ -208,6 +221,7 @@ class FastFirstRun:
 
     def get(self, key: str, /) -> bytes | None:
         """The value of a key, or None."""
+        # This is `_ask` written out, because most reads come here.
         try:
             return self._source.get(key)
         except Restart:
@@ -239,6 +253,7 @@ class FastFirstRun:
         self._ask(lambda source: source.require(requests))
 
     def _ask(self, ask: Callable[[SingleFetchQuery | WorkingSet], T]) -> T:
+        """Read from the present source, and repeat the read in a batch if that source gives up."""
         try:
             return ask(self._source)
         except Restart:

@@ -1,24 +1,31 @@
-"""`InteractiveBatch`: makes the requests of one `with transaction(...)` block
-(quorate/replicated/transaction_block.py).
+"""`InteractiveBatch`: makes the requests of one `with transaction(...)` block.
 
 An ordinary batch runs its methods, and runs them again when something goes wrong. A block is the program's own code, so
-it runs exactly once. It calls back into its batch for each row that it lacks, and at its end for the commit.
+it runs exactly once. It calls back into its batch for each row that it lacks, and at its end for the commit
+(quorate/replicated/transaction_block.py).
 
 Where another batch would run its method again, this one waits, and then *catches up*: it fetches all that the run has
 read at the newest revision. Suppose that a block has read 5 pens at revision 7, and has waited for an index until
 revision 9. If there are still 5 pens, the run might as well have begun at 9, so it goes on. Otherwise it raises
 Conflict.
 
-A loser cannot tell whether its caller will retry, and reservations that nobody uses would stall a busy row. So:
+A client that loses a commit can have the store *reserve* the contested rows for its next try. But a block cannot tell
+whether its caller will retry, and reservations that nobody uses would stall a busy row. So:
 
 1. The first block that loses leaves no reservation.
 2. If the caller's next block at the same place loses over the same rows, the caller is evidently retrying. That block
-   reserves the rows, and waits for its turn before it raises Conflict.
+   reserves the rows, and waits until its reservation begins before it raises Conflict.
 3. The block after that takes the reservation over.
 
-The base class has the single steps. `begin_only_run` makes the working set call `_fetch_for_run` at each miss,
-and `fetch_or_wait` and `refetch` are at the end of batch.py. A call's *guards* are the locks or the claim that it must
-still hold when it commits (fence.py).
+The base class (batch.py) has the single steps:
+
+- `begin_only_run` makes the working set call `_fetch_for_run` at each miss.
+- `fetch_or_wait` fetches what was missed. If an index or a deletion is in the way, it waits instead, and the working
+  set then forgets what the run has read. That is why we take the `read_set` first.
+- `refetch` reads given requests at the newest revision.
+- `try_commit` sends the commit. It ends the call if the commit wins, and otherwise waits as long as the store says.
+
+A call's *guards* are the locks or the claim that it must still hold when it commits (fence.py).
 """
 
 from __future__ import annotations
@@ -46,11 +53,14 @@ from transport.client.errors import ClientError
 T = TypeVar("T")
 
 _SHORT_FETCHES: Final = 16
-"""A block that makes more fetches is a long one, which needs a read snapshot."""
+"""A block that makes more fetches is a long one, which asks the server to keep its revision readable."""
 _HOLD_MS: Final = 10
-"""Enough for a retry that follows at once. It doubles with each loss, and twice the block's own time is added."""
+"""How long a block reserves its rows, which is enough for a retry that follows at once.
+
+The time doubles with each loss, and twice the block's own time is added.
+"""
 _RETRY_WITHIN_S: Final = 3.0
-"""A later block is no retry. No reservation would have lasted for such a pause anyway."""
+"""A block that begins later than this after a loss does not count as its retry."""
 
 
 class _Loss(NamedTuple):
@@ -58,6 +68,7 @@ class _Loss(NamedTuple):
 
     place: object
     contender: Contender
+    """Has the number by which the store knows the owner of the reservation."""
     changed: list[ReadRequest]
     """What it had read, and a rival has changed."""
     losses: int
@@ -78,11 +89,15 @@ def _take_last_loss(place: object) -> _Loss | None:
 
 
 class _BlockContention(Contention):
-    """The reservation of a block, which may outlast that block."""
+    """The reservation of a block, which may outlast that block.
+
+    The batch releases the reservation at its end if `has_reservation` is set. So the methods here decide what happens
+    to it by changing that flag.
+    """
 
     def __init__(self, link: BatchLink, contender: Contender, earlier_losses: int) -> None:
         self._polled = WorkingSet()
-        """A loser polls its rows while it waits. That must not move the run's working set to a later revision."""
+        """The working set for the polls of a waiting loser. They would move the run's own to a later revision."""
         super().__init__(link, contender, self._polled, earlier_losses)
         self._has_taken_over = self.has_reservation
         """Whether the block has begun with the reservation that its earlier try has left."""
@@ -92,7 +107,10 @@ class _BlockContention(Contention):
         self._polled.used = {*requests}
 
     def note_rejection(self) -> None:
-        """A rejected commit that has asked for no reservation leaves nothing new to release."""
+        """Note a rejected commit, after which the base class assumes that the store has a reservation.
+
+        There is none if the commit has not asked for one, and no earlier try has left one.
+        """
         if not (self.hold_ms or self._has_taken_over):
             self.has_reservation = False
 
@@ -131,7 +149,8 @@ class InteractiveBatch(Batch):
     def take_over(self, run: Transaction, revision: int | None, answers: dict[ReadRequest, Any]) -> None:
         """Continue a query that has begun on its fast path, and has got these answers at this revision.
 
-        The running method keeps its transaction `run`, which gets the prefetching of the batch's unused one.
+        The method is running, so it has to keep its transaction `run`. The batch has made a transaction of its own,
+        which is dropped. But `run` gets its `speculation`, through which a run prefetches into the batch's working set.
         """
         run.speculation = run.prefetch_hints = self._call.transaction.speculation
         self._call.transaction = run
@@ -139,15 +158,16 @@ class InteractiveBatch(Batch):
             self.resume_at(revision, answers)
 
     def wait(self, work: Callable[[], T]) -> T:
-        """Make requests for the block. An error ends the call, even if the block catches it.
+        """Call `work`, which makes requests for the block, and return its result.
 
-        The error is kept in `call.ending`, so each later wait raises it again, and so does the commit.
+        An error ends the call, even if the block catches it. The error is kept in `call.ending`, so each later wait
+        raises it again without calling `work`, and so does the commit.
 
-        Each wait gets the whole timeout, because a block may take any time between its requests.
+        Each wait gets the whole timeout anew, because a block may take any time between its requests.
         """
         call, began = self._call, monotonic()
-        # This is a wait inside another, because the commit has to fetch the key of a lock. The outer one handles
-        # errors.
+        # The commit may have to fetch the key of a lock, which makes one wait inside another. The outer wait then
+        # handles the timeout and the errors.
         if self._is_waiting:
             return work()
         if call.ending is None:
@@ -197,8 +217,10 @@ class InteractiveBatch(Batch):
         was_answered = self._wait_for_coroutine(self._fetch_or_catch_up)
         if isinstance(self._call.ending, BaseException):
             raise self._call.ending
+        # After the wait, a plain key is simply missed again. But a request for an index or an offset may be one that
+        # the servers will never answer, so the run has to decide again whether it asks for that or scans the table.
         if not was_answered and (asks_index(missed) or type(missed) is OffsetPage):
-            raise RetryLookup  # The run has to decide again whether it asks the index or scans the table.
+            raise RetryLookup
 
     async def _fetch_or_catch_up(self) -> bool:
         """Fetch what the run has missed, and return whether that was answered.
@@ -210,7 +232,8 @@ class InteractiveBatch(Batch):
         if result is FetchResult.ANSWERED:
             return True
         if result is FetchResult.WAITED_FOR_INDEX and self._call.is_query:
-            # An index also answers for earlier revisions. So the query can stay, and catching up could only fail it.
+            # An index also answers for earlier revisions, so a query can stay at its own. Catching up could only end
+            # in a needless Conflict.
             self.restore_read_set(read_set)
         else:
             await self._catch_up(read_set)
@@ -219,7 +242,7 @@ class InteractiveBatch(Batch):
     async def _catch_up(self, read_set: ReadSet) -> None:
         """Move to the newest revision, or raise Conflict if the run would have read something else there."""
         working_set, call = self.working_set, self._call
-        if read_set.is_incomplete:
+        if read_set.is_incomplete:  # A long scan has dropped its pages, so there is nothing to compare them with.
             raise Compacted(f"{call.label} has read too many rows to move on to a newer revision; nothing was written")
         # A lost lock is no conflict, so its key is left to `_check_guards`.
         guard_keys = self._guard_keys()
@@ -229,7 +252,8 @@ class InteractiveBatch(Batch):
             return  # The call has timed out, and has that error as its ending.
         self._changed = [request for request, answer in seen.items() if working_set.peek(request) != answer]
         if self._changed:
-            self._check_guards()  # The rival may be the next holder of its lock.
+            self._check_guards()  # If the block has lost its lock to the rival, LeaseLost is the better error.
+            # The message names a changed row if there is one. The other requests are ranges.
             changed_keys = (request for request in self._changed if isinstance(request, str))
             call.contested = next(changed_keys, call.contested)
             raise Conflict(
@@ -247,7 +271,8 @@ class InteractiveBatch(Batch):
     def _check_guards(self) -> None:
         """Raise LeaseLost if the call has lost a lock or its claim, and otherwise have the commit check them.
 
-        The guards are read last, and anew for each commit, because a lock may be released while a block runs.
+        The guards are read last, and anew for each commit, because a lock may be released while a block runs. So the
+        run first forgets any earlier read of their keys, or else the commit would lose over such a released lock.
         """
         for key in self._guard_keys():
             self._call.transaction.read.pop(key, None)
@@ -261,7 +286,7 @@ class InteractiveBatch(Batch):
         if self._earlier and not self.working_set.used.isdisjoint(self._earlier.changed):
             earlier_losses = self._earlier.losses
         self.contention.reserve_for(_HOLD_MS if earlier_losses else 0)
-        # This makes the run's writes those of the batch's commit.
+        # This moves the run's writes into the batch's pending writes, from which the commit is made.
         self._call.transaction.keep()
         try:
             await self._commit_until_ended(took_s)
@@ -272,7 +297,11 @@ class InteractiveBatch(Batch):
             raise
 
     async def _commit_until_ended(self, took_s: float) -> None:
-        """Send the commit again after each rejection, for as long as the run's reads still hold."""
+        """Send the commit again after each rejection, for as long as the run's reads still hold.
+
+        A rejection need not mean that a read has changed. The commit may only have met a rival's reservation, or its
+        revision may have been too old to validate.
+        """
         call, run = self._call, self._call.transaction
         while self.calls_in_time():
             self._check_guards()
@@ -285,10 +314,9 @@ class InteractiveBatch(Batch):
             if call.is_over:
                 return
             self.contention.note_rejection()
-            # `_catch_up` raises Conflict if a read has really changed, because a loss may only mean that the revision
-            # was too old to validate. It is skipped for a scan that has merely waited for a reservation. A fetched page
-            # has more rows than the block has read, so comparing pages could find a false conflict. The next commit
-            # decides.
+            # Catching up compares the reads, and raises Conflict if one has really changed. We skip that for a run
+            # that has scanned and has only met a reservation, and let the next commit decide. A fetched page has more
+            # rows than the block has read, so comparing pages could find a false conflict.
             has_lost = call.losses > losses_before
             has_scanned = run.read_spans or run.indexes
             if has_lost or not has_scanned:
@@ -297,4 +325,5 @@ class InteractiveBatch(Batch):
 
 
 def _first_key(request: ReadRequest) -> str:
+    """The key of a request, or the start of its range."""
     return request if isinstance(request, str) else request[0]

@@ -8,8 +8,9 @@ notes the names on it, and skips to the end of the last instance, like a loose i
 a round trip for each large instance. So it also splits the rest of the range where it guesses that other names begin,
 and searches all parts with one fetch.
 
-`delete_instance` deletes the instance's range of keys, except for the counters of `Table.add` and of topics. Those
-stay, so that no key or id is handed out twice.
+`delete_instance` deletes the instance's range of keys, except for the *counters*, which are the highest key of each
+`Table.add` and the last id of each topic. Those stay, so that no key or id is handed out twice. The deletion is no
+transaction, but a few of etcd's commands that delete a range, which `_Deletion` chooses one by one.
 """
 
 from __future__ import annotations
@@ -45,6 +46,7 @@ from transport.util.decoding import Decode, decoder
 _INTERNAL: Final = (RESERVATIONS_KEY, INDEXES, CHANGES, SCHEDULES, KEY_BLOCKS, KEY_COUNTERS)
 """The beginnings of the keys in which Quorate keeps its own records. An instance with only such keys is not listed."""
 _PAGE_ROWS: Final = 8
+"""A page is small, because one row of an instance is enough to show its name."""
 
 _decode_step: Decode[etcd.DeleteStep | etcd.Refusal | Failed] = decoder(etcd.DeleteStep | etcd.Refusal | Failed)
 
@@ -146,12 +148,14 @@ def names_in(prefix: str, transaction: Transaction) -> list[str]:
 
     Returns the sorted names of the instances. The prefix is the class's, as in `replicated/room/`.
     """
+    # A query's scan asks for exactly `wanted` rows, and so for the very page that `require_pages` has fetched.
     transaction.is_query = True
     names: set[str] = set()
     end = prefix_end(prefix)
     searches = [_SearchRange(prefix, end, _PAGE_ROWS)]
     while searches:
-        # The servers skip an instance that is being deleted only if every page reaches to the end of its class.
+        # Each page is asked up to the end of the class, and we cut it at `search.stop` ourselves. Only by that end do
+        # the servers recognise a listing, which may skip an instance that is being deleted instead of waiting for it.
         transaction.require_pages((search.start, end, False, search.rows) for search in searches)
         # `require_pages` has fetched all pages together, so these scans make no further requests.
         rests = []
@@ -166,8 +170,11 @@ def names_in(prefix: str, transaction: Transaction) -> list[str]:
 def _read_page(prefix: str, search: _SearchRange, keys: list[str], names: set[str]) -> list[_SearchRange]:
     """Add the instances on a range's first page to `names`, and return the ranges that remain to be searched.
 
-    A *segment* is an instance's name as it is escaped in a key. `start` moves past each key, and past the whole
-    instance as soon as a key shows that it has data.
+    keys: The keys of that page. Each is the class's prefix, a *segment*, a slash and the rest. The segment is the
+        instance's name, with some characters escaped.
+
+    `start` is where the search goes on. It moves past each key, and past the whole instance as soon as a key shows that
+    the instance has data.
     """
     start, segment = search.start, ""
     segments = set()  # This includes deleted instances, whose counters fill a page just as small instances do.
@@ -178,13 +185,15 @@ def _read_page(prefix: str, search: _SearchRange, keys: list[str], names: set[st
         if segment and rest and not rest.startswith(_INTERNAL):
             start = prefix_end(f"{prefix}{segment}/")
             name = instance_of(key)
-            # No class reaches a key that was put by hand under another spelling.
+            # Someone may have put a key by hand whose segment is escaped differently. `on(name)` could not reach that
+            # key, so we do not list the name.
             if path_segment(name, "an instance") == segment:
                 names.add(name)
     # A short page has reached the end of the range.
     if len(keys) < search.rows or start >= search.stop:
         return []
-    if len(segments) > 2:  # Small instances are quicker to read in large pages.
+    # Several instances on one page are small ones. It is quicker to read through those in large pages than to skip.
+    if len(segments) > 2:
         return [_SearchRange(start, search.stop, min(16 * len(segments), LIST_LIMIT_MAX))]
     # The instances are large, so split the rest of the range. The next round then finds an instance in each part.
     guesses = (prefix + guess for guess in _later_names(search.start[len(prefix) :], segment))
@@ -195,11 +204,11 @@ def _read_page(prefix: str, search: _SearchRange, keys: list[str], names: set[st
 def _later_names(sought: str, found: str) -> Iterator[str]:
     """Guess how later names begin, after a search from `sought` has found the name `found`.
 
-    For each character up to the first in which the two differ, it tries a few higher characters. If a search from "t1"
-    has found "t20", the guesses are "u", "w" and "}", and then "t3", "t5" and "t;". A wrong guess only costs an empty
-    page.
+    For each character up to the first in which the two differ, we try a few higher characters, at growing distances
+    because the next name may be near or far. If a search from "t1" has found "t20", the guesses are "u", "w" and "}",
+    and then "t3", "t5" and "t;". The guesses only divide the range, so a wrong one costs a page and loses no name.
     """
-    if not found.isascii():
+    if not found.isascii():  # An escaped name is ASCII. Raising any other character might not give a valid one.
         return
     for position, character in enumerate(found):
         for step in 1, 3, 9:
@@ -211,51 +220,63 @@ def _later_names(sought: str, found: str) -> Iterator[str]:
 class _Deletion:
     """Chooses the commands that delete an instance. The caller sends them, blocking or not, until `start` is empty.
 
-    Each command asks to delete the range from `start` to `_end`. The first range has all keys after the counters, and
-    the second those before them. The `next` of an answer is one of these:
+    Each command asks to delete the *current range*, from `start` to `_end`. `_later` has the ranges that are still to
+    come. The `next` of an answer is one of these:
 
-    - empty, if the range is gone
-    - `start`, if the servers cannot begin yet, or are still at work
-    - `_end`, if the range is large, so that the servers delete the rest by themselves, in steps
-    - the key at which to continue
+    - It is empty if the range is gone. We take the next range from `_later`, or are done.
+    - It is `start` if the servers cannot begin yet. We pause, and send the same range again.
+    - It is `_end` if the range is large. The servers then delete the rest by themselves, in steps, which is a *sweep*.
+      To wait for that, we send the empty range from `_end` to `_end`, whose `next` is `_end` until the sweep is over.
+    - It is any other key if the servers have made no sweep for the rest. We go on from that key.
+
+    So the ranges come in this order, and a small instance needs only the first and the last:
+
+    1. The keys after the counters, which are all of the instance's data.
+    2. If that has begun a sweep, the definitions of the indexes, and then the empty range.
+    3. The keys before the counters.
 
     The caller puts `with deletion:` around each command. That turns a failure after the deletion has begun into
-    OutcomeUnknown, and makes a visitor's next query linearizable, so that it cannot see the deleted rows.
+    OutcomeUnknown. In a `with Bookmark():` block, it also makes the next query linearizable, because a local read could
+    still show the deleted rows.
     """
 
     def __init__(self, instance: Replicated) -> None:
         _refuse_in_method("delete_instance")
-        # These checks raise LeaseLost if the caller knows that it has lost a lock or its claim.
+        # Raise LeaseLost if the caller knows that it has lost its singleton's lock, its job's claim, or any other lock
+        # that it is inside (`HOLDS`). We have to check here, because the servers cannot check a lock for such a
+        # command.
         current_guard()
         for hold in HOLDS.get():
             hold.check()
         self.backend = backend = backend_of(instance, "delete_instance")
         self.client = backend.client
-        first, self._end = prefix_span(key_bytes(backend.prefix))
-        counters, self.start = prefix_span(key_bytes(backend.prefix + KEY_COUNTERS))
-        self._later = [(first, counters)]
+        instance_start, self._end = prefix_span(key_bytes(backend.prefix))
+        counters_start, counters_end = prefix_span(key_bytes(backend.prefix + KEY_COUNTERS))
+        self.start = counters_end
+        self._later = [(instance_start, counters_start)]
         """The ranges that follow, the next one last. Only keys that were put by hand sort before the counters."""
         self._definitions = prefix_span(key_bytes(backend.prefix + INDEXES))
         """The range of the keys that define the instance's indexes."""
         self._has_begun = False
+        """Whether any command has made progress, so that some keys may be gone."""
         self._called_at = time.monotonic()
 
     def command(self) -> bytes:
         return ForStore(encode(etcd.DeleteRangeRequest(self.start, self._end)))
 
     def note(self, answer: bytes) -> float:
-        """Take the answer to `command`; returns how many seconds to wait before the next command."""
+        """Take the answer to `command`, and choose the next range. Returns how many seconds to wait first."""
         step = _decode_step(answer)
         if not isinstance(step, etcd.DeleteStep):
             raise Refused(f"cannot delete the instance: {step.message}")
-        if step.next == self.start:  # It has made no progress, because the servers are still busy with this range.
+        if step.next == self.start:  # The servers cannot begin yet, or their sweep is not over.
             return step.pause_s(self.start, time.monotonic() - self._called_at)
         if not self._has_begun and step.next == self._end:
-            # The servers delete the rest in steps, and calls wait for that. So the indexes can go first, which
-            # spares the servers the removal of every single entry.
-            self._later.append((step.next, self._end))
+            # The first command has begun a sweep, and the instance's calls wait until that is over. So nobody needs the
+            # indexes. Deleting their definitions now spares the sweep the removal of every single entry.
+            self._later.append((step.next, self._end))  # This is the empty range by which we wait for the sweep.
             self.start, self._end = self._definitions
-        elif step.next or not self._later:
+        elif step.next or not self._later:  # Go on in this range. After the last range, `start` becomes empty.
             self.start = step.next
         else:
             self.start, self._end = self._later.pop()

@@ -1,9 +1,15 @@
 """`listen`: one reader's place in a topic.
 
 Each message names the one before it, so a listener needs only its *position*, which is the id of the last message that
-it has taken. It gets the next messages from its client's feed (following/topic_feed.py), which has one watch for all
-listeners to the topic, and keeps the latest messages. If the feed lacks the message after the position, the listener
-fetches a page from the store. If the store lacks it too, that is a gap, and the listener raises Compacted.
+it has taken. Its client has one *feed* for all listeners to the topic (following/topic_feed.py). The feed watches the
+topic, and keeps the latest messages. Its *head* has the topic's last id, and is replaced when new messages come.
+
+When a listener has handed out all that it has taken, `_advance` does the first of these that applies:
+
+1. If the feed has the messages after the position, the listener takes them.
+2. If the listener is not known to be at the topic's end, it fetches a page from the store. If the store lacks the next
+   message too, that is a gap, and the listener raises Compacted.
+3. Otherwise it waits until the feed replaces its head.
 
 `for` and `async for` share their code. With `blocks=True` the coroutines block instead of awaiting, so `run_at_once`
 can run them without an event loop.
@@ -59,17 +65,18 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
         self._position = _checked_id(after)
         """The id of the last message that the listener has taken; "" until it knows where to begin."""
         self._taken: deque[Message] = deque()
-        """The messages up to the position that the loop has yet to get."""
+        """The messages that the listener has taken, but has not handed out yet. The last one is at the position."""
         self._revision: int | None = None
         """The revision of the last page that the listener has fetched from the store, or None before the first."""
         self._is_at_end = False
-        """Whether the position was the topic's last id at `_revision`, so that only a new message can help."""
+        """Whether the position is the topic's last id, according to the latest page or head that we have used."""
         self._is_waiting = False
         """Whether a caller is inside `_next`. A second caller is refused."""
         # Without `after`, the listener begins at the topic's last id, and asks for that at once.
         self._fetching: Future[MessagePage] | None = None if after else self._feed().fetch("")
-        # On an event loop this must not block. The task's next calls wait for the answer instead, so that none of them
-        # can publish a message before the listener's start.
+        """The fetch whose page `_fetch` has yet to take, even if it has already been answered."""
+        # The caller must not publish a message before the listener knows its start, or the listener would miss it. A
+        # thread simply waits. An event loop must not block, so `note_start` has the task's next calls wait instead.
         if self._fetching and (is_on_loop() or isinstance(topic.backend.client, Client)):
             note_start(topic.backend.client, self._fetching)
         elif self._fetching:
@@ -100,6 +107,8 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
             raise RuntimeError("another task or thread is waiting on this listener. Call listen once for each of them")
         try:
             self._is_waiting = True
+            # We decode messages with the class's types, so the class must have passed its check against the stored
+            # data.
             if blocks:
                 self._topic.backend.wait_for_schema_check()
             else:
@@ -109,7 +118,8 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
         finally:
             self._is_waiting = False
         current_guard()  # This raises LeaseLost in a singleton or a job that has lost its lock or claim meanwhile.
-        doubt_bookmarks()  # The loop's queries must see the command that has published the message.
+        # In a `with Bookmark():` block, make the next query linearizable, so that it sees the publishing command.
+        doubt_bookmarks()
         message = self._taken.popleft()
         try:
             return message.id, self._topic.codec.decode(message.value, message.id)
@@ -120,11 +130,11 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
     async def _advance(self, *, blocks: bool) -> None:
         """Take the next messages from the feed or from the store, or else wait until there may be some."""
         feed = self._feed()
-        # The head is the topic's last id as the feed knows it. The feed replaces it for each new message.
         head = feed.head
-        # The first page always comes from the store, because the feed may still have messages that are gone there.
+        # We use the feed only after a first page from the store, because it may have messages that are gone there.
+        # Its head must also be newer than our last page, and no fetch for the present position may be outstanding.
         if self._revision is not None and head.revision > self._revision and not self._fetching:
-            # If the feed lacks the next message, this page is empty and does not reach the end, so we fetch below.
+            # If the feed lacks the next message, this takes nothing and clears `_is_at_end`, so that we fetch below.
             self._take(MessagePage(feed.messages_after(self._position, head), head.last_id, self._revision))
         if self._taken:
             return
@@ -142,16 +152,17 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
     async def _fetch(self, feed: TopicFeed, *, blocks: bool) -> None:
         """Take the page after the position from the store. Raises Compacted if the next message is gone.
 
-        `current_guard` raises LeaseLost in a singleton or a job that has lost its lock or its claim.
+        After a transient error, this only pauses, and the caller tries again.
         """
-        current_guard()
+        current_guard()  # A singleton or a job that has lost its lock or claim must not go on retrying.
+        # An interrupt of a blocking wait cancels the fetch. In a task, `shield` keeps it for the next call.
         if self._fetching is None or self._fetching.cancelled():
             self._fetching = feed.fetch(self._position)
         try:
             page = wait_for(self._fetching) if blocks else await asyncio.shield(asyncio.wrap_future(self._fetching))
         except ClientError as error:
             self._fetching = None
-            # The first fetch is not repeated, because the address may be wrong.
+            # We do not wait for a cluster that we have never reached, because its address may be wrong.
             if self._revision is None or not (is_transient(error) and self._topic.backend.is_open):
                 raise copy(error) from None
             if blocks:
@@ -180,7 +191,7 @@ class listen(Generic[V]):  # noqa: N801 - programs call it like a function
     def _feed(self) -> TopicFeed:
         """The feed is looked up each time, because a fork or a new connection begins another feed."""
         feed = feed_of(async_client(self._topic.backend.client), self._topic.prefix)
-        feed.listeners.add(self)
+        feed.listeners.add(self)  # This is a weak set, and the feed runs for as long as it has any listener.
         return feed
 
 

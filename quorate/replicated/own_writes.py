@@ -3,6 +3,13 @@
 A watch skips an answer that equals the last one. But take a loop that handles the first job of a table, and deletes it.
 If the next job happens to be equal, the loop must still get it. So query_watch.py yields an equal answer after a write
 of the loop itself, and backends.py records each write here.
+
+A write is recorded in two ways, because the loop's body and its wait for an answer may run in different contexts:
+
+- If the body starts a task that writes, as `asyncio.gather` does, that task has a copy of the loop's context. It cannot
+  set the loop's variables, but it can change the `LoopBody` that it finds in `_BODIES`.
+- If the loop waits for each answer in a new task, the `LoopBody` is only in that task's context, where the body cannot
+  find it. But the next such task inherits the body's `LAST_WRITE`, and sees that it has changed.
 """
 
 from __future__ import annotations
@@ -12,19 +19,20 @@ from typing import Final
 from weakref import ref
 
 LAST_WRITE: Final = ContextVar("quorate_last_write", default=0)
-"""The revision of the last command of this thread or task."""
+"""The revision of the last write of this thread or task."""
 
 
 class LoopBody:
     """Records whether one pass of a loop over a watch, or a task that it has started, may have written.
 
-    Such a task has a copy of the loop's context, so it can change this object, but not the loop's LAST_WRITE.
+    Making one adds it to `_BODIES` in the caller's context.
     """
 
     def __init__(self) -> None:
         self.may_have_written = False
         self.has_unknown_outcome = False
-        # Loops may be nested. The references are weak, because a loop that ends does not tell its context.
+        # Loops may be nested, so we keep the other passes that are still alive. The references are weak, because
+        # nothing removes a pass when it ends. Its loop just drops it.
         _BODIES.set((*(body for body in _BODIES.get() if body()), ref(self)))
 
 

@@ -37,6 +37,10 @@ class QueryWatch(Generic[R]):
         self, backend: Backend, query: Callable[[Transaction], R], identify: Callable[[], Hashable] = lambda: None
     ) -> None:
         self._subject = backend, query, identify
+        """The arguments for each loop's watcher.
+
+        `identify` returns a value that is equal for queries which can share their runs, or None for no sharing.
+        """
 
     def __iter__(self) -> Iterator[R]:
         with closing(ThreadWatcher(*self._subject)) as watcher:
@@ -59,25 +63,29 @@ class _ResultFilter:
         self._value: object = _NOTHING
         """The last answer, in a copy that the loop cannot change."""
         self._heads: dict[str, str] = {}
-        """The key of the first item of each queue that the query has read."""
+        """By a queue's prefix, the stored key of the item that the query last saw at its head."""
         self._last_write = 0
-        """The revision of this thread's or task's last write when the loop got its last answer (own_writes.py)."""
+        """The revision of this thread's or task's last write, as it was when the loop got its last answer."""
         self._body: LoopBody | None = None
         """The current pass of the loop, or None before the first answer."""
 
     async def next(self) -> SharedResult:
         """Wait for an answer that the loop is to get.
 
-        Two jobs in a row may be equal. So an equal answer is news if a queue has another item at its head. Jobs in a
-        table or a list have no such identity: there it is news after a write of the loop itself.
+        An answer that equals the last one is normally skipped. But take a loop that handles the first job and removes
+        it, while the next job happens to be equal. The loop must still get that one. So an equal answer is news too:
+
+        - if a queue has another item at its head, which we see by its stored key, or
+        - if the loop itself has written, because jobs in a table or a list have no such key that we would know.
         """
         body, watcher = self._body, self._watcher
-        # After a write of the loop, the answer must come from a run that began after that write.
+        # After a write of the loop, the answer must come from a run that began after that write. The watcher could
+        # otherwise take an earlier answer from another loop over an equal query.
         has_written = body is not None and (body.may_have_written or self._last_write != LAST_WRITE.get())
         if has_written:
             watcher.refuse_earlier_runs()
-        # The first answer needs no wait. Neither does one after OutcomeUnknown, since no change comes if the command
-        # was lost.
+        # The first answer needs no wait. Neither does one after a command has ended with OutcomeUnknown. If that
+        # command was lost, no change will come, and the loop has to get the same job again.
         if body is not None and not body.has_unknown_outcome:
             await watcher.until_changed()
         while True:
@@ -90,11 +98,15 @@ class _ResultFilter:
             await watcher.until_changed()
 
     def hand_out(self, answer: SharedResult) -> Any:
-        """Begin a pass of the loop; returns a value that the loop may change."""
-        doubt_bookmarks()  # The loop's queries must not see an older state than this answer.
+        """Begin a pass of the loop, and return the answer's value, which the loop may change.
+
+        So we need two objects: one for the loop, and one to compare with the next answer.
+        """
+        # In a `with Bookmark():` block, make the next query linearizable, so that it sees no older state than this one.
+        doubt_bookmarks()
         self._last_write, self._body = LAST_WRITE.get(), LoopBody()
         value, copied = answer.outcome.value, copy_data(answer.outcome.value)
-        if answer.is_shared:  # Other loops will copy the original too, so nobody may change it.
+        if answer.is_shared:  # Other loops will copy the original too, so this loop gets the copy.
             self._value = value
             return copied
         self._value = copied

@@ -1,25 +1,28 @@
 """`Queue`, as a method sees it, and as a handle names it for `consume`.
 
 Two kinds of keys occur here. An item's *stored key* is where the store has it. A *job key* is the text that a program
-gives, as in `append(mail, key="ann")`. The public methods call it `key`, and a variable `job` has a job's stored key.
+gives, as in `append(mail, key="ann")`. The public methods call it `key`, while a variable `job` has a stored key.
 
-The stored keys of the ready items are under the queue's prefix, and the store chooses them at the commit. So `append`
-reads nothing, and appends never conflict. Delayed, claimed and failed items are under other prefixes, which
-storage/kv/state/claims.py draws.
+The *ready* items are under the queue's prefix. An appended item has a provisional stored key, and the store chooses the
+real one at the commit. So `append` reads nothing, and appends never conflict. Delayed, claimed and failed items are
+under other prefixes, which `state_prefix` gives.
 
-Most of the complexity here is for jobs with a job key. The store keeps a *locator* for each job key, which says where
-its waiting job is (storage/kv/messages/job_keys.py). At the commit, a new job takes the place of the waiting one. Until
-then the transaction has both, so a method that reads the queue after such an append must be shown only the new job, in
-the old one's place (`_shown_at`).
+Most of the complexity here is for jobs with a job key:
 
-A *tag* is a digest of a job key, with which the stored keys of the job and of its locator end. Within a transaction,
-the locator is written with the stored key of the new job, which `transaction.added_job(locator)` returns. Each such
-locator must be passed to `transaction.note_locator`, or else the commit would store that write as it is. They are then
-in `transaction.pending.locators`, so the extra work is skipped if that is empty.
+- A *tag* is a digest of the job key. The job's stored key ends with it.
+- A *locator* is a key in the store that says where the waiting job with that tag is. Only the store can update it,
+  because only the store knows the real stored keys.
+- To add such a job, a transaction writes the job's provisional key to the locator, and calls `note_locator`. Because of
+  that note, the write is not stored as it is, but asks the store to replace the waiting job. `added_job(locator)` reads
+  the write back, or gives "". `pending.locators` has all noted locators, so we skip the extra work if that is empty.
 
-A view has the queue's prefix in `_key`, and the decoded rows of the run in `_rows` (tables/rows.py). `reader`,
-`writer`, `before_write` and `flushed` all return the run's transaction. The two for writes refuse a query, and
-`flushed` first shows the transaction the rows that the method has added.
+Until the commit, the transaction has both the old job and the new one. Say that the queue holds A, with the job key
+"ann", and then B, and that a method appends C with "ann". A scan finds A, B and C, but the commit will leave C and B.
+So `_shown_at` shows C at A's *place*, which is A's stored key, and shows nothing at C's own place.
+
+A `Queue` in a method has the queue's prefix in `_key`, and the objects that the run has read and changed in `_rows`.
+The methods `reader`, `writer`, `before_write` and `flushed` of those rows all return the run's transaction. `writer`
+and `before_write` raise in a query. `flushed` first tells the transaction of the assigned rows, so that scans see them.
 """
 
 from __future__ import annotations
@@ -50,8 +53,10 @@ if TYPE_CHECKING:
 V = TypeVar("V")
 
 KEY_CHARS_MAX: Final = 1_024
+"""The limit for a job key."""
 
 _numbers: Final = count()
+"""Numbers the delayed items of this process, so that their stored keys sort in the order of their appends."""
 
 
 class _JobKeys(KeyCodec):
@@ -118,6 +123,8 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         key: Identifies the job within this queue. If a job with this key is waiting, the new item and its delay replace
             that job. Jobs with the same key do not run at the same time.
         """
+        # Anything but a plain number, such as a timedelta or a bool, goes to `delay_ms_of`, which explains what is
+        # wrong.
         if type(delay_s) in (int, float) and delay_s <= 0:
             delay_ms = 0
         else:
@@ -132,7 +139,8 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
 
     def _new_delayed_key(self) -> str:
         """A unique stored key for a delayed item. The item gets an expiry, at which the store moves it to the queue."""
-        # Items that are due together join the queue in the order of their stored keys.
+        # Items that are due together join the queue in the order of their stored keys, so the number comes first. The
+        # random part tells the items of different processes apart.
         return f"{state_prefix(self._key, 'delayed')}{next(_numbers):016x}{secrets.token_hex(8)}/"
 
     def _append_keyed(self, item: V, delay_ms: int, tag: str) -> None:
@@ -144,12 +152,14 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         transaction = rows.before_write(self._codec.label)
         job = transaction.added_job(locator)
         was_delayed, is_delayed = not job.startswith(self._key), delay_ms > 0
-        # Ready and delayed jobs have different prefixes, so the earlier stored key fits only a job of the same kind.
+        # `job` is the job that this commit has already added with this tag, or "". If it has not been removed again,
+        # the new item takes over its stored key, and so its place. But ready and delayed jobs have different prefixes,
+        # so that works only for a job of the same kind.
         is_reusable = job and rows.has(job) and was_delayed == is_delayed
         if not is_reusable:
             if job:
                 rows.delete(job, self._codec)
-            # The appended value is only a placeholder, which `put_new` replaces.
+            # `append` only reserves a provisional key, with a placeholder as its value. `put_new` gives it the item.
             job = self._new_delayed_key() + tag if is_delayed else transaction.append(self._key, b"null", tag)
         transaction.note_locator(locator)
         transaction.put(locator, job.encode())
@@ -181,13 +191,18 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         # A source without `speculation`, such as a store in memory, does no prefetching.
         if transaction.speculation is None or transaction.added_job(locator):
             return
+        # `expect_beside` adds the locators of the likely next job keys to the fetch of this one. If this locator then
+        # names a job that needs a fetch, `expect_jobs` adds the jobs that those locators name.
         if rows.lacks(locator):
             rows.prefetch().expect_beside(job_key, RowOrigin(locator_key(self._key, ""), _JOB_KEYS, self._codec))
         transaction.get(locator)
         rows.prefetch().expect_jobs(locator)
 
     def _waiting_job(self, locator: str) -> str:
-        """The stored key of the waiting job with this locator, or "" if there is none."""
+        """The stored key of the waiting job with this locator, or "" if there is none.
+
+        If this commit has added a job, only that one counts, even if it has been removed again.
+        """
         transaction = self._rows.reader()
         if job := transaction.added_job(locator):
             return job if self._rows.has(job) else ""
@@ -214,7 +229,8 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
     def _failed(self) -> Iterator[FailedItem[V]]:
         rows, prefix = self._rows, state_prefix(self._key, "failed")
         errors = state_prefix(self._key, "errors")
-        # The items and their reasons are in two ranges with the same order of ids, so the scans advance together.
+        # The items and their reasons are in two ranges with the same order of ids, so the scans advance together. An
+        # item may lack its reason. When the reasons run out, `reason_key` becomes a key after all of them.
         transaction, reasons = rows.flushed(), rows.flushed().scan(errors, prefix_end(errors))
         reason_key, reason = "", b""
         for stored, raw in transaction.scan(prefix, prefix_end(prefix)):
@@ -225,6 +241,7 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
             item = None
             with suppress(TypeError):
                 item = self._codec.decode(raw, stored)
+            # If the method stores this item elsewhere, the fields that this release does not know must go along.
             rows.note_decoded(item, self._codec.from_stored(raw))
             yield FailedItem(item_id, item, failure.error, failure.attempts)
             rows.reader()  # This raises if the loop goes on after its method has returned.
@@ -236,6 +253,7 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
 
         Raises KeyError if no failed item has this id.
         """
+        # We move the stored JSON without decoding it, and only take out the fields that the class has dropped.
         raw = self._codec.without_dropped(self._take_failed(item_id))
         transaction = self._rows.writer(self._codec.label)
         tag = tag_in(item_id)
@@ -267,9 +285,10 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         transaction.delete(stored)
         transaction.delete(state_prefix(self._key, "errors") + item_id)
         if locator := locator_key_of(stored):
-            # `resend` needs this before it writes the locator, but so does `drop`, because it makes the commit a
-            # `KeyedCommit`. Earlier releases resent a job without its job key. To stop them, the store refuses any
-            # other commit that deletes such a failed job and appends to its queue, as `drop` and `append` would.
+            # `resend` needs this note before it writes the locator. `drop` writes no locator, but needs the note too,
+            # because it makes the commit a `KeyedCommit`. The store refuses any other commit that deletes a failed job
+            # with a tag and appends to its queue, because that is how earlier releases resent a job and lost its job
+            # key. A method that calls `drop` and then `append` would look the same.
             transaction.note_locator(locator)
         return raw
 
@@ -291,6 +310,7 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
     def __len__(self) -> int:
         length, transaction = self._rows.count(self._key, prefix_end(self._key)), self._rows.reader()
         if transaction.pending.locators:
+            # The count has both the new jobs and the stored ones that they will replace.
             length -= transaction.replaced_jobs(self._key)
         return length
 
@@ -298,6 +318,7 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         if not isinstance(other, Queue | list | tuple | deque):
             return NotImplemented
         items = list(other)
+        # One more item is enough to show that the queue is longer, so we need not read all of it.
         return list(islice(self, len(items) + 1)) == items
 
     def __bool__(self) -> bool:
@@ -311,6 +332,7 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         """The ready items as they will be after the commit, each with the stored key of its place."""
         pending, shown = self._rows.reader().pending, set[str]()
         passed = self._key  # All items before this stored key have been decoded.
+        # Tell prefetching of the loop, because the items may hold the keys that the method reads next.
         self._rows.note_scan(self._key, None, self._codec)
         try:
             for stored, item in self._rows.items(self._key, prefix_end(self._key), self._codec):
@@ -327,8 +349,8 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
             index = self._rows.count(self._key, passed)
             name = self._codec.label.rpartition(".")[2]
             remedy = f"to drop the item, catch this error in a command and run `del self.{name}[{index}]` there"
-            # The second text is for the log, and leaves out the error, which may show the item. A singleton's loop ends
-            # with this error, and only its log can give the advice.
+            # The second text is for the log, and leaves out the error, which may show the item's data. It repeats the
+            # advice, because if this error ends a singleton's loop, the log is all that anybody sees.
             raise with_log_text(
                 TypeError(f"{error}; {remedy}, or remove its key with `quorate kv delete`"),
                 f"{self._codec.label} cannot read its item {index}; {remedy}",
@@ -367,7 +389,7 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
             self._rows.delete(job, self._codec)
 
     def _note_head(self, stored: str) -> None:
-        """Keep the first stored key that the run sees, by which a watch tells equal items apart."""
+        """Note the first stored key that the run sees, by which a watched query tells equal items apart."""
         self._rows.reader().heads.setdefault(self._key, stored)
 
 
@@ -389,6 +411,7 @@ class QueueReference(Queue[Any]):
         """Decodes the items."""
         return self._codec
 
+    # Each method of a queue uses `_rows`, so this makes all of them raise. A type checker would reject the override.
     if not TYPE_CHECKING:
 
         @property
@@ -414,4 +437,5 @@ def delay_ms_of(seconds: object, what: str) -> int:
         raise TypeError(f"{what} must be a number of seconds, not {seconds!r:.80}{hint}")
     if not 0 <= seconds <= DURATION_MAX_S:
         raise ValueError(f"{what} must be from 0 to {DURATION_MAX_S:,} seconds (10 years), not {seconds!r:.80}")
+    # We round off the error of floats first, because 2.007 * 1000 is 2007.0000000000002, which would become 2008.
     return ceil(round(seconds * 1_000, 6))

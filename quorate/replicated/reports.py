@@ -1,15 +1,17 @@
 """`query_instances`: runs one function on many instances of a class, as one query.
 
-A loop over instances makes a round trip for each, because nothing can predict what it will read next. Here the function
-runs on all instances side by side, as the calls of a batch do. Each run stops at the first row that it lacks, and one
-fetch brings what all of them have missed. So the number of requests follows the steps of the function, and not the
-number of instances.
+We call one such call a *report*. A loop over instances would make a round trip for each, because nothing can predict
+what it will read next. So a report runs the function on many instances side by side, in *rounds*:
 
-The rounds need a thread that can wait for each fetch, and a *working set* of their own, which is a batch's cache of
-rows at one revision. Only a long call has both (calls/batch.py). So the first run of a report raises `NeedsThread` at
-once, and the runner continues it as a long call.
+1. The function runs on each instance. All runs read from one *working set*, which is a cache of rows at one revision.
+2. A run that lacks a row adds that request to the working set's `missed`, and is stopped by `Restart`.
+3. One fetch brings what all runs have missed, and the stopped runs begin again in the next round.
 
-A run that lacks a row adds it to the working set's `missed`, and is stopped by `Restart`.
+So the number of requests follows the steps of the function, and not the number of instances.
+
+To the backend, the whole report is one run of one query. That run needs a thread that can wait for each fetch, and a
+working set that it shares with no other call. Only a *long call* has both, which is a call that has been taken out of
+its batch. So a report's first run raises `NeedsThread` at once, and the backend runs it again as a long call.
 """
 
 from __future__ import annotations
@@ -38,7 +40,8 @@ S = TypeVar("S", bound=Replicated)
 R = TypeVar("R")
 
 _ROUNDS_MAX: Final = 16
-"""Each round runs the function from its start. An instance that needs more rounds goes on alone, and waits for rows."""
+"""Each round runs the function from its start, which wastes more and more work. So after this many rounds, each
+remaining instance goes on alone, in one run that waits for its rows."""
 
 
 class _QueryInstances:
@@ -103,12 +106,15 @@ class _Report(Generic[S, R]):
         self._cls, self._function = cls, function
         self._method = FunctionMethod(cls, function, is_query=True)
         self._names = None if names is None else [*dict.fromkeys(names)]
-        # A key that is limited to some instances may have no right to the default one.
+        # The report needs some handle for its backend. We take a named instance if we can, because a client whose
+        # access is limited to some instances may have no right to the default one.
         self._first = cls.on(client, self._names[0]) if self._names else cls.on(client)
         self.backend = backend_of(self._first, "query_instances")
         self._shared = [shared_function(function)]
         self._changed: list[str] = []
         """The captured objects that the function has changed, for `run_checked`."""
+        # A built-in query gets no warnings that advise changing it. `counted_under` puts the report's costs on the
+        # class, and not on the instance of `_first`.
         self.query: Invocation[dict[str, R]] = Invocation(
             self._run_checked,
             self._method.label,
@@ -126,12 +132,14 @@ class _Report(Generic[S, R]):
         return run_checked(self._method.label, self._function, self._shared, self._changed, run)
 
     def _run(self, transaction: Transaction) -> dict[str, R]:
-        """The report as one run of a query. It takes the instances in groups, each of which fits into one fetch."""
+        """The report as one run of a query. It takes the instances in groups, with as many as a fetch has ranges."""
+        # A transaction reads from one of these:
+        # - A long call's working set. That has `on_miss`, the function by which a run waits for its rows.
+        # - An ordinary batch's working set. That has `on_miss` only if the server is on this host (`is_near`).
+        # - The fast path for a query with one fetch. That has no working set, and sets `keeps_pages`.
+        # - A store in memory, which has no working set either.
         working_set = transaction.speculation.working_set if transaction.speculation else None
-        # `on_miss` is set if a run can wait for its rows. Apart from a long call, that is also so for an ordinary call
-        # to a server on this host, which sets `is_near`.
         is_long_call = working_set is not None and working_set.on_miss is not None and not working_set.is_near
-        # Apart from a store in memory, the fast path for a query with one fetch has no working set. It `keeps_pages`.
         is_in_memory = working_set is None and not transaction.keeps_pages
         if not (is_long_call or is_in_memory):
             raise NeedsThread
@@ -139,13 +147,15 @@ class _Report(Generic[S, R]):
         if working_set is None:
             # A store in memory needs no fetches, so each instance simply runs once, in a new transaction on that store.
             return {name: self._run_one(self._handle(name), name, transaction.beside()) for name in names}
-        # Scan a small table that lacks an index. Otherwise the report would define an index in each of many tiny
-        # instances.
+        # A lookup normally has the servers build an index that they lack. This makes it scan a small table instead, or
+        # else the report would define an index in each of many tiny instances.
         working_set.spares_small_tables = True
         results: dict[str, R] = {}
         for first in range(0, len(names), RANGES_MAX):
             results |= self._run_side_by_side(names[first : first + RANGES_MAX], working_set)
             working_set.drop_answers()  # A report over all instances may read more than fits into memory.
+        # If the store was restored since the class was checked against it, this has the report repeated after a new
+        # check.
         self.backend.confirm_schema_check(transaction, joined=None)
         return {name: results[name] for name in names}
 
@@ -155,12 +165,13 @@ class _Report(Generic[S, R]):
         waiting = {name: self._handle(name) for name in names}
         alone: dict[str, S] = {}
         for _ in range(_ROUNDS_MAX):
-            with working_set.collecting_misses():
+            with working_set.collecting_misses():  # In here, a miss stops its run instead of waiting for a fetch.
                 for name, handle in [*waiting.items()]:
                     misses = len(working_set.missed)
                     if self._finishes(handle, name, working_set, results):
                         del waiting[name]
-                    # In rounds, a long scan would begin anew for each page. So it goes on alone afterwards.
+                    # The run's last miss shows a scan of many pages. In rounds, that would begin anew for each page. So
+                    # we take back this run's misses, and let it go on alone afterwards.
                     elif is_long_scan(working_set.missed[-1]):
                         del working_set.missed[misses:]
                         alone[name] = waiting.pop(name)
@@ -178,6 +189,7 @@ class _Report(Generic[S, R]):
         try:
             result = self._run_one(handle, name, _transaction_on(working_set))
         except (Restart, Exception):
+            # After a miss, any error may come from the missing row, so we just run the function again later.
             if len(working_set.missed) == misses:
                 raise
             return False
@@ -187,9 +199,11 @@ class _Report(Generic[S, R]):
         return True
 
     def _handle(self, name: str) -> S:
+        """Make an instance's handle. Unlike `on`, this begins no background work, which could cost a request each."""
         return unprepared(self._cls, self._first, name)
 
     def _run_one(self, handle: S, name: str, transaction: Transaction) -> Any:
+        """Run the function on one instance. `_run_checked` checks the captured objects, so this run does not."""
         try:
             return unchecked_run(self._method, handle, transaction)
         except Exception as error:

@@ -1,8 +1,11 @@
 """`savepoint`: undoes a part of a command.
 
-A savepoint makes no request. `Rows.save` (tables/rows.py) records the state of the run when the block begins, and
-`Rows.roll_back` returns to it if the block raises. methods.py puts the same `Savepoint` around a nested command whose
-caller could catch its exception.
+A savepoint makes no request, because a command's changes stay in this process until its commit. They are in the run's
+`Rows`, which has the decoded objects and the writes. `Rows.save` records their state when the block begins, and
+`Rows.roll_back` returns to that state if the block raises.
+
+methods.py puts the same `Savepoint` around a command that another command calls, if the caller could catch its
+exception.
 """
 
 from __future__ import annotations
@@ -45,27 +48,33 @@ def savepoint(state: Replicated, /) -> AbstractContextManager[None, None]:
         raise TypeError(
             "savepoint needs the `self` of a running method. Write `with savepoint(self):` inside a @command"
         )
+    # A query changes nothing, so it has nothing to undo.
     return _WrittenSavepoint(rows) if rows.is_command else nullcontext()
 
 
 class Savepoint:
     """Undoes the changes of its block if that raises.
 
-    arguments: For a nested command, all objects through which it can reach the rows that its caller holds. None means
-        that the block may reach any of them.
+    The block can change a row in place if the method already holds its object, so a savepoint has to copy such rows.
+
+    arguments: For a nested command, all objects through which it can reach the rows that its caller holds. That can
+        save copies. None means that the block may reach any of those rows, as a `with` block can through its variables.
     """
 
     def __init__(self, rows: Rows, arguments: tuple[Any, ...] | None = None) -> None:
         self._rows, self._arguments = rows, arguments
         self._saved: list[SavedState] = []
+        """This is a stack, because a program may enter the same object again inside its block."""
 
     def __enter__(self) -> None:
         self._saved.append(self._rows.save(self._arguments))
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         saved = self._saved.pop()
-        self._rows.release(saved)
-        # After a Restart the whole run is discarded. GeneratorExit only means that a loop has ended early.
+        self._rows.release(saved)  # This only stops the copying for this savepoint, so we can still roll back.
+        # Restart stops a run that lacks a row, and the whole run is then discarded. GeneratorExit only means that a
+        # loop over a generator with this block has ended early. And once the run is over (not `is_open`), it is too
+        # late to undo anything.
         if kind not in (None, Restart, GeneratorExit) and self._rows.is_open:
             self._rows.roll_back(saved)
 

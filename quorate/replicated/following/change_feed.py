@@ -1,19 +1,23 @@
 """Tells the watched queries of a client when something that they have read changes.
 
-After each run of a watched query, the backend calls `until_changed` with that run's transaction. The run becomes a
-*reader* of some *targets*, each of which is a key or a prefix. A *poll* is a long poll on the store (quorate/watch.py),
-which serves all readers whose targets it covers. So a thousand queries over one room need one poll, and an index finds
-the readers of each changed key.
+Each query could have a long poll of its own on the store, but a thousand queries over one room should need only one. So
+queries share their polls, and most of this file decides how wide each poll is.
 
-1. At first, one poll serves an instance. It asks for the longest prefix that all targets share.
-2. A poll that keeps bringing changes which nobody has read is split, and each target gets a poll of its own. Only a
-   field with more than `FIELD_POLLS_MAX` targets keeps one poll for all.
-3. Such a poll pauses while it brings only unread changes, so that they come in batches.
-4. A reader comes with the revision of its run, which the poll may have passed. So a poll remembers its latest keys, and
-   goes back if those are too few. A reader that is far behind gets polls of its own, and holds up no other.
+- A *reader* (`_WaitingQuery`) is one run of a query, for whose transaction the backend has called `until_changed`.
+- A *target* (`_WatchedKeys`) is a key or a prefix. A reader has a target for each thing that it has read.
+- A *poll* (`_Poll`) keeps asking for the changes of one target, and wakes the readers of all targets within that one.
+- A *scope* is an instance, or the part of it that the client may read. A *feed* (`_ScopeFeed`) has a scope's polls.
+- A change is *unread* if it concerns no reader of its poll.
 
-A `_WaitingQuery` is a reader, and `_WatchedKeys` is a target. A `_ScopeFeed` has the polls of one *scope*, which is an
-instance, or the part of it that the client may read. A change that wakes no reader is *unread*.
+These are the rules:
+
+1. At first, one poll serves a whole scope. It asks for the longest prefix that all targets share.
+2. A poll that has brought many unread changes is split, and each target gets a poll of its own. But if one field of the
+   class would then have more than `FIELD_POLLS_MAX` polls, they are merged into one.
+3. A poll that still brings only unread changes pauses between its requests, so that the changes come in batches.
+4. A new reader needs the changes after the revision of its run, and the poll may be past that. So a poll remembers the
+   keys that have changed lately. If it does not remember far enough, it asks again from the reader's revision.
+5. All readers of a poll have to wait while it catches up again. So a reader that is far behind gets a feed of its own.
 
 All of this runs on the client's loop.
 """
@@ -39,13 +43,15 @@ from storage.kv.messages.keys import key_bytes, key_text, shared_prefix
 from storage.kv.messages.protocol import Change
 
 FIELD_POLLS_MAX: Final = 16
+"""After a split, the targets in one field have at most so many polls."""
 UNREAD_MAX: Final = 16
-"""A poll is split after so many changes that nobody has read."""
+"""A poll tries to split each time that it has brought so many unread changes."""
 GATHER_S: Final = 0.025
 """The pause of a poll that keeps bringing only unread changes."""
 RECENT_KEYS_MAX: Final = 1_024
 """A poll remembers the latest change of so many keys, for the readers that come late."""
 _RECENT_VALUE_BYTES_MAX: Final = 1_024
+"""A poll also remembers the value of such a change, unless that is larger than this."""
 REWIND_MAX: Final = 4_096
 """A shared poll goes back by at most so many revisions for a new reader."""
 LINGER_S: Final = 5.0
@@ -63,7 +69,7 @@ class _WatchedKeys(NamedTuple):
 
 
 class _WaitingQuery:
-    """One run of a query, which waits for a change."""
+    """One run of a query, which waits for a change. `read` is its transaction, which has read at `revision`."""
 
     def __init__(self, read: Transaction, revision: int) -> None:
         self.read, self.revision = read, revision
@@ -78,7 +84,7 @@ class _WaitingQuery:
 
 
 class _Subscription(NamedTuple):
-    """A reader's wait for one target. It has missed no change of it up to `revision`."""
+    """A reader's wait for one target. Only the changes after `revision` still have to be checked for it."""
 
     revision: int
     target: _WatchedKeys
@@ -109,6 +115,8 @@ def _feed_for(client: Client, scope: str, revision: int) -> _ScopeFeed:
 
 def _targets(read: Transaction) -> set[_WatchedKeys]:
     """What a run has read, as keys and prefixes. A lookup in an index counts as a read of its whole table."""
+    # `read_spans` and `counted` are the ranges that the run has scanned and counted. A poll cannot ask for a range, so
+    # each is widened to the prefix that its keys share. `read.read` has the single keys.
     spans = {(key_bytes(start), key_bytes(end)) for start, end in read.read_spans + read.counted if start < end}
     tables = {_WatchedKeys(reads.index.table, True) for reads in read.indexes.values()}
     prefixes = tables | {_WatchedKeys(key_text(_whole_characters(shared_prefix(span))), True) for span in spans}
@@ -116,7 +124,7 @@ def _targets(read: Transaction) -> set[_WatchedKeys]:
 
 
 def _whole_characters(prefix: bytes) -> bytes:
-    """A prefix without an incomplete character at its end. Two keys may share only the first byte of one."""
+    """Cut an incomplete character off a prefix. Two keys may share only the first byte of a character in UTF-8."""
     try:
         prefix.decode()
     except UnicodeDecodeError as error:
@@ -129,21 +137,23 @@ def _scope(client: Client, key: str) -> str:
 
     It is empty for a key of no instance, such as the lock that a singleton's query has read.
     """
+    # The key of an instance is "replicated/CLASS/INSTANCE/...".
     *names, _ = key.split("/", 3)
     if len(names) < 3 or names[0] != "replicated":
         return ""
-    # The shortest prefix that grants the key is the widest. Without any, only the key itself can be asked for.
+    # A limited client may read only some prefixes. The shortest one that has this key is the widest. If none has it, we
+    # can ask only for the key itself. Of that prefix and the instance's, the longer one is the narrower.
     granted = min((prefix for prefix in granted_prefixes(client) if key.startswith(prefix)), key=len, default=key)
     return max("/".join(names) + "/", granted, key=len)
 
 
 def _field(target: _WatchedKeys) -> list[str]:
-    """The name of the target's field, in a list that is empty if the target is wider than a field."""
+    """The target's field, as in ["seats"] for "replicated/desk/default/seats/A7". It is [] for a shorter key."""
     return target.key.split("/", 4)[3:4]
 
 
 class _ScopeFeed:
-    """The polls of one scope. The shared one is among its client's feeds until they have ended."""
+    """The polls of one scope. The client keeps its shared feed in `feeds_of(client)`, until the last poll has ended."""
 
     def __init__(self, client: Client, scope: str) -> None:
         self.client, self._scope = client, scope
@@ -151,6 +161,7 @@ class _ScopeFeed:
         self._is_split = False
         """Whether a poll has brought too many unread changes. From then on, targets get polls of their own."""
         self._sweep: asyncio.TimerHandle | None = None
+        """The timer that will end the polls without readers."""
 
     def is_far_ahead_of(self, revision: int) -> bool:
         """Whether a poll might have to go back too far for a reader with this revision."""
@@ -189,10 +200,12 @@ class _ScopeFeed:
 
     def split(self, poll: _Poll) -> None:
         """Replace a poll by narrower ones, if there are any."""
-        # A split gains nothing if a reader needs the whole target, or if the field's polls would only be merged again.
+        # A split gains nothing if some reader needs the poll's whole target. Nor does it if the poll is already a
+        # field's merged one and still has too many targets, because their polls would only be merged again.
         is_narrowest = poll.target in poll.readers or (self._is_split and len(poll.readers) > FIELD_POLLS_MAX)
         if not is_narrowest:
             self._is_split = True
+            # The earliest revision comes first, so that no new poll has to go back for a later subscription.
             for subscription in sorted(self._end(poll), key=lambda subscription: subscription.revision):
                 self.add(subscription)
 
@@ -221,7 +234,7 @@ class _ScopeFeed:
             self._leave()
 
     def _leave(self) -> None:
-        if feeds_of(self.client).get(self._scope) is self:
+        if feeds_of(self.client).get(self._scope) is self:  # A private feed is not there.
             del feeds_of(self.client)[self._scope]
 
 
@@ -231,22 +244,27 @@ class _Poll:
     def __init__(self, feed: _ScopeFeed, target: _WatchedKeys, after: int) -> None:
         self._feed, self.target = feed, target
         self.readers: dict[_WatchedKeys, set[_WaitingQuery]] = {}
+        """The waiting readers, by their own targets."""
         self._prefix_lengths: Counter[int] = Counter()
-        """How many of the prefixes in `readers` have each length."""
+        """How many of the prefixes in `readers` have each length.
+
+        To find the readers of a changed key, we cut the key to each of these lengths, instead of trying every prefix.
+        """
         self._unread = 0
-        """How many changes without a reader it has brought since it last tried to split."""
+        """How many unread changes the poll has brought since it last tried to split."""
         self._has_new_reader = asyncio.Event()
         self._start(after)
 
     def _start(self, after: int) -> None:
+        """Begin to ask for the changes after a revision, and forget the recent ones."""
         self._revision = after
         """No reader has missed a change up to here."""
         self._recent: OrderedDict[str, int] = OrderedDict()
         """The revision of each key that has changed after `recent_after`, the latest last."""
         self._values: dict[str, bytes | None] = {}
-        """The new values of those keys, if they are small.
+        """The new values of those keys, if they are small. None stands for a deletion.
 
-        A value tells whether a query's lookup would find the row.
+        A late reader that has looked rows up in an index needs the value, to tell whether the row would now be found.
         """
         self.recent_after = after
         """The revision after which `_recent` has every changed key."""
@@ -259,7 +277,7 @@ class _Poll:
             task.cancel()
 
     def stop(self) -> list[_Subscription]:
-        """Ask no more; return the subscriptions of its readers."""
+        """Stop asking, and return the subscriptions, which another poll can continue from where this one has come."""
         self._cancel()
         readers, self.readers = self.readers, {}
         return [
@@ -286,9 +304,10 @@ class _Poll:
         """Whether the poll has already passed a change that the reader's run has not seen."""
         if not subscription.target.is_prefix:
             return self._recent.get(subscription.target.key, 0) > subscription.revision
+        # The target is a prefix, so we ask the reader's transaction about each key that has changed since.
         later = takewhile(lambda key: self._recent[key] > subscription.revision, reversed(self._recent))
         read, values = subscription.reader.read, self._values
-        # Without the value, it cannot tell whether a lookup would show the row, so any read of the key counts.
+        # Without the value, we use the coarser `has_read`, which after a lookup holds for each row of that table.
         return any(read.is_changed_by(key, values[key]) if key in values else read.has_read(key) for key in later)
 
     def remove(self, target: _WatchedKeys, reader: _WaitingQuery) -> None:
@@ -306,7 +325,7 @@ class _Poll:
     async def _follow(self) -> None:
         """Ask for changes and wake their readers, for as long as there are readers."""
         client, (key, is_prefix) = self._feed.client, self.target
-        unread_answers = 0
+        unread_answers = 0  # How many answers in a row have had only unread changes.
         while self.readers:
             watch = Watch(client, key, is_prefix=is_prefix, after=self._revision, result=result_of)
             answer = await next_changes(watch)
@@ -315,10 +334,10 @@ class _Poll:
             self._unread += unread
             if self._unread >= UNREAD_MAX:
                 self._unread = 0
-                self._feed.split(self)
+                self._feed.split(self)  # If the poll is replaced, this task is cancelled at its next `await`.
             is_all_unread = 0 < unread == len(answer.changes)
             unread_answers = unread_answers + 1 if is_all_unread else 0
-            # The readers that were woken leave first. If none is left, no further request is needed.
+            # Either wait lets the woken readers leave. If none is left then, the loop ends without another request.
             if unread_answers > 1:
                 await self._gather()
             else:
@@ -332,13 +351,13 @@ class _Poll:
                 await self._has_new_reader.wait()
 
     def _tell(self, changes: Iterable[Change]) -> int:
-        """Wake the readers of these changes; returns how many had none."""
+        """Wake the readers of these changes, remember the changes for late readers, and return how many were unread."""
         unread = 0
         for change in changes:
             readers = [*self._readers_of(change.key, change.value)]
             unread += not readers
             for reader in readers:
-                if reader.revision < change.revision:
+                if reader.revision < change.revision:  # Otherwise the reader's run has already seen this change.
                     reader.wake()
             self._recent[change.key] = change.revision
             self._recent.move_to_end(change.key)
@@ -353,7 +372,7 @@ class _Poll:
     def _readers_of(self, key: str, value: bytes | None) -> Iterator[_WaitingQuery]:
         """The readers that a change concerns.
 
-        Under a prefix, the reader's transaction says whether it has read the row.
+        A prefix may be wider than what the run has read, so its transaction decides whether the change matters.
         """
         yield from self.readers.get(_WatchedKeys(key, False), ())
         for length in self._prefix_lengths:
@@ -363,7 +382,7 @@ class _Poll:
     def _ended(self, task: asyncio.Task[None]) -> None:
         """After the poll's task has ended, restart it or close the poll.
 
-        After Compacted, the readers just run again.
+        If the servers no longer have the changes (Compacted), the readers get no error, and just run again.
         """
         error = None if task.cancelled() else task.exception()
         if task is not self._task:  # The poll has been stopped, or has begun anew.

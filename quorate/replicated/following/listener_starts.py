@@ -1,11 +1,12 @@
 """Keeps a task's calls from overtaking the listeners that it has just created.
 
-On an event loop, `listen` cannot wait for the topic's last id. If the task's next command reached the cluster first,
-the listener would begin after that command's messages. A chat's visitor would then miss their own greeting. Queries
-wait too, because a message that falls between a query's answer and the listener's start would be in neither.
+A listener without `after=` begins at the topic's last id, which it has to fetch. On an event loop, `listen` cannot wait
+for that fetch. If the task's next command reached the cluster first, the listener would begin after that command's
+messages, and a chat's visitor would miss their own greeting. Queries must wait too, because a message that is published
+between a query's answer and the listener's start would be in neither.
 
-So `listen` calls `note_start` with its request for that id. quorate/replicated/bookmarked_calls.py makes each call wait
-for the futures from `starts_of`.
+So `listen` passes its fetch to `note_start`, and quorate/replicated/bookmarked_calls.py makes each call wait for the
+futures from `starts_of`.
 """
 
 from __future__ import annotations
@@ -25,9 +26,12 @@ STARTS: Final[ContextVar[dict[Future[None], Client] | None]] = ContextVar("quora
 
 def note_start(client: AnyClient, fetch: Future[Any]) -> None:
     """Have the calls of this task, and of the tasks that it starts, wait until the fetch has ended."""
+    # A task that this one starts shares the dict. We replace an empty dict, because earlier tasks may still have it,
+    # and those need not wait for this listener.
     STARTS.set(starts := STARTS.get() or {})
+    # The calls wait for a future of their own, because an error of the fetch is only for the listener to raise.
     start: Future[None] = make_future()
-    start.set_running_or_notify_cancel()  # A cancelled call must not cancel the future for the other calls.
+    start.set_running_or_notify_cancel()  # A running future cannot be cancelled, so one call cannot end others' waits.
     starts[start] = async_client(client)
     start.add_done_callback(starts.pop)
     fetch.add_done_callback(lambda _: start.set_result(None))
@@ -35,4 +39,5 @@ def note_start(client: AnyClient, fetch: Future[Any]) -> None:
 
 def starts_of(client: AnyClient) -> list[Future[None]]:
     """The futures for which a call of this client has to wait."""
+    # We copy the dict, because the client's thread removes a future from it when its fetch ends.
     return [start for start, asking in (STARTS.get() or {}).copy().items() if asking is async_client(client)]

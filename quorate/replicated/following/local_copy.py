@@ -1,13 +1,17 @@
 """`LocalCopy`: keeps a partial copy of one instance up to date, for `stale` queries (stale.py).
 
-It begins with the instance's first rows, and adds what queries fetch later. Its loop `_follow` asks for the changes
-since its revision, applies them to a new `PartialCopy`, and publishes that as `view`, together with the time at which
-it was current. That time gives a query's `age_s`.
+The copy begins with the instance's first rows, and gains the rows that queries fetch later. Queries read its `view`,
+which is a `PartialCopy` of the rows at one revision, with the time at which that revision was last known to be current.
+That time gives a query's `age_s`. The rows of a view never change, so each update *publishes* a new view.
 
-It asks for changes by stale reads, since their answers tell the server's own age. A watch alone would not do, because a
-silent watch cannot tell a quiet store from a server that is cut off. A watch only wakes the loop.
+The loop `_follow` asks for the changes since the view's revision. It does that by stale reads, because their answers
+say how old the server's own state is. A watch would not do, because a silent watch cannot tell a quiet store from a
+server that is cut off. So a watch only wakes the loop.
 
-All of this runs on the client's loop. Other threads read `view`, and call `keep`.
+A query fetches at the revision of its view, and the copy may move on before it takes that *answer* in. So the copy also
+keeps its recent changes, and applies them to such an answer first.
+
+All of this runs on the client's loop, except that other threads read `view`, set `is_used` and call `keep`.
 """
 
 from __future__ import annotations
@@ -41,21 +45,23 @@ from transport.util.decoding import Decode, decoder
 T = TypeVar("T")
 
 COPIES_MAX: Final = 256
+"""A client follows at most so many instances. A query on any other instance fetches all that it reads."""
 COPIES_BYTES_MAX: Final = 32 << 20
+"""The memory for all copies of a client."""
 
 FIRST_ROWS: Final = 1_000
 """A new copy loads so many rows, so a small instance is copied whole."""
 HEARTBEAT_S: Final = 0.25
-"""How often the copy of a quiet object renews its age."""
+"""How often the copy of a quiet instance renews its age. It is also the pause after an error."""
 GATHER_S: Final = 0.005
-"""The pause after changes, so that those of a busy object come in batches."""
+"""The pause after changes, so that those of a busy instance come in batches."""
 IDLE_S: Final = 600.0
 """A copy that no query has used for this long is dropped."""
 
 _GROWTH_BYTES: Final = 256 << 10
-"""Once new rows have added this much, and half of the copy's size, the copy stops taking in rows unasked."""
+"""A copy stops taking in new rows unasked once changes have added more than this, and more than half of its size."""
 _RECENT_BYTES: Final = LIST_BYTES_MAX // 4
-"""The limit for the latest changes that a copy keeps."""
+"""The limit for a copy's recent changes. They also get at most an eighth of the copy's share of the memory."""
 
 _decode_changes: Decode[KeyChanges | Failed] = decoder(KeyChanges | Failed)
 
@@ -68,7 +74,7 @@ class CopyView(NamedTuple):
 
 
 class LocalCopy:
-    """The copy of the keys with one prefix.  It is among its client's copies for as long as it follows the store."""
+    """The copy of the keys with one prefix. It puts itself into `copies_of(client)`, and leaves when `_follow` ends."""
 
     def __init__(self, client: Client, prefix: str, view: CopyView) -> None:
         self.view = view
@@ -85,26 +91,26 @@ class LocalCopy:
         self._fetched: deque[tuple[Fetch, Fetched, int]] = deque()
         """The answers that queries have got, with their sizes, until they are added to the rows."""
         self._fetched_bytes = 0
-        """The size of all answers since a new view was last made or asked for, including those that are not kept."""
+        """The size of the answers since a new view was last made or asked for, also of those not in `_fetched`."""
         self._grown = 0
-        """The bytes that changes have added, as opposed to queries."""
+        """The bytes that changes have added to the rows. What queries have fetched does not count."""
         self._watch: asyncio.Task[None] | None = None
         """The long poll that wakes `_follow` at the next change."""
         self._copies[prefix] = self
         spawn(client, self._follow()).add_done_callback(self._end)
 
     def keep(self, request: Fetch, fetched: Fetched, size: int) -> None:
-        """Keep the answer to a query's fetch. It joins the rows with the next changes, or sooner if many answers wait.
+        """Keep the answer to a query's fetch, so that the next view has it among its rows.
 
-        Until then, the view serves it from its `answers`, which hold only at the view's revision and are limited in
-        size.
+        Until then, the present view serves it from a small cache, `PartialCopy.answers`. We ask for a new view at once
+        if that cache is filling up, or cannot have this answer because the view is at another revision.
         """
-        # The copy follows the changes of its own instance alone, and cannot update an index.
+        # We could not keep the answer up to date if it has entries of an index, or keys of another instance.
         starts = [*request.named_keys, *(start for start, _ in request.named_spans)]
         if not isinstance(request, IndexFetch) and all(key.startswith(self._prefix) for key in starts):
             self._fetched.append((request, fetched, size))
         self._fetched_bytes += size
-        is_late = fetched.revision != self.view.rows.revision  # The present view lacks this answer.
+        is_late = fetched.revision != self.view.rows.revision
         if is_late or self._fetched_bytes >= min(ANSWERED_BYTES_MAX, self._share // 8):
             self._fetched_bytes = 0
             with suppress(RuntimeError):  # The loop has ended.
@@ -114,15 +120,16 @@ class LocalCopy:
         self._publish(self._with_fetched(), self.view.fresh_at)
 
     def _with_fetched(self) -> PartialCopy:
-        """A successor of the view's rows, with what queries have fetched.
+        """Return a copy of the view's rows, at the same revision, with the answers in `_fetched` added.
 
-        An answer from an earlier revision is first brought up to date with the recent changes. If those do not reach
-        back far enough, it is dropped.
+        An answer from an earlier revision is first brought up to date with the recent changes. It is dropped if those
+        do not reach back far enough, and so is an answer from a later revision, or one that is too large for the copy.
         """
         rows = self.view.rows.copy()
         self._fetched_bytes = 0
         # The answers from earlier revisions, collected in one partial copy for each revision.
         earlier: dict[int, PartialCopy] = {}
+        # Other threads may append meanwhile, so we take only the answers that are there now.
         for _ in range(len(self._fetched)):
             request, fetched, size = self._fetched.popleft()
             revision = fetched.revision
@@ -143,6 +150,7 @@ class LocalCopy:
         return COPIES_BYTES_MAX // max(1, len(self._copies))
 
     def _publish(self, rows: PartialCopy, fresh_at: float) -> None:
+        """Make these rows the view, after evicting what does not fit beside the recent changes."""
         rows.shrink(max(0, self._share - self._recent_bytes))
         self.view = CopyView(rows, fresh_at)
 
@@ -156,12 +164,12 @@ class LocalCopy:
                 has_changed = await self._catch_up()
             except ClientError as error:
                 if not is_transient(error):
-                    return  # the next query begins anew, and gets the error itself
-                self._publish_fetched()
+                    return  # The next query begins a new copy, and gets the error itself.
+                self._publish_fetched()  # The view keeps its `fresh_at`, so its age grows during the outage.
                 await asyncio.sleep(HEARTBEAT_S)
                 continue
-            # The watch asks the leader, which may report a change before the server that is read has it. A new watch
-            # would then return at once, so pause before the next try.
+            # We pause after a watch has ended, even if we have found no change. The watch asks the leader, which may
+            # report a change before the server that we read from has it. Each new watch would then return at once.
             was_woken = self._watch is not None and self._watch.done()
             if was_woken:
                 self._watch = None
@@ -178,6 +186,7 @@ class LocalCopy:
             self._watch.cancel()
 
     async def _until_changed(self) -> None:
+        """Return at the next change. An error only delays the return, because `_catch_up` decides what errors mean."""
         query = watch(self._prefix, self.view.rows.revision, is_prefix=True)
         try:
             await self._client.call(WATCH, query, timeout_s=TIMEOUT_MAX_S)
@@ -185,7 +194,7 @@ class LocalCopy:
             await asyncio.sleep(HEARTBEAT_S)
 
     async def _catch_up(self) -> bool:
-        """Apply the next changes; returns whether there were any."""
+        """Publish a view with the next changes and a new age, and return whether there were any changes."""
         asked_at = boot_time()
         query = ChangesIn(prefix_span(key_bytes(self._prefix)), self.view.rows.revision)
         stale = await self._client.read_stale(ForStore(encode(query)))
@@ -195,24 +204,28 @@ class LocalCopy:
                 raise exception_of(answer)
             await self._begin_anew()
             return True
-        # A restore of an instance takes several steps, during which this key exists.
+        # A restore replaces an instance in several steps, during which this key exists. No query may see a mix of old
+        # and restored rows, so we keep the present view while `_begin_anew` waits for the end of the restore.
         marker = key_bytes(self._prefix + BEING_RESTORED)
         if any(change.key == marker for change in answer.changes):
-            await self._begin_anew()  # Until the restore is complete, queries read the state before it.
+            await self._begin_anew()
             return True
         rows, fresh_at = self._with_fetched(), self.view.fresh_at
         size_before = rows.size
+        # This is at least the size by which the server has limited its answer.
         size = len(stale.answer) + CHANGE_BYTES * len(answer.changes)
         # An answer below the size limit has all changes, so the copy is now as fresh as the server.
         if size < LIST_BYTES_MAX:
             fresh_at = max(fresh_at, _fresh_at(asked_at, stale.age_s))
         else:
-            # The server may have more, and may have left out the earlier records that tell an insert from an update.
+            # The server may have more changes, so the age stays. It may also have left out what the keys held before,
+            # and without that we cannot tell an insert, which changes a count, from an update.
             rows.forget_counts()
         rows.advance(answer.changes, answer.revision)
         self._grown = max(0, self._grown + rows.size - size_before)
         if self._grown > max(_GROWTH_BYTES, rows.size // 2):
-            # Otherwise a table that began small would be copied whole, though queries read only a few rows.
+            # A span that is known whole takes in each new row. So a table that began small would be copied whole
+            # however large it grows, although queries may read only a few of its rows.
             rows.forget_spans()
             self._grown = 0
         self._remember(answer, size)
@@ -238,9 +251,10 @@ class LocalCopy:
 
 
 async def open_view(client: Client, prefix: str) -> CopyView:
-    """The view of a prefix's copy, which is begun if there is room for it."""
+    """Return the view of a prefix's copy. If there is no such copy, begin one, unless the client has too many."""
     if prefix not in copies_of(client):
         view = await load(client, prefix, FIRST_ROWS if len(copies_of(client)) < COPIES_MAX else 1)
+        # Other queries may have begun copies while we waited, so we check again. The new copy registers itself.
         if prefix not in copies_of(client) and len(copies_of(client)) < COPIES_MAX:
             LocalCopy(client, prefix, view)
     if prefix in copies_of(client):
@@ -251,7 +265,8 @@ async def open_view(client: Client, prefix: str) -> CopyView:
 async def load(client: Client, prefix: str, limit: int, seen: int = 0) -> CopyView:
     """The first rows with a prefix, as one server has them now. This waits while the instance is being restored.
 
-    seen: A revision that queries have already read. If the server is behind that, a quorum is asked instead.
+    seen: A revision that queries have already read. If the server is behind that, we try a linearizable read instead,
+        so that queries do not go back in time.
     """
     until = boot_time() + timeout_of(client)
     while (view := await _load_unless_mixed(client, prefix, limit, seen)) is None:
@@ -271,7 +286,7 @@ async def _load_unless_mixed(client: Client, prefix: str, limit: int, seen: int)
     if any(row.key == prefix + BEING_RESTORED for row in page.items):
         return None
     rows = PartialCopy(page.revision)
-    # The copy has all rows up to the key at which the next page would begin.
+    # The copy has all rows up to `page.next`, at which the next page would begin. That is "" after the last page.
     rows.set_span((start, key_bytes(page.next) or end))
     for row in page.items:
         rows.set_row(key_bytes(row.key), row.value)
@@ -281,8 +296,11 @@ async def _load_unless_mixed(client: Client, prefix: str, limit: int, seen: int)
 async def ask_quorum_instead(client: Client, behind: Stale[T], read: Callable[..., Awaitable[T]]) -> Stale[T]:
     """Replace the answer of a server that is behind the copy by a linearizable one, if that comes soon.
 
-    A stale read at the leader would not do: a follower that commits by itself is ahead of it.  An old answer means that
-    the client reaches no leader, so it stands without a wait.
+    Otherwise the result is `behind` itself. We do not even try if that answer is older than OLD_S or has no age,
+    because the client then most likely reaches no leader. A stale read at the leader would not do, because a follower
+    can learn before the leader that an entry is committed, and so the copy can be ahead of the leader.
+
+    read: Makes the linearizable read, and takes `timeout_s`.
     """
     if behind.age_s is not None and behind.age_s <= OLD_S:
         with suppress(ClientError):

@@ -5,9 +5,15 @@ that a key has a value, that a key is absent, that it has *all* rows of a span o
 it has all of the span from "a" to "m", then a key "c" that it lacks is absent, and a new row "d" is taken in. For
 anything that it does not know, it raises `Miss`.
 
-Once queries can see a partial copy, its rows and its revision never change. It only gains what is true at that
-revision: the `answers` that queries fetch, and the `_sort_keys` that their lookups compute. Its successor is made from
-a `copy`, which shares most of its memory. So queries need no lock.
+Those four things can be kept up to date: `advance` applies the store's changes to them. Beside them, `answers` caches
+the latest fetches just as they came. A read uses that cache too, but it is dropped with each new copy.
+
+Once queries can see a partial copy, its rows and its revision never change, so queries need no lock. It only gains what
+is true at that revision: further `answers`, and the `_sort_keys` that lookups compute. Its successor is made from a
+`copy`, which shares most of its memory.
+
+Transactions pass keys as texts, while the rows are kept under bytes. A *span* includes its start, but not its end. A
+*sort key* is an entry of an index, as a text that sorts like the indexed values.
 """
 
 from __future__ import annotations
@@ -34,6 +40,7 @@ _ENTRY_BYTES: Final = 120
 """About what a key takes in memory beside its own bytes and its value's."""
 _SPANS_KEPT: Final = 1_024
 _COUNTS_KEPT: Final = 64
+"""These two limit the known spans and the counts, which `size` does not include, and which each `copy` has to copy."""
 
 
 class Miss(BaseException):
@@ -53,7 +60,11 @@ class PartialCopy:
         self.revision = revision
         self.size = 0
         self.answers: dict[ReadRequest, Any] = {}
-        """What queries have fetched lately.  Adding it to the rows at once would cost more than the fetch."""
+        """What queries have fetched lately. Adding each answer to the rows at once would cost more than its fetch.
+
+        A key maps to `(value, revision)`, a page `(start, end, reverse, limit)` to `(rows, has_more)`, and a count
+        `(start, end)` to its number.
+        """
         self.answered_bytes = 0
         self._rows = HotMap()
         self._absent = HotMap()
@@ -64,6 +75,7 @@ class PartialCopy:
         So a key is in such a span if an odd number of edges are at or before it.
         """
         self._counts: dict[Span, int] = {}
+        """The counts that queries have fetched, the earliest first."""
         self._sort_keys: dict[str, list[tuple[str, bytes]]] = {}
         """By the key of an index, its sorted entries. They are computed here, for a table whose rows are all known."""
         self._evict_from = b""
@@ -94,8 +106,11 @@ class PartialCopy:
     def page(self, start: str, end: str, reverse: bool, limit: int, /) -> tuple[list[tuple[str, bytes]], bool]:
         """The first rows of a span, and whether there may be more."""
         span = key_bytes(start), key_bytes(end)
-        # Prefer a fetched page. Otherwise return the known rows from the start of the span, even if they are fewer than
-        # `limit`, and say that more may follow. Only if there are none is it a miss.
+        # The cases are these:
+        # - This very page has been fetched. We return that answer, because the known rows may be fewer.
+        # - The whole span is known. We return its rows, even if there are none.
+        # - The span's first part is known, and has rows. We return those, and say that more may follow.
+        # - Otherwise `_answer` raises Miss.
         is_answered = (start, end, reverse, limit) in self.answers
         known = None if is_answered else self._known_part(span, reverse=reverse)
         pairs = self._rows.pairs(*known, reverse=reverse) if known else ()
@@ -114,34 +129,35 @@ class PartialCopy:
         return count
 
     def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows:
-        """A page of an index's sort keys, if it knows the whole table."""
+        """A page of an index, and whether more follows. It is computed if the whole table is known, or else cached."""
         start, end, reverse, limit = page
         sort_keys = self._sort_keys_of(index)
         if sort_keys is None:
             rows: Rows = self._answer(page)
             return rows
+        # The entries are pairs, and `(start,)` sorts just before each pair that begins with `start`.
         low, high = bisect_left(sort_keys, (start,)), bisect_left(sort_keys, (end,))
         found = sort_keys[max(low, high - limit) : high][::-1] if reverse else sort_keys[low : min(high, low + limit)]
         return found, high - low > limit
 
     def count_sort_keys(self, index: StoredIndex, span: Range, /) -> int:
-        """How many sort keys a range of an index has, if it knows the whole table."""
+        """How many sort keys a range of an index has. It is computed if the whole table is known, or else cached."""
         if (sort_keys := self._sort_keys_of(index)) is None:
             count: int = self._answer(span)
             return count
         return bisect_left(sort_keys, span[1:]) - bisect_left(sort_keys, span[:1])
 
     def page_at(self, index: StoredIndex | None, page: OffsetPage, /) -> Rows:
-        """A page that begins at an offset, if it also has the rows before that page."""
+        """A page of an index, or without one of a table, that begins after `offset` rows."""
         start, end, reverse, limit, offset = page
         span = key_bytes(start), key_bytes(end)
         sort_keys = self._sort_keys_of(index) if index else None
         if sort_keys is not None:
-            places = range(bisect_left(sort_keys, (start,)), bisect_left(sort_keys, (end,)))
+            positions = range(bisect_left(sort_keys, (start,)), bisect_left(sort_keys, (end,)))
             if reverse:
-                places = places[::-1]
-            places = places[offset:]
-            return [sort_keys[place] for place in places[:limit]], len(places) > limit
+                positions = positions[::-1]
+            positions = positions[offset:]
+            return [sort_keys[position] for position in positions[:limit]], len(positions) > limit
         known = None if index else self._known_part(span, reverse=reverse)
         # The rows that are skipped must all be known, and so must the first one after them.
         if known and (known == span or self._rows.count(*known) > offset):
@@ -151,6 +167,7 @@ class PartialCopy:
         return rows
 
     def _answer(self, request: ReadRequest) -> Any:
+        """The cached answer to exactly this request. Raises Miss if there is none."""
         if (answer := self.answers.get(request)) is None:
             raise Miss(request)
         return answer
@@ -176,7 +193,10 @@ class PartialCopy:
         return self._is_in_span(key) or self._absent.get(key) is not None or self._rows.get(key) is not None
 
     def _known_part(self, span: Span, *, reverse: bool = False) -> Span | None:
-        """As much of a span as is known without a gap, from its start or from its end; None if nothing is."""
+        """As much of a span as is known without a gap, from its start or from its end; None if nothing is.
+
+        If "a" to "m" is known, then "c" to "z" gives "c" to "m", and None in reverse. An empty span is always known.
+        """
         start, end = span
         if start >= end:
             return span
@@ -218,10 +238,11 @@ class PartialCopy:
         self._counts[span] = count
 
     def note_answers(self, request: Fetch, fetched: Fetched, size: int) -> None:
-        """Let queries use an answer of this revision and size, unless there are too many.  Any thread may call this."""
+        """Cache an answer of this revision in `answers`, unless that is full. Any thread may call this."""
         if self.answered_bytes < ANSWERED_BYTES_MAX:
             self.answered_bytes += size
-            self.answers.update(zip(request.keys, fetched.rows, strict=False))  # a large answer ends early
+            # A large answer lacks the last of what was asked for, so the lists may differ in length.
+            self.answers.update(zip(request.keys, fetched.rows, strict=False))
             self.answers.update(zip(request.pages, fetched.pages, strict=False))
             self.answers.update(zip(request.counts, fetched.counts, strict=False))
 
@@ -232,7 +253,7 @@ class PartialCopy:
             self.set_row(key_bytes(key), value)
         for (start, end, reverse, _), (rows, has_more) in zip(request.pages, fetched.pages, strict=False):
             span = key_bytes(start), key_bytes(end)
-            if has_more:
+            if has_more:  # The page shows the span only up to and including its last row.
                 last = key_bytes(rows[-1][0])
                 span = (last, span[1]) if reverse else (span[0], last + b"\0")
             self.set_span(span)
@@ -253,21 +274,23 @@ class PartialCopy:
         self._counts.update(other._counts)
 
     def advance(self, changes: Iterable[KeyChange], revision: int) -> None:
-        """Move on to a revision.  changes: all up to that one; those that it has already are skipped.
+        """Move on to a later revision. `changes` must have all changes up to it, and may also have earlier ones.
 
-        A change has the key's record `before` and `after` it, which is None where the key did not exist.
+        A change has the key's record `before` and `after` it. A record is the value with its deadline and the like, or
+        None if the key did not exist. `before` is LEFT_OUT if the server's answer had no room for it.
         """
         for change in changes:
             if change.revision <= self.revision:
                 continue
             if self._knows(change.key):
                 self.set_row(change.key, None if change.after is None else value_of(change.after))
-            # A record that the server has left out may have had a deadline too.
+            # A deleted key may have expired if it had a deadline, or if we cannot see whether it had one.
             may_have_expired = change.after is None and (change.before == LEFT_OUT or deadline_of(change.before))
             if may_have_expired:
-                # Reads skip an expired row before it is deleted, so a count may lack it already, and cannot be lowered.
+                # The servers hide an expired row before they delete it. We cannot know whether a count was fetched in
+                # between, and so lacks this row already. So we forget the counts around the key.
                 self._counts = {span: n for span, n in self._counts.items() if not span[0] <= change.key < span[1]}
-            elif change.before is None or change.after is None:
+            elif change.before is None or change.after is None:  # This is an insert or a deletion.
                 for start, end in self._counts:
                     if start <= change.key < end:
                         self._counts[start, end] += -1 if change.after is None else 1
@@ -276,19 +299,20 @@ class PartialCopy:
     # --- forgetting ---------------------------------------------------------------------------------------------------
 
     def forget_counts(self) -> None:
-        """Forget the counts of the spans that are not known whole."""
+        """Forget the fetched counts. A span that is known whole can still be counted by its rows."""
         self._counts.clear()
 
     def forget_spans(self) -> None:
-        """Keep the rows that are here, but take in no new ones."""
+        """Forget which spans are known whole. The rows stay and are kept up to date, but new rows are not taken in."""
         self._edges.clear()
 
     def shrink(self, size: int) -> None:
-        """Forget enough to fit into this many bytes."""
+        """Forget rows until the rest fits into this many bytes, and also the spans and counts beyond their limits."""
         del self._edges[: -2 * _SPANS_KEPT]
         for span in list(self._counts)[:-_COUNTS_KEPT]:
             del self._counts[span]
         while self.size > size:
+            # Each pass drops less than 1 % of the keys, so that we drop little more than we have to.
             self._evict(1 + (len(self._rows) + len(self._absent)) // 128)
 
     def _evict(self, count: int) -> None:

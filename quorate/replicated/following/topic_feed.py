@@ -1,14 +1,17 @@
 """Makes the requests for all of a client's listeners to one topic (quorate/replicated/listeners.py).
 
-Each stored message names the id that it follows, so the messages form a chain. A feed watches the topic, and keeps the
-latest part of that chain for a few seconds. Its `head` is the topic's last id. Listeners wait until the head is
-outdated, and then take what follows their own ids.
+Each stored message names the id that it follows, so the messages form a chain. A listener's *position* is the id after
+which it goes on, and a *gap* is a position whose next message is missing.
 
-So a feed has no queue for each listener. A listener that has fallen behind the feed's part of the chain fetches a page
-from the store. A slow listener thus delays nobody, and nothing depends on the servers' history, which can shrink at any
-time.
+A feed watches the topic, and keeps the latest part of the chain for a few seconds. Its `head` has the topic's last id.
+With each batch of new messages, the feed replaces its head, and marks the old one as *outdated*. That wakes the
+listeners, and each takes the messages after its own position.
 
-A *position* is the id after which a listener goes on. A fetch for the position "" asks only for the topic's last id.
+So a feed has no queue for each listener. A listener that has fallen behind the feed's part of the chain calls `fetch`,
+which reads a page of messages from the store. A slow listener thus delays nobody. Nor does anything depend on the
+servers' history, which can shrink at any time: if the watch misses a message, the feed just begins a new chain.
+
+A new listener has the position "", for which `fetch` reads only the topic's last id.
 
 The requests run on the client's loop. Listeners read `head` and call `messages_after` from any thread.
 """
@@ -41,7 +44,9 @@ from transport.protocol import ForStore
 
 RETRY_S: Final = 0.1
 _PAGE_MESSAGES: Final = 256
+"""A listener takes at most so many messages at a time, from the feed or from the store."""
 _RECENT_BYTES: Final = 4 << 20
+"""The limit for the part of the chain that one feed keeps."""
 _MESSAGE_BYTES: Final = 400
 """About what a recent message takes in memory beside its value."""
 
@@ -62,7 +67,11 @@ class MessagePage(NamedTuple):
 
 
 class TopicHead:
-    """The topic's last id as of a revision. The feed replaces the whole object, so that threads see a matching pair."""
+    """The topic's last id as of a revision. The feed replaces the whole object, so that threads see a matching pair.
+
+    A waiter first registers, and then looks at `is_outdated`. `outdate` first sets that flag, and then looks at the
+    waiters. So no wake-up is lost, although there is no lock.
+    """
 
     def __init__(self, last_id: str, revision: int) -> None:
         self.last_id, self.revision = last_id, revision
@@ -83,6 +92,7 @@ class TopicHead:
         """Wait until the head is outdated."""
         loop = asyncio.get_running_loop()
         if loop not in self._loops:
+            # A quiet topic keeps its head for long, so we drop the event loops that have been closed meanwhile.
             for other in filter(lambda known: known.is_closed(), self._loops.copy()):
                 self._loops.pop(other, None)
             self._loops[loop] = asyncio.Event()
@@ -90,7 +100,7 @@ class TopicHead:
             await self._loops[loop].wait()
 
     def wait_in_thread(self) -> None:
-        """Block until the head is outdated."""
+        """Block until the head is outdated. In a singleton, raise LeaseLost as soon as the lock is lost."""
         future = make_future()
         self._threads.add(future)
         try:
@@ -101,8 +111,8 @@ class TopicHead:
 
 
 def feed_of(client: Client, topic: str) -> TopicFeed:
-    """The client's running feed of the topic with this prefix."""
-    feeds = feeds_of(client)
+    """The client's running feed of the topic with this prefix. It is started if there is none."""
+    feeds = feeds_of(client)  # The feeds of watched queries are in this dict too, hence the class in our key.
     feed: TopicFeed | None = feeds.get((TopicFeed, topic))
     if feed is None:
         new = TopicFeed(client, topic)
@@ -132,6 +142,8 @@ class TopicFeed:
 
     def start(self) -> None:
         """Begin to follow the topic."""
+        # The work gets an empty `Context`, here and in `fetch`, because it serves all listeners, and so must not
+        # inherit the context variables of one of them.
         try:
             submit(self._client, self._follow, Context()).add_done_callback(lambda done: self._end(done.exception()))
         except BaseException:
@@ -147,8 +159,10 @@ class TopicFeed:
         return submit(self._client, lambda: self._shared_fetch(position), Context())
 
     async def _shared_fetch(self, position: str) -> MessagePage:
+        """Join the fetch for this position, or begin one. A caller that is cancelled leaves it running for the rest."""
         if not position and position in self._fetches:
-            # That fetch began earlier, so its last id may lie before a message that the caller has published.
+            # That fetch began before the caller did, so its last id may be too old: the caller would get a message that
+            # was published before it began to listen. So we wait until that fetch is over, and use the next one.
             await asyncio.wait([self._fetches[position]])
         if position not in self._fetches:
             self._fetches[position] = spawn(self._client, self._fetch(position))
@@ -156,10 +170,12 @@ class TopicFeed:
         return await asyncio.shield(self._fetches[position])
 
     async def _fetch(self, position: str) -> MessagePage:
-        # The slots limit how many pages the client fetches at once, over all its topics.
+        """Read the page after a position. That takes a *slot*, since a client reads only a few pages at a time."""
         slots = page_slots_of(self._client)
         if not position or slots.locked():
-            # The last id is cheap to read, so neither a quiet topic nor the error of an outage waits for a slot.
+            # Reading only the last id is cheap, and needs no slot. If all slots are taken, we try that first. A
+            # listener that is already at the end then needs no page, and an outage raises its error without a wait for
+            # a slot.
             page = await self._read("")
             if position in ("", page.last_id):
                 return page
@@ -168,8 +184,8 @@ class TopicFeed:
 
     async def _read(self, position: str) -> MessagePage:
         """Read the topic's last id, and with a position also the messages after it, at one revision."""
-        page = message_key(self._topic, position), prefix_end(self._topic), False, _PAGE_MESSAGES
-        query = ForStore(encode(Fetch([last_id_key(self._topic)], [page] if position else [], [])))
+        page_request = message_key(self._topic, position), prefix_end(self._topic), False, _PAGE_MESSAGES
+        query = ForStore(encode(Fetch([last_id_key(self._topic)], [page_request] if position else [], [])))
         while True:
             try:
                 fetched = result_of(await self._client.read(query), Fetched)
@@ -179,19 +195,20 @@ class TopicFeed:
         last_id = last_id_in(fetched.rows[0][0])
         successors = self._by_predecessor(row for rows, _ in fetched.pages for row in rows)
         messages = _chain(successors, position, last_id, _PAGE_MESSAGES)
-        # An id contains its message's running number. A chain that reaches the last number must end at the last id.
+        # An id is a running number and a random stamp, and after a restore the numbers are used again. If this chain
+        # reaches the last id's number but not that id, a restore or an import has undone its messages.
         if messages and messages[-1].id != last_id and number_of(messages[-1].id) >= number_of(last_id):
-            messages = []  # They do not lead to the last id, so a restore or an import has undone them.
+            messages = []
         return MessagePage(messages, last_id, fetched.revision)
 
     def _by_predecessor(self, rows: Iterable[tuple[str, bytes | None]]) -> dict[str, Message | None]:
         """The messages among these rows, each under the id that it follows.
 
-        If a backup was restored on top of later data, two messages can follow one id. That counts as a gap.
+        If a backup was restored on top of later data, two messages can follow one id. That id gets None, for a gap.
         """
         successors: dict[str, Message | None] = {}
         for key, value in rows:
-            if value is None:
+            if value is None:  # The watch also reports the messages that have expired.
                 continue
             ids = ids_in(key[len(self._topic) :])
             if ids:
@@ -200,7 +217,10 @@ class TopicFeed:
         return successors
 
     async def _follow(self) -> None:
-        """Watch the topic until `_sweep` finds no listener, and ends the watch by letting `lifetime` expire."""
+        """Watch the topic until nobody listens.
+
+        `lifetime` is a timeout without a deadline. `_sweep` cancels the watch by giving it one.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(None) as lifetime:
                 self._sweeper = loop_of(self._client).call_later(LINGER_S, self._sweep, lifetime)
@@ -226,7 +246,7 @@ class TopicFeed:
         """Add new messages to the chain. Returns after a restore, or if a message does not continue the chain."""
         _, last_id, revision = await self._fetch("")
         self._move(last_id, revision)
-        restored = self._topic + TOPIC_RESTORED
+        restored = self._topic + TOPIC_RESTORED  # A restore writes this key if it changes the topic's last id.
         watch = Watch(self._client, self._topic, is_prefix=True, after=revision, result=result_of)
         while True:
             answer = await next_changes(watch)
@@ -236,6 +256,7 @@ class TopicFeed:
             successors = self._by_predecessor((change.key, change.value) for change in answer.changes)
             if not successors:
                 continue
+            # No id is "", so this follows the chain as far as it goes. Any message that is left over lies beyond a gap.
             messages = _chain(successors, position=last_id, last_id="", most=len(successors))
             if len(messages) < len(successors):
                 return
@@ -258,19 +279,19 @@ class TopicFeed:
         self._recent_bytes -= _MESSAGE_BYTES + len(oldest.value)
 
     def _sweep(self, lifetime: asyncio.Timeout) -> None:
-        """Forget the messages from before the previous sweep, and end the feed if nobody listens."""
+        """On a timer, forget the messages from before the previous sweep, and end the feed if nobody listens."""
         while len(self._recent) > self._added_since_sweep:
             self._forget_oldest()
         self._added_since_sweep = 0
         if self.listeners:
-            # A client may have thousands of quiet feeds, which have nothing to forget.
+            # A client may have thousands of quiet feeds. They have nothing to forget, so their timers can be rarer.
             pause_s = LINGER_S if self._recent else 4 * LINGER_S
             self._sweeper = loop_of(self._client).call_later(pause_s, self._sweep, lifetime)
         else:
             lifetime.reschedule(0)
 
     def _end(self, error: BaseException | None) -> None:
-        """Wake the listeners, which raise the error, or else begin a new feed."""
+        """Leave the client's feeds, and wake the listeners. They raise the error if there is one, or get a new feed."""
         if feeds_of(self._client).get((TopicFeed, self._topic)) is self:
             del feeds_of(self._client)[TopicFeed, self._topic]
         self.error = error

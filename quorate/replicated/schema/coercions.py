@@ -1,11 +1,17 @@
-"""Where a class accepts more than its shape says.  Its JSON is a stored format.
+"""Finds where a class accepts more than its shape says. The notes that say so are a stored format.
 
-`quorate import` checks rows against the stored shape, because it does not have the class. But a shape that says `int`
-does not prove that "7" is unreadable: Pydantic converts it, and a validator may take anything. So a class stores notes
-such as `("users", "age", "lax")` beside its shape, in the field `leeway` of its entry. With them, the import can tell a
-row that surely fails from one that may be converted (commands/exports/shape_reader.py).
+A class's *shape* is the stored description of its names and types. `quorate import` checks rows against that, because
+it does not have the class. But a shape that says `int` does not prove that "7" is unreadable: Pydantic converts it, and
+a validator may take anything. So a class stores *notes* beside its shape, in the field `leeway` of its entry in the
+registry. With them, the import can tell a row that surely fails from one that may be converted.
 
-`coercions_of` finds the notes by walking msgspec's description of a type, and from a model on, Pydantic's core schema.
+A note has a field of the class, a *place* in it, and *how* that place is read. For example, `("users", "home", "lax")`
+says that Pydantic reads each field called `home` in the rows of `users`. A place has only the last name of a path, so a
+note holds for all records in those rows that have a field of that name. The constants below list the kinds of notes.
+
+`coercions_of` finds the notes in two walks. `_of_type` walks msgspec's description of a type. That ends at a Pydantic
+model, so `_of_schema` goes on in the model's *core schema*, which is the tree of dicts by which Pydantic validates a
+value. Both yield pairs of a place and a how.
 """
 
 from __future__ import annotations
@@ -22,7 +28,7 @@ from quorate.replicated.encoding.shapes import Renames, ShapeBuilder
 CoercionNote: TypeAlias = tuple[str, str, str]
 """A field of the class, a place in it, and how that is read.
 
-The place is KEY, ROW, or the stored name of a record's field at any depth.
+The place is KEY for a table's key, ROW for the whole row, or the stored name of a record's field at any depth.
 """
 KEY: Final = "~key"
 ROW: Final = ""
@@ -36,13 +42,15 @@ LAX: Final = "lax"
 FLAG: Final = "flag"
 """The value is an `enum.Flag`, so any combination of its members is valid too."""
 LIMITED: Final = "limited"
-"""msgspec enforces the value's constraints, such as `max_length`. A shape also has constraints that nothing
-enforces."""
+"""msgspec enforces the value's constraints, such as `max_length`.
+
+The shape alone does not show that, because it also lists constraints that nothing enforces.
+"""
 RUST_ENGINE: Final = "engine:rust-regex"
 PYTHON_ENGINE: Final = "engine:python-re"
 """Some model in the row matches patterns with this engine.  The place of both notes is ROW."""
 SCHEMA: Final = "schema:"
-"""Begins the notes of `schema_note`.  Release 0.7.0 writes neither those, nor engines, nor places with KEYS."""
+"""Begins a digest from `schema_note`. An entry of Quorate 0.7.0 has no such notes, no engines, and no KEYS."""
 EXTRA_ALLOWED: Final = "extra:allowed"
 EXTRA_UNREAD: Final = "extra:unread"
 """Whether Pydantic reads members that are not fields of the record.  These and the next notes are new in 0.9.0."""
@@ -54,8 +62,9 @@ OWN_DEFAULTS: Final = "own-defaults"
 """Some record in the row may give a missing field another value than its recorded default.  The place is ROW."""
 
 _IGNORED_KEYS: Final = ("ref", "schema_ref", "metadata", "serialization", "default", "fields", "microseconds_precision")
-"""The keys of a core schema that `schema_note` leaves out."""
+"""The keys of a core schema that `schema_note` leaves out. Editing this list changes the stored digests."""
 _LIMITS: Final = ("ge", "gt", "le", "lt", "min_length", "max_length", "multiple_of", "pattern", "tz")
+"""The names of the constraints. msgspec has them as attributes of a type, and Pydantic as keys of a core schema."""
 _PLAIN_SCHEMAS: Final = frozenset(
     {"any", "none", "bool", "int", "float", "decimal", "str", "bytes", "uuid", "literal", "enum"}
     | {"date", "time", "datetime", "timedelta", "list", "set", "frozenset", "tuple", "dict", "union", "tagged-union"}
@@ -63,13 +72,13 @@ _PLAIN_SCHEMAS: Final = frozenset(
 )
 """The kinds of core schema in which none of the program's code sees a value before Pydantic has checked its type."""
 _KINDS_OF_SCHEMAS: Final = {"decimal": "Decimal", "frozenset": "set", "tuple": "list"}
-"""The kind in a shape, for the core schemas that have another name."""
+"""What a shape calls these kinds of core schema. All other kinds have the same name in both."""
 
 
 def enforced(kind: str, limit: str, value: str) -> str:
     """The note for a constraint that Pydantic checks before any validator can change the value.
 
-    Release 0.6.0 writes no such notes, but keeps those that it finds.
+    An example is "enforces str max_length=80". Quorate 0.6.0 writes no such notes, but keeps those that it finds.
     """
     return f"enforces {kind} {limit}={value}"
 
@@ -84,12 +93,16 @@ def schema_note(schema: Mapping[str, Any]) -> str:
 
 
 def schema_notes(schema: Any) -> set[str]:
-    """The notes of `schema_note` that a field with this core schema gets."""
+    """The digests that a field with this core schema gets. The import compares those of a plain type with the notes."""
     return {how for _, how in _of_schema(schema, ROW, {}) if how.startswith(SCHEMA)}
 
 
 def _outline(part: Any) -> str:
-    """The parts of a schema that are the same in each process.  The fields of a record have notes of their own."""
+    """Write a core schema as a text that is the same in each process, so that its digest is too.
+
+    So we sort all items, and write a function or a class by its name instead of its address. The fields of a record are
+    left out, because they have notes of their own.
+    """
     # An inner outline must not go through `repr`, because escaping its quotes again would double it at each level.
     if isinstance(part, dict):
         items = (f"{str(name)!r}:{_outline(item)}" for name, item in part.items() if name not in _IGNORED_KEYS)
@@ -120,14 +133,15 @@ def coercions_of(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Ren
             notes.add((field, ROW, OWN_DEFAULTS))
     if not renames:
         return notes
-    # A renamed field keeps the notes under its own name too, because another record may have a field of that name.
+    # The notes so far have the names in Python, so we repeat those of a renamed field under its stored name. The old
+    # ones stay, because another record in the same rows may have a field of that name.
     pairs = [(own + end, stored + end) for _, names in renames for own, stored in names.items() for end in ("", KEYS)]
     notes |= {(field, stored, how) for field, place, how in notes for own, stored in pairs if own == place}
     return notes.union(_of_renames(fields, renames))
 
 
 def _has_own_defaults(field: str, annotation: Any) -> bool:
-    """Whether any record in a type may replace a default. The builder is used only to list those records."""
+    """Whether any record in a type may replace a default. We run a `ShapeBuilder` only because it lists the records."""
     builder = ShapeBuilder()
     builder.type_of(annotation, field)
     return any(_may_replace_defaults(get_origin(record) or record) for record, _ in builder.names)
@@ -137,6 +151,7 @@ def _may_replace_defaults(cls: Any) -> bool:
     """Whether a record's own code can give a missing field another value than its default."""
     if hasattr(cls, "__post_init__") or hasattr(cls, "__attrs_post_init__"):
         return True
+    # Apart from Pydantic's models, that leaves only the converters of attrs.
     if not (hasattr(cls, "model_fields") and hasattr(cls, "__pydantic_decorators__")):
         return any(attribute.converter for attribute in getattr(cls, "__attrs_attrs__", ()))
     hooks = cls.__pydantic_decorators__
@@ -144,7 +159,8 @@ def _may_replace_defaults(cls: Any) -> bool:
         return True
     if cls.__pydantic_post_init__ or cls.__pydantic_custom_init__ or cls.model_config.get("validate_default"):
         return True
-    # Pydantic stores bytes as text, but their default is recorded in base64.
+    # A field with a default counts if a validator sees that default, if the field is read under another name, or if the
+    # default is bytes. Pydantic stores bytes as text, while the recorded default is in base64.
     return any(
         field.validate_default
         or field.validation_alias not in (None, name)
@@ -166,6 +182,7 @@ def _of_renames(fields: Mapping[str, tuple[str, tuple[Any, ...]]], renames: Rena
 
 
 def _of_annotation(annotation: Any, place: str) -> Iterator[tuple[str, str]]:
+    """The notes for an annotation. If we cannot walk it to its end, we have to assume that it accepts anything."""
     try:
         yield from _of_type(msgspec.inspect.type_info(annotation), place, set())
     except (TypeError, NameError, LookupError, RecursionError):
@@ -173,7 +190,7 @@ def _of_annotation(annotation: Any, place: str) -> Iterator[tuple[str, str]]:
 
 
 def _of_type(info: Any, place: str, seen: set[int]) -> Iterator[tuple[str, str]]:
-    """The notes in msgspec's description of a type, each as a place and how it is read."""
+    """The notes in msgspec's description of a type. seen: the ids of the visited records, as one may hold itself."""
     if any(getattr(info, name, None) is not None for name in _LIMITS):
         yield place, LIMITED
     if isinstance(info, msgspec.inspect.EnumType):
@@ -188,6 +205,7 @@ def _of_type(info: Any, place: str, seen: set[int]) -> Iterator[tuple[str, str]]
         seen.add(id(info))
         for field in info.fields:
             yield from _of_type(field.type, field.encode_name, seen)
+    # These attributes hold the inner types of an `Annotated`, a collection or a union, which share its place.
     parts = [getattr(info, name, None) for name in ("type", "item_type", "key_type", "value_type")]
     for part in filter(None, (*parts, *getattr(info, "types", ()), *getattr(info, "item_types", ()))):
         yield from _of_type(part, place, seen)
@@ -202,10 +220,10 @@ def _of_enum(cls: Any, place: str) -> Iterator[tuple[str, str]]:
 
 
 def _of_schema(schema: Any, place: str, known: dict[Any, Any]) -> Iterator[tuple[str, str]]:
-    """Yield the notes for a core schema, which is the tree of dicts by which Pydantic validates a value.
+    """Yield the notes for a core schema, and for all schemas inside it.
 
-    known: the schemas that others can refer to, by their `ref`. It also has a key `(ref, place)` for each reference
-    that we have followed.
+    known: the schemas that others can refer to, by their `ref`. The same dict also has a key `(ref, place)` for each
+        reference that we have followed, so that the walk ends for a model that contains itself.
     """
     kind = schema["type"]
     known |= {definition["ref"]: definition for definition in schema.get("definitions", ())}
@@ -213,12 +231,14 @@ def _of_schema(schema: Any, place: str, known: dict[Any, Any]) -> Iterator[tuple
     yield from _of_other_members(schema, place)
     # This is the schema that Pydantic makes for `SkipValidation`.
     skips_validation = kind == "any" and "serialization" in schema
+    # In all these cases a value of any type may pass: the program's code sees it first, the model has its own
+    # `__init__`, an error is replaced by a default, or nothing is checked.
     if kind not in _PLAIN_SCHEMAS or schema.get("custom_init") or "on_error" in schema or skips_validation:
         yield from _converted(place, schema)
     # Pydantic's own types, such as `AwareDatetime` and `EmailStr`, get a digest by which the import recognises them.
     elif kind == "datetime" or (kind == "function-after" and _is_of_pydantic(schema["function"]["function"])):
         yield place, schema_note(schema)
-    elif "keys_schema" in schema:
+    elif "keys_schema" in schema:  # This is a dict.
         yield place + KEYS, LAX
         yield from _of_schema(schema["keys_schema"], place + KEYS, known)
     elif kind == "enum":
@@ -227,9 +247,10 @@ def _of_schema(schema: Any, place: str, known: dict[Any, Any]) -> Iterator[tuple
         for name, field in schema["fields"].items():
             yield from _of_schema(field["schema"], name, known)
     elif kind == "definition-ref" and (schema["schema_ref"], place) not in known:
-        known[schema["schema_ref"], place] = None  # A model may contain itself.
+        known[schema["schema_ref"], place] = None
         yield from _of_schema(known[schema["schema_ref"]], place, known)
-    # These keys hold the inner schemas, which describe the same place.
+    # These keys hold the inner schemas, which describe the same place. Each has one schema or a list, except that the
+    # choices of a tagged union are a dict by their tags.
     for name in ("schema", "items_schema", "values_schema", "choices"):
         inner = [*schema[name].values()] if (kind, name) == ("tagged-union", "choices") else schema.get(name, [])
         for part in inner if isinstance(inner, list) else [inner]:
@@ -237,18 +258,20 @@ def _of_schema(schema: Any, place: str, known: dict[Any, Any]) -> Iterator[tuple
 
 
 def _of_constraints(schema: Any, place: str) -> Iterator[tuple[str, str]]:
+    """The notes on a schema's own constraints, and on the engine for its patterns, since the two engines differ."""
     kind = schema["type"]
     for limit in _LIMITS:
         value = schema.get(limit)
         if isinstance(value, int | float | str):
             yield place, enforced(_KINDS_OF_SCHEMAS.get(kind, kind), limit, str(value))
     if kind == "model" or "regex_engine" in schema:
+        # A model names its engine in its `config`, and a text names it directly.
         is_python = schema.get("config", schema).get("regex_engine") == "python-re"
         yield ROW, PYTHON_ENGINE if is_python else RUST_ENGINE
 
 
 def _of_other_members(schema: Any, place: str) -> Iterator[tuple[str, str]]:
-    """The notes on what a record reads besides the fields in its shape."""
+    """The notes on the members of a JSON object that a record may read, although its shape does not list them."""
     if schema["type"] in ("model", "dataclass", "typed-dict") and not schema.get("root_model"):
         extra = schema.get("extra_behavior") or schema.get("config", {}).get("extra_fields_behavior")
         yield place, EXTRA_ALLOWED if extra == "allow" else EXTRA_UNREAD
